@@ -142,10 +142,11 @@ local function effect(id, key, p, flow)
     local stream = KEYS[tonumber(ARGV[a])]
     local kind = stream_kind(stream)
     local word = kind and deduplicate(stream, kind, ARGV[a + 1], ARGV[a + 2], ARGV[a + 3], ARGV[a + 4], extra, now, at)
+    if word == 'ok' then return a + count end
     local verdict, other = string.match(word or '', '^(%a+) (%S+)')
     if verdict == 'unique' or verdict == 'debounced' then
       wait_for_task(id, path, other, now)
-    elseif word ~= 'ok' and verdict ~= 'replaced' then
+    elseif verdict ~= 'replaced' then
       -- Nothing was enqueued and nobody would ever answer: the refusal is the answer.
       local refused = word and string.match(word, '^refused (.+)$')
       local why = refused and 'it came to a boundary of its flow: ' .. refused or
@@ -264,7 +265,7 @@ local function commit_item()
   local key = TAG .. 'run:' .. id
   local journal = TAG .. 'journal:' .. id
   local r = soft('HMGET', key, 'state', 'agent', 'attempt', 'commit', 'committed_at', 'entry', 'capability', 'version',
-    'paused') or {}
+    'paused', 'wedged') or {}
   if r[2] ~= me or r[3] ~= attempt then
     said = {'fenced'}
   elseif r[4] == attempt .. '.' .. commit then
@@ -275,7 +276,7 @@ local function commit_item()
   elseif r[1] ~= 'running' then
     said = {'fenced'}
   else
-    local tail = read_journal(id, seen - 1, -1)
+    local tail = read_journal(id, seen - 1, '-1')
     local last = tail and table.remove(tail, 1)
     if not tail then
       local why = 'the key of its journal holds another type'
@@ -299,8 +300,9 @@ local function commit_item()
       local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent')
       unstarted, emitted = nil, nil
       for _ = 1, effects do p = effect(id, key, p, flow) end
-      -- It came further than any executor before.
-      if records > 0 or seen + #tail > (tonumber(r[5]) or 0) and (effects > 0 or word == 'park') then
+      local further = records > 0 or seen + #tail > (tonumber(r[5]) or 0) and (effects > 0 or word == 'park')
+      -- It came further than any executor before; the first one finds no marks but its own.
+      if further and (attempt ~= '1' or r[10]) then
         redis.call('HDEL', key, 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried')
       end
       if records > 0 or effects > 0 or word ~= 'continue' then

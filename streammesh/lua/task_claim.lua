@@ -69,8 +69,7 @@ local function finish(id, state, why, r)
 end
 
 -- A wake-up: the run is this agent's until it parks or ends; its journal comes along.
-local function take_run(s, entry, f, dead, client, workflow)
-  local id = identity(f, entry, ARGV[about + 2 * (s - 2) + 1])
+local function take_run(s, entry, id, f, dead, client, workflow)
   local key = TAG .. 'run:' .. id
   local r = redis.pcall('HMGET', key, 'state', 'entry', 'attempt', 'deaths', 'agent', 'hops', 'traceparent', 'wedged',
     'wedged_at', 'tried', 'committed_at', 'paused')
@@ -176,7 +175,7 @@ local function take(s, entry, flat, dead)
     event('stream.entry_too_large', 'stream', KEYS[s], 'entry', entry, 'msg', why, 'at', at)
     return drop(s, entry)
   end
-  if client then return take_run(s, entry, f, dead, client, workflow) end
+  if client then return take_run(s, entry, id, f, dead, client, workflow) end
   if mail or capability == '' then
     items[#items + 1] = {s, entry, '', 0, 0, 0, flat}
     left = left - 1
@@ -190,12 +189,12 @@ local function take(s, entry, flat, dead)
       nil, at)
     return drop(s, entry)
   end
-  local state, attempt = r[1], (finite(r[3]) or 0) + 1
+  local state, attempt = r[1], (r[3] and finite(r[3]) or 0) + 1
   local gates = gates_of(capability)
   -- A task that never ran has none of these, unless it was in a line; each costs a search through the record.
   local past = (r[3] or gates) and redis.call('HMGET', key, 'failures', 'deaths', 'cancel', 'agent', 'started_at',
     'slots') or NEW
-  local deaths = finite(past[2]) or 0
+  local deaths = past[2] and finite(past[2]) or 0
   if not state then
     if #flat > WIDEST then
       write_dead_letter(capability, id, f.payload, 'invalid_payload', 'the entry has ' .. #flat / 2 .. ' fields', nil,
@@ -260,7 +259,7 @@ local function take(s, entry, flat, dead)
   if deaths >= 2 then redis.call('HSET', key, 'tried', '0') end
   if attempt > 1 then restart_chunks(id, attempt, r[4], f.run, f.step) end
   if r[4] then tell_watchers(id, r[4], 'running') end
-  items[#items + 1] = {s, entry, id, attempt, finite(past[1]) or 0, deaths, flat}
+  items[#items + 1] = {s, entry, id, attempt, past[1] and finite(past[1]) or 0, deaths, flat}
   left = left - 1
   spent = spent + size
 end

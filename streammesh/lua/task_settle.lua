@@ -51,9 +51,7 @@ for n = 1, tonumber(ARGV[2]) do
       elseif word == 'not_understood' and b == '' then
         event('message.not_understood', 'message', a, 'agent', me, 'correlation', flow or '', 'msg', said, 'at', at)
       elseif b ~= '' and space and word ~= 'forwarded' then
-        local stream = TAG .. 'replies:' .. b
-        soft('XADD', stream, 'MAXLEN', '~', 10000, '*', 'id', a, 'state', word, 'value', said)
-        redis.call('PEXPIRE', stream, 600000)
+        tell_client(b, a, word, 'value', said)
       end
     else
       verdict = 'stale'

@@ -198,9 +198,7 @@ local function decide(id, a, now)
     redis.call('HSET', TAG .. 'auction:' .. id, 'state', 'deciding')
     look_at(id, a, now + tonumber(a.confirm))
     audit_auction(id, 'deciding', now, 'bids', #list)
-    local stream = TAG .. 'replies:' .. a.scorer
-    soft('XADD', stream, 'MAXLEN', '~', 10000, '*', 'id', 'auction ' .. id, 'state', 'nudge deciding')
-    redis.call('PEXPIRE', stream, 600000)
+    tell_client(a.scorer, 'auction ' .. id, 'nudge deciding')
     return
   end
   audit_auction(id, 'deciding', now, 'bids', #list)

@@ -27,10 +27,7 @@ local function tell_readers(told)
   for client, ids in pairs(told) do
     local names = {}
     for id in pairs(ids) do names[#names + 1] = id end
-    local replies = TAG .. 'replies:' .. client
-    soft('XADD', replies, 'MAXLEN', '~', 10000, '*', 'id', 'chunks', 'state', 'nudge chunks', 'value',
-      table.concat(names, ','))
-    redis.call('PEXPIRE', replies, 600000)
+    tell_client(client, 'chunks', 'nudge chunks', 'value', table.concat(names, ','))
   end
 end
 

@@ -1,4 +1,4 @@
--- Put before every script: the keys of the shard, time, text and events.
+-- Put before every script: the keys of the shard, time, text, events and replies.
 -- KEYS[1] is always a shard's prefix, such as `{mesh}:`; every key that a script makes from it is in the same slot.
 -- Numbers that go out as text are written by `text`, because the interpreters of the servers differ in how they print
 -- large ones.
@@ -36,9 +36,13 @@ local function clock()
   return t[1] * 1000 + math.floor(t[2] / 1000)
 end
 
+-- The last time that was made text, and that text: most calls ask for one time again and again.
+local iso_ms, iso_text
+
 -- ms since 1970 as ISO-8601 UTC. Days to civil date after Howard Hinnant, "chrono-compatible low-level date
 -- algorithms".
 local function iso(ms)
+  if ms == iso_ms then return iso_text end
   local s = math.floor(ms / 1000)
   local z = math.floor(s / 86400) + 719468
   local era = math.floor(z / 146097)
@@ -49,8 +53,10 @@ local function iso(ms)
   local month = mp < 10 and mp + 3 or mp - 9
   local year = yoe + era * 400 + (month <= 2 and 1 or 0)
   local r = s % 86400
-  return string.format('%04d-%02d-%02dT%02d:%02d:%02d.%03dZ', year, month, doy - math.floor((153 * mp + 2) / 5) + 1,
+  iso_text = string.format('%04d-%02d-%02dT%02d:%02d:%02d.%03dZ', year, month, doy - math.floor((153 * mp + 2) / 5) + 1,
     math.floor(r / 3600), math.floor(r % 3600 / 60), r % 60, ms % 1000)
+  iso_ms = ms
+  return iso_text
 end
 
 -- A number that somebody wrote, or nothing: neither text, nor `inf`, `nan`, or what no clock or counter comes to.
@@ -68,7 +74,7 @@ end
 
 -- One line of the audit tail. It cannot fail: what happened has happened, also where the tail cannot take it.
 local function event(kind, ...)
-  redis.pcall('XADD', TAG .. 'events', 'MAXLEN', '~', 10000, '*', 'type', kind, ...)
+  redis.pcall('XADD', TAG .. 'events', 'MAXLEN', '~', '10000', '*', 'type', kind, ...)
 end
 
 -- A write that must not undo what the script has done, or hold up what comes behind it. Where the key is not what it
@@ -79,6 +85,18 @@ local function soft(command, key, ...)
   got = check_rights(got, command, key, ...)
   event('key.unusable', 'key', key, 'command', command, 'msg', tostring(got.err))
   return nil
+end
+
+-- The client whose replies this call has last given a new time to live.
+local kept_for
+
+-- Adds to the replies of `client` that `id` is in `state`; further arguments are fields and values. It is a hint, which
+-- lives for ten minutes.
+local function tell_client(client, id, state, ...)
+  local stream = TAG .. 'replies:' .. client
+  soft('XADD', stream, 'MAXLEN', '~', '10000', '*', 'id', id, 'state', state, ...)
+  if client ~= kept_for then redis.call('PEXPIRE', stream, '600000') end
+  kept_for = client
 end
 
 -- The refusal, where one of these keys holds another type than it should: word and type of each.

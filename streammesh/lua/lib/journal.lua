@@ -10,12 +10,13 @@ end
 -- parked, and woken again by `due`, until it can. `from` is the state in which it waited, if it did.
 local function wake(id, workflow, version, now, from)
   local stream = runs_of(workflow or '', version)
-  if redis.call('EXISTS', stream) == 0 then
+  if stream_kind(stream) == 'none' then
     redis.call('XGROUP', 'CREATE', stream, 'agents', '0', 'MKSTREAM')
     soft('SADD', TAG .. 'workflows', string.sub(stream, #TAG + 6))
   end
   local entry = soft('XADD', stream, '*', 'id', id, 'at', iso(now))
   if entry then
+    FILLED[stream] = entry
     redis.call('HSET', TAG .. 'run:' .. id, 'state', 'queued', 'entry', entry)
     if from then count_run(id, stream, from, 'queued', now) end
   else
@@ -63,12 +64,18 @@ local function append_journal(id, record)
   return soft('RPUSH', journal, record)
 end
 
+-- Place and bytes of the large record that `record` stands for; nothing where it is whole.
+local function large_of(record)
+  local at = string.find(record, ',"large":', -48, true)
+  if at then return string.match(record, ',"large":(%d+),"bytes":(%d+)}$', at) end
+end
+
 -- Records of that journal, whole, from the place `from` to `to`.
 local function read_journal(id, from, to)
   local found = soft('LRANGE', TAG .. 'journal:' .. id, from, to)
   if not found then return nil end
   for i, record in ipairs(found) do
-    local place = string.match(string.sub(record, -48), ',"large":(%d+),"bytes":%d+}$')
+    local place = large_of(record)
     if place then found[i] = soft('HGET', TAG .. 'large:' .. id, place) or record end
   end
   return found
@@ -83,7 +90,7 @@ local function carried(id)
   if length > 500 then return length end
   for from = 0, length - 1, 256 do
     for _, record in ipairs(redis.call('LRANGE', journal, from, from + 255)) do
-      local place, size = string.match(string.sub(record, -48), ',"large":(%d+),"bytes":(%d+)}$')
+      local place, size = large_of(record)
       bytes = bytes + (size and tonumber(size) or #record)
       if bytes > BUDGET / 32 then return length end
       records[#records + 1] = place and soft('HGET', TAG .. 'large:' .. id, place) or record
@@ -95,14 +102,11 @@ end
 -- A nudge for the agent that executes the run `id`: `word` says how many records its journal has now, and `record` is
 -- the last one: its size, where it is long. It may be lost: parking is refused while something is unread.
 local function nudge(client, id, word, record)
-  local stream = TAG .. 'replies:' .. client
   if record and #record <= 4096 then
-    soft('XADD', stream, 'MAXLEN', '~', 10000, '*', 'id', 'run ' .. id, 'state', 'nudge ' .. word, 'value', record)
+    tell_client(client, 'run ' .. id, 'nudge ' .. word, 'value', record)
   else
-    local size = record and ' ' .. #record or ''
-    soft('XADD', stream, 'MAXLEN', '~', 10000, '*', 'id', 'run ' .. id, 'state', 'nudge ' .. word .. size)
+    tell_client(client, 'run ' .. id, 'nudge ' .. word .. (record and ' ' .. #record or ''))
   end
-  redis.call('PEXPIRE', stream, 600000)
 end
 
 -- Writes into the journal of the run `id` that something happened, and sees to it that somebody reads it. `path` names

@@ -19,8 +19,8 @@ local function note_started(id, stream) remember_last(TAG .. 'started:' .. strin
 local function count_run(id, stream, from, to, now)
   local tally = TAG .. 'tally:' .. string.sub(stream, #TAG + 6)
   local halted = from == 'paused' or from == 'stuck'
-  if halted or from == 'parked' then soft('HINCRBY', tally, from, -1) end
-  if to ~= 'queued' then soft('HINCRBY', tally, to, 1) end
+  if halted or from == 'parked' then soft('HINCRBY', tally, from, '-1') end
+  if to ~= 'queued' then soft('HINCRBY', tally, to, '1') end
   if to == 'paused' or to == 'stuck' then
     soft('ZADD', TAG .. 'halted-runs', text(now), id)
   elseif halted then

@@ -6,9 +6,7 @@ local function tell_watchers(id, waiters, what)
   if not waiters or not string.find(waiters, 'watched', 1, true) then return end
   for client in string.gmatch(waiters, '%S+') do
     if client ~= 'auction' and client ~= 'watched' and not string.find(client, '=', 1, true) then
-      local replies = TAG .. 'replies:' .. client
-      soft('XADD', replies, 'MAXLEN', '~', 10000, '*', 'id', id, 'state', 'nudge ' .. what)
-      redis.call('PEXPIRE', replies, 600000)
+      tell_client(client, id, 'nudge ' .. what)
     end
   end
 end

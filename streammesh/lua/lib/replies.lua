@@ -5,10 +5,8 @@
 -- The key of a record: ids of runs, auctions, votes and updates are passed about as 'run <id>', 'auction <id>' and so
 -- on, all others are tasks.
 local function key_of(id)
-  if string.sub(id, 1, 4) == 'run ' then return TAG .. 'run:' .. string.sub(id, 5) end
-  if string.sub(id, 1, 8) == 'auction ' then return TAG .. 'auction:' .. string.sub(id, 9) end
-  if string.sub(id, 1, 7) == 'update ' then return TAG .. 'update:' .. string.sub(id, 8) end
-  if string.sub(id, 1, 5) == 'vote ' then return TAG .. 'vote:' .. string.sub(id, 6) end
+  local kind, rest = string.match(id, '^(%l+) (.*)')
+  if kind == 'run' or kind == 'auction' or kind == 'update' or kind == 'vote' then return TAG .. kind .. ':' .. rest end
   return TAG .. 'task:' .. id
 end
 
@@ -50,7 +48,6 @@ local function notify_waiters(id, r, state, value, now)
   local waiters = r.waiters
   if not waiters then return end
   for client in string.gmatch(waiters, '%S+') do
-    local stream = TAG .. 'replies:' .. client
     if client == 'watched' then
       -- No client: the next word is one that watches.
     elseif client == 'auction' then
@@ -59,10 +56,9 @@ local function notify_waiters(id, r, state, value, now)
       local word, what = string.match(client, '^(%a+)=(.+)$')
       ENDINGS[word](id, what, state, value or '', now)
     elseif value and #value <= 4096 then
-      soft('XADD', stream, 'MAXLEN', '~', 10000, '*', 'id', id, 'state', state, 'value', value)
+      tell_client(client, id, state, 'value', value)
     else
-      soft('XADD', stream, 'MAXLEN', '~', 10000, '*', 'id', id, 'state', state)
+      tell_client(client, id, state)
     end
-    redis.call('PEXPIRE', stream, 600000)
   end
 end

@@ -3,7 +3,7 @@
 
 -- The life of the run `id`, as its journal says.
 local function lives(id)
-  local first = soft('LINDEX', TAG .. 'journal:' .. id, 0)
+  local first = soft('LINDEX', TAG .. 'journal:' .. id, '0')
   return first and string.match(first, '^{"what":"start","life":"(%w+)"')
 end
 
@@ -44,9 +44,8 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   if had[2] and had[2] == pair_of('made', pairs_at) then return 'ok' end
   local final = state == 'succeeded' or state == 'failed' or state == 'cancelled'
   if policy == 'again' then policy = final and 'replace' or 'attach' end
-  if (not state or policy == 'replace') and not stream_kind(runs_of(workflow, version)) then
-    return 'unusable ' .. runs_of(workflow, version)
-  end
+  local stream = runs_of(workflow, version)
+  if (not state or policy == 'replace') and not stream_kind(stream) then return 'unusable ' .. stream end
   -- How often it began anew: no question of a former one has the path of a later one.
   local former, generation
   if not state then
@@ -97,10 +96,10 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   local begins = times.begins
   if times.deadline then soft('ZADD', TAG .. 'due', text(times.deadline), 'end ' .. id) end
   if digest and digest ~= '' then redis.call('HSET', key, 'input', digest) end
-  note_started(id, runs_of(workflow, version))
+  note_started(id, stream)
   if begins and begins > now and soft('ZADD', TAG .. 'due', text(begins), 'wake ' .. id) then
     redis.call('HSET', key, 'state', 'parked')
-    count_run(id, runs_of(workflow, version), nil, 'parked', now)
+    count_run(id, stream, nil, 'parked', now)
   else
     wake(id, workflow, version, now)
   end
@@ -233,7 +232,7 @@ finish_run = function(id, state, value, keep, now)
   if r.deadline then soft('ZREM', TAG .. 'due', 'end ' .. id) end
   release_all(id, r, now)
   fail_updates(id, r, ' has ended without an answer', {}, now)
-  report(id, now)
+  if r.parent then report(id, now) end
   notify_waiters('run ' .. id, {waiters = r.waiters}, state, value, now)
   event('run.' .. state, 'run', id, 'workflow', r.capability, 'at', at)
   keep = finite(r.retention) and r.retention or keep

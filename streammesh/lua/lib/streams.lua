@@ -1,7 +1,11 @@
 -- Streams of entries: how they are made, added to and cleared, and entries that somebody added by hand.
 
+-- Streams that this call has added to: they are there.
+local FILLED = {}
+
 -- Whether `stream` can be added to: 'stream' when it is there, 'none' when it can be made, else nothing.
 local function stream_kind(stream)
+  if FILLED[stream] then return 'stream' end
   local kind = redis.call('TYPE', stream)
   kind = kind.ok or kind
   return (kind == 'stream' or kind == 'none') and kind
@@ -22,17 +26,18 @@ end
 -- Returns its id; nothing where the stream takes none any more.
 local function add_entry(stream, kind, capability, agent, entry, now)
   if kind == 'none' then create_stream(stream, capability, agent, now) end
-  return kind and soft('XADD', stream, '*', unpack(entry))
+  local id = kind and soft('XADD', stream, '*', unpack(entry))
+  FILLED[stream] = id
+  return id
 end
 
 -- Acknowledges and deletes entries, as many in one call as Lua can pass. Neither command can run out of memory, so what
 -- fails here is a stream that became something else, and that must not undo what was settled.
 local function ack_and_delete(stream, entries)
   for from = 1, #entries, 1000 do
-    local some = {}
-    for i = from, math.min(from + 999, #entries) do some[#some + 1] = entries[i] end
-    redis.pcall('XACK', stream, 'agents', unpack(some))
-    redis.pcall('XDEL', stream, unpack(some))
+    local to = math.min(from + 999, #entries)
+    redis.pcall('XACK', stream, 'agents', unpack(entries, from, to))
+    redis.pcall('XDEL', stream, unpack(entries, from, to))
   end
 end
 
@@ -49,7 +54,7 @@ local BUDGET = 8388608
 -- that the mesh made: somebody who adds an entry by hand may not give one (see `unmade`).
 local function identity(f, entry, word)
   local id = f.id
-  if id and id ~= '' and #id <= 128 and not string.find(id, '[^%w_.:~/%-]') then return id end
+  if id and #id <= 128 and string.find(id, '^[%w_.:~/%-]+$') then return id end
   return word .. '~' .. entry
 end
 

@@ -37,9 +37,6 @@ local function bury_task(id, r, reason, why, now, detail)
   notify_waiters(id, r, 'dead', why, now)
 end
 
--- Streams that this call has added to: they are there.
-local FILLED = {}
-
 -- Puts the task `id` with the record `r` (a table) at the tail of its stream: entry added, record queued. Where that
 -- key holds another type the task is buried, and nothing is returned.
 local function put_entry(id, r, now)
@@ -57,12 +54,11 @@ local function put_entry(id, r, now)
     end
   end
   local stream = lane_of(r)
-  local kind = FILLED[stream] or stream_kind(stream)
+  local kind = stream_kind(stream)
   if not kind then return bury_task(id, r, 'stream_unusable', 'the key of its stream holds another type', now) end
   if #args > 2 * WIDEST then return bury_task(id, r, 'record_unusable', 'its record has too many headers', now) end
   local entry = add_entry(stream, kind, r.capability, r.to, args, now)
   if not entry then return bury_task(id, r, 'stream_unusable', 'its stream takes no entry any more', now) end
-  FILLED[stream] = 'stream'
   if r.slots then
     redis.call('HSET', TAG .. 'task:' .. id, 'state', 'queued', 'entry', entry, 'slots', r.slots)
   else
