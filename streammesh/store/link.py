@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from hiredis import pack_command
@@ -22,6 +21,7 @@ __all__ = ["Link", "Reply", "ServerLinks", "as_bytes"]
 
 
 Reply = Any
+_Judge = Callable[[ResponseError], bool]
 
 #: Seconds by which a timeout comes late where something has blocked the event loop.
 LATE = 0.5
@@ -62,70 +62,57 @@ class Link:
     async def call(self, *args: Any, timeout: float = CALL_TIMEOUT) -> Reply:
         """Send one command and return its reply. Raises redis-py's errors untranslated; closes on a broken call, and
         when the server is no longer the one to ask."""
-        await self._turn(timeout)
-        try:
-            async with self._connected(args, timeout) as connection:
-                if self._servers.connections.genuine:
-                    await connection.send_packed_command(packed([args]), check_health=False)
-                else:
-                    await connection.send_command(*args, check_health=False)
-                return await connection.read_response(timeout=timeout)
-        finally:
-            self._lock.release()
+        return (await self._exchange([args], timeout, lambda _: True))[0]
 
     async def pipeline(self, commands: Sequence[Sequence[Any]], timeout: float = CALL_TIMEOUT) -> list[Reply]:
         """Send many reads in one write; a refused one leaves its ResponseError in its place, unless the refusal passes:
         then it is raised."""
-        await self._turn(timeout)
+        return await self._exchange(commands, timeout, passing)
+
+    async def _exchange(self, commands: Sequence[Sequence[Any]], timeout: float, raises: _Judge) -> list[Reply]:
+        """Wait until no other call uses the connection, then `_ask`. It waits as long as a call may take, since a
+        server that does not answer keeps them all waiting."""
+        if self._lock.locked():
+            async with asyncio.timeout(timeout):
+                await self._lock.acquire()
+        else:
+            await self._lock.acquire()
         try:
-            return await self._pipeline(commands, timeout)
+            return await self._ask(commands, timeout, raises)
         finally:
             self._lock.release()
 
-    async def _turn(self, timeout: float) -> None:
-        """Wait until no other call uses the connection: as long as a call may take, since a server that does not answer
-        keeps them all waiting."""
-        if not self._lock.locked():
-            await self._lock.acquire()
-            return
-        async with asyncio.timeout(timeout):
-            await self._lock.acquire()
-
-    async def _pipeline(self, commands: Sequence[Sequence[Any]], timeout: float) -> list[Reply]:
-        genuine = self._servers.connections.genuine
-        replies: list[Reply] = []
-        async with self._connected(commands[0], timeout) as connection:
-            if genuine:
-                await connection.send_packed_command(packed(commands), check_health=False)
-            for command in commands:
-                if not genuine:
-                    await connection.send_command(*command, check_health=False)
-                try:
-                    replies.append(await connection.read_response(timeout=timeout))
-                except ResponseError as error:
-                    replies.append(error)
-            for reply in replies:
-                if isinstance(reply, ResponseError) and passing(reply):
-                    raise reply
-        return replies
-
-    @asynccontextmanager
-    async def _connected(self, words: Sequence[Any], timeout: float) -> AsyncIterator[Any]:
-        """The connection for one call, open. It is closed after any error but a refusal."""
+    async def _ask(self, commands: Sequence[Sequence[Any]], timeout: float, raises: _Judge) -> list[Reply]:
+        """The replies to the commands; the first refusal that ``raises`` accepts is raised. The connection is opened
+        where it is not, and closed after any error but a refusal."""
         servers = self._servers
         servers.check()
         self.used = time.monotonic()
         if servers.primaries is not None:
-            await self._go_to(key_in(words), servers.primaries)
+            await self._go_to(key_in(commands[0]), servers.primaries)
         if self._connection is None:
             self._connection = servers.connections.asynchronous(self._name, self.server)
-        connection = self._connection
+        connection, genuine = self._connection, servers.connections.genuine
+        replies: list[Reply] = []
         try:
             async with asyncio.timeout(timeout):
                 if not connection.is_connected:
                     self.client_id, self.since = None, time.monotonic()
                     await connection.connect()
-                yield connection
+                if genuine:
+                    await connection.send_packed_command(packed(commands), check_health=False)
+                for command in commands:
+                    if not genuine:
+                        await connection.send_command(*command, check_health=False)
+                    try:
+                        # A real connection needs no second timer.
+                        replies.append(await connection.read_response(timeout=None if genuine else timeout))
+                    except ResponseError as error:
+                        replies.append(error)
+            for reply in replies:
+                if isinstance(reply, ResponseError) and raises(reply):
+                    raise reply
+            return replies
         except ResponseError as error:
             if outdated(error):
                 await self._leave(error)
