@@ -239,7 +239,7 @@ def _as_declared(function: Callable[..., Any], result: Any) -> Any:
     if type(result) not in (Decimal, dict, list, tuple) or _bare(function):
         return result
     try:
-        written = signature_of(function).return_annotation
+        written = _return_annotation(function)
     except (TypeError, ValueError):
         # Such as a class that is written in C.
         return result
@@ -247,6 +247,15 @@ def _as_declared(function: Callable[..., Any], result: Any) -> Any:
     if "float" not in (text := str(written)) and "int" not in text:
         return result
     return _with_numbers(result, annotation_of(function, written))
+
+
+def _return_annotation(function: Callable[..., Any]) -> Any:
+    """As its signature says; to make that takes longer than a small task. Raises TypeError, ValueError."""
+    if type(function) is FunctionType and function.__dict__.keys().isdisjoint(("__wrapped__", "__signature__")):
+        # Python 3.14 evaluates annotations when they are read, which may raise.
+        with suppress(Exception):
+            return function.__annotations__["return"]
+    return signature_of(function).return_annotation
 
 
 def _with_numbers(value: Any, annotation: Any) -> Any:

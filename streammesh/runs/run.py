@@ -299,9 +299,11 @@ class Run:
         ``at_most_once``. Raises StepFailed when the function raises.
         """
         check_uncalled("run.step", function)
-        check_options("run.step", function, args, kwargs.keys() & {"at_most_once", "retries"})
-        at_most_once = option_checks.switch(kwargs.pop("at_most_once", False), "at_most_once")
-        retries = option_checks.whole(kwargs.pop("retries", 0), "retries")
+        at_most_once, retries = False, 0
+        if kwargs:
+            check_options("run.step", function, args, kwargs.keys() & {"at_most_once", "retries"})
+            at_most_once = option_checks.switch(kwargs.pop("at_most_once", False), "at_most_once")
+            retries = option_checks.whole(kwargs.pop("retries", 0), "retries")
         name = truncated(str(getattr(function, "__name__", "step")), 64)
         try:
             shape = returned(function)

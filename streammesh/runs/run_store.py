@@ -73,7 +73,10 @@ class Commit:
     @property
     def weight(self) -> int:
         """Its approximate size in bytes."""
-        return len(self.value) + sum(map(len, self.records)) + sum(effect.size for effect in self.effects)
+        weight = len(self.value) + sum(map(len, self.records))
+        for effect in self.effects:
+            weight += effect.size
+        return weight
 
 
 class Journal:

@@ -410,7 +410,7 @@ def _kind(value: Any) -> str:
 
 
 def _check_depth(text: bytes, what: str, limit: int) -> None:
-    if text.count(b"[") + text.count(b"{") > limit and _depth(text, limit) > limit:
+    if len(text) > limit and text.count(b"[") + text.count(b"{") > limit and _depth(text, limit) > limit:
         raise InvalidPayload(f"the {what} is nested deeper than {limit} levels")
 
 

@@ -32,6 +32,7 @@ _WAYS: tuple[Mapping[str, bool], ...] = (
     {"by_alias": False, "round_trip": True},
 )
 _ARRAYS = (list, tuple, deque)
+_JSON = (str, int, dict, list, float, bool, type(None))
 _EMPTY = (None, MISSING, list, dict, set, tuple, frozenset, deque)
 #: In the text of an annotation: a value of any type, or a type variable.
 _ANYTHING = re.compile(r"\b(Any|object)\b|~")
@@ -221,6 +222,9 @@ def _check_whole(value: Any) -> None:
 
 def _fields_of(kind: Any) -> Mapping[str, Any] | None:
     """The fields of a model or dataclass, by name."""
+    if kind in _JSON:
+        # Most values; to ask a class for what it does not have is slow.
+        return None
     found = getattr(kind, "__pydantic_fields__", getattr(kind, "__dataclass_fields__", None))
     return found if isinstance(found, Mapping) else None
 

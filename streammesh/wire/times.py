@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 
 from streammesh.errors import InvalidPayload
 from streammesh.wire.option_checks import seconds, seconds_left
@@ -65,9 +66,15 @@ def iso_now() -> str:
 def iso(ms: float) -> str:
     """ms since 1970 as ISO-8601 UTC; a number that is no valid point in time stays as it is."""
     try:
-        return _zulu(datetime.fromtimestamp(ms / 1000, UTC))
+        second, rest = divmod(math.floor(ms), 1000)
+        return f"{_second(second)}.{rest:03}Z"
     except (ValueError, OverflowError, OSError):
         return str(ms)
+
+
+@lru_cache(maxsize=4)
+def _second(second: int) -> str:
+    return _zulu(datetime.fromtimestamp(second, UTC)).removesuffix(".000Z")
 
 
 def _zulu(point: datetime) -> str:

@@ -51,6 +51,10 @@ class Claim:
     #: Called when its outcome is in the server.
     on_settled: Callable[[], None] | None = field(default=None, repr=False)
 
+    def drop_callbacks(self) -> None:
+        """Its code has ended. Those for stopping it refer to this claim: the payload would wait for the collector."""
+        self.on_stop = self.on_give_up = _nothing
+
 
 @dataclass(slots=True, eq=False)
 class TaskClaim(Claim):

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from streammesh.agent.processing.claim import RunClaim
@@ -19,7 +19,7 @@ from streammesh.agent.processing.fatal_step_recorder import Witness
 from streammesh.errors import PayloadError
 from streammesh.functions.argument_copies import Tables, copied
 from streammesh.functions.give_way import give_way
-from streammesh.functions.guarded_call import Raised, call_function
+from streammesh.functions.guarded_call import Raised, call_function, on_loop
 from streammesh.functions.protected_tasks import listed, unlisted
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Reject
@@ -153,11 +153,14 @@ class LocalSteps:
         self._around = around
         #: Gives a function what lifespans yield, see `injected`.
         self._filled = filled
-        hops, _, trace = held.flow.partition(" ")
-        self._flow = Lineage.of({"correlation": execution.id, "hops": hops, "traceparent": trace}, execution.id, me)
         self._tables = Tables()
         #: The running steps that somebody waits for, by path.
         self.tasks: dict[str, asyncio.Task[None]] = {}
+
+    @cached_property
+    def _flow(self) -> Lineage:
+        hops, _, trace = self._held.flow.partition(" ")
+        return Lineage.of({"correlation": self._id, "hops": hops, "traceparent": trace}, self._id, self._me)
 
     def drop(self) -> None:
         """Stop the steps that nobody waits for any more: an async one is cancelled, a thread goes on."""
@@ -169,17 +172,27 @@ class LocalSteps:
         """Stop the steps that nobody waits for any more, and run the new ones. Those that have to wait for the next
         commit are returned: steps that may run at most once, and all where the workflow has the id of a child that does
         not exist yet."""
-        self.drop()
-        starts, self._execution.starts = self._execution.starts, []
-        unborn = bool(starts) and any(one.verb == "child" and "detached" in one.args for one in self._execution.effects)
-        await self.run([start for start in starts if not start.once and not unborn])
-        return [start for start in starts if start.once or unborn]
+        execution = self._execution
+        if execution.given_up:
+            self.drop()
+        starts, execution.starts = execution.starts, []
+        if execution.effects and any(one.verb == "child" and "detached" in one.args for one in execution.effects):
+            return starts
+        await self._begin([start for start in starts if not start.once])
+        return [start for start in starts if start.once]
 
-    async def run(self, starts: list[StepStart]) -> None:
-        """Begin these steps."""
-        since = time.monotonic()
+    async def resume(self, starts: list[StepStart], *, committed: bool) -> None:
+        """Begin the steps that `move` has returned, once all is ``committed``; else the next `move` gets them."""
+        wanted = [start for start in starts if start.path not in self._execution.given_up]
+        if committed:
+            await self._begin(wanted)
+        else:
+            self._execution.starts[:0] = wanted
+
+    async def _begin(self, starts: list[StepStart]) -> None:
+        since = 0.0
         for start in starts:
-            since = await give_way(since)
+            since = await give_way(since) if since else time.monotonic()
             step = unlisted(self._step(start))
             self.tasks[start.path] = step
             step.add_done_callback(partial(self._ended, start))
@@ -213,12 +226,11 @@ class LocalSteps:
             try:
                 if attempt:
                     await asyncio.sleep(min(LONGEST_WAIT, 0.1 * 2 ** min(attempt, 10)))
-                call = partial(self._call, start)
                 if self._around:
                     work = Work("step", start.name, run, attempt + 1)
-                    result = await self._around.call(work, call)
+                    result = await self._around.call(work, partial(self._call, start))
                 else:
-                    result = await call()
+                    result = await self._call(start)
                 self._execution.step_done(start, result=result, at=self._now())
                 break
             except (Exception, asyncio.CancelledError) as caught:
@@ -255,11 +267,14 @@ class LocalSteps:
         function = self._filled(function)
         if self._held.deaths:
             function = self._witness.watched(self._id, function)
-        work: Callable[[], Any] = partial(function, *args, **kwargs)
-        finish = partial(_replayed, start.function)
-        if inspect.iscoroutinefunction(function):
-            return await call_function(work, finish=finish)
-        return await self._threads.call(self._id, work, finish)
+        if not inspect.iscoroutinefunction(function):
+            work = partial(function, *args, **kwargs)
+            return await self._threads.call(self._id, work, partial(_replayed, start.function))
+
+        async def answer() -> Any:
+            return _replayed(start.function, await function(*args, **kwargs))
+
+        return await on_loop(answer)
 
 
 def _stop(step: asyncio.Task[None]) -> None:

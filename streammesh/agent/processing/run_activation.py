@@ -28,6 +28,7 @@ from streammesh.agent.processing.misfit_runs import Misfit, MisfitRuns
 from streammesh.agent.processing.server_clock import ServerClock
 from streammesh.agent.processing.slots import Slots
 from streammesh.agent.processing.suspects import Suspects
+from streammesh.agent.processing.timed_event import TimedEvent
 from streammesh.client.mesh import Mesh
 from streammesh.errors import (
     HistoryFull,
@@ -119,7 +120,7 @@ class RunActivation:
         self._execution = Execution(self._id, self._begin, self._report, self._workflow.written)
         self._execution.read = held.read
         self._execution.leaves_misfits = not held.final
-        self._moved = asyncio.Event()
+        self._moved = TimedEvent()
         #: The number of records so far, and the last of them, where it is short.
         self._nudges: deque[tuple[int, str | None]] = deque()
         self._steps = LocalSteps(
@@ -141,8 +142,6 @@ class RunActivation:
         self._warned = False
         #: Whether an operator has paused the run.
         self._paused = False
-        #: The error of the run, which is committed, on its way through the code around it.
-        self._failure: BaseException | None = None
         #: Bytes of room that this activation holds, where the journal is long; and of long records that it will read.
         self._weight = self._coming = 0
 
@@ -171,12 +170,7 @@ class RunActivation:
         more, now that the claim is `final`."""
         try:
             await self._load()
-            work = Work("run", self._held.capability, self._id, self._held.attempt, self._held.traceparent)
-            try:
-                await self._a.around.outside(work, self._told)
-            except BaseException as error:
-                if error is not self._failure:
-                    raise
+            await (self._live_within() if self._a.around else self._live())
         except Raised:
             # Code around the run failed, not the run: it begins anew.
             raise
@@ -235,13 +229,23 @@ class RunActivation:
                 f"reads it; keep @run.update({unread[id]!r}) for runs that have got one"
             )
 
-    async def _told(self) -> None:
-        """As `_live`, for the code around it, which sees the error of a run that has failed."""
-        await self._live()
-        execution = self._execution
-        if self._a.around and execution.done and execution.failure is not None and execution.ending()[0] == "failed":
-            self._failure = execution.failure
-            raise self._failure
+    async def _live_within(self) -> None:
+        """As `_live`, within the code around runs, which sees the error of a run that has failed."""
+        execution, held = self._execution, self._held
+        committed: BaseException | None = None
+
+        async def live() -> None:
+            nonlocal committed
+            await self._live()
+            if execution.done and execution.failure is not None and execution.ending()[0] == "failed":
+                committed = execution.failure
+                raise committed
+
+        try:
+            await self._a.around.outside(Work("run", held.capability, self._id, held.attempt, held.traceparent), live)
+        except BaseException as error:
+            if error is not committed:
+                raise
 
     async def _live(self) -> None:
         """Commit what the workflow asks for and feed it the answers, until nothing moves."""
@@ -255,21 +259,18 @@ class RunActivation:
                 return
             then, value = execution.ending() if execution.done else ("continue", "")
             self._check_length(then)
-            begun = await self._steps.move()
+            begun = await self._steps.move() if execution.starts or execution.given_up else []
             if execution.records or execution.effects or then != "continue" or peek:
                 word, heard = await self._commit(then, value)
                 whole = word == "ok"
                 if word == "fenced" or (word == "ok" and then != "continue"):
                     return
                 peek = False
-                begun = [start for start in begun if start.path not in execution.given_up]
-                if word == "ok":
-                    await self._steps.run(begun)
-                else:
-                    execution.starts[:0] = begun
+                if begun:
+                    await self._steps.resume(begun, committed=whole)
                 if heard:
                     continue
-            if await self._take_nudges():
+            if self._nudges and await self._take_nudges():
                 continue
             if execution.holds and not self._steps.tasks:
                 path, why = next(iter(execution.holds.items()))
@@ -295,7 +296,8 @@ class RunActivation:
                 if word not in ("more", "part"):
                     self._tell_unanswered()
                     return
-            await self._take_nudges()
+            if self._nudges:
+                await self._take_nudges()
             peek = self._missed()
             if peek and self._coming > SHORT:
                 # Hundreds of runs may get large results at once.
@@ -436,10 +438,12 @@ class RunActivation:
             await self._tell(tail)
             return word, True
         if then in ("continue", "park"):
-            self._watch_timers(effects)
-            await self._tell(tail)
-            await self._a.pieces.work(execution.committing(records))
-            if encoded:
+            if effects:
+                self._watch_timers(effects)
+            if tail:
+                await self._tell(tail)
+            if records:
+                await self._a.pieces.work(execution.committing(records))
                 self._last = encoded[-1][-KNOWN_BY:]
                 self._a.turns.end(self._held)
         elif then == "failed":
@@ -565,14 +569,7 @@ class RunActivation:
     async def _wait(self) -> bool:
         """Wait until something happens; False when the linger is over, and no step runs here."""
         linger = self._a.linger if self._a.slots.free > 0 else 0.005
-        try:
-            # Timers cost more than most steps.
-            async with contextlib.nullcontext() if self._steps.tasks else asyncio.timeout(linger):
-                await self._moved.wait()
-        except TimeoutError:
-            return False
-        self._moved.clear()
-        return True
+        return await self._moved.wait(None if self._steps.tasks else linger)
 
     def close(self) -> None:
         """Free everything in memory."""

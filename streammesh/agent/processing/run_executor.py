@@ -120,7 +120,7 @@ class RunExecutor:
             self._active.pop(held, None)
             if self._held.get(held.id) is held:
                 del self._held[held.id]
-            self.slots.release()
+            self.slots.ended(held)
             # Last: it may fail, such as in a process that may open no more files, and no slot may be lost.
             if activation is not None:
                 activation.close()

@@ -115,6 +115,7 @@ class Slots:
         """The code that worked on ``claim`` has ended: its slot is free. True when its attempt was over before."""
         self.release()
         self.behind.discard(claim)
+        claim.drop_callbacks()
         return claim.over
 
     async def unwound(self, stopped: Collection[Claim]) -> None:

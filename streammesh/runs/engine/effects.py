@@ -21,20 +21,23 @@ __all__ = [
 
 #: The most words of an effect that gives out chunks.
 _WORDS = 100
+_TEXTS = (str, bytes)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Effect:
     """An effect of a commit: a verb of `run_commit`, the path of the command, the verb's arguments."""
 
     verb: str
     path: str
     args: tuple[Any, ...] = ()
+    #: Its approximate size in bytes.
+    size: int = field(init=False, default=100)
 
-    @property
-    def size(self) -> int:
-        """Its approximate size in bytes."""
-        return 100 + sum(len(word) for word in self.args if isinstance(word, str | bytes))
+    def __post_init__(self) -> None:
+        for word in self.args:
+            if isinstance(word, _TEXTS):
+                self.size += len(word)
 
 
 def add(effects: list[Effect], effect: Effect) -> None:
