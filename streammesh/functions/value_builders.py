@@ -39,6 +39,7 @@ from uuid import UUID
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.annotations import hints_of, is_typed_dict, name_of
 from streammesh.functions.pydantic_builder import by_pydantic, is_pydantic
+from streammesh.functions.recursive_unions import memoized
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
@@ -129,6 +130,8 @@ class _Making:
 
     def __init__(self) -> None:
         self._begun: dict[Any, list[Build]] = {}
+        #: How often it has met a class once more.
+        self._again = 0
         self._inside: list[Any] = []
         self._unresolved: list[str] = []
 
@@ -179,6 +182,7 @@ class _Making:
 
     def _lazily(self, key: Any, annotation: Any) -> Shape:
         if key in self._begun:
+            self._again += 1
             cell = self._begun[key]
             return Shape(lambda value: cell[0](value))
         cell = self._begun[key] = []
@@ -228,6 +232,7 @@ class _Making:
     def _once(self, key: Any, make: Callable[[], Build]) -> Shape:
         """The shape of a class that may contain itself: inside, the shape refers to the one that is being made."""
         if key in self._begun:
+            self._again += 1
             cell = self._begun[key]
             return Shape(lambda value: cell[0](value))
         cell = self._begun[key] = []
@@ -300,6 +305,7 @@ class _Making:
         if rest and all(isinstance(arg, type) and is_pydantic(arg) for arg in rest) and len(rest) > 1:
             # pydantic knows best which of its models is meant.
             return Shape(by_pydantic(annotation))
+        before = self._again
         shapes = [(arg, self._shape(arg)) for arg in rest]
         if any(shape is None for _, shape in shapes):
             return None
@@ -318,7 +324,8 @@ class _Making:
                     misfits.append(f"no {name} ({misfit})")
             raise Misfit(f"it is {', '.join(misfits)}")
 
-        return Shape(build, plain=all(shape.plain for _, shape in known))
+        recursive = len(known) > 1 and self._again > before
+        return Shape(memoized(build) if recursive else build, plain=all(shape.plain for _, shape in known))
 
     @staticmethod
     def _one_of(annotation: Any, members: Mapping[bytes, Any], kind: type[Enum] | None) -> Shape:

@@ -11,6 +11,7 @@ import dataclasses
 import json
 import operator
 import re
+from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from copy import deepcopy
@@ -64,8 +65,9 @@ _ONE_KIND = bytes.maketrans(b"{}", b"[]")
 _NO_BRACKET = bytes(set(range(256)) - set(b"[]{}"))
 
 # Dataclasses pass through to `_written`: orjson leaves out fields that begin with an underscore,
-# and writes attributes that are no fields. Times pass through too, because orjson rounds an offset to minutes.
-_AS_GIVEN = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
+# and writes attributes that are no fields. Times pass through too, because orjson rounds an offset to minutes;
+# and subclasses, because it does not know the order of an OrderedDict.
+_AS_GIVEN = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_SUBCLASS
 _SORTED = _AS_GIVEN | orjson.OPT_SORT_KEYS
 _INFINITE = (float("inf"), float("-inf"))
 #: Each item of these types takes at least one byte: a value that is far too large is refused before it is copied.
@@ -130,6 +132,8 @@ def _fields_of(kind: Any) -> tuple[str, ...] | None:
 def _written(value: Any) -> Any:
     """``value`` converted one step towards JSON. Raises TypeError, which says what to use instead."""
     kind: Any = type(value)
+    if issubclass(kind, (dict, list, str, int)):
+        return _as_its_base(value)
     # A model or dataclass of pydantic; this needs no import of pydantic.
     serializer = getattr(kind, "__pydantic_serializer__", None)
     if serializer is not None:
@@ -183,6 +187,15 @@ def _written(value: Any) -> Any:
     if hasattr(kind, "__await__"):
         raise TypeError("it was not awaited")
     raise TypeError("use str, int, float, bool, None, list, dict, or a dataclass of such")
+
+
+def _as_its_base(value: Any) -> Any:
+    """An object of a subclass of dict, list, str or int, with all that it holds, whatever its own methods say."""
+    if isinstance(value, dict):
+        return dict(OrderedDict.items(value) if isinstance(value, OrderedDict) else dict.items(value))
+    if isinstance(value, list):
+        return list.copy(value)
+    return str.__str__(value) if isinstance(value, str) else int.__int__(value)
 
 
 def _moment(value: Any) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import MISSING
 from math import isfinite
 from typing import Any
@@ -196,6 +196,7 @@ def _changed(value: Any, again: Any, place: str) -> str:
     if isinstance(value, _ARRAYS) and isinstance(again, _ARRAYS) and len(value) == len(again):
         items = enumerate(zip(value, again, strict=True))
         return next((said for n, (one, other) in items if (said := _changed(one, other, f"{place}[{n}]"))), "")
+    _check_lasts(value, place)
     if _same(value, again):
         return ""
     if hasattr(kind, "get_secret_value"):
@@ -204,6 +205,12 @@ def _changed(value: Any, again: Any, place: str) -> str:
             "give the field a @field_serializer that returns .get_secret_value()"
         )
     return f"{place or 'it'} would arrive changed; mend how the model writes it, {_AS_SHOWN}"
+
+
+def _check_lasts(value: Any, place: str) -> None:
+    """Raise TypeError for an iterator, which pydantic makes of a field that is an Iterable: it gives its items once."""
+    if isinstance(value, Iterator):
+        raise TypeError(f"{place or 'it'} is an iterator, and would arrive empty; annotate it with list[…]")
 
 
 def _check_whole(value: Any) -> None:

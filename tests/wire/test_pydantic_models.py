@@ -5,6 +5,7 @@ reads others not at all.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from datetime import date
 from typing import Any
 
@@ -149,3 +150,11 @@ def test_a_model_in_a_field_of_any_type_is_json() -> None:
     assert codec.decode(codec.encode(Bag(of=Cage(holds=Animal(name="leo"))))) == {
         "of": {"holds": {"name": "leo"}, "others": []}
     }
+
+
+def test_a_field_that_gives_its_items_once_is_refused() -> None:
+    class Mail(pydantic.BaseModel):
+        to: Iterable[str]
+
+    with pytest.raises(InvalidPayload, match="to is an iterator, and would arrive empty"):
+        codec.encode(Mail(to=["ada"]))

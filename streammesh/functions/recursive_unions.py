@@ -1,0 +1,45 @@
+"""Unions of classes that hold that union again, as the nodes of a tree do. Each class that is tried builds the parts of
+the value: without a memory the time doubles with each level."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any
+
+from streammesh.functions.value_errors import Misfit
+
+__all__ = ["memoized"]
+
+#: The most characters of a misfit: it names those of all classes, and so would double as well.
+LONGEST = 600
+#: While the outermost union is built: (union, id of a part) -> the part, what was built of it, or why it does not fit.
+_known: ContextVar[dict[tuple[Any, int], tuple[Any, Any, str]] | None] = ContextVar("streammesh_unions", default=None)
+
+
+def memoized(build: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """``build``, which is called once for each array and object in a value."""
+
+    def once(value: Any) -> Any:
+        if type(value) not in (dict, list):
+            return build(value)
+        known = _known.get()
+        if known is None:
+            token = _known.set({})
+            try:
+                return build(value)
+            finally:
+                _known.reset(token)
+        key = build, id(value)
+        if key not in known:
+            try:
+                known[key] = value, build(value), ""
+            except Misfit as misfit:
+                said = str(misfit)
+                known[key] = value, None, said if len(said) <= LONGEST else f"{said[:LONGEST]}…"
+        _, built, why = known[key]
+        if why:
+            raise Misfit(why)
+        return built
+
+    return once

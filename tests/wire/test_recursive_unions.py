@@ -1,0 +1,47 @@
+"""A tree whose nodes are of several classes is built in a time that grows with its size."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import reduce
+from typing import Any, Literal
+
+import pytest
+
+from streammesh.functions.value_builders import shape_of
+from streammesh.functions.value_errors import Misfit
+from streammesh.wire import codec
+
+
+@dataclass
+class And:
+    left: And | Or | str
+    right: And | Or | str
+    kind: Literal["and"] = "and"
+
+
+@dataclass
+class Or:
+    left: And | Or | str
+    right: And | Or | str
+    kind: Literal["or"] = "or"
+
+
+def built(tree: Any) -> Any:
+    shape = shape_of(And | Or | str)
+    assert shape is not None
+    return shape.build(codec.decode(codec.encode(tree)))
+
+
+def chain(deepest: Any) -> Any:
+    return reduce(Or, "x" * 50, deepest)
+
+
+def test_a_deep_tree_is_built() -> None:
+    assert built(chain(And("a", "b"))) == chain(And("a", "b"))
+
+
+def test_a_deep_tree_with_a_wrong_leaf_is_refused_in_few_words() -> None:
+    with pytest.raises(Misfit, match="it is no And") as refused:
+        built(chain(7))
+    assert len(str(refused.value)) < 2000
