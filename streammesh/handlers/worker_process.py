@@ -8,7 +8,6 @@ this process ends with all processes that it started.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import contextvars
 import faulthandler
@@ -25,18 +24,16 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Coroutine, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from concurrent.futures.thread import _threads_queues
+from collections.abc import Awaitable, Mapping
 from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import FrameType, ModuleType
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO
 
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.declaration_checks import forgotten
-from streammesh.functions.guarded_call import UNWINDS, end_a_fork, looked_at, own_decimals, single_error
+from streammesh.functions.guarded_call import end_a_fork, looked_at, own_decimals, single_error
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
 from streammesh.functions.user_forks import not_in_forks
@@ -46,6 +43,7 @@ from streammesh.handlers.handler import Handler, declaring, place
 from streammesh.handlers.process_state import STANDING, Surroundings, busy_threads, many_files_open, standing
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.worker_context import Outlet, rebuilt
+from streammesh.handlers.worker_event_loop import run_on_loop
 from streammesh.handlers.yielded_parts import collect, collect_async
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, reason_text, traceback_text
@@ -238,48 +236,20 @@ def _call(handler: Handler, arguments: dict[str, Any], context: TaskContext | No
         arguments[handler.takes.context] = context
     if context is not None and handler.yields:
         if handler.asynchronous:
-            return _run(collect_async(handler, context, arguments))
+            return run_on_loop(collect_async(handler, context, arguments))
         return collect(handler, context, arguments)
     if inspect.iscoroutinefunction(function):
 
         async def main() -> Any:
             return await function(**arguments)
 
-        return _run(main())
+        return run_on_loop(main())
     result = function(**arguments)
-    return _run(_wait_for(result)) if inspect.isawaitable(result) else result
+    return run_on_loop(_wait_for(result)) if inspect.isawaitable(result) else result
 
 
 async def _wait_for(work: Awaitable[Any]) -> Any:
     return await work
-
-
-def _run(work: Coroutine[Any, Any, Any]) -> Any:
-    """As `asyncio.run`, which would also wait for every task and thread that the handler has left behind. They have a
-    moment to end; a thread that goes on after that is found by `busy_threads`."""
-    loop, threads = asyncio.new_event_loop(), ThreadPoolExecutor(thread_name_prefix="asyncio")
-    loop.set_default_executor(threads)
-    try:
-        asyncio.set_event_loop(loop)
-        return loop.run_until_complete(work)
-    finally:
-        loop.run_until_complete(_end_tasks())
-        asyncio.set_event_loop(None)
-        loop.close()
-        end = time.monotonic() + UNWINDS
-        for thread in threads._threads:
-            thread.join(max(0.0, end - time.monotonic()))
-            if thread.is_alive():
-                cast("dict[Any, Any]", _threads_queues).pop(thread, None)
-
-
-async def _end_tasks() -> None:
-    left = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in left:
-        task.cancel()
-    if left:
-        await asyncio.wait(left, timeout=UNWINDS)
-    await asyncio.wait({asyncio.create_task(asyncio.get_running_loop().shutdown_asyncgens())}, timeout=UNWINDS)
 
 
 def _raised(handler: Handler | None, error: BaseException, failures: int, elapsed: float) -> dict[str, Any]:
@@ -488,7 +458,7 @@ class _Desk:
         if not declared:
             outcome.pop("wait", None)
         self.tidy()
-        self.spoilt = outcome.get("name") == "MemoryError" or any(stream.closed for stream in self.streams[1:])
+        self.spoilt = outcome.get("name") == "MemoryError" or any(stream.closed for stream in self.streams)
         left = self.left(threads)
         if left:
             self.spoilt = True

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import gc
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -13,11 +15,13 @@ from typing import Any, ClassVar
 import pytest
 from pydantic import BaseModel, field_serializer
 
-from streammesh import Agent, Mesh, Message, Reject, Retry, TaskState
-from streammesh.errors import RemoteError, TaskDead
+from streammesh import Agent, Mesh, Message, Reject, Retry, TaskContext, TaskState
+from streammesh.agent.processing.attempt import Attempt
+from streammesh.errors import ConfigError, RemoteError, TaskDead
 from streammesh.testing.leaks import leaked_keys
 from streammesh.testing.until_idle import run_until_idle
 from tests.support.eventually import eventually
+from tests.support.serving import serving
 
 
 class Wordless(Exception):
@@ -162,3 +166,52 @@ async def test_what_is_no_json_is_no_result(mesh: Mesh, returned: Any) -> None:
     await run_until_idle(mesh, agent, timeout=5)
     with pytest.raises(TaskDead, match="the result is not JSON"):
         await task.result(1)
+
+
+async def test_an_option_that_may_be_meant_as_a_field_is_told_once(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture
+) -> None:
+    agent, name = Agent("store"), f"list-{mesh.namespace}"
+
+    @agent.capability(name)
+    async def listing(key: str = "*") -> str:
+        return key
+
+    async with serving(mesh, agent):
+        assert await mesh.call(name, {"key": "a"}, key="ada") == "a"
+        assert "the option key=" not in caplog.text
+        assert [await mesh.call(name, key="a") for _ in range(2)] == ["*", "*"]
+    assert caplog.text.count("the option key=") == 1
+
+
+async def test_an_attempt_is_freed_without_the_collector(mesh: Mesh) -> None:
+    agent = Agent("store")
+
+    @agent.capability("noop")
+    async def noop() -> None: ...
+
+    gc.disable()
+    try:
+        async with serving(mesh, agent):
+            await mesh.results(await mesh.enqueue_many("noop", [{}] * 50), timeout=20)
+            assert not [one for one in gc.get_objects() if type(one) is Attempt and one._shared.mesh is mesh]
+    finally:
+        gc.enable()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+async def test_a_fork_of_a_handler_cannot_emit(mesh: Mesh) -> None:
+    agent = Agent("store")
+
+    @agent.capability("forks")
+    def forks(ctx: TaskContext) -> int:
+        if child := os.fork():
+            return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        try:
+            ctx.emit("lost")
+        except ConfigError:
+            os._exit(7)
+        os._exit(0)
+
+    async with serving(mesh, agent):
+        assert await mesh.call("forks", timeout=20) == 7

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import logging
 import os
@@ -99,3 +100,15 @@ app.capability("where", isolation="process")(where)
 def leave_a_mark(path: object, *_: object) -> None:
     """Called by nobody here: as a function of RQ, or as its callback, which gets the job."""
     Path(getattr(path, "description", str(path))).touch()
+
+
+LOOPS: list[asyncio.AbstractEventLoop] = []
+TIMERS: list[asyncio.TimerHandle] = []
+
+
+async def counts_loops() -> list[int]:
+    """How many tasks and loops this process has had, and how many timers of earlier tasks are still set."""
+    left = sum(not timer.cancelled() for timer in TIMERS)
+    LOOPS.append(asyncio.get_running_loop())
+    TIMERS.append(LOOPS[-1].call_later(3600, print))
+    return [len(LOOPS), len(set(LOOPS)), left]

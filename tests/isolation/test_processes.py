@@ -19,7 +19,15 @@ from streammesh import Agent, Mesh
 from streammesh.errors import ConfigError, TaskCancelled, TaskDead
 from streammesh.testing.until_idle import run_until_idle
 from tests.isolation.conftest import AtWork, at_work
-from tests.isolation.slow import Busy, done_the_second_time, fails_until_three, leaves_an_end, unsettles, where
+from tests.isolation.slow import (
+    Busy,
+    counts_loops,
+    done_the_second_time,
+    fails_until_three,
+    leaves_an_end,
+    unsettles,
+    where,
+)
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
 from tests.support.serving import seen_ready, serving
@@ -367,3 +375,11 @@ def test_a_function_that_another_process_cannot_find_is_refused(isolation: str, 
 def test_a_memory_limit_that_cannot_be_meant_is_refused(memory: object, isolation: str, says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         Agent("confused").capability("a", isolation=isolation, memory=memory)(where)  # type: ignore[arg-type]
+
+
+async def test_tasks_of_a_process_have_one_loop_without_the_timers_of_earlier_ones(mesh: Mesh) -> None:
+    agent = Agent("here", slots=1)
+    agent.capability("counts", isolation="process")(counts_loops)
+    tasks = [await mesh.enqueue("counts") for _ in range(3)]
+    await run_until_idle(mesh, agent)
+    assert await mesh.results(tasks) == [[1, 1, 0], [2, 1, 0], [3, 1, 0]]

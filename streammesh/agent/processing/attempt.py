@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from typing import Any, cast
 
 from streammesh.agent.processing.chunk_writer import ChunkWriter
@@ -56,6 +56,8 @@ __all__ = ["Attempt", "Shared"]
 
 #: The longest wait, in seconds, until another attempt: some 300 years.
 LONGEST_WAIT = 10.0**10
+#: Options of a call that its entry shows, and that a caller may have meant as fields of the payload.
+_OPTIONS = frozenset(("key", "cost"))
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -218,6 +220,9 @@ class Attempt:
         claim, handler = self._claim, self._handler
         assert handler is not None
         arguments = claim.payload
+        for name in handler.takes.allowed & _OPTIONS:
+            if name in claim.fields and name not in arguments:
+                _warn_of_option(claim.capability, name)
         if handler.isolation == "inline":
             # Else the thread or the process of the handler does it: to build the arguments may run the user's code.
             try:
@@ -446,6 +451,16 @@ def _written(handler: Handler, result: Any) -> bytes:
         return written(handler.function, result)
     except PayloadError as error:
         raise Unfit(forgotten(result) or truncated(str(error)), "invalid_result") from None
+
+
+@cache
+def _warn_of_option(capability: str, name: str) -> None:
+    _log.warning(
+        "capability=%s got a task with the option %s=, and nothing for its parameter of that name; a field with such a "
+        "name is given in a dict, as in call(…, {…})",
+        capability,
+        name,
+    )
 
 
 def _keep(handler: Handler | None) -> int:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import deque
 from dataclasses import dataclass, field
 
 from streammesh.client.mesh import Mesh
-from streammesh.errors import MeshError
+from streammesh.errors import ConfigError, MeshError
 from streammesh.functions.protected_tasks import unlisted
 from streammesh.handlers.context import TaskContext, count_spent
 from streammesh.tasks.chunks import Given
@@ -46,7 +47,7 @@ class ChunkWriter:
     def __init__(self, mesh: Mesh, me: str) -> None:
         self._mesh = mesh
         self._me = me
-        self._loop = asyncio.get_running_loop()
+        self._loop, self._process = asyncio.get_running_loop(), os.getpid()
         #: Those of all attempts that have given out any, until they end.
         self._unsent: dict[TaskContext, _Unsent] = {}
         self._writer: asyncio.Task[None] | None = None
@@ -66,6 +67,11 @@ class ChunkWriter:
             else:
                 self._add(context, chunk)
             return
+        if os.getpid() != self._process:
+            raise ConfigError(
+                "ctx.emit is called in a process that the handler has started, from which no chunk reaches the agent; "
+                "pass the chunk to the handler, and emit it there"
+            )
         self._loop.call_soon_threadsafe(self._add, context, chunk)
         context.stride += len(chunk)
         if context.stride > STRIDE:
