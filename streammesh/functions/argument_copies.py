@@ -93,14 +93,15 @@ class Tables:
         copies = self._found.get(id(value), {})
         # Two numbers may be equal and of two types: nobody changes that alone, in one row of thousands.
         with suppress(Exception):
-            if copies and copies[id(value)][1] == value:
+            if copies and _equal(copies[id(value)][1], value):
                 return copies
         self._found.pop(id(value), None)
         return {}
 
     def keep(self, value: Any, copies: dict[int, tuple[Any, Any]]) -> None:
         """Remember all that was copied with ``value``, if it is plain data."""
-        if all(kind in _COLLECTIONS or is_record(kind) for kind in {type(one) for one, _ in copies.values()}):
+        kinds = {type(one) for one, _ in copies.values()}
+        if _copies_itself(type(value)) or all(kind in _COLLECTIONS or is_record(kind) for kind in kinds):
             if len(self._found) == TABLES:
                 del self._found[next(iter(self._found))]
             self._found[id(value)] = copies
@@ -298,7 +299,8 @@ class _Copies:
             while len(known) > before:
                 known.popitem()
             return value
-        if len(known) - before >= LARGE and len(self.kept) == kept and not self._within:
+        size = getattr(value, "size", 0) if _copies_itself(type(value)) else len(known) - before
+        if type(size) is int and size >= LARGE and len(self.kept) == kept and not self._within:
             copies = dict(islice(known.items(), before, None))
             # Else it has something in common with what only this call has.
             if self._met <= copies.keys():
@@ -316,6 +318,14 @@ class _Copies:
             return known[id(value)][1]
         if isinstance(value, _VALUES) or self._stays(value) or _ends(kind):
             return value
+        if _copies_itself(kind):
+            known[id(value)] = value, copy.deepcopy(value)
+            return known[id(value)][1]
+        return self._copy_parts(value, pure)
+
+    def _copy_parts(self, value: Any, pure: bool) -> Any:
+        """A copy of a collection, record or function that was not met before, part by part."""
+        kind, known = type(value), self._known
         made: Any
         if isinstance(value, dict):
             made = copy.copy(value)
@@ -422,6 +432,23 @@ def content_of(cell: CellType) -> Any:
 def _ends(kind: type) -> bool:
     """Whether its instances do something at their end: a copy would let it happen twice."""
     return isinstance(getattr(kind, "__del__", None), FunctionType)
+
+
+def _copies_itself(kind: type) -> bool:
+    """Whether it is an array or table, as of numpy and pandas, or an XML element: data that is not in attributes. An
+    array that stands for a file is none."""
+    if kind in _COLLECTIONS or not hasattr(kind, "__deepcopy__"):
+        return False
+    return (hasattr(kind, "__array__") and kind.__name__ != "memmap") or hasattr(kind, "iterfind")
+
+
+def _equal(one: Any, other: Any) -> bool:
+    """Also for arrays and tables, whose ``==`` answers item by item. May raise anything."""
+    if not _copies_itself(type(one)):
+        return bool(one == other)
+    if hasattr(one, "equals"):
+        return bool(one.equals(other))
+    return bool((one.shape, one.dtype, one.tobytes()) == (other.shape, other.dtype, other.tobytes()))
 
 
 def is_record(kind: type) -> bool:

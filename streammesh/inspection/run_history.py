@@ -15,6 +15,7 @@ from streammesh.auctions.bid import LONGEST_ID
 from streammesh.inspection.run_waits import Wait, asked_by_code, awaited, in_order
 from streammesh.runs.child_ids import child_id
 from streammesh.runs.engine.journal_records import is_told
+from streammesh.runs.engine.patches import OLD_WAY
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
 from streammesh.store.lenient_replies import legible, list_of, whole
@@ -157,24 +158,12 @@ def _told(id: str, records: Sequence[Mapping[str, Any]], head: RunRecord) -> lis
         elif what == "cancel":
             steps.append(Step("cancel", f"by {record['by']}", "", "received", began=at))
         elif what == "step":
-            failed = "error" in record
-            began = _when(times, record["after"])
-            steps.append(
-                Step(
-                    "step",
-                    record["name"],
-                    record["path"],
-                    "failed" if failed else "succeeded",
-                    value=record.get("result"),
-                    error=record.get("error", ""),
-                    began=began,
-                    ended=at,
-                )
-            )
+            steps.append(_local(record, _when(times, record["after"]), at))
         elif what == "begin" and record["path"] not in ended:
             steps.append(Step("step", record["name"], record["path"], "begun", began=_when(times, record["after"])))
         elif what == "patched":
-            steps.append(Step("patched", record["name"], "", "marked", began=_when(times, record["after"])))
+            state = "old way" if record["path"].startswith(OLD_WAY) else "marked"
+            steps.append(Step("patched", record["name"], "", state, began=_when(times, record["after"])))
         elif what in ("call", "hold", "timer", "child", "vote", "collect", "auction", "ask"):
             theirs = fork["of"] if fork and place < past and record["path"] not in again else ""
             its = fork.get("life", "") if fork and theirs else life
@@ -197,6 +186,13 @@ def _told(id: str, records: Sequence[Mapping[str, Any]], head: RunRecord) -> lis
                 )
             steps.append(_answered(of, record, answers.get(record["path"]), head, _when(times, record["after"])))
     return steps
+
+
+def _local(record: Mapping[str, Any], began: int | None, ended: int | None) -> Step:
+    """A local step that has ended."""
+    state, error = "failed" if "error" in record else "succeeded", record.get("error", "")
+    value = record.get("result")
+    return Step("step", record["name"], record["path"], state, value=value, error=error, began=began, ended=ended)
 
 
 def _signals(records: Sequence[Mapping[str, Any]], head: RunRecord) -> dict[int, str]:

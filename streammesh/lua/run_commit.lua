@@ -20,6 +20,7 @@
 --        redis   `after`, a digest of the writes, their number, then for each: number of words, the words (see
 --                user_redis_writes.py)
 --        unread  name of a signal -> how many of them the code has not read (JSON)
+--        rested  after how many notifications the code has come to rest, with all its commands on record
 --        detail  file and line, and the traceback, of what the run failed with
 --        ask     ms for which it is open (0: without end), who is meant, the question (JSON)
 --        auction its id, number of terms, the terms (see auction_open), then the bidders
@@ -226,10 +227,8 @@ local function effect(id, key, p, flow)
     redis.call('HSET', key, 'error_at', ARGV[a], 'error_detail', ARGV[a + 1])
   elseif verb == 'answer' then
     answer_update(id, ARGV[a], ARGV[a + 1], ARGV[a + 2], now)
-  elseif verb == 'status' then
-    redis.call('HSET', key, 'status', ARGV[a])
-  elseif verb == 'unread' then
-    redis.call('HSET', key, 'unread', ARGV[a])
+  elseif verb == 'status' or verb == 'unread' or verb == 'rested' then
+    redis.call('HSET', key, verb, ARGV[a])
   elseif verb == 'emit' then
     -- A replay gives again what stands behind the last command. A commit has all that was given out up to its last
     -- notification: what is numbered below the next one is known.
@@ -265,7 +264,7 @@ local function commit_item()
   local key = TAG .. 'run:' .. id
   local journal = TAG .. 'journal:' .. id
   local r = soft('HMGET', key, 'state', 'agent', 'attempt', 'commit', 'committed_at', 'entry', 'capability', 'version',
-    'paused', 'wedged') or {}
+    'paused', 'wedged', 'deaths') or {}
   if r[2] ~= me or r[3] ~= attempt then
     said = {'fenced'}
   elseif r[4] == attempt .. '.' .. commit then
@@ -302,7 +301,7 @@ local function commit_item()
       for _ = 1, effects do p = effect(id, key, p, flow) end
       local further = records > 0 or seen + #tail > (tonumber(r[5]) or 0) and (effects > 0 or word == 'park')
       -- It came further than any executor before; the first one finds no marks but its own.
-      if further and (attempt ~= '1' or r[10]) then
+      if further and (attempt ~= '1' or r[10] or r[11]) then
         redis.call('HDEL', key, 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried')
       end
       if records > 0 or effects > 0 or word ~= 'continue' then
@@ -342,7 +341,7 @@ local function commit_item()
           fail_updates(id, head, ' went on as new before it answered; ask again', unread, now)
           redis.call('DEL', journal, TAG .. 'large:' .. id)
           for j = h + 9, h + 8 + records do append_journal(id, ARGV[j]) end
-          redis.call('HDEL', key, 'signals_bytes', 'signals_full')
+          redis.call('HDEL', key, 'signals_bytes', 'signals_full', 'rested')
           redis.call('HINCRBY', key, 'generation', 1)
           -- Steps have the paths of earlier ones, and count their chunks from 0 again.
           if redis.call('EXISTS', TAG .. 'chunks:run ' .. id) == 1 then

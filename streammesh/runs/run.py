@@ -549,11 +549,10 @@ class Run:
         """True where the code may take its new branch: in runs that had not yet reached this place when the code was
         changed. A run gets the same answer for an ``id`` each time.
 
-        The journal decides: a run that has given no command yet and only waits for its first signal takes the new
-        branch.
+        A run that has given no command since, and has had no answer or signal at all, takes the new branch.
         """
         execution = self._execution
-        return execution.mark(check_id(id, "patch id"))
+        return execution.mark(check_id(id, "patch id"), passed=execution.passed)
 
     def set_status(self, **fields: Any) -> None:
         """Set fields that anybody can read without waking the run."""

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from types import FunctionType
 from typing import Any, cast
 
 from streammesh.errors import ConfigError, PayloadError
+from streammesh.functions.argument_copies import copied
 from streammesh.functions.declared import Callee, given
+from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.asyncio_waits import cancel_again
 from streammesh.runs.engine.effects import asked_again
-from streammesh.runs.engine.event_loop import RunLoop, RunTask
+from streammesh.runs.engine.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
@@ -25,6 +28,8 @@ __all__ = [
 ]
 
 _NOT_UNDONE = "what was done could not be undone as a whole"
+
+_log = logging.getLogger("streammesh.agent")
 
 
 class Saga:
@@ -50,8 +55,9 @@ class Saga:
         self.task = asyncio.current_task()
         #: The task that undoes it, once that has begun.
         self.undoing: asyncio.Task[Any] | None = None
-        #: Whether the block has ended, and whether its undos have run.
+        #: Whether the block has ended, and whether its undos have run; while they do, the error that is the cause.
         self.over = self.undone = False
+        self.cause: BaseException | None = None
         #: The ends of tasks that were called in the block and cancelled.
         self._ending: list[asyncio.Future[Any]] = []
 
@@ -74,9 +80,9 @@ class Saga:
         another function.
 
         ``saga.undo("refund", payment=p)`` and ``saga.undo(refund, payment=p)`` run a task of ``refund``, as `Run.call`
-        does. ``saga.undo(give_back, 5)`` runs a plain ``def`` of a module, which is given data, as a step. Any other
-        function belongs to the workflow: it is called, and what it returns is awaited. Raises ConfigError or
-        InvalidPayload at once where that could not work.
+        does. ``saga.undo(give_back, 5)`` runs a plain ``def`` of a module, which is given data, as a step. These get
+        their arguments as they are now. Any other function belongs to the workflow: it is called, and what it returns
+        is awaited. Raises ConfigError or InvalidPayload at once where that could not work.
 
         Where another task finishes a step after the block has failed, its undo runs at once. Raises ConfigError when
         the block has ended well: then nothing is undone any more.
@@ -89,11 +95,11 @@ class Saga:
             name = check_name(step, "capability")
             if len(args) > 1:
                 raise ConfigError(f"saga.undo({name!r}, …) takes one payload, or fields; it got {len(args)} payloads")
-            self._store(lambda: self._call(name, *args, **kwargs))
+            self._store(_as_now(self._call, name, args, kwargs))
             return
         if getattr(step, "__streammesh__", ()):
             given("capability", step, args, dict(kwargs), self._verb)
-            self._store(lambda: self._call(step, *args, **kwargs))
+            self._store(_as_now(self._call, step, args, kwargs))
             return
         later: Any = step
         if inspect.iscoroutine(later):
@@ -106,7 +112,7 @@ class Saga:
                 f'a {type(later).__name__}. Write saga.undo("refund", payment=p), or saga.undo(give_back, 5)'
             )
         if _is_step(later, (*args, *kwargs.values())):
-            self._store(lambda: self._step(later, *args, **kwargs))
+            self._store(_as_now(self._step, later, args, kwargs))
             return
         self._store(lambda: later(*args, **kwargs))
 
@@ -193,7 +199,7 @@ async def open_saga(
     except BaseException as cause:
         if asked_again(cause) is not None or (isinstance(cause, GeneratorExit) and not _closed_early(execution, saga)):
             raise
-        saga.undone = True
+        saga.undone, saga.cause = True, cause
         failures = await saga.through(isinstance(cause, asyncio.CancelledError))
         if failures and isinstance(cause, asyncio.CancelledError | GeneratorExit):
             # It is raised unchanged: its sender (`asyncio.timeout`, say) recognizes it by that.
@@ -205,7 +211,7 @@ async def open_saga(
             raise BaseExceptionGroup(_NOT_UNDONE, [cause, *failures]) from None
         raise
     finally:
-        saga.over = True
+        saga.over, saga.cause = True, None
         if not saga.undone:
             # Else other tasks may still finish a step of it.
             execution.sagas.remove(saga)
@@ -220,6 +226,30 @@ def _closed_early(execution: Execution, saga: Saga) -> bool:
         return False
     saga.task = asyncio.current_task()
     return execution.mark("undo-in-closed-generators")
+
+
+def _as_now(verb: Callable[..., Any], step: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
+    """``verb(step, …)`` for later, with the arguments as they are now: a loop may use one dict for all its steps."""
+    try:
+        text = codec.encode((args, kwargs))
+        kept = copied(_as_now, args, kwargs)[1:]
+    except (PayloadError, ConfigError):
+        # They are no data: the call says so.
+        return lambda: verb(step, *args, **kwargs)
+
+    def undo() -> Any:
+        with suppress(PayloadError):
+            if codec.encode((args, kwargs)) == text:
+                return verb(step, *args, **kwargs)
+        _log.warning(
+            "run=%s the arguments of the undo %s have changed since saga.undo(…), and it gets them as they were then; "
+            "for the last ones write saga.undo(lambda: run.call(…))",
+            cast(RunLoop, asyncio.get_running_loop()).run,
+            step if isinstance(step, str) else getattr(step, "__name__", "of a capability"),
+        )
+        return verb(step, *kept[0], **kept[1])
+
+    return undo
 
 
 def _is_step(function: Any, given: tuple[Any, ...]) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
+from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -251,3 +252,90 @@ async def test_a_value_that_cannot_be_written_again_is_taken_as_it_came(mesh: Me
         given = {"password": "x"}
         run = await mesh.start("order", first=given, signals=[("also", given)])
         assert await run.result(20) == ["x", "x"]
+
+
+def counting(price: Callable[[Run, int], int]) -> Callable[..., Any]:
+    async def order(run: Run) -> int:
+        total = 0
+        while item := await run.signal("item"):
+            total += price(run, item)
+        return total
+
+    return order
+
+
+@pytest.mark.parametrize("items", [[10], [10, 20]])
+async def test_a_patch_leaves_out_lines_that_a_run_has_passed_without_a_command(mesh: Mesh, items: list[int]) -> None:
+    signals = [("item", item) for item in items]
+    async with release(mesh, counting(lambda run, item: item)):
+        old = await mesh.start("order", signals=signals)
+        await reaches(old, "parked")
+    async with release(mesh, counting(lambda run, item: item * 2 if run.patched("dearer") else item)):
+        new = await mesh.start("order", signals=signals)
+        await reaches(new, "parked")
+        for run in (old, new):
+            await run.signal("item", 1)
+            await reaches(run, "parked")
+            await run.signal("item", 0)
+        assert await mesh.results([old, new], timeout=20) == [sum(items) + 1, 2 * sum(items) + 2]
+
+
+@pytest.mark.parametrize("undoes", [False, True])
+async def test_code_that_raises_in_lines_that_a_run_has_passed_does_not_fit(mesh: Mesh, undoes: bool) -> None:
+    def ordering(parts: int) -> Callable[..., Any]:
+        async def order(run: Run) -> int:
+            async with run.saga() as saga:
+                if undoes:
+                    saga.undo("refund")
+                return await counting(lambda run, item: item // parts)(run)
+
+        return order
+
+    async with release(mesh, ordering(1)):
+        run = await mesh.start("order", signals=[("item", 10)])
+        await reaches(run, "parked")
+    async with release(mesh, ordering(0)):
+        await run.signal("item", 0)
+        await reaches(run, "stuck")
+        assert "fails where an earlier execution went on: ZeroDivisionError" in (await run.head()).fields["error"]
+    async with release(mesh, ordering(1)):
+        await run.resume()
+        assert await run.result(20) == 10
+
+
+async def test_a_run_that_goes_on_as_new_has_passed_nothing(mesh: Mesh) -> None:
+    async def order(run: Run, first: bool = True) -> bool:
+        await run.signal("go")
+        if first:
+            await run.signal("again")
+            run.continue_as_new(first=False)
+        return run.patched("new")
+
+    async with release(mesh, order):
+        run = await mesh.start("order", signals=[("go", 1), ("go", 2)])
+        await reaches(run, "parked")
+        await run.signal("again")
+        assert await run.result(20) is True
+
+
+@pytest.mark.parametrize("forked", [False, True])
+@pytest.mark.parametrize(
+    "step", [lambda name: (name.upper,), lambda name: (Path(name).as_posix,), lambda name: (len, name)]
+)
+@pytest.mark.leaves_work
+async def test_steps_that_have_changed_places_do_not_fit(mesh: Mesh, step: Any, forked: bool) -> None:
+    def ordering(names: str) -> Callable[..., Any]:
+        async def order(run: Run) -> None:
+            for name in names:
+                await run.step(*step(name))
+            await run.signal("go", timeout=3600)
+
+        return order
+
+    async with release(mesh, ordering("ab")):
+        run = await mesh.start("order")
+        await reaches(run, "parked")
+    async with release(mesh, ordering("ba")):
+        run = await run.fork(from_step="timer.0") if forked else run
+        await run.signal("go")
+        await reaches(run, "stuck")

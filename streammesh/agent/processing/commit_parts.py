@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from streammesh.runs.engine.code_location import raised_at
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.execution import Execution
 from streammesh.wire import codec
+from streammesh.wire.error_text import traceback_text
 
-__all__ = ["next_part"]
+__all__ = ["next_part", "notes_for_head"]
 
 #: Bytes of records and effects that are committed together.
 PART = 8 * 1024 * 1024
@@ -38,3 +40,14 @@ def next_part(execution: Execution) -> tuple[list[dict[str, Any]], list[bytes], 
         execution.effects = [effect for effect in effects if effect.path in later]
         effects = [effect for effect in effects if effect.path not in later]
     return records, encoded, effects
+
+
+def notes_for_head(execution: Execution, then: str, *, alone: bool) -> list[Effect]:
+    """The effects by which a commit tells the head of the run where it has failed, or how far it has come where no
+    record says that: it parks, or has effects ``alone``."""
+    failure = execution.failure
+    if then == "failed" and failure is not None:
+        return [Effect("detail", "", (raised_at(failure), traceback_text(failure)))]
+    if execution.consumed and (then == "park" or (then == "continue" and alone)):
+        return [Effect("rested", "", (execution.consumed,))]
+    return []

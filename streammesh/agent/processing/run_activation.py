@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from streammesh.agent.processing.claim import RunClaim
-from streammesh.agent.processing.commit_parts import next_part
+from streammesh.agent.processing.commit_parts import next_part, notes_for_head
 from streammesh.agent.processing.fatal_step_recorder import Witness
 from streammesh.agent.processing.journal_memory_budget import JournalMemory
 from streammesh.agent.processing.local_steps import LocalSteps, Threads
@@ -41,7 +41,6 @@ from streammesh.errors import (
 from streammesh.functions.give_way import Pieces, give_way
 from streammesh.functions.guarded_call import Raised
 from streammesh.handlers.around import Around, Work
-from streammesh.runs.engine.code_location import raised_at
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import LONG, LONGEST, Unread, named, read_record
@@ -52,7 +51,7 @@ from streammesh.runs.updates import unread_updates
 from streammesh.runs.workflow import Workflow
 from streammesh.store.reply_listener import Answer
 from streammesh.wire import codec
-from streammesh.wire.error_text import error_text, exc_info, traceback_text
+from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.text_checks import is_text
 from streammesh.wire.times import iso
 
@@ -118,7 +117,7 @@ class RunActivation:
         self._id = held.id.removeprefix("run ")
         self._workflow = shared.workflows[held.capability]
         self._execution = Execution(self._id, self._begin, self._report, self._workflow.written)
-        self._execution.read = held.read
+        self._execution.read, self._execution.rested = held.read, held.rested
         self._execution.leaves_misfits = not held.final
         self._moved = TimedEvent()
         #: The number of records so far, and the last of them, where it is short.
@@ -316,7 +315,10 @@ class RunActivation:
         return next(iter(await self._mesh.journal.closed(self._id, "open", former)), "")
 
     def _tell_unanswered(self) -> None:
-        """Log updates that nobody answers, each once: somebody waits for them, and their names may be misspelt."""
+        """Log updates that nobody answers, and errors of tasks that nobody has awaited, each once: the run is parked,
+        and may wait in vain because of them."""
+        for name, error in self._execution.loop.unawaited():
+            self._report(f"is parked, and nothing has awaited a task that has failed [{name}]", error)
         for id, name in unread_updates(self._execution).items():
             if name not in self._execution.updates and (self._id, id) not in self._a.reported:
                 self._a.reported.append((self._id, id))
@@ -396,14 +398,10 @@ class RunActivation:
         records, encoded, effects = next_part(execution)
         if part := bool(execution.records):
             then, value = "continue", ""
-        failure = execution.failure if then == "failed" else None
-        written = effects
         if then == "again":
             # Not before the last thing that happened: the server's clock may have leapt since this agent asked for it.
             at = max(self._a.now_iso(), iso(execution.loop.now * 1000))
             encoded, value = [codec.encode_record(record) for record in next_life(execution, value, at)], ""
-        elif failure is not None:
-            written = [*effects, Effect("detail", "", (raised_at(failure), traceback_text(failure)))]
         self._number += 1
         commit = Commit(
             self._id,
@@ -414,7 +412,7 @@ class RunActivation:
             then,
             value,
             encoded,
-            written,
+            [*effects, *notes_for_head(execution, then, alone=bool(effects) and not records)],
             self._workflow.retention,
         )
         if then == "again" and commit.weight > HEAVIEST:
@@ -447,7 +445,7 @@ class RunActivation:
                 self._last = encoded[-1][-KNOWN_BY:]
                 self._a.turns.end(self._held)
         elif then == "failed":
-            _log.error("agent=%s run=%s failed: %s", self._a.me, self._id, value, exc_info=exc_info(failure))
+            _log.error("agent=%s run=%s failed: %s", self._a.me, self._id, value, exc_info=exc_info(execution.failure))
         return "part" if part else word, part or bool(tail) or any(record["what"] == "step" for record in records)
 
     def _watch_timers(self, effects: list[Effect]) -> None:

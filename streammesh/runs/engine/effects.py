@@ -77,6 +77,18 @@ class StepStart:
             if not variable.name.startswith("streammesh_"):
                 variable.set(value)
 
+    def record(self, result: Any, error: str | None, at: str) -> dict[str, Any]:
+        """The record of its outcome, at the time ``at`` where that is known."""
+        record: dict[str, Any] = {"what": "step", "path": self.path, "name": self.name, **self.given}
+        if error is not None:
+            record["error"] = error
+        else:
+            record["result"] = result
+        record["after"] = self.after
+        if at:
+            record["at"] = at
+        return record
+
 
 class ContinueAsNew(BaseException):
     """Ends this execution: the run goes on with a new input and an empty journal."""

@@ -18,11 +18,12 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, MutableMapping
 from types import CoroutineType
 from typing import Any, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 from zlib import crc32
 
 from streammesh.errors import WorkflowRunaway
 from streammesh.functions.protected_tasks import unlist
+from streammesh.runs.engine.asyncio_tasks import RunFuture, RunTask, Scope
 from streammesh.runs.engine.code_location import is_ours, maker, place
 from streammesh.runs.engine.coroutine_drop import drop
 from streammesh.runs.engine.gil_release import begin
@@ -32,7 +33,6 @@ from streammesh.runs.engine.timers import Timers
 
 __all__ = [
     "RunLoop",
-    "RunTask",
 ]
 
 
@@ -46,6 +46,8 @@ SETTLED, REPEATED = 1_000, 100
 UNWOUND = 1_000
 #: Up to this many tasks, the loop removes finished ones after each drive; with more, whenever their number has doubled.
 KEPT = 32
+#: So many failed tasks are named at most.
+NAMED = 3
 #: The longest timer, in seconds.
 LONGEST_TIMER = 10.0**9
 
@@ -66,54 +68,11 @@ def _swap_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any] | None) 
     return current
 
 
-class Scope:
-    """The source of names for the commands and tasks of one task: its ``path``, the place in the tree of tasks where it
-    was created ('' for the first), and how many commands of each name, and how many tasks, it has created so far."""
-
-    __slots__ = ("children", "given", "path")
-
-    def __init__(self, path: str) -> None:
-        self.path = path
-        self.children = 0
-        self.given: dict[str, int] = {}
-
-
 def _anyio_scope(handle: asyncio.Handle) -> int:
     """The id of the scope of anyio that cancels its tasks by this handle, in each turn until they have ended; 0 for any
     other handle."""
     callback: Any = handle._callback  # type: ignore[attr-defined]
     return id(callback.__self__) if getattr(callback, "__name__", "") == "_deliver_cancellation" else 0
-
-
-class RunTask(asyncio.Task[Any]):
-    """A task of a workflow."""
-
-    def __init__(
-        self, work: Coroutine[Any, Any, Any], loop: RunLoop, scope: Scope, number: int, name: str | None, context: Any
-    ) -> None:
-        self.scope = scope
-        self._number = number
-        super().__init__(work, loop=loop, name=name or f"{loop.run}/{scope.path}", context=context)
-
-    def __hash__(self) -> int:
-        return self._number
-
-    def __eq__(self, other: object) -> bool:
-        return self is other
-
-
-class RunFuture(asyncio.Future[Any]):
-    """A future with a number for a hash, like RunTask."""
-
-    def __init__(self, loop: RunLoop, number: int) -> None:
-        self._number = number
-        super().__init__(loop=loop)
-
-    def __hash__(self) -> int:
-        return self._number
-
-    def __eq__(self, other: object) -> bool:
-        return self is other
 
 
 class RunLoop(asyncio.AbstractEventLoop):
@@ -153,6 +112,8 @@ class RunLoop(asyncio.AbstractEventLoop):
         #: Unfinished tasks: the collector must not end a task that nobody else refers to.
         self._tasks: list[RunTask] = []
         self._most = KEPT
+        #: Tasks that have failed; one that nobody refers to reports its error itself.
+        self._failed: list[ref[RunTask]] = []
         #: Async generators that have begun; those that the collector found, at any time, wait for the end.
         self._generators: MutableMapping[AsyncGenerator[Any, Any], None] = {}
         self._found: list[AsyncGenerator[Any, Any]] = []
@@ -235,8 +196,10 @@ class RunLoop(asyncio.AbstractEventLoop):
                 until = time.monotonic() + SLICE
         ready.extend(put_off)
         if len(self._tasks) <= KEPT or len(self._tasks) > self._most:
-            self._tasks = [task for task in self._tasks if not task.done()]
-            self._most = max(KEPT, 2 * len(self._tasks))
+            going = [task for task in self._tasks if not task.done()]
+            if len(going) < len(self._tasks):
+                self._failed += [ref(task) for task in self._tasks if task.unawaited is not None]
+            self._tasks, self._most = going, max(KEPT, 2 * len(going))
 
     def _at_rest(self) -> bool:
         """Nothing is ready: wake the next task that has waited for that."""
@@ -365,7 +328,7 @@ class RunLoop(asyncio.AbstractEventLoop):
     def create_beside(self, work: Any, path: str) -> RunTask:
         """A task with a path of its own: where code gets one more of them, the paths of other tasks stay. A workflow
         that cancels all of its tasks does not meet it."""
-        task = RunTask(work, self, Scope(path), self.next_number(), None, None)
+        task = RunTask(work, self, Scope(path), self.next_number(), f"{self.run}/{path}", None)
         unlist(task)
         self._tasks.append(task)
         return task
@@ -382,7 +345,7 @@ class RunLoop(asyncio.AbstractEventLoop):
                 path = f"{scope.path}.{scope.children}" if scope.path else str(scope.children)
                 scope.children += 1
                 scope = Scope(path)
-        task = RunTask(work, self, scope, self.next_number(), name, context)
+        task = RunTask(work, self, scope, self.next_number(), name or f"{self.run}/{scope.path}", context)
         self._tasks.append(task)
         if self._closed:
             task._log_destroy_pending = False  # type: ignore[attr-defined]
@@ -465,6 +428,11 @@ class RunLoop(asyncio.AbstractEventLoop):
     def unfinished(self) -> list[asyncio.Task[Any]]:
         """Its tasks that have not ended, in the order in which they were made."""
         return [task for task in (*self._tasks, *self._others) if not task.done()]
+
+    def unawaited(self) -> list[tuple[str, BaseException]]:
+        """Name and error of the first tasks that have failed, and that the workflow keeps and has not awaited."""
+        tasks = (*(one() for one in self._failed), *self._tasks)
+        return [(one.get_name(), one.unawaited) for one in tasks if one and one.unawaited is not None][:NAMED]
 
     def in_hand(self) -> list[Any]:
         """The coroutines of the workflow's code that have not ended, each in a task, and its async generators."""

@@ -24,13 +24,15 @@ from streammesh.errors import InvalidPayload, NonDeterminism, PayloadError, Work
 from streammesh.functions.argument_copies import Tables, detached
 from streammesh.functions.guarded_call import Raised, looked_at
 from streammesh.runs.engine import asyncio_waits, journal_records
+from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.code_location import place
 from streammesh.runs.engine.effects import Effect, StepStart, add, asked_again
-from streammesh.runs.engine.event_loop import RunLoop, RunTask
+from streammesh.runs.engine.event_loop import RunLoop
 from streammesh.runs.engine.input_digest import difference, sketched
 from streammesh.runs.engine.journal_records import COMMANDS, error_of, error_of_step, is_told, named, read_record
 from streammesh.runs.engine.object_owners import Owners
 from streammesh.runs.engine.open_sagas import Undoing, unfinished, wind_up
+from streammesh.runs.engine.patches import OLD_WAY, Patches
 from streammesh.runs.engine.run_fork import ForkHistory, stopped
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.engine.timers import Timers
@@ -73,6 +75,8 @@ class Execution:
         #: How many records earlier executions may have read, and how many notifications are among them (-1: there was
         #: no earlier execution); whether the journal says which values did not fit their types (earlier ones do not).
         self.read, self._heard, self.typed = 0, -1, False
+        #: After how many notifications an earlier execution has surely come to rest, with all its commands on record.
+        self.rested = 0
         #: Whether a value that does not fit, and that no execution has read, is left to agents with other code.
         self.leaves_misfits = False
         self.records: list[dict[str, Any]] = []
@@ -105,7 +109,7 @@ class Execution:
         #: The run that seeds the random numbers of this one: its own id, or that of the run that it was forked from.
         self.seed = id
         self._fork: ForkHistory | None = None
-        self._patches: dict[str, bool] = {}
+        self._patches = Patches()
         self._broken: NonDeterminism | None = None
         self.doubts: dict[str, dict[str, Any]] = {}
         #: Whether the arguments of commands are compared. Not where nobody knows the run's id: it may be part of them.
@@ -277,6 +281,16 @@ class Execution:
                 self._end = self._ending()
             self.loop.unwind()
         self._check_given()
+        if self.passed:
+            self._check_passed()
+
+    def _check_passed(self) -> None:
+        """A bad release fails no run, and undoes none, in lines that the run has behind it."""
+        causes = [saga.cause for saga in self.sagas if saga.cause is not None]
+        undoes = causes and any(not one["path"].startswith(OLD_WAY) for one in self.records)
+        error = causes[0] if undoes else self.failure
+        if error is not None and not self.again:
+            self._break(f"the code fails where an earlier execution went on: {error_text(error)}")
 
     def _check_given(self) -> None:
         while self._expected and self._expected[0]["after"] <= self.consumed:
@@ -330,10 +344,12 @@ class Execution:
         self._given.add(path)
         if known is not None:
             same = known["what"] == what or (what == "begin" and known["what"] == "step")
-            if not same or known.get("name", name) != name or not self._same_child(path, known, journal):
+            was, now = known.get("run"), journal.get("run")
+            child = was == now or (self._fork and was and now and self._fork.same_child(path, was, now, self.id))
+            if not same or known.get("name", name) != name or not child:
                 to = f" {journal['run']}" if "run" in journal else ""
                 self._break(f"at path {path!r} the journal has {named(known)}, and the code gives {what} {name!r}{to}")
-            if differs := self._differs(path, known, journal):
+            if differs := self._differs(known, journal):
                 self._break(f"at path {path!r} the journal has {named(known)} with {differs}")
             if known["after"] != self.consumed:
                 self._break(
@@ -353,16 +369,10 @@ class Execution:
             self.effects.append(effect)
         return True
 
-    def _same_child(self, path: str, known: dict[str, Any], journal: dict[str, Any]) -> bool:
-        was, now = known.get("run"), journal.get("run")
-        return was == now or bool(self._fork and was and now and self._fork.same_child(path, was, now, self.id))
-
-    def _differs(self, path: str, known: dict[str, Any], journal: dict[str, Any]) -> str:
-        """The difference, in words, between the arguments on record and those that the code gives now; '' where they
-        fit. In a fork that took the command over, the record may hold the id of the other run."""
-        if not self.compares or (self._fork and self._fork.inherits(path)):
-            return ""
-        return difference(known, journal)
+    def _differs(self, known: dict[str, Any], journal: dict[str, Any]) -> str:
+        """The difference, in words, between the arguments on record and those that the code gives now, or ''."""
+        differs = difference(known, journal) if self.compares else ""
+        return "" if differs and self._fork and self._fork.excuses(known, journal) else differs
 
     def child(self, path: str, id: str) -> str:
         """The id of the child that the command at ``path`` began; in a fork it may be a child of the original run."""
@@ -385,23 +395,10 @@ class Execution:
             self._broken = journal_records.Unread(f"a value does not fit the code: {why}; {cure}{self._where()}")
             raise asyncio.CancelledError("no `except` of the workflow is to see that")
 
-    def mark(self, id: str) -> bool:
-        """Whether the patch ``id`` applies: it is recorded, or the journal has no more commands (then it is recorded
-        now). The answer never changes."""
+    def mark(self, id: str, *, passed: bool = False) -> bool:
+        """Whether the patch ``id`` applies, as in `Patches.applies`."""
         self.check_inside()
-        # No name of a command holds a slash. Earlier journals have a dot there.
-        path, before = f"patched/{id}", self.known.get(f"patched.{id}", {})
-        if before.get("what") == "patched":
-            path = before["path"]
-        if path not in self._patches:
-            if path not in self.known and (
-                self._settled > self.consumed or any(record["path"] not in self._given for record in self._expected)
-            ):
-                self._patches[path] = False
-            else:
-                self.command("patched", id, {}, None, path)
-                self._patches[path] = True
-        return self._patches[path]
+        return self._patches.applies(self, id, passed)
 
     async def outcome(self, path: str, drop: tuple[Any, ...] | None = None) -> Any:
         """Wait for the notification that answers ``path``; when the wait is cancelled, cancel the command."""
@@ -487,15 +484,7 @@ class Execution:
 
     def step_done(self, start: StepStart, result: Any = None, error: str | None = None, at: str = "") -> None:
         """The outcome of a local step, for the next commit."""
-        record: dict[str, Any] = {"what": "step", "path": start.path, "name": start.name, **start.given}
-        if error is not None:
-            record["error"] = error
-        else:
-            record["result"] = result
-        record["after"] = start.after
-        if at:
-            record["at"] = at
-        self.records.append(record)
+        self.records.append(start.record(result, error, at))
 
     async def signal(self, name: str) -> Any:
         """The next signal of that name: one that came before, or the next to come."""
@@ -508,6 +497,16 @@ class Execution:
         """Whether the workflow can give no more commands: it has ended, or its `finally` blocks run while it is
         unwound."""
         return self.done or self.loop.is_closed()
+
+    @property
+    def behind(self) -> bool:
+        """Whether the journal has commands that the code has not given yet."""
+        return self._settled > self.consumed or any(record["path"] not in self._given for record in self._expected)
+
+    @property
+    def passed(self) -> bool:
+        """Whether an earlier execution has gone on from here, though the journal may have no command of that."""
+        return bool(self.rested) and self.consumed <= self.rested
 
     @property
     def asked(self) -> int:

@@ -10,7 +10,8 @@ from contextlib import suppress
 from datetime import date
 from decimal import Decimal
 from pathlib import PurePath
-from typing import Any
+from types import BuiltinMethodType, MethodType
+from typing import Any, cast
 from uuid import UUID
 from zlib import crc32
 
@@ -23,6 +24,7 @@ __all__ = [
     "brief",
     "difference",
     "digested",
+    "fingerprint",
     "given",
     "given_to_child",
     "sketched",
@@ -39,6 +41,7 @@ _SIMPLE = frozenset((type(None), bool, float))
 _BIG = 1 << 53
 #: Values by which steps are told apart. Times and paths may differ from process to process, and harm nobody.
 _FIXED = (str, int, bytes, UUID, Decimal)
+_METHODS, _OWNERS = (MethodType, BuiltinMethodType), (*_FIXED, date, PurePath)
 
 
 def given(body: bytes, values: Mapping[str, Any]) -> dict[str, Any]:
@@ -80,6 +83,9 @@ def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mappin
     """For the record of a local step with this function and these arguments, which may be anything, of any size;
     nothing where there are none."""
     used = uses(function, _plain)
+    if not used and type(function) in _METHODS and isinstance(owner := cast(Any, function).__self__, _OWNERS):
+        # As in `path.read_text`: it is the first argument.
+        used = _digest(ascii(_sketch(owner, 0)).encode())
     said = {"uses": used} if used else {}
     if args or kwargs:
         # Not as JSON: this is done for each local step, also in a replay.
@@ -121,6 +127,11 @@ def difference(known: Mapping[str, Any], now: Mapping[str, Any]) -> str:
         f"{said}: it depends on something that is not in the journal, such as the order of a set, the clock, chance or "
         "the line numbers of a traceback; use sorted(…), run.now(), run.random(), run.uuid() or a step"
     )
+
+
+def fingerprint(record: Mapping[str, Any]) -> bytes:
+    """Equal for records of commands with the same arguments."""
+    return codec.encode_record([record.get(key) for key in (*_GIVEN, "uses")])
 
 
 def _digest(text: bytes) -> str:

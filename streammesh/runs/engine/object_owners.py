@@ -31,8 +31,9 @@ from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from streammesh.functions.argument_copies import content_of, is_record
+from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.code_location import is_ours, own_frames
-from streammesh.runs.engine.event_loop import RunLoop, RunTask
+from streammesh.runs.engine.event_loop import RunLoop
 
 __all__ = [
     "Owners",

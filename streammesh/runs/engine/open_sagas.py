@@ -8,7 +8,8 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, Protocol, cast
 
-from streammesh.runs.engine.event_loop import RunLoop, RunTask
+from streammesh.runs.engine.asyncio_tasks import RunTask
+from streammesh.runs.engine.event_loop import RunLoop
 
 __all__ = [
     "Undoing",
@@ -22,6 +23,8 @@ class Undoing(Protocol):
 
     task: asyncio.Task[Any] | None
     undoing: asyncio.Task[Any] | None
+    #: The error for which it is being undone.
+    cause: BaseException | None
 
     def encloses(self, path: str) -> bool: ...
 

@@ -21,6 +21,7 @@ from typing import Any
 
 from streammesh.errors import StepNotFound
 from streammesh.runs.engine.effects import Effect
+from streammesh.runs.engine.input_digest import fingerprint
 from streammesh.runs.engine.journal_records import COMMANDS, is_told
 from streammesh.wire import codec
 
@@ -108,14 +109,16 @@ class ForkHistory:
         first = records[0]
         past = records[1 : first["fork"]["records"]]
         self._commands = {record["path"] for record in past if record["what"] in COMMANDS}
+        self._arguments = {(one.get("name"), fingerprint(one)) for one in past if one["what"] in COMMANDS}
         self._answered = {record["of"] for record in past if "of" in record}
         self._clock = [(after, datetime.fromisoformat(at).timestamp()) for after, at in first["clock"]]
         self._reissued = any(record["what"] == "reissued" for record in records)
         self._open: dict[str, Effect] = {}
 
-    def inherits(self, path: str) -> bool:
-        """Whether the command at ``path`` was taken over."""
-        return path in self._commands
+    def excuses(self, known: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+        """Whether the command with the record ``known`` may have other arguments ``now``. One that was taken over may
+        hold the id or the input of the other run; but with the arguments of another one, they have changed places."""
+        return known["path"] in self._commands and (known.get("name"), fingerprint(now)) not in self._arguments
 
     def clock(self, consumed: int, now: float) -> float:
         """The time after ``consumed`` notifications; where it jumps to the time of the fork, open timers keep their

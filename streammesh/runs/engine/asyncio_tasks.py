@@ -1,0 +1,67 @@
+"""The asyncio tasks and futures of a workflow: their paths and hashes are the same in every process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+__all__ = ["RunFuture", "RunTask", "Scope"]
+
+
+class Scope:
+    """The source of names for the commands and tasks of one task: its ``path``, the place in the tree of tasks where it
+    was created ('' for the first), and how many commands of each name, and how many tasks, it has created so far."""
+
+    __slots__ = ("children", "given", "path")
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.children = 0
+        self.given: dict[str, int] = {}
+
+
+class RunTask(asyncio.Task[Any]):
+    """A task of a workflow."""
+
+    def __init__(
+        self,
+        work: Coroutine[Any, Any, Any],
+        loop: asyncio.AbstractEventLoop,
+        scope: Scope,
+        number: int,
+        name: str,
+        context: Any,
+    ) -> None:
+        self.scope = scope
+        self._number = number
+        super().__init__(work, loop=loop, name=name, context=context)
+
+    @property
+    def unawaited(self) -> BaseException | None:
+        """Its error, as long as nobody has asked for it."""
+        return self._exception if self._log_traceback else None
+
+    def cancel(self, msg: Any = None) -> bool:
+        """As usual; but where it has failed already, asyncio would forget to report that."""
+        return not self.done() and super().cancel(msg)
+
+    def __hash__(self) -> int:
+        return self._number
+
+    def __eq__(self, other: object) -> bool:
+        return self is other
+
+
+class RunFuture(asyncio.Future[Any]):
+    """A future with a number for a hash, like RunTask."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, number: int) -> None:
+        self._number = number
+        super().__init__(loop=loop)
+
+    def __hash__(self) -> int:
+        return self._number
+
+    def __eq__(self, other: object) -> bool:
+        return self is other

@@ -1,0 +1,96 @@
+"""A workflow goes on using what it has given to a step or an undo, and keeps tasks that it does not await."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+from xml.etree.ElementTree import Element
+
+import numpy as np
+import pytest
+
+from streammesh import Agent, Mesh, Run
+from streammesh.functions.argument_copies import LARGE, Tables, copied
+from streammesh.testing import run_until_idle
+from tests.guide.library import reaches
+from tests.support.eventually import eventually
+from tests.support.serving import serving
+
+
+def release_here(request: dict[str, int]) -> int:
+    return request["seat"]
+
+
+@pytest.mark.parametrize("way", ["name", "declared", "step"])
+async def test_an_undo_gets_its_arguments_as_they_were(mesh: Mesh, way: str, caplog: pytest.LogCaptureFixture) -> None:
+    agent = Agent("theatre")
+
+    @agent.capability("release")
+    async def release(request: dict[str, int]) -> int:
+        return request["seat"]
+
+    undos: dict[str, Any] = {"name": "release", "declared": release, "step": release_here}
+
+    @agent.workflow("book")
+    async def book(run: Run) -> None:
+        request: dict[str, int] = {}
+        async with run.saga() as saga:
+            for request["seat"] in (1, 2, 3):
+                saga.undo(undos[way], request=request)
+            raise ValueError("sold out")
+
+    run = await mesh.start("book")
+    await run_until_idle(mesh, agent)
+    assert [record["result"] for record in await run.history() if "result" in record] == [3, 2, 1]
+    assert caplog.text.count("have changed since saga.undo") == 2
+
+
+def change(numbers: Any, parts: dict[str, Element]) -> None:
+    numbers *= 2
+    parts["head"].set("signed", "yes")
+
+
+async def test_a_step_gets_copies_of_arrays_and_elements(mesh: Mesh) -> None:
+    agent = Agent("office")
+
+    @agent.workflow("file")
+    async def file(run: Run) -> list[Any]:
+        numbers, head = np.array([1, 3]), Element("head")
+        await run.step(change, numbers, {"head": head})
+        return [numbers.tolist(), head.attrib]
+
+    run = await mesh.start("file")
+    await run_until_idle(mesh, agent)
+    assert await run.result() == [[1, 3], {}]
+
+
+def test_steps_share_the_copy_of_a_large_array_until_it_changes() -> None:
+    numbers, tables = np.zeros(LARGE), Tables()
+
+    def copy() -> Any:
+        return copied(change, (numbers,), {}, tables=tables)[1][0]
+
+    first = copy()
+    assert copy() is first is not numbers
+    first[0] = 1
+    assert copy()[0] == 0
+
+
+@pytest.mark.parametrize("parks", [True, False])
+async def test_the_error_of_a_kept_task_is_logged(mesh: Mesh, parks: bool, caplog: pytest.LogCaptureFixture) -> None:
+    agent = Agent("office")
+
+    async def remind() -> None:
+        raise KeyError("no address")
+
+    @agent.workflow("wait")
+    async def wait(run: Run) -> None:
+        reminder = asyncio.create_task(remind())
+        await (run.signal("go") if parks else asyncio.sleep(0))
+        reminder.cancel()
+
+    async with serving(mesh, agent):
+        run = await mesh.start("wait")
+        await reaches(run, "parked" if parks else "succeeded")
+        await eventually(lambda: "KeyError: 'no address'" in caplog.text)
+        await run.terminate()
