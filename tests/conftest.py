@@ -32,6 +32,11 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         help="run the tests marked slow as well (they are left out by default), and all tests on every server",
     )
     parser.addoption(
+        "--quick",
+        action="store_true",
+        help=f"leave out the tests marked full, and all but {CASES} cases of each matrix",
+    )
+    parser.addoption(
         "--docker", action="store_true", help="run the tests that need a Docker engine (DOCKER_HOST) as well"
     )
     parser.addoption(
@@ -56,6 +61,8 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
 #: Fixtures whose parameter says where a test runs (on which server, with how many shards), not what it tries.
 SURROUNDINGS = ("each_server", "server", "mesh", "mesh_url")
+#: The cases of one test that a quick run takes.
+CASES = 8
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -65,8 +72,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     left_out = {item for item in items if any(item.get_closest_marker(kind) for kind in kinds)}
     if not (config.option.slow or config.option.cluster):
         left_out |= _elsewhere([item for item in items if item not in left_out])
+    if config.option.quick:
+        left_out |= {item for item in items if item.get_closest_marker("full")}
+        left_out |= _beyond_the_sample([item for item in items if item not in left_out])
     items[:] = [item for item in items if item not in left_out]
     config.hook.pytest_deselected(items=list(left_out))
+
+
+def _beyond_the_sample(items: list[pytest.Item]) -> set[pytest.Item]:
+    """All but CASES of each test, by a digest of their names: the first ones would all be of one row."""
+    functions: dict[str, list[pytest.Item]] = {}
+    for item in sorted(items, key=lambda item: crc32(item.nodeid.encode())):
+        if not item.get_closest_marker("every_case"):
+            functions.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    return {item for cases in functions.values() for item in cases[CASES:]}
 
 
 def _elsewhere(items: list[pytest.Item]) -> set[pytest.Item]:

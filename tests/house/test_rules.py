@@ -130,6 +130,7 @@ BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
+@pytest.mark.every_case
 def test_the_tree_keeps_the_rule(rule: Rule) -> None:
     assert rule(ROOT) == []
 

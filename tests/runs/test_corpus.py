@@ -34,6 +34,7 @@ def test_there_is_a_corpus_of_every_shape() -> None:
 
 
 @pytest.mark.parametrize("journal", JOURNALS, ids=lambda path: f"{path.parent.name}/{path.stem}")
+@pytest.mark.every_case
 def test_a_recorded_journal_still_replays(journal: Path) -> None:
     assert_replays(SHAPES[shape_of(journal)].function, journal, id="r1")
 

@@ -84,3 +84,23 @@ def test_slow_tests_are_left_out_unless_asked_for(pytester: pytest.Pytester) -> 
     pytester.runpytest(*options).assert_outcomes(passed=1, deselected=1)
     pytester.runpytest(*options, "--slow").assert_outcomes(passed=2)
     pytester.runpytest(*options, "-m", "slow").assert_outcomes(passed=1, deselected=1)
+
+
+def test_a_quick_run_takes_short_tests_and_a_sample_of_each_matrix(pytester: pytest.Pytester) -> None:
+    pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")
+    pytester.makeini("[pytest]\nmarkers =\n  full\n  every_case")
+    pytester.makepyfile("""
+        import pytest
+
+        @pytest.mark.full
+        def test_long(): pass
+
+        @pytest.mark.parametrize("n", range(20))
+        def test_matrix(n): pass
+
+        @pytest.mark.every_case
+        @pytest.mark.parametrize("n", range(100))
+        def test_rules(n): pass
+    """)
+    pytester.runpytest().assert_outcomes(passed=121)
+    pytester.runpytest("--quick").assert_outcomes(passed=108, deselected=13)
