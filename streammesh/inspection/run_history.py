@@ -188,7 +188,7 @@ def _told(id: str, records: Sequence[Mapping[str, Any]], head: RunRecord) -> lis
     return steps
 
 
-def _local(record: Mapping[str, Any], began: int | None, ended: int | None) -> Step:
+def _local(record: Mapping[str, Any], began: float | None, ended: float | None) -> Step:
     """A local step that has ended."""
     state, error = "failed" if "error" in record else "succeeded", record.get("error", "")
     value = record.get("result")

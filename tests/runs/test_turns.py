@@ -71,3 +71,28 @@ async def test_one_death_makes_no_suspect(url: str, namespace: str, monkeypatch:
     go = asyncio.Event()
     async with suspects(url, namespace, 1, begun, go):
         await eventually(lambda: len(begun) == 3)
+
+
+async def test_a_timer_beside_the_step_of_a_death_is_no_progress(mesh: Mesh) -> None:
+    agent, go = Agent("tries"), asyncio.Event()
+
+    async def convert() -> None:
+        await go.wait()
+
+    @agent.workflow("ticks")
+    async def ticks(run: Run) -> None:
+        step = asyncio.create_task(run.step(convert))
+        for _ in range(2):
+            await asyncio.wait([step], timeout=0.01)
+            await run.step(int)
+        run.set_status(ticked=True)
+        await step
+
+    run = await mesh.start("ticks")
+    await mesh.store.command("HSET", mesh.keys.run(run.id), "deaths", 1)
+    async with gated(mesh, agent, go):
+        await eventually(run.status)
+        assert (await run.head()).fields["deaths"] == "1"
+        go.set()
+        await run.result(10)
+        assert "deaths" not in (await run.head()).fields

@@ -42,12 +42,13 @@ def next_part(execution: Execution) -> tuple[list[dict[str, Any]], list[bytes], 
     return records, encoded, effects
 
 
-def notes_for_head(execution: Execution, then: str, *, alone: bool) -> list[Effect]:
+def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: bool) -> list[Effect]:
     """The effects by which a commit tells the head of the run where it has failed, or how far it has come where no
-    record says that: it parks, or has effects ``alone``."""
+    record says that: it parks, or has effects ``alone``; and that a step goes on that is ``suspected`` of a death."""
     failure = execution.failure
     if then == "failed" and failure is not None:
         return [Effect("detail", "", (raised_at(failure), traceback_text(failure)))]
+    notes = [Effect("suspect", "")] if suspected and then == "continue" else []
     if execution.consumed and (then == "park" or (then == "continue" and alone)):
-        return [Effect("rested", "", (execution.consumed,))]
-    return []
+        notes.append(Effect("rested", "", (execution.consumed,)))
+    return notes

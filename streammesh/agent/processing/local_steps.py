@@ -156,11 +156,26 @@ class LocalSteps:
         self._tables = Tables()
         #: The running steps that somebody waits for, by path.
         self.tasks: dict[str, asyncio.Task[None]] = {}
+        #: Paths of those that may have ended an earlier agent.
+        self._suspected: set[str] = set()
 
     @cached_property
     def _flow(self) -> Lineage:
         hops, _, trace = self._held.flow.partition(" ")
         return Lineage.of({"correlation": self._id, "hops": hops, "traceparent": trace}, self._id, self._me)
+
+    def suspect_open_ones(self) -> None:
+        """After the replay of a run whose agent died: one of its oldest steps without an outcome may be the cause."""
+        starts = self._execution.starts
+        self._suspected = {start.path for start in starts if start.after == starts[0].after}
+
+    def suspected(self, records: list[dict[str, Any]]) -> bool:
+        """Whether all of those go on, also by ``records``. Until one has ended, a timer that ticks beside them is no
+        progress."""
+        paths = self._suspected
+        if paths and (not paths <= self.tasks.keys() or any(record.get("path") in paths for record in records)):
+            paths.clear()
+        return bool(paths)
 
     def drop(self) -> None:
         """Stop the steps that nobody waits for any more: an async one is cancelled, a thread goes on."""

@@ -208,6 +208,8 @@ class RunActivation:
             await asyncio.sleep(min(LONGEST_PASS, 0.05 * 2 ** min(found.passed, 10)))
             raise (Unread if found.unread else NonDeterminism)(found.why)
         self._a.turns.limit(self._held)
+        if self._held.deaths:
+            self._steps.suspect_open_ones()
         await self._check_updates()
         # The agent that began the step may have received more before it died: the doubt is recorded, and journaled,
         # after all that.
@@ -402,6 +404,7 @@ class RunActivation:
             # Not before the last thing that happened: the server's clock may have leapt since this agent asked for it.
             at = max(self._a.now_iso(), iso(execution.loop.now * 1000))
             encoded, value = [codec.encode_record(record) for record in next_life(execution, value, at)], ""
+        suspected = self._steps.suspected(records)
         self._number += 1
         commit = Commit(
             self._id,
@@ -412,7 +415,7 @@ class RunActivation:
             then,
             value,
             encoded,
-            [*effects, *notes_for_head(execution, then, alone=bool(effects) and not records)],
+            [*effects, *notes_for_head(execution, then, alone=bool(effects) and not records, suspected=suspected)],
             self._workflow.retention,
         )
         if then == "again" and commit.weight > HEAVIEST:
@@ -443,7 +446,8 @@ class RunActivation:
             if records:
                 await self._a.pieces.work(execution.committing(records))
                 self._last = encoded[-1][-KNOWN_BY:]
-                self._a.turns.end(self._held)
+                if not suspected:
+                    self._a.turns.end(self._held)
         elif then == "failed":
             _log.error("agent=%s run=%s failed: %s", self._a.me, self._id, value, exc_info=exc_info(execution.failure))
         return "part" if part else word, part or bool(tail) or any(record["what"] == "step" for record in records)
