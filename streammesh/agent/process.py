@@ -64,6 +64,8 @@ class AgentProcess:
         self._work = work
         self._serving = serving
         self._stop = stop
+        #: Ends the thread that watches a drain, once there is one.
+        self._end_watch: Callable[[], None] = lambda: None
         _open_standard_files()
         #: Files that are closed when a handler has taken all others, so that the agent can hand back its work.
         self._spare = [os.open(os.devnull, os.O_RDONLY) for _ in range(SPARE)]
@@ -102,6 +104,7 @@ class AgentProcess:
             for number in DRAINING:
                 # The loop has taken them back.
                 signal.signal(number, self._on_signal)
+            self._end_watch()
             free()
             free_turns()
             self._free_files()
@@ -189,7 +192,7 @@ class AgentProcess:
             self._caught = number
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._drain)
-            forced_exit.watch(self._loop, self._grace, 128 + number)
+            self._end_watch = forced_exit.watch(self._loop, self._grace, 128 + number)
 
     def _drain(self) -> None:
         self._drained = True

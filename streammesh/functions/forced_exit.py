@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import atexit
 import faulthandler
+import gc
+import io
 import logging
 import os
 import signal
@@ -58,14 +60,15 @@ def threads() -> frozenset[threading.Thread]:
     return frozenset(one for one in threading.enumerate() if not one.daemon) - {threading.current_thread()}
 
 
-def watch(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> None:
+def watch(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> Callable[[], None]:
     """End the process with ``code`` when its loop stands still after ``grace`` seconds:
-    a handler blocks it, and it cannot drain."""
+    a handler blocks it, and it cannot drain. Returns a function to call when the loop is closed."""
+    over, turned = threading.Event(), threading.Event()
 
     def wait() -> None:
-        time.sleep(grace)
+        over.wait(grace)
         while not loop.is_closed():
-            turned = threading.Event()
+            turned.clear()
             with suppress(RuntimeError):
                 loop.call_soon_threadsafe(turned.set)
                 if not turned.wait(SILENT) and not loop.is_closed():
@@ -74,9 +77,17 @@ def watch(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> None:
                         "themselves"
                     )
                     _hard(code)
-            time.sleep(0.2)
+            over.wait(0.2)
 
-    threading.Thread(target=wait, name="watch the end", daemon=True).start()
+    def stop() -> None:
+        # A thread that holds the loop holds the application's modules: Python would not close their files.
+        over.set()
+        turned.set()
+        watching.join(LAST)
+
+    watching = threading.Thread(target=wait, name="watch the end", daemon=True)
+    watching.start()
+    return stop
 
 
 def held_for(lease: float) -> float:
@@ -295,6 +306,16 @@ def _children() -> list[Any]:
 _begun = threading.Event()
 
 
+def _flush_files() -> None:
+    """Write what open files hold back, as the usual end of a program does: tasks that have succeeded wrote it."""
+    gc.unfreeze()
+    for one in gc.get_objects():
+        if issubclass(type(one), (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
+            with suppress(Exception):
+                if one.writable():
+                    one.flush()
+
+
 def _hard(code: int, left: Sequence[str] = ()) -> None:
     """End the process now, after the functions that the application registered with `atexit`."""
     if left:
@@ -309,5 +330,6 @@ def _hard(code: int, left: Sequence[str] = ()) -> None:
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()
+    _flush_files()
     # If an error ended the program, exit code 1 says more than the agent's own.
     os._exit(1 if getattr(sys, "last_value", None) is not None else code)

@@ -283,6 +283,8 @@ class _Gatherer:
         batch = self._batch
         said = f"{batch.capability} took longer than {batch.timeout:.3g} s for {len(group.items)} tasks"
         _fail(group.items, Raised(TimeoutError(said)))
+        for item in group.items:
+            item.context.cancel_requested = True
         if group.work is not None:
             _give_up(group.work)
 

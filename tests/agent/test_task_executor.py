@@ -215,3 +215,35 @@ async def test_a_fork_of_a_handler_cannot_emit(mesh: Mesh) -> None:
 
     async with serving(mesh, agent):
         assert await mesh.call("forks", timeout=20) == 7
+
+
+@pytest.mark.leaves_work
+async def test_a_drain_hands_back_a_task_that_makes_a_rejection_of_its_cancellation(mesh: Mesh) -> None:
+    agent, begun = Agent("store", grace=0.01), asyncio.Event()
+
+    @agent.capability("download")
+    async def download() -> None:
+        try:
+            begun.set()
+            await asyncio.Event().wait()
+        except BaseException:
+            raise Reject("the download failed") from None
+
+    async with serving(mesh, agent):
+        task = await mesh.enqueue("download")
+        await begun.wait()
+    assert (await task.record()).state == "queued"
+
+
+async def test_a_batch_is_asked_to_stop_after_its_timeout(mesh: Mesh) -> None:
+    agent, seen = Agent("store"), list[TaskContext]()
+
+    @agent.batch("embed", size=1, timeout=0.05)
+    async def embed(items: list[dict[str, int]], contexts: list[TaskContext]) -> list[int]:
+        seen.extend(contexts)
+        return [await asyncio.Event().wait()]
+
+    async with serving(mesh, agent):
+        with pytest.raises(TaskDead, match="took longer"):
+            await mesh.call("embed", timeout=20)
+    assert seen[0].cancel_requested

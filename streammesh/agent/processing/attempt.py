@@ -269,6 +269,9 @@ class Attempt:
         """The outcome of an attempt whose code raised ``cause``, which may be a word to this agent."""
         word = single_error(cause)
         match word:
+            case task_control_exceptions.Reject() if self._claim.stopping == "release":
+                # An `except` for all errors may have made it of the cancellation.
+                return Release()
             case task_control_exceptions.Reject():
                 own = "" if type(word) is task_control_exceptions.Reject else type(word).__name__
                 return Reject(reason_text(getattr(word, "reason", word)), _keep(self._handler), own)
