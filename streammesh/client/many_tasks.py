@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 from typing import Any, NoReturn, TypedDict
 
 from streammesh.errors import ConfigError, InvalidPayload, MeshError, PayloadConflict, RunError, TaskError
+from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.protected_tasks import behind
 from streammesh.wire.option_checks import Priority, several
 
@@ -45,7 +46,7 @@ class ManyOptions(_Shared, total=False):
 
 def with_ids(inputs: Iterable[Any], ids: Iterable[str] | None) -> list[tuple[Any, str | None]]:
     """Each input with its id. Raises InvalidPayload where there is not one id for each."""
-    each = list(several(inputs, "inputs", error=InvalidPayload))
+    each = list(as_drawn(several(inputs, "inputs", error=InvalidPayload)))
     names = [None] * len(each) if ids is None else list(several(ids, "ids", error=InvalidPayload))
     if len(names) != len(each):
         raise InvalidPayload(f"{len(names)} ids are given for {len(each)} inputs; give one id for each")

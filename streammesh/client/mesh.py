@@ -16,6 +16,7 @@ from streammesh.auctions.bid import OPTIONS
 from streammesh.client.many_tasks import ManyOptions, MapOptions, Payloads, made_or_refused, results_of, with_ids
 from streammesh.client.services import Services
 from streammesh.errors import InvalidPayload, InvalidSchedule, MeshError, PayloadConflict, RunError, TaskError
+from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.callers_thread import draw
 from streammesh.functions.declared import Callee, RemoteFunction, given, given_many, name_of, options_or_fields
 from streammesh.inspection.listed_states import states_of
@@ -220,6 +221,7 @@ class Mesh(Services):
         whole(limit, "limit", least=1, error=InvalidPayload)
         name, built, own = given_many(capability, MapOptions.__annotations__)
         options = own | options
+        payloads = as_drawn(payloads)
         async for _, result in self.queue.map(name, payloads, limit=limit, ordered=ordered, ids=ids, **options):
             if raising and isinstance(result, TaskError):
                 raise result
@@ -450,7 +452,7 @@ class Mesh(Services):
         """Publish a message on a topic; returns its id. It is durable when the call returns, with or without
         subscribers; about 10,000 are kept.
 
-        ``id`` is an idempotency key: the same one again within a minute is no second message. With
+        ``id`` is an idempotency key: the same one on this topic within a minute is no second message. With
         ``require_subscriber`` it raises NoCapableAgent where there is neither a group nor a live subscriber. Raises the
         error of a flow limit that it reached.
         """

@@ -31,7 +31,7 @@ from types import (
     ModuleType,
     SimpleNamespace,
 )
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol, TypeVar, cast
 from uuid import UUID
 from weakref import getweakrefcount
 
@@ -40,12 +40,16 @@ from streammesh.errors import ConfigError
 __all__ = [
     "Owners",
     "Tables",
+    "as_drawn",
     "content_of",
     "copied",
     "detached",
     "is_record",
+    "snapshot",
 ]
 
+
+_Value = TypeVar("_Value")
 
 #: Types whose values cannot be changed.
 _FIXED = frozenset((type(None), bool, int, float, str, bytes))
@@ -128,6 +132,18 @@ def copied(
     """The call that `detached` has returned, copied for one more attempt: none sees the changes of an earlier one. The
     objects whose ids are in ``kept`` are passed as they are."""
     return detached(function, args, kwargs, _Attempt, kept=kept, tables=tables)[:3]
+
+
+def snapshot(value: _Value) -> _Value:
+    """A copy of ``value`` for later use, as far as one can be made."""
+    if type(value) is dict and _FIXED.issuperset(map(type, cast(Any, value).values())):
+        return copy.copy(value)
+    return cast(_Value, _Copies(_Attempt, "", (), Tables()).whole(value))
+
+
+def as_drawn(items: Iterable[_Value]) -> Iterable[_Value]:
+    """Each item as it is when it comes, for a reader that reads ahead: a generator may fill one list many times."""
+    return items if isinstance(items, list | tuple) else map(snapshot, items)
 
 
 def detached(

@@ -22,9 +22,9 @@ end
 local f = fields(args)
 local where, name = string.match(ARGV[1], '^(%a+) ?(.*)$')
 -- A call that is repeated because its reply was lost must not make a second message. The story of a flow tells whether
--- the message that begins it was sent; on a topic the id may be the sender's own, and that of other things as well.
+-- the message that begins it was sent; on a topic the id may be the sender's own, and that on other topics as well.
 local begins = f.id and f.id == f.correlation and where ~= 'topic'
-local sent = f.id and TAG .. (begins and 'flow:' or 'sent:') .. f.id
+local sent = f.id and TAG .. (begins and 'flow:' or 'sent:') .. (where == 'topic' and name .. '/' or '') .. f.id
 if sent and redis.call('EXISTS', sent) == 1 then return 'ok' end
 local stream = TAG .. (where == 'agent' and 'mail:' .. name or where == 'topic' and 'topic:' .. name or 'broadcast')
 if where == 'agent' and redis.call('EXISTS', TAG .. 'agent:' .. name) == 0 then return 'missing' end

@@ -5,7 +5,7 @@
 -- ARGV 1 new id  2 workflow  3 version  4 generation ('' for none)  5 the run that it is forked of  6 the path from
 --      which it runs anew
 --      7 its first record (JSON) up to where the time of the fork goes, and its life  8 number of records that follow
---      9.. these (JSON), then names and values of its headers
+--      9.. these (JSON), then pairs for its head: `input`, a digest, where it has one of its own, and its headers
 -- Returns 'ok' | 'attached <state>' (this fork was made before) | 'conflict <state>' (there is another run of that id)
 -- Called by runs.run_store.Journal.fork
 local now = clock()
@@ -15,9 +15,10 @@ local key = TAG .. 'run:' .. id
 if not stream_kind(runs_of(ARGV[2], ARGV[3])) then
   return redis.error_reply('WRONGTYPE the wake-ups of its workflow are not a stream')
 end
-local known = redis.call('HMGET', key, 'state', 'forked_of', 'forked_from')
+local known = redis.call('HMGET', key, 'state', 'forked_of', 'forked_from', 'input')
 if known[1] then
-  local same = known[2] == ARGV[5] and known[3] == ARGV[6]
+  local pair = 9 + tonumber(ARGV[8])
+  local same = known[2] == ARGV[5] and known[3] == ARGV[6] and known[4] == (ARGV[pair] == 'input' and ARGV[pair + 1])
   return (same and 'attached ' or 'conflict ') .. known[1]
 end
 redis.call('HSET', key, 'state', 'queued', 'capability', ARGV[2], 'version', ARGV[3], 'started_at', at,

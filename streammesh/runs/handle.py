@@ -69,8 +69,8 @@ class RunHandle(Generic[R]):
         return await self._journal.history(self.id)
 
     async def signal(self, name: str, payload: Any = None, *, id: str = "") -> str:
-        """Send a signal; with an ``id`` it is accepted once. Returns 'ok', 'duplicate' or 'closed'. Raises RunNotFound,
-        HistoryFull."""
+        """Send a signal; with an ``id`` it is accepted once, and no signal of another name with that id. Returns 'ok',
+        'duplicate' or 'closed'. Raises RunNotFound, HistoryFull."""
         return await self._journal.deliver(self.id, "signal", name, payload, id)
 
     async def update(

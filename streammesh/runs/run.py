@@ -23,6 +23,7 @@ from typing import Any, Literal, NoReturn, ParamSpec, TypeVar, Unpack, cast, ove
 
 from streammesh.auctions.bid import LONGEST_ID, terms_of
 from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, StepFailed
+from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.declaration_checks import check_options, check_uncalled
 from streammesh.functions.declared import Callee, given, given_many
 from streammesh.functions.signature import returned
@@ -184,7 +185,7 @@ class Run:
 
         The first failure cancels all open tasks and is raised.
         """
-        listed = list(items)
+        listed = list(as_drawn(items))
         if len(listed) > LONGEST:
             raise HistoryFull(
                 f"run.map over {len(listed)} items is too long for one journal, which holds {LONGEST} steps; share "

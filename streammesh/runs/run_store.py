@@ -226,6 +226,7 @@ class Journal:
             [self._keys.prefix(self._keys.shard_of(id))],
             [id, start["workflow"], start["version"], start.get("generation", ""), of, path, first, len(places)]
             + [texts[place] for place in places]
+            + ([] if input is None else ["input", codec.digest(codec.encode(input, sort=True))])
             + headers,
         )
         if word.startswith("conflict"):

@@ -11,7 +11,7 @@ from types import FunctionType
 from typing import Any, cast
 
 from streammesh.errors import ConfigError, PayloadError
-from streammesh.functions.argument_copies import copied
+from streammesh.functions.argument_copies import snapshot
 from streammesh.functions.declared import Callee, given
 from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.asyncio_waits import cancel_again
@@ -232,10 +232,10 @@ def _as_now(verb: Callable[..., Any], step: Any, args: tuple[Any, ...], kwargs: 
     """``verb(step, …)`` for later, with the arguments as they are now: a loop may use one dict for all its steps."""
     try:
         text = codec.encode((args, kwargs))
-        kept = copied(_as_now, args, kwargs)[1:]
-    except (PayloadError, ConfigError):
+    except PayloadError:
         # They are no data: the call says so.
         return lambda: verb(step, *args, **kwargs)
+    kept = snapshot((args, kwargs))
 
     def undo() -> Any:
         with suppress(PayloadError):

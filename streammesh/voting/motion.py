@@ -184,9 +184,10 @@ class Motion:
         return codec.encode_record(paper, "vote")
 
     def _spec(self, barred: Sequence[str]) -> str:
-        """A digest of the question and its rules: another vote cannot have the same id."""
+        """A digest of the question, its payload and its rules: another vote cannot have the same id."""
         rules = [self.question, *self.options, self.method, self.need, self.of, self.basis, self.tie, self.about]
-        return sha256(codec.encode([*rules, self.veto, self.topic, *barred])).hexdigest()[:16]
+        about = [] if self.payload is None else [codec.digest(codec.encode(self.payload, sort=True))]
+        return sha256(codec.encode([*rules, self.veto, self.topic, *barred, *about])).hexdigest()[:16]
 
 
 def _options(question: str, options: Iterable[str]) -> tuple[str, ...]:

@@ -19,7 +19,7 @@ the same words.
     {mesh}:meta                    HASH    layout, shards, tags, created_at, epoch (the last one given out)
     {mesh}:tasks:<capability>      STREAM  group `agents`: unfinished tasks; lanes `:high` and `:low` when used
     {mesh}:confirmed               STRING  written before a client waits for replicas or disks; TTL a minute
-    {mesh}:sent:<message>          STRING  a message that was sent on a topic, or by a handler; TTL a minute
+    {mesh}:sent:<message>          STRING  a message sent by a handler, or on a topic (topic/id); TTL a minute
     {mesh}:inbox:<agent>           STREAM  group `agents`: tasks for one agent
     {mesh}:mail:<agent>            STREAM  group `agents`: messages for one agent; read also when all its slots are busy
     {mesh}:task:<id>               HASH    the record of a task; TTL once it is finished

@@ -256,7 +256,7 @@ async def test_publishing_to_nobody_is_refused_where_somebody_is_required(mesh: 
 async def test_the_same_id_is_the_same_message_for_a_minute(mesh: Mesh) -> None:
     assert {await mesh.publish("news", 1, id="order-17") for _ in range(3)} == {"order-17"}
     assert await mesh.store.command("XLEN", mesh.keys.topic("news")) == 1
-    assert 0 < await mesh.store.command("PTTL", f"{mesh.keys.prefix()}sent:order-17") <= 60_000
+    assert 0 < await mesh.store.command("PTTL", f"{mesh.keys.prefix()}sent:news/order-17") <= 60_000
 
 
 async def test_what_the_body_sends_belongs_to_the_flow(mesh: Mesh) -> None:

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
 from streammesh import Agent, Mesh, Run, TaskContext, errors, new_flow
-from streammesh.errors import ConfigError, InvalidPayload, PayloadConflict, RunFailed
+from streammesh.errors import ConfigError, InvalidPayload, PayloadConflict, RunConflict, RunFailed, VoteConflict
 from streammesh.inspection.run_explain import RunExplainer
 from streammesh.testing.until_idle import working
+from tests.support.serving import seen_ready, serving
 from tests.wire.test_options import records
 
 
@@ -244,3 +245,57 @@ async def test_ids_that_are_left_over_are_told_and_endless_ones_are_fine(mesh: M
         await mesh.enqueue_many("x", iter([{}]), ids=["c1", "c2"])
     tasks = await mesh.enqueue_many("x", [{}, {}], ids=(f"d{n}" for n in itertools.count()))
     assert [task.id for task in tasks if not isinstance(task, PayloadConflict)] == ["d0", "d1"]
+
+
+def chunks() -> Iterator[dict[str, list[int]]]:
+    rows: list[int] = []
+    for row in range(3):
+        rows.append(row)
+        yield {"rows": rows}
+        rows.clear()
+
+
+async def test_a_generator_may_fill_one_list_again_and_again(mesh: Mesh) -> None:
+    agent = Agent("loader")
+
+    @agent.capability("load")
+    async def load(rows: list[int]) -> list[int]:
+        return rows
+
+    @agent.workflow("load")
+    async def loading(run: Run, rows: list[int] | None = None) -> list[Any]:
+        return await run.map("load", chunks()) if rows is None else rows
+
+    async with serving(mesh, agent):
+        runs: list[Any] = await mesh.start_many("load", chunks())
+        assert await mesh.results(runs, timeout=20) == [[0], [1], [2]]
+        assert [rows async for rows in mesh.map("load", chunks())] == [[0], [1], [2]]
+        assert await (await mesh.start("load")).result(20) == [[0], [1], [2]]
+
+
+async def test_the_id_of_a_message_is_one_of_its_topic(mesh: Mesh) -> None:
+    for topic in ("created", "paid", "paid"):
+        await mesh.publish(topic, id="order-7")
+    assert await mesh.store.command("XLEN", mesh.keys.topic("paid")) == 1
+
+
+async def test_a_known_id_with_another_input_is_a_conflict_for_forks_and_votes(mesh: Mesh) -> None:
+    agent = Agent("judge")
+    agent.votes("taste")(lambda ballot: "yes")
+
+    @agent.workflow("count")
+    async def count(run: Run, n: int) -> int:
+        return await run.step(int, n)
+
+    async with serving(mesh, agent):
+        run = await mesh.start("count", n=0)
+        await run.result(20)
+        await seen_ready(mesh, agent)
+        for _ in range(2):
+            assert await (await run.fork("int.0", id="f", input={"n": 1})).result(20) == 1
+            await mesh.vote("Good?", ["yes", "no"], topic="taste", id="v", payload=1)
+        for other in ({"n": 2}, None):
+            with pytest.raises(RunConflict):
+                await run.fork("int.0", id="f", input=other)
+        with pytest.raises(VoteConflict):
+            await mesh.vote("Good?", ["yes", "no"], topic="taste", id="v", payload=2)
