@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from streammesh.cli.known_names import KnownName, kind_of
+from streammesh.cli.name_completion import KnownName, kind_of
 from streammesh.cli.output import Output
 from streammesh.wire.printable import to_stderr
 

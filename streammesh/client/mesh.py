@@ -19,7 +19,7 @@ from streammesh.errors import InvalidPayload, InvalidSchedule, MeshError, Payloa
 from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.callers_thread import draw
 from streammesh.functions.declared import Callee, RemoteFunction, given, given_many, name_of, options_or_fields
-from streammesh.inspection.listed_states import states_of
+from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.task_listing import TaskListing
 from streammesh.messaging.topics import Subscription
 from streammesh.registry.agent_info import AgentInfo

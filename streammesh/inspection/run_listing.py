@@ -14,7 +14,7 @@ from datetime import datetime
 from typing import Any
 
 from streammesh.inspection.all_records import matching
-from streammesh.inspection.listed_states import LOOKED_AT, check_limit, since_text
+from streammesh.inspection.list_filters import LOOKED_AT, check_limit, since_text
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.registry import Registry
 from streammesh.runs.record import RunRecord, RunState

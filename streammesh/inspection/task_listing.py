@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Any
 
 from streammesh.inspection.all_records import matching
-from streammesh.inspection.listed_states import LOOKED_AT, check_limit, since_text
+from streammesh.inspection.list_filters import LOOKED_AT, check_limit, since_text
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire.keys import Keys

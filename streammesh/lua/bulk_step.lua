@@ -1,6 +1,6 @@
 #!lua
 -- Acts on the next things that somebody has chosen together: on each once, whoever calls this, and however often.
--- Uses tasks, run_again
+-- Uses tasks, task_rerun
 -- KEYS 1 prefix of the shard
 -- ARGV 1 id of the act  2 number of the shard  3 how many things, at most  4 ms until an agent takes it over, unless
 --      somebody does a step before

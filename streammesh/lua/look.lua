@@ -1,6 +1,6 @@
 #!lua flags=no-writes
 -- Reads for people who look: lists and numbers, each bounded whatever the size of the mesh. Changes nothing.
--- Uses streams, newest_entries, task_list, run_list, mesh_numbers
+-- Uses streams, newest_entries, task_list, run_list, overview_counts
 -- KEYS 1 prefix of the shard
 -- ARGV for each look: number of its words, then these:
 --      numbers  the most capabilities, delayed tasks to look at, then the capabilities ('' for those of the mesh)

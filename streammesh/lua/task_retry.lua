@@ -1,6 +1,6 @@
 #!lua
 -- Runs finished tasks again, under the same id and with a fresh budget; their dead letters are taken away.
--- Uses run_again
+-- Uses task_rerun
 -- KEYS 1 prefix of the shard
 -- ARGV 1 a word of this call's own, so that asking again is no second run
 --      then three for each: id, capability, entry id of the dead letter ('' to read it from the record)

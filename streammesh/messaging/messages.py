@@ -130,7 +130,7 @@ class Messages:
     async def heard(self, flow: str, id: str, who: str, error: str = "") -> None:
         """Add to the story of the flow that ``who`` heard the broadcast ``id``, and the error, if any."""
         word = "failed" if error else "replied"
-        await self._store.run("broadcast_heard", [self._keys.prefix()], [flow, id, who, word, error])
+        await self._store.run("broadcast_trace", [self._keys.prefix()], [flow, id, who, word, error])
 
     async def forward(self, message: Message, to: str) -> str:
         """Hand ``message`` on to the live agent ``to``, which answers in its handler's place. Raises Cycle, and as

@@ -15,7 +15,7 @@ from typing import Any, cast
 
 from streammesh.agent.processing.chunk_writer import ChunkWriter
 from streammesh.agent.processing.claim import TaskClaim
-from streammesh.agent.processing.first_shard_tasks import ForwardedTasks
+from streammesh.agent.processing.cross_shard_limits import ForwardedTasks
 from streammesh.agent.processing.maintenance_wakeup import MaintenanceWakeup
 from streammesh.agent.processing.outcome import (
     Cancel,

@@ -14,7 +14,7 @@ from typing import Any
 from streammesh.agent.processing.attempt import Attempt, Shared
 from streammesh.agent.processing.chunk_writer import ChunkWriter
 from streammesh.agent.processing.claim import TaskClaim
-from streammesh.agent.processing.first_shard_tasks import ForwardedTasks
+from streammesh.agent.processing.cross_shard_limits import ForwardedTasks
 from streammesh.agent.processing.maintenance_wakeup import MaintenanceWakeup
 from streammesh.agent.processing.refused_tasks import RefusedTasks
 from streammesh.agent.processing.server_clock import ServerClock

@@ -137,7 +137,7 @@ async def _matching(
     since: float | datetime | None,
 ) -> list[RunRecord]:
     """The runs that match, and on which the act can be done."""
-    from streammesh.inspection.listed_states import states_of
+    from streammesh.inspection.list_filters import states_of
     from streammesh.runs.record import RunState
 
     wanted = states_of(states or "open", RunState) & set(act.states)

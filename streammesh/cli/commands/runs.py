@@ -167,7 +167,7 @@ async def ls(
     limit: int,
 ) -> None:
     """List runs, newest first."""
-    from streammesh.inspection.listed_states import LOOKED_AT, states_of
+    from streammesh.inspection.list_filters import LOOKED_AT, states_of
     from streammesh.runs.record import RunState
 
     wanted, start = states_of(states or None, RunState), await start_of(mesh, since)

@@ -59,7 +59,7 @@ async def ls(
     limit: int,
 ) -> None:
     """List tasks, newest first."""
-    from streammesh.inspection.listed_states import LOOKED_AT, states_of
+    from streammesh.inspection.list_filters import LOOKED_AT, states_of
     from streammesh.inspection.task_listing import TaskListing
     from streammesh.tasks.record import TaskState
 
@@ -206,7 +206,7 @@ async def _unfinished(
     since: float | datetime | None,
 ) -> list[str]:
     """The ids of the unfinished tasks that match."""
-    from streammesh.inspection.listed_states import states_of
+    from streammesh.inspection.list_filters import states_of
     from streammesh.inspection.task_listing import TaskListing
     from streammesh.tasks.record import TaskState
 

@@ -16,7 +16,7 @@ from uuid import UUID
 from zlib import crc32
 
 from streammesh.errors import PayloadError
-from streammesh.runs.engine.step_uses import alike, uses
+from streammesh.runs.engine.step_fingerprint import alike, uses
 from streammesh.wire import codec
 from streammesh.wire.pydantic_models import holds_classes, without_defaults
 

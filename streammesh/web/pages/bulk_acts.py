@@ -11,7 +11,7 @@ from starlette.responses import Response
 
 from streammesh.errors import InvalidPayload
 from streammesh.inspection.letter_groups import cause_of, pattern_of
-from streammesh.inspection.listed_states import states_of
+from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.task_listing import TaskListing
 from streammesh.tasks.bulk_acts import BulkAct
 from streammesh.tasks.dead_letters import DeadLetter

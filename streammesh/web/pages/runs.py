@@ -8,7 +8,7 @@ import shlex
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streammesh.inspection.listed_states import states_of
+from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.run_explain import RunCause, RunExplainer
 from streammesh.inspection.run_history import RunHistory, RunSteps
 from streammesh.inspection.run_listing import offered_by

@@ -6,7 +6,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.errors import TaskNotFound
-from streammesh.inspection.listed_states import states_of
+from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.inspection.task_listing import TaskListing
 from streammesh.tasks.record import TaskRecord, TaskState
