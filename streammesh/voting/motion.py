@@ -1,5 +1,4 @@
-"""A vote before it is opened and after it is closed: the motion that is put, the ballot that a voter gets, the
-decision.
+"""A vote before it is opened: its question, options and rules.
 
 Nothing here talks to a server. A motion that cannot lead to a decision is refused when it is made.
 """

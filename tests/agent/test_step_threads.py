@@ -15,6 +15,7 @@ from streammesh import Refuse
 from streammesh.agent.processing import local_steps
 from streammesh.agent.processing.local_steps import Threads
 from streammesh.functions.guarded_call import Raised, call_function, in_thread
+from tests.support.eventually import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -90,3 +91,18 @@ async def test_an_answer_is_finished_where_its_function_runs(function: Any, on_l
         await call_function(function, finish=fails)
     assert isinstance(caught.value.error, LookupError)
     assert caught.value.error.args == (1, on_loop)
+
+
+async def test_a_run_that_holds_all_threads_leaves_one_to_each_other_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_steps, "PATIENCE", 0.0)
+    monkeypatch.setattr(local_steps, "THREADS", 2)
+    threads, over, begun = Threads("a", 1), threading.Event(), list[int]()
+    large = asyncio.gather(*(threads.call("large", over.wait, begins=partial(begun.append, n)) for n in range(5)))
+    try:
+        await eventually(lambda: len(begun) == 2)
+        async with asyncio.timeout(20):
+            assert await asyncio.gather(*(threads.call("small", int) for _ in range(3))) == [0, 0, 0]
+        assert len(begun) == 2
+    finally:
+        over.set()
+        await large

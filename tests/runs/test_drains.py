@@ -16,6 +16,7 @@ import pytest
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import RunCancelled, StepInDoubt
 from tests.support.eventually import eventually
+from tests.support.serving import serving
 
 KINDS = pytest.mark.parametrize("kind", ["async", "thread"])
 
@@ -187,3 +188,36 @@ async def test_an_agent_whose_runs_do_nothing_leaves_at_once(mesh: Mesh, start: 
     first.agent.stop()
     await first.left(5)
     assert time.monotonic() - begun < 3
+
+
+@pytest.mark.parametrize("once", [False, True])
+async def test_steps_that_wait_for_a_thread_are_left_to_others_unless_they_count_as_begun(
+    mesh: Mesh, once: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("streammesh.agent.processing.local_steps.THREADS", 1)
+    begun, go = list[int](), threading.Event()
+
+    def mail(n: int) -> int:
+        begun.append(n)
+        go.wait(40)
+        return n
+
+    async def mails(run: Run) -> list[int]:
+        return await asyncio.gather(*(run.step(mail, n, at_most_once=once) for n in range(3)))
+
+    first, second = Agent("first", slots=1), Agent("second")
+    for agent in (first, second):
+        agent.workflow("mails")(mails)
+    async with serving(mesh, first):
+        run = await mesh.start("mails")
+        await eventually(lambda: begun)
+        first.stop()
+
+        async def drains() -> bool:
+            return [one.state for one in await mesh.agents()] == ["draining"] and len(begun) == (3 if once else 1)
+
+        await eventually(drains)
+        go.set()
+    assert len(begun) == (3 if once else 1)
+    async with serving(mesh, second):
+        assert await run.result(20) == sorted(begun) == [0, 1, 2]

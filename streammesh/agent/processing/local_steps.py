@@ -8,7 +8,7 @@ import asyncio
 import inspect
 import logging
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
@@ -55,12 +55,17 @@ class Threads:
         # More than may work at a time, see `call`; and those that are left behind take no place.
         threads = max(slots, THREADS)
         self._pool = ThreadPoolExecutor(threads + LEFT, thread_name_prefix=f"{me}-step")
-        self._gate, self._free = _Turns(slots), _Turns(threads)
+        self._gate, self._free = _Turns(slots), _Turns(threads, one_each=True)
 
     async def call(
-        self, run: str, work: Callable[[], Any], finish: Callable[[Any], Any] = lambda answer: answer
+        self,
+        run: str,
+        work: Callable[[], Any],
+        finish: Callable[[Any], Any] = lambda answer: answer,
+        begins: Callable[[], object] = lambda: None,
     ) -> Any:
-        """Call ``work`` in a thread, for ``run``; ``finish`` as in `call_function`. Raises Raised."""
+        """Call ``work`` in a thread, for ``run``; ``finish`` as in `call_function`. ``begins`` is called when the wait
+        for a thread is over. Raises Raised."""
         # As many as there are slots; but a step that waits too long runs anyway, because the others may wait for it.
         gate: _Turns | None = self._gate
         try:
@@ -71,12 +76,18 @@ class Threads:
         try:
             await self._free.take(run)
             try:
+                begins()
                 return await call_function(work, threads=self._pool, left=partial(self._leave, run), finish=finish)
             finally:
-                self._free.give()
+                self._free.give(run)
         finally:
             if gate is not None:
-                gate.give()
+                gate.give(run)
+
+    def open_all(self) -> None:
+        """Let no step wait for a thread any more."""
+        self._gate.widen(LEFT)
+        self._free.widen(LEFT)
 
     @staticmethod
     def _leave(run: str) -> bool:
@@ -89,16 +100,19 @@ class Threads:
 
 
 class _Turns:
-    """A semaphore of ``count`` for which runs wait in turns, each with any number of steps."""
+    """A semaphore of ``count`` for which runs wait in turns, each with any number of steps. With ``one_each`` a run
+    that holds none gets one beyond the count: another run may hold all of them for hours."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, *, one_each: bool = False) -> None:
         self._left = count
+        self._one_each = one_each
+        self._held = Counter[str]()
         #: Run -> its waiting steps; the next run is the first one.
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
 
     async def take(self, run: str) -> None:
-        if self._left:
-            self._left -= 1
+        if self._left > 0 or self._is_owed(run):
+            self._count(run, 1)
             return
         turn = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(run, deque()).append(turn)
@@ -107,20 +121,37 @@ class _Turns:
         except asyncio.CancelledError:
             if not turn.cancelled():
                 # Its turn came in the same moment.
-                self.give()
+                self.give(run)
             raise
 
-    def give(self) -> None:
-        while self._waiting:
-            run = next(iter(self._waiting))
-            steps = self._waiting.pop(run)
-            turn = steps.popleft()
-            if steps:
-                self._waiting[run] = steps
-            if not turn.done():
-                turn.set_result(None)
-                return
-        self._left += 1
+    def give(self, run: str) -> None:
+        self._count(run, -1)
+        while run in self._waiting and self._is_owed(run):
+            self._serve(run)
+        self.widen(0)
+
+    def widen(self, more: int) -> None:
+        self._left += more
+        while self._waiting and self._left > 0:
+            self._serve(next(iter(self._waiting)))
+
+    def _is_owed(self, run: str) -> bool:
+        return self._one_each and run not in self._held
+
+    def _count(self, run: str, taken: int) -> None:
+        self._left -= taken
+        self._held[run] += taken
+        if not self._held[run]:
+            del self._held[run]
+
+    def _serve(self, run: str) -> None:
+        steps = self._waiting.pop(run)
+        turn = steps.popleft()
+        if steps:
+            self._waiting[run] = steps
+        if not turn.done():
+            self._count(run, 1)
+            turn.set_result(None)
 
 
 class LocalSteps:
@@ -156,6 +187,8 @@ class LocalSteps:
         self._tables = Tables()
         #: The running steps that somebody waits for, by path.
         self.tasks: dict[str, asyncio.Task[None]] = {}
+        #: Those of them that wait for a thread.
+        self._queued: dict[str, StepStart] = {}
         #: Paths of those that may have ended an earlier agent.
         self._suspected: set[str] = set()
 
@@ -182,6 +215,14 @@ class LocalSteps:
         given_up, self._execution.given_up = self._execution.given_up, set()
         for path in given_up & self.tasks.keys():
             _stop(self.tasks.pop(path))
+
+    def take_back_queued(self) -> None:
+        """Leave steps that wait for a thread to the next agent; not those that may run once at most, of which the
+        journal says that they have begun."""
+        for path, start in self._queued.items():
+            if not start.once and path in self.tasks:
+                _stop(self.tasks.pop(path))
+                self._execution.starts.append(start)
 
     async def move(self) -> list[StepStart]:
         """Stop the steps that nobody waits for any more, and run the new ones. Those that have to wait for the next
@@ -219,6 +260,7 @@ class LocalSteps:
             _stop(step)
 
     def _ended(self, start: StepStart, step: asyncio.Task[None]) -> None:
+        self._queued.pop(start.path, None)
         if self.tasks.get(start.path) is step:
             del self.tasks[start.path]
             # Other code cancelled it before it had an outcome; or an unexpected error ended it.
@@ -284,7 +326,9 @@ class LocalSteps:
             function = self._witness.watched(self._id, function)
         if not inspect.iscoroutinefunction(function):
             work = partial(function, *args, **kwargs)
-            return await self._threads.call(self._id, work, partial(_replayed, start.function))
+            self._queued[start.path] = start
+            begins = partial(self._queued.pop, start.path, None)
+            return await self._threads.call(self._id, work, partial(_replayed, start.function), begins)
 
         async def answer() -> Any:
             return _replayed(start.function, await function(*args, **kwargs))

@@ -336,7 +336,9 @@ class RunActivation:
         """Begin to leave the run to others; False where nothing runs here that has to end before."""
         self._moved.set()
         # A step that may run only once has begun in the journal before it does so here.
-        return bool(self._steps.tasks) or self._held.settling
+        busy = bool(self._steps.tasks) or self._held.settling
+        self._steps.take_back_queued()
+        return busy
 
     async def _leave_to_others(self) -> None:
         """Let the steps that run here end, commit their outcomes, and release the run; nothing else begins."""
@@ -545,6 +547,7 @@ class RunActivation:
         self._coming += int(size or 0)
         if count == "pause":
             self._paused = True
+            self._steps.take_back_queued()
             self._moved.set()
         if count.isdigit():
             self._nudges.append((int(count), answer.value))

@@ -105,6 +105,8 @@ class RunExecutor:
             activation = self._active.get(held)
             if activation is None or not activation.drain():
                 self.slots.stop(held, "release")
+        # Steps that still wait may run once at most, and count as begun: they need the whole grace.
+        self.shared.threads.open_all()
 
     async def _activate(self, held: RunClaim) -> None:
         activation: RunActivation | None = None
