@@ -216,6 +216,16 @@ class Portal:
     def wait(self, function: Callable[..., Awaitable[_Result]], *args: Any) -> _Result:
         """Call ``function`` on the loop, and wait for it. Raises ConfigError where the wait would block a loop, and as
         `opened`; MeshError where it is closed meanwhile."""
+        try:
+            return self._wait(function, *args)
+        except Exception:
+            loop = self._here()
+            if loop is not None and loop.left and threading.current_thread().daemon:
+                # The interpreter ends, and aborts if it stops this thread while that prints a traceback.
+                raise SystemExit from None
+            raise
+
+    def _wait(self, function: Callable[..., Awaitable[_Result]], *args: Any) -> _Result:
         loop = self._here()
         if loop is not None and _over(loop):
             raise MeshError(_TOO_LATE)

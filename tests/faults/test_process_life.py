@@ -190,7 +190,7 @@ def test_a_script_ends_although_its_client_was_left_open(
     code, out, err = ended(
         script(f"from streammesh.sync import Mesh\nmesh = Mesh.connect(URL, namespace=SPACE).open()\n{work}")
     )
-    assert (code, err if "daemon" not in work else "") == (3 if "SystemExit" in work else 0, "")
+    assert (code, err) == (3 if "SystemExit" in work else 0, "")
     assert out or code
 
 

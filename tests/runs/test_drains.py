@@ -192,8 +192,9 @@ async def test_an_agent_whose_runs_do_nothing_leaves_at_once(mesh: Mesh, start: 
 
 @pytest.mark.parametrize("once", [False, True])
 async def test_steps_that_wait_for_a_thread_are_left_to_others_unless_they_count_as_begun(
-    mesh: Mesh, once: bool, monkeypatch: pytest.MonkeyPatch
+    mesh: Mesh, once: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", "streammesh.agent")
     monkeypatch.setattr("streammesh.agent.processing.local_steps.THREADS", 1)
     begun, go = list[int](), threading.Event()
 
@@ -212,11 +213,7 @@ async def test_steps_that_wait_for_a_thread_are_left_to_others_unless_they_count
         run = await mesh.start("mails")
         await eventually(lambda: begun)
         first.stop()
-
-        async def drains() -> bool:
-            return [one.state for one in await mesh.agents()] == ["draining"] and len(begun) == (3 if once else 1)
-
-        await eventually(drains)
+        await eventually(lambda: "draining: 1 runs" in caplog.text and len(begun) == (3 if once else 1))
         go.set()
     assert len(begun) == (3 if once else 1)
     async with serving(mesh, second):
