@@ -25,6 +25,7 @@ def connections(cluster: Cluster) -> set[str]:
     }
 
 
+@pytest.mark.full
 async def test_an_agent_has_one_connection_for_each_shard_and_few_for_each_primary(
     cluster: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -102,6 +102,7 @@ async def long_ago(mesh: Mesh) -> None:
 
 
 @pytest.mark.parametrize("late", [False, True])
+@pytest.mark.full
 async def test_an_agent_that_starts_after_the_death_takes_over_as_soon(url: str, namespace: str, late: bool) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, victim(url, namespace) as process:
         id = await held_by_the_victim(mesh)
@@ -128,6 +129,7 @@ async def test_the_work_of_a_killed_agent_moves_long_before_its_lease_ends(url: 
             assert presence(agent).found == 1
 
 
+@pytest.mark.full
 async def test_one_that_starts_takes_nothing_from_an_agent_that_stands_still(url: str, namespace: str) -> None:
     """Its lease has ended, but its connections are there: it may go on at any time."""
     async with Mesh.connect(url, namespace=namespace) as mesh, victim(url, namespace) as process:
@@ -144,6 +146,7 @@ async def test_one_that_starts_takes_nothing_from_an_agent_that_stands_still(url
             assert await deaths(mesh) == []
 
 
+@pytest.mark.full
 async def test_who_stands_still_is_not_gone(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, victim(url, namespace) as process:
         await held_by_the_victim(mesh)
@@ -157,6 +160,7 @@ async def test_who_stands_still_is_not_gone(url: str, namespace: str) -> None:
 
 
 @pytest.mark.parametrize("whole", [True, False])
+@pytest.mark.full
 async def test_who_lost_its_connections_is_not_gone(url: str, namespace: str, whole: bool) -> None:
     """All of them, or all of one agent whose slots are full, so that it asks the server nothing: over and over."""
     async with (
@@ -179,6 +183,7 @@ async def test_who_lost_its_connections_is_not_gone(url: str, namespace: str, wh
             assert await deaths(mesh) == []
 
 
+@pytest.mark.full
 async def test_a_server_that_begins_anew_makes_nobody_look_gone(tmp_path: Path, namespace: str) -> None:
     server = Server("valkey", tmp_path)
     server.start()

@@ -43,6 +43,7 @@ class Hanging:
 
 @pytest.mark.parametrize("mode", ["async", "thread"])
 @pytest.mark.parametrize("kind", ["request", "vote", "collection"])
+@pytest.mark.full
 async def test_they_are_given_up_when_nobody_waits_any_more(mesh: Mesh, mode: str, kind: str) -> None:
     """Else as many as there are slots would make the agent deaf."""
     hanging = Hanging(mode)

@@ -260,6 +260,7 @@ async def test_predicates(mesh: Mesh, serve: Serve, mode: str) -> None:
 
 
 @MODES
+@pytest.mark.full
 async def test_message_handlers(mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogCaptureFixture) -> None:
     agent = Agent("odd")
     agent.on("end")(raising(mode, lambda message: message.payload))
@@ -283,6 +284,7 @@ async def letters(mesh: Mesh, id: str) -> list[dict[str, str]]:
     return [one for one in found if one["id"] == id]
 
 
+@pytest.mark.full
 async def test_subscriptions(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("odd", slots=2)
 
@@ -339,6 +341,7 @@ async def test_bidders(mesh: Mesh, serve: Serve, mode: str) -> None:
 
 
 @MODES
+@pytest.mark.full
 async def test_scores(mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogCaptureFixture) -> None:
     agent = Agent("odd")
 

@@ -59,6 +59,7 @@ def test_it_ends_without_a_trace_and_leaves_the_signal_to_the_application() -> N
     assert said(f"signal.signal(TICK, signal.SIG_IGN); give_turns(0.1)(); {after}") == f"(0.0, 0.0) {signal.SIG_IGN}\n"
 
 
+@pytest.mark.full
 async def test_a_bad_expression_ends_its_run_and_not_its_agent(url: str, namespace: str, tmp_path: Path) -> None:
     app = tmp_path / "app.py"
     app.write_text(APP)

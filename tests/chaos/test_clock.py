@@ -112,6 +112,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("jump", "dies"), CASES)
+@pytest.mark.full
 async def test_a_clock_that_jumps_costs_leases(server: Server, clock: Clock, jump: int, dies: str) -> None:
     async with Mesh.connect(server.url) as mesh:
         victim = subprocess.Popen([sys.executable, "-c", VICTIM, server.url])
@@ -183,6 +184,7 @@ async def kinds_due(mesh: Mesh) -> list[str]:
         pytest.param((DAY, HOUR), id="twice", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.full
 async def test_a_time_that_a_wrong_clock_set_costs_leases(server: Server, clock: Clock, jumps: tuple[int, ...]) -> None:
     async with Mesh.connect(server.url) as mesh:
         voice = asyncio.Event()

@@ -32,6 +32,7 @@ def _passes(seed: int, **setting: int) -> None:
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.full
 def test_runs_end_once_with_the_right_result(seed):
     _passes(seed, runs=100, faults=12)
 

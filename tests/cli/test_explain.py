@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import signal
 
+import pytest
+
 from tests.cli.conftest import APP, Cli, Spawner
 from tests.support.eventually import eventually_sync
 
@@ -58,6 +60,7 @@ def test_nobody_offers_it(cli: Cli) -> None:
     assert text.endswith("no live agent offers greet")
 
 
+@pytest.mark.full
 def test_the_last_one_that_offered_it_is_named(cli: Cli, spawn: Spawner) -> None:
     agent = spawn("agent", "--app", APP, "--name", "lefty")
     agent.says(" ready ")

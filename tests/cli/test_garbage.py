@@ -157,6 +157,7 @@ def tried(mesh: Mesh, some: list[tuple[str, bytes, str]]) -> list[str]:
     return [one for one in wrong if one]
 
 
+@pytest.mark.full
 def test_looking_at_garbage_is_no_fault_of_ours(mesh: Mesh) -> None:
     assert tried(mesh, pairs(mesh)[::SAMPLE]) == []
 

@@ -83,6 +83,7 @@ def test_top_without_a_terminal_is_a_table_for_each_look(shop: Cli) -> None:
 
 
 @pytest.mark.skipif(shutil.which("redis-cli") is None, reason="no redis-cli on this machine")
+@pytest.mark.full
 def test_every_line_that_keys_prints_works(shop: Cli) -> None:
     shop.ok("call", "greet", "name=x")
     listed = shop.ok("keys", "--json").objects
@@ -171,6 +172,7 @@ def test_a_server_that_would_lose_work(cli: Cli, redis_server_that_evicts: str) 
     assert "2 faults" in text.err
 
 
+@pytest.mark.full
 def test_a_server_that_is_away(cli: Cli) -> None:
     code, found = verdicts(cli, "redis://127.0.0.1:1")
     assert (code, found["server"][0]) == (3, "fault")
@@ -187,6 +189,7 @@ def test_a_replica(cli: Cli, url: str, tmp_path: Path) -> None:
         replica.stop()
 
 
+@pytest.mark.full
 def test_work_that_nobody_will_do(cli: Cli, spawn: Spawner) -> None:
     cli.ok("enqueue", "greet", "-q")
     cli.redis("XADD", f"{{{cli.namespace}}}:tasks:typo", "*", "payload", "{}")

@@ -108,6 +108,7 @@ async def test_a_quick_look_at_letters_reads_only_some_large_ones(url: str, name
         assert (letters[-1].id, len(letters), older) == ("d19", 9, 11)
 
 
+@pytest.mark.full
 async def test_letters_are_read_from_the_newest_and_no_further_than_shown(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         # Of 1,000 others the letters are older: their streams are not read.

@@ -20,6 +20,7 @@ from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
 
 
+@pytest.mark.full
 def test_a_disk_that_is_full_is_said_with_its_cure(tmp_path: Path) -> None:
     """The folder of the server is one in which nobody can write."""
     server = Server("valkey", tmp_path, {"save": "3600 1", "enable-protected-configs": "yes"})
@@ -57,6 +58,7 @@ def sharded(cli: Cli, spawn: Spawner) -> Cli:
     return cli
 
 
+@pytest.mark.full
 def test_three_shards_look_like_one_mesh(sharded: Cli) -> None:
     ids = [f"t{n}" for n in range(12)]
     for id in ids:
@@ -120,6 +122,7 @@ def test_bytes_that_are_no_text_are_shown_and_escaped(cli: Cli, encoding: str) -
             assert json.loads(ran.stdout)["id"] == "t"
 
 
+@pytest.mark.full
 def test_an_ascii_terminal_gets_every_screen(cli: Cli) -> None:
     cli.ok("enqueue", "greet", "-q")
     cli.ok("caps", "pause", "greet")

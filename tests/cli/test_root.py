@@ -129,6 +129,7 @@ def test_global_options_stand_before_or_after_the_command(cli: Cli) -> None:
     assert cli.ok("info", "--json", "--sample", "0", "-N", "elsewhere").json["mesh"] == "elsewhere"
 
 
+@pytest.mark.full
 def test_an_unreachable_server_is_exit_3_and_no_password_is_shown(cli: Cli) -> None:
     outcome = cli("info", url="redis://ada:hunter2@127.0.0.1:1/0")
     assert (outcome.code, outcome.out) == (3, "")
@@ -211,6 +212,7 @@ def test_a_reader_that_has_seen_enough_is_no_error(cli: Cli) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="/dev/full is Linux's")
+@pytest.mark.full
 def test_a_full_disk_under_the_output_is_named(cli: Cli) -> None:
     cli.ok("enqueue", "greet")
     asked = [sys.executable, *USUAL, "-m", "streammesh", "-u", cli.url, "-N", cli.namespace, "task", "ls"]
@@ -247,6 +249,7 @@ def test_the_environment_gives_defaults(cli: Cli, monkeypatch: pytest.MonkeyPatc
     assert cli.ok("info", "--sample", "0").json["mesh"] == cli.namespace
 
 
+@pytest.mark.full
 def test_without_a_url_a_private_server_is_told_or_refused(tmp_path: Path) -> None:
     def streammesh(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
         environ = {name: value for name, value in os.environ.items() if "REDIS_URL" not in name}
@@ -274,6 +277,7 @@ def test_without_a_url_a_private_server_is_told_or_refused(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
+@pytest.mark.full
 def test_closed_streams_are_no_fault(url: str, closed: str) -> None:
     program = f"exec {sys.executable} -m streammesh info -u {url} --sample 0 {closed}"
     done = subprocess.run(["sh", "-c", program], capture_output=True, text=True, timeout=60)

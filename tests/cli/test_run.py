@@ -110,6 +110,7 @@ def test_a_run_that_is_not_there_is_exit_4(press: Cli, verb: str) -> None:
     assert "there is no run nowhere" in outcome.err
 
 
+@pytest.mark.full
 def test_a_server_that_is_not_there_is_exit_3(press: Cli) -> None:
     for arguments in (["ls"], ["start", "page"], ["show", "x"]):
         assert press("run", *arguments, url="redis://127.0.0.1:1").code == 3

@@ -286,6 +286,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if page not in HOWTOS and any(not held_by(line) for line in page.lines)], ids=str
 )
+@pytest.mark.full
 def test_the_page_does_what_it_says(page: Page, folder: Path) -> None:
     """From top to bottom, once."""
     wrong = follow(page.blocks, folder)
@@ -479,10 +480,12 @@ nonsense
 """
 
 
+@pytest.mark.full
 def test_a_small_page_that_is_right_passes(folder: Path) -> None:
     assert follow(markdown.blocks(GOOD), folder) == {}
 
 
+@pytest.mark.full
 def test_every_flaw_of_a_page_is_found(folder: Path) -> None:
     tiny = markdown.blocks(GOOD)[0]
     flawed = markdown.blocks(BAD)

@@ -79,6 +79,7 @@ def port(start: Start) -> int:
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.full
 def test_an_answer_survives_a_reload_and_a_killed_agent(start: Start, port: int, lines: ExitStack) -> None:
     def request(method: str, path: str, body: str | None = None, last: str = "") -> HTTPResponse:
         line = HTTPConnection("127.0.0.1", port, timeout=60)
@@ -112,6 +113,7 @@ def test_an_answer_survives_a_reload_and_a_killed_agent(start: Start, port: int,
 
 @needs_chromium
 @pytest.mark.timeout(180)
+@pytest.mark.full
 async def test_a_browser_shows_it_over_a_reload_and_a_killed_agent(start: Start, port: int) -> None:
     """At no moment it shows anything but the beginning of the answer."""
     from playwright.async_api import expect

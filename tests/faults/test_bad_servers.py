@@ -343,6 +343,7 @@ async def test_a_folder_that_cannot_be_is_told(tmp_path: Path) -> None:
         await Mesh.connect(f"embedded://{tmp_path}/file").open()
 
 
+@pytest.mark.full
 async def test_no_password_comes_out_anywhere_while_the_server_dies(
     tmp_path: Path, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -246,6 +246,7 @@ async def test_an_agent_in_a_black_hole_loses_its_work_to_another_and_settles_no
     assert (await task.record()).fields["deaths"] == "1"
 
 
+@pytest.mark.full
 async def test_storms_of_killed_connections_lose_nothing(mesh: Mesh, own: Server) -> None:
     """A storm of a hundred blows: each comes with the next results, so that a slow machine gets through as well."""
     ran: Counter[int] = Counter()
@@ -276,6 +277,7 @@ async def test_scripts_that_are_flushed_come_back(mesh: Mesh, own: Server) -> No
 # -- the server
 
 
+@pytest.mark.full
 async def test_a_server_that_is_started_again_goes_on_where_it_was(mesh: Mesh, own: Server) -> None:
     ran: Counter[int] = Counter()
     agents = [counter(ran, "one"), counter(ran, "two")]
@@ -296,6 +298,7 @@ async def test_a_server_that_is_started_again_goes_on_where_it_was(mesh: Mesh, o
     assert await leaked_keys(mesh) == []
 
 
+@pytest.mark.full
 async def test_a_server_that_stands_still_for_three_leases_moves_no_work(mesh: Mesh, own: Server) -> None:
     """Nobody could beat, so nobody counts as dead: what ran goes on where it is."""
     ran: Counter[int] = Counter()

@@ -142,6 +142,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.full
 def test_a_fork_that_comes_back_from_a_handler_ends_as_a_program_does(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:

@@ -12,6 +12,7 @@ from streammesh import Agent, Mesh, TaskContext, errors
 from tests.conftest import PATIENCE, ended
 
 
+@pytest.mark.full
 def test_the_settings_of_an_application_for_its_process_harm_no_agent(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
@@ -76,6 +77,7 @@ if __name__ == "__main__":
     assert code == 143, err
 
 
+@pytest.mark.full
 def test_an_agent_whose_handlers_have_taken_all_files_ends_and_is_told(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
@@ -158,6 +160,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("isolation", ["thread", "process"])
+@pytest.mark.full
 def test_a_signal_ends_a_fork_that_has_just_begun_and_not_the_agent(
     script: Callable[..., subprocess.Popen[str]], isolation: str
 ) -> None:

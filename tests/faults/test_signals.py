@@ -56,6 +56,7 @@ def test_a_signal_in_the_middle_of_a_workflow_is_no_fault_of_it(
 @pytest.mark.parametrize(
     "blocks", ["time.sleep(60)", "lock = threading.Lock(); lock.acquire(); lock.acquire()"], ids=["sleep", "lock"]
 )
+@pytest.mark.full
 def test_a_workflow_that_waits_in_c_is_ended_and_its_agent_goes_on(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str, blocks: str
 ) -> None:

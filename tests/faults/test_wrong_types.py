@@ -124,6 +124,7 @@ async def test_the_log_names_the_wrong_stream_and_not_a_good_one(
         assert len(told()) == len(set(told()))
 
 
+@pytest.mark.full
 async def test_a_run_waits_until_the_key_of_its_timer_is_right(mesh: Mesh, redis: Redis) -> None:
     agent = worker()
 

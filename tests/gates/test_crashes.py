@@ -121,6 +121,7 @@ def own_server(tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.full
 async def test_faults_neither_exceed_a_limit_nor_lose_a_slot_nor_mix_an_order(
     own_server: Server, namespace: str, tmp_path: Path, seed: int
 ) -> None:
@@ -149,6 +150,7 @@ async def test_faults_neither_exceed_a_limit_nor_lose_a_slot_nor_mix_an_order(
             await judge(mesh, ledger, load.count)
 
 
+@pytest.mark.full
 async def test_on_a_cluster_a_limit_outlasts_kills_and_a_failover(
     cluster: Cluster, namespace: str, tmp_path: Path
 ) -> None:

@@ -72,6 +72,7 @@ def hosts() -> Iterator[Hosts]:
 
 
 @pytest.mark.parametrize("count", [160, pytest.param(2000, marks=[pytest.mark.slow, pytest.mark.timeout(300)])])
+@pytest.mark.full
 async def test_a_dead_host_throttles_itself_and_no_other(url: str, namespace: str, hosts: Hosts, count: int) -> None:
     names = ["ada", "bob", "cid", "dead"]
     each = count // len(names)

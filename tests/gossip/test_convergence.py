@@ -37,6 +37,7 @@ def rounds_until_known(network: Network, limit: int) -> int:
         pytest.param(500, 30, marks=SLOW),
     ],
 )
+@pytest.mark.full
 def test_one_change_reaches_everybody(n: int, seeds: int, loss: float, record_property: Figure) -> None:
     taken = []
     for seed in range(seeds):
@@ -81,6 +82,7 @@ def test_what_it_costs(n: int, record_property: Figure) -> None:
     assert network.sent - before <= 4096 * n
 
 
+@pytest.mark.full
 def test_no_frame_is_above_the_cap_however_much_there_is_to_say() -> None:
     network = Network(60, 3, frame=4096)
     for number, node in enumerate(network.nodes.values()):

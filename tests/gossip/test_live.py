@@ -23,6 +23,7 @@ def worker(name: str) -> Agent:
     return agent
 
 
+@pytest.mark.full
 async def test_ten_agents_converge(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gossip, "INTERVAL", 0.1)
     agents = [worker(f"w{n}") for n in range(gossip.ENOUGH)]

@@ -54,6 +54,7 @@ raise SystemExit(agent.run(URL, namespace=SPACE))
 """
 
 
+@pytest.mark.full
 def test_code_that_cancels_every_task_it_finds_harms_no_neighbour_and_not_its_agent(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:

@@ -223,6 +223,7 @@ while code == 1:
 """
 
 
+@pytest.mark.full
 async def test_a_task_that_kills_its_agent_buries_only_itself(mesh: Mesh, tmp_path: Path) -> None:
     """After the death of the first agent each task goes alone."""
     ledger = tmp_path / "ledger"

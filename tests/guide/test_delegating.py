@@ -103,6 +103,7 @@ async def test_a_task_for_an_agent_that_cannot_do_it_reaches_one_that_can(mesh: 
 
 
 @pytest.mark.parametrize("isolation", ["inline", "process"])
+@pytest.mark.full
 async def test_while_a_release_is_rolled_out_each_task_finds_code_that_takes_it(
     mesh: Mesh, serve: Serve, isolation: Literal["inline", "process"]
 ) -> None:

@@ -295,6 +295,7 @@ async def test_code_that_fails_as_it_is_stopped_is_stopped(mesh: Mesh, serve: Se
 
 
 @pytest.mark.leaves_work
+@pytest.mark.full
 async def test_a_timeout_says_why_a_run_is_stuck(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
 

@@ -121,6 +121,7 @@ async def test_a_timeout_is_a_failure_like_any_other_and_may_be_retried(mesh: Me
     assert await task.result() == "awake"
 
 
+@pytest.mark.full
 async def test_a_busy_loop_does_not_make_an_agent_look_dead(mesh: Mesh, serve: Serve) -> None:
     """The heart beats in a thread of its own, also while a careless handler blocks the loop for five leases."""
     agent, sweeper, attempts = Agent("careless", lease=0.5), Agent("sweeper", lease=0.5), []

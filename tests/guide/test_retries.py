@@ -128,6 +128,7 @@ async def test_a_handler_may_reject_a_task_for_good(mesh: Mesh) -> None:
 
 @pytest.mark.parametrize("isolation", ["inline", "process"])
 @pytest.mark.parametrize("stop", [tenacity.stop_after_delay(1), tenacity.stop_before_delay(1)], ids=["after", "before"])
+@pytest.mark.full
 async def test_the_clock_of_a_policy_begins_with_the_first_attempt(
     mesh: Mesh, mesh_clock: MeshClock, serve: Serve, isolation: Isolation, stop: Any
 ) -> None:

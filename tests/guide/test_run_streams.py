@@ -59,6 +59,7 @@ async def test_a_run_gives_out_once_and_its_steps_into_its_stream(mesh: Mesh, se
     assert "begins" not in str(record) + str(await run.history())
 
 
+@pytest.mark.full
 async def test_a_workflow_gives_out_thousands_without_waiting_in_between(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 

@@ -136,6 +136,7 @@ async def test_a_loop_of_writes_can_be_cancelled(mesh: Mesh, serve: Serve) -> No
         await run.result(20)
 
 
+@pytest.mark.full
 async def test_a_workflow_that_goes_on_for_ever_is_stuck_and_its_agent_is_not(mesh: Mesh, serve: Serve) -> None:
     agent = shop()
 

@@ -119,6 +119,7 @@ def test_each_step_has_a_copy_of_its_own_of_what_is_small() -> None:
     assert given(tables, rows)[0] is not given(tables, rows)[0]
 
 
+@pytest.mark.full
 async def test_a_step_for_each_row_of_a_table_holds_up_nobody(mesh: Mesh, serve: Serve) -> None:
     """With a copy for each step, this would take minutes."""
     agent = Agent("mailer")

@@ -81,6 +81,7 @@ async def test_the_same_inputs_have_the_same_hash(mesh: Mesh, serve: Serve) -> N
     assert (first["result"], first["owner"], len(first["phases"])) == ("bridge", "", 1)
 
 
+@pytest.mark.full
 async def test_who_is_silent_is_on_record_and_holds_nobody_up(mesh: Mesh, serve: Serve) -> None:
     never = asyncio.Event()
     ann = await serve(thinker("ann", "bridge"))

@@ -69,6 +69,7 @@ async def test_chunks_come_while_the_task_is_at_work(mesh: Mesh, serve: Serve, g
         assert await values(mesh.task(task.id).stream(after=place)) == seen[number + 1 :]
 
 
+@pytest.mark.full
 async def test_many_chunks_of_a_thread_reach_many_readers_in_order(
     mesh: Mesh, serve: Serve, go_on: asyncio.Event
 ) -> None:

@@ -376,6 +376,7 @@ async def test_work_that_ends_when_it_is_asked_to_has_its_say(mesh: Mesh, serve:
         await mesh.call("fails", timeout=5)
 
 
+@pytest.mark.full
 async def test_a_task_that_waits_for_what_its_agent_has_no_slot_for_is_explained(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("narrow", slots=1)
 
@@ -454,6 +455,7 @@ time.sleep(1.2)
 """
 
 
+@pytest.mark.full
 async def test_a_thread_that_outlives_the_loop_is_quiet(mesh: Mesh, url: str, namespace: str, tmp_path: Path) -> None:
     task = await mesh.enqueue("hold")
     env = {**os.environ, "STREAMMESH_REDIS_URL": url, "STREAMMESH_NAMESPACE": namespace}
@@ -467,6 +469,7 @@ async def test_a_thread_that_outlives_the_loop_is_quiet(mesh: Mesh, url: str, na
     assert [line for line in done.stderr.splitlines() if "Traceback" in line or "callback" in line] == []
 
 
+@pytest.mark.full
 async def test_nothing_that_swallows_its_cancellation_keeps_the_agent(mesh: Mesh, serve: Serve) -> None:
     agent, gate, begun = Agent("stubborn", lease=1.0, grace=0.1), threading.Event(), []
 

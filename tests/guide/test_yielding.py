@@ -47,6 +47,7 @@ async def test_a_process_gives_out_by_its_context(mesh: Mesh, serve: Serve) -> N
 
 
 @pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.full
 def test_a_lost_agent_is_followed_by_the_next_attempt_from_its_start(
     blow: signal.Signals, url: str, tmp_path: Path
 ) -> None:

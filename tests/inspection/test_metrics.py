@@ -66,6 +66,7 @@ def worker(ran: Counter[int]) -> Agent:
     return agent
 
 
+@pytest.mark.full
 async def test_counts_are_exact_after_retries_and_deaths(
     mesh: Mesh, script: Callable[[str], subprocess.Popen[str]], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -73,6 +73,7 @@ def callbacks(queue: Queue, path: Path, own: Job) -> Job:
 @pytest.mark.parametrize(
     "write", [system, a_function, a_former_name, an_order_of_its_own, a_copy_of_an_order, callbacks]
 )
+@pytest.mark.full
 def test_a_job_of_somebody_else_is_refused_and_told(
     deeds: AtWork, queue: Queue, tmp_path: Path, write: Callable[..., Job]
 ) -> None:
@@ -89,6 +90,7 @@ def own_job(queue: Queue) -> Job:
     return Job.fetch(ids[-1], connection=queue.connection, serializer="json")
 
 
+@pytest.mark.full
 def test_what_is_hung_onto_a_job_of_the_agent_is_not_called(
     deeds: AtWork, queue: Queue, tmp_path: Path, client: Redis
 ) -> None:

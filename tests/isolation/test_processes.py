@@ -57,6 +57,7 @@ def pids_in(path: Path) -> list[int]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.full
 def test_a_signal_to_the_group_drains(url: str, tmp_path: Path, number: int) -> None:
     with served(url, tmp_path) as agent:
         task = agent.mesh.enqueue("slow", path=str(tmp_path / "pids"), until=str(tmp_path / "go"))
@@ -81,6 +82,7 @@ def test_workers_and_what_they_started_die_with_the_agent(url: str, tmp_path: Pa
         eventually_sync(lambda: not any(alive(pid) for pid in pids))
 
 
+@pytest.mark.full
 def test_the_grace_ends_a_task_and_hands_it_back(url: str, tmp_path: Path) -> None:
     with at_work(
         url, tmp_path, "-m", "streammesh", "agent", "--app", "tests.isolation.slow:app", "--grace", "0.2s"
@@ -282,6 +284,7 @@ async def test_the_start_of_a_worker_is_not_the_task_s_time(mesh: Mesh) -> None:
     assert await task.result() != os.getpid()
 
 
+@pytest.mark.full
 async def test_an_idle_worker_that_has_died_is_not_given_a_task(mesh: Mesh) -> None:
     agent = Agent("warm", slots=1, lease=2.0)
     agent.capability("where", isolation="process")(where)

@@ -158,6 +158,7 @@ def test_equal_bids_go_to_the_one_with_more_room(sale: Sale) -> None:
     assert sale.record()["ranking"] == "b3.3 b2.2 b1.1"
 
 
+@pytest.mark.full
 def test_ties_fall_evenly(sale: Sale) -> None:
     five = [f"bidder.{number}" for number in range(1, 6)]
     wins: Counter[str] = Counter()

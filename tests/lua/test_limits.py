@@ -106,6 +106,7 @@ def test_fair_keys_share_turns_and_weights_count(shard: Shard) -> None:
     assert shard.run("limit_act", "weight", "y", "a", "3") == "unfair"
 
 
+@pytest.mark.full
 def test_a_key_behind_thousands_of_another_one_has_every_second_turn(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=100), fair=True)
     shard.enqueue(*(New(f"a{n}", extra={"key": "a"}) for n in range(5000)))

@@ -163,6 +163,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 10))])
+@pytest.mark.full
 def test_random_load(shard: Shard, seed: int) -> None:
     world = World(shard, seed)
     world.run(400)

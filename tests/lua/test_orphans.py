@@ -4,6 +4,8 @@ and never from the living.
 
 from __future__ import annotations
 
+import pytest
+
 from tests.lua.shard import LEASE, New, Shard, complete, dead
 
 
@@ -138,6 +140,7 @@ def test_orphans_come_first_and_count_is_the_most(shard: Shard) -> None:
     assert [one.id for one in shard.claim("bob.2", 2, orphans=[("tasks:x", "ann.1")])] == ["t2", "t3"]
 
 
+@pytest.mark.full
 def test_what_dead_agents_left_of_thousands_is_taken_away_in_one_claim(shard: Shard) -> None:
     """More entries to be dropped than Lua can pass as arguments of one call."""
     shard.open()

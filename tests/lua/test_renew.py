@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
+import pytest
+
 from tests.lua.shard import LEASE, LONG_AGO, Shard, ack, complete, fail, release
 
 
@@ -197,6 +199,7 @@ def test_a_released_or_failed_task_is_not_renewed(shard: Shard) -> None:
     assert shard.renew("ann.1", [one, two])[0] == ["a", "b"] or shard.state("a") == "queued"
 
 
+@pytest.mark.full
 def test_many_held(shard: Shard) -> None:
     held = [shard.running(f"t{n}") for n in range(600)]
     shard.age("ann.1")

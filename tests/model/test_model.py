@@ -50,11 +50,13 @@ def holds(tasks: int, faults: Faults, deaths: int = 2) -> None:
 
 
 @pytest.mark.parametrize("faults", ONE_TASK, ids=luck)
+@pytest.mark.full
 def test_one_task_is_settled_once_whatever_happens(faults: Faults) -> None:
     holds(1, faults)
 
 
 @pytest.mark.parametrize("faults", TWO_TASKS, ids=luck)
+@pytest.mark.full
 def test_two_tasks_do_not_get_in_each_others_way(faults: Faults) -> None:
     holds(2, faults)
 

@@ -18,6 +18,7 @@ FIRST = frozenset(("throughput", "latency", "runs"))
 @pytest.mark.parametrize(
     "group", [pytest.param(group, marks=() if group in FIRST else pytest.mark.slow) for group in GROUPS]
 )
+@pytest.mark.full
 def test_every_group_runs_on_real_processes_and_loses_nothing(group: str) -> None:
     if group == "dbos":
         pytest.importorskip("dbos", reason="DBOS is not installed: then the group says so, and has no figures")

@@ -358,6 +358,7 @@ def test_the_user_of_the_server_may_do_what_is_needed_and_no_more(compose_server
                 client.execute_command(*forbidden.split())
 
 
+@pytest.mark.full
 def test_the_commands_run_as_plain_processes(
     agents: dict[str, dict[str, Any]], compose_server: Server, tmp_path: Path
 ) -> None:

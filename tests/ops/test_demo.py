@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 
 SENTENCES = (
@@ -46,6 +48,7 @@ def library(folder: Path) -> Path:
     return folder
 
 
+@pytest.mark.full
 def test_the_run_survives_a_death_in_each_phase_and_that_of_its_executor(tmp_path: Path) -> None:
     """Exit 0, a digest with every document, a table that says lost 0, doubled 0, and a story in which agents die."""
     digest = tmp_path / "digest.md"
@@ -88,6 +91,7 @@ def test_a_folder_that_is_not_there_is_named(tmp_path: Path) -> None:
     assert "nowhere; give one that holds documents" in done.stderr
 
 
+@pytest.mark.full
 def test_a_folder_without_documents_is_no_success(tmp_path: Path) -> None:
     (tmp_path / "bare").mkdir()
     done = demo(tmp_path / "bare", "-o", tmp_path / "digest.md")
@@ -95,6 +99,7 @@ def test_a_folder_without_documents_is_no_success(tmp_path: Path) -> None:
     assert "no readable document" in done.stdout
 
 
+@pytest.mark.full
 def test_a_person_chooses_a_summary_by_the_command_that_is_printed(tmp_path: Path) -> None:
     """One document is done before anybody could be killed, which the demonstration reports by its exit code."""
     folder, digest = tmp_path / "library", tmp_path / "digest.md"

@@ -49,6 +49,7 @@ def test_the_rules_are_those_that_the_command_prints() -> None:
     assert RULES.read_text(encoding="utf-8") == rules_text(alert_rules("mesh", {}))
 
 
+@pytest.mark.full
 def test_every_alert_fires_when_it_should_and_is_silent_else() -> None:
     """The cases are in ops/prometheus/rules_test.yml: one of each alert, and a mesh that is well for all."""
     tests = (OPS / "prometheus" / "rules_test.yml").read_text(encoding="utf-8")
@@ -73,6 +74,7 @@ def test_every_number_that_is_asked_for_is_there() -> None:
     assert {re.sub(r"_bucket$", "", name) for name in asked} <= known
 
 
+@pytest.mark.full
 def test_kubernetes_knows_every_field_of_the_manifests() -> None:
     files = [str(path) for path in sorted((OPS / "kubernetes").glob("*.yaml")) if path.stem[0] not in "k"]
     assert len(files) == 3

@@ -25,6 +25,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.full
 def test_every_page_is_built_and_in_the_menu(folder: Path) -> None:
     menu = site.navigation()
     for page in PAGES:
@@ -50,6 +51,7 @@ def test_what_is_wrong_fails_the_build(tmp_path: Path, monkeypatch: pytest.Monke
 
 @needs_chromium
 @pytest.mark.timeout(180)
+@pytest.mark.full
 async def test_a_reader_finds_a_page_by_its_words(folder: Path) -> None:
     from playwright.async_api import expect
 

@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+import pytest
+
 from streammesh.routing.strategies import affine, least_loaded, two_choices
 
 
@@ -112,5 +114,6 @@ def test_on_old_counters_least_loaded_herds_and_two_choices_does_not() -> None:
     assert least > drawn, f"least-loaded {least:.2f} against random {drawn:.2f}"
 
 
+@pytest.mark.full
 def test_on_live_counters_least_loaded_is_the_better_one() -> None:
     assert simulate(by_least_loaded, age=0.0)[0] < simulate(by_two_choices, age=0.0)[0]

@@ -112,6 +112,7 @@ def test_cron_files_become_schedules(cli: Cli) -> None:
     assert "there is no file" in cli("rq", "import-cron", "nowhere.py").err
 
 
+@pytest.mark.full
 def test_the_bridge_serves_functions_of_rq(cli: Cli, url: str, namespace: str, tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     worker = subprocess.Popen(

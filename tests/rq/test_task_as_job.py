@@ -67,6 +67,7 @@ def bridge(queue: str, *functions: str, retries: int = 0, timeout: float = 30.0,
     return agent
 
 
+@pytest.mark.full
 async def test_a_task_is_done_by_a_worker_of_rq(mesh: Mesh, namespace: str, workers: Workers) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "build")):
@@ -75,12 +76,14 @@ async def test_a_task_is_done_by_a_worker_of_rq(mesh: Mesh, namespace: str, work
         assert result["pid"] != os.getpid()
 
 
+@pytest.mark.full
 async def test_workers_without_streammesh_are_looked_after(mesh: Mesh, namespace: str, workers: Workers) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "build", callbacks=False)):
         assert (await mesh.call("build", {"title": "Q4"}, timeout=20))["title"] == "Q4"
 
 
+@pytest.mark.full
 async def test_its_exception_is_the_reason(mesh: Mesh, namespace: str, workers: Workers) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "broken", "unsendable", "ended")):
@@ -97,6 +100,7 @@ async def test_its_exception_is_the_reason(mesh: Mesh, namespace: str, workers: 
             await mesh.call("broken", {"reason": "no ink"}, timeout=20)
 
 
+@pytest.mark.full
 async def test_it_may_reject_its_task_and_ask_for_another_attempt(
     mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
 ) -> None:
@@ -108,6 +112,7 @@ async def test_it_may_reject_its_task_and_ask_for_another_attempt(
         assert await mesh.call("away", {"path": str(tmp_path / "log")}, timeout=20) == "printed"
 
 
+@pytest.mark.full
 async def test_a_policy_sees_the_class_of_its_exception(mesh: Mesh, namespace: str, workers: Workers) -> None:
     workers(namespace)
     policy = tenacity.Retrying(
@@ -123,6 +128,7 @@ async def test_a_policy_sees_the_class_of_its_exception(mesh: Mesh, namespace: s
     assert caught.value.attempts == 2
 
 
+@pytest.mark.full
 async def test_each_retry_of_the_mesh_is_a_job_of_its_own(
     mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
 ) -> None:
@@ -133,6 +139,7 @@ async def test_each_retry_of_the_mesh_is_a_job_of_its_own(
     assert (tmp_path / "log").read_text().split() == ["began", "began"]
 
 
+@pytest.mark.full
 async def test_a_killed_work_horse_is_found_by_looking(
     mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
 ) -> None:
@@ -142,6 +149,7 @@ async def test_a_killed_work_horse_is_found_by_looking(
             await mesh.call("murdered", {"path": str(tmp_path / "log")}, timeout=20)
 
 
+@pytest.mark.full
 async def test_its_timeout_is_rqs(mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "endless", timeout=1.0)):
@@ -149,6 +157,7 @@ async def test_its_timeout_is_rqs(mesh: Mesh, namespace: str, workers: Workers, 
             await mesh.call("endless", {"path": str(tmp_path / "log")}, timeout=20)
 
 
+@pytest.mark.full
 async def test_cancelling_the_task_stops_the_job(mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "endless", "note")):
@@ -175,6 +184,7 @@ async def test_cancelling_before_a_worker_comes_takes_the_job_away(
     assert (tmp_path / "log").read_text().split() == ["second"]
 
 
+@pytest.mark.full
 async def test_a_deadline_ends_the_job_too(mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "endless", "note")):
@@ -184,6 +194,7 @@ async def test_a_deadline_ends_the_job_too(mesh: Mesh, namespace: str, workers: 
         assert await mesh.call("note", {"path": str(tmp_path / "log"), "word": "next"}, timeout=20) == "next"
 
 
+@pytest.mark.full
 async def test_an_agent_that_takes_over_waits_for_the_same_job(
     mesh: Mesh, url: str, namespace: str, workers: Workers, tmp_path: Path
 ) -> None:
@@ -216,6 +227,7 @@ async def test_an_agent_that_takes_over_waits_for_the_same_job(
     assert (tmp_path / "log").read_text().split() == ["once"]
 
 
+@pytest.mark.full
 async def test_a_drain_leaves_the_job_to_the_next_agent(
     mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
 ) -> None:
@@ -243,6 +255,7 @@ async def test_a_job_that_somebody_deletes_is_told(mesh: Mesh, namespace: str) -
             await task.result(timeout=20)
 
 
+@pytest.mark.full
 async def test_handlers_in_work_horses(mesh: Mesh, tmp_path: Path) -> None:
     async with serving_agent(mesh, heavy):
         done = [await mesh.call("square", {"n": n}, timeout=20) for n in (3, 4)]

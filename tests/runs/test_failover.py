@@ -88,6 +88,7 @@ UNTIL_SIGNAL = 6
 
 
 @pytest.mark.parametrize("known", [0, 3, 7, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 6, 9))])
+@pytest.mark.full
 async def test_a_run_goes_on_at_a_replica_that_was_promoted_with_a_lag(
     pair: Pair, line: Line, namespace: str, known: int
 ) -> None:
@@ -126,6 +127,7 @@ async def test_a_run_goes_on_at_a_replica_that_was_promoted_with_a_lag(
         await judge(mesh, pair.replica.url, namespace, steps=2)
 
 
+@pytest.mark.full
 async def test_an_execution_that_is_ahead_of_the_promoted_replica_is_not_built_upon(
     pair: Pair, line: Line, namespace: str
 ) -> None:

@@ -48,6 +48,7 @@ async def ready(mesh: Mesh, count: int) -> None:
     await eventually(there)
 
 
+@pytest.mark.full
 async def test_old_and_new_code_side_by_side_end_every_run(url: str, namespace: str) -> None:
     agents = [clerk("old", False), clerk("older", False), clerk("new", True)]
     async with Mesh.connect(url, namespace=namespace) as mesh:
@@ -107,6 +108,7 @@ async def test_code_that_fits_nowhere_is_stuck_when_all_have_tried(url: str, nam
         await asyncio.gather(*working)
 
 
+@pytest.mark.full
 async def test_an_activation_that_always_fails_is_stuck_and_harms_no_other(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("commit", [1, 2])
+@pytest.mark.full
 async def test_what_was_open_is_set_in_motion_once(url: str, namespace: str, when: str, commit: int) -> None:
     words = [sys.executable, "-m", "tests.runs.tale", url, namespace]
     async with Mesh.connect(url, namespace=namespace) as mesh:

@@ -70,6 +70,7 @@ async def mended(mesh: Mesh) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.full
 async def test_a_wait_with_nothing_behind_it_is_named_and_ends(
     url: str, namespace: str, shards: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

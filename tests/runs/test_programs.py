@@ -29,6 +29,7 @@ def test_programs_keep_the_laws(part: int, pytestconfig: pytest.Config) -> None:
     "version", ["newest", *(pytest.param(version, marks=pytest.mark.slow) for version in pythons.PYTHONS)]
 )
 @pytest.mark.timeout(900)
+@pytest.mark.full
 def test_runs_are_the_same_on_every_python(version: str, pytestconfig: pytest.Config) -> None:
     """With other hashes, and memory that is laid out otherwise; the suite of runs passes there as well. On the newest
     other Python that is here, and with --slow on each.

@@ -66,6 +66,7 @@ async def homes(mesh: Mesh) -> dict[str, set[str]]:
 
 
 @pytest.mark.parametrize("what", ["request", "reply"])
+@pytest.mark.full
 async def test_a_run_its_children_and_tasks_live_together_whatever_commit_is_lost(
     url: str, namespace: str, what: str, pytestconfig: pytest.Config
 ) -> None:

@@ -152,6 +152,7 @@ def test_a_drive_that_never_comes_back_is_ended_with_its_place(
         assert sum(range(100_000)) == 4999950000
 
 
+@pytest.mark.full
 def test_a_workflow_that_is_ended_while_the_collector_is_at_work_leaves_nothing_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -23,6 +23,7 @@ def teller(url: str, namespace: str) -> AbstractAsyncContextManager[asyncio.subp
     return program("-m", "tests.runs.tale", url, namespace, "never", "0")
 
 
+@pytest.mark.full
 async def test_an_executor_frozen_past_its_lease_changes_nothing_when_it_comes_back(url: str, namespace: str) -> None:
     """c13: it goes on where it stood, and everything it says is refused."""
     async with Mesh.connect(url, namespace=namespace) as mesh, teller(url, namespace) as frozen:

@@ -140,6 +140,7 @@ def painter(name: str, answer: Any, slots: int = 1) -> Agent:
     return agent
 
 
+@pytest.mark.full
 async def test_silence_ends_in_no_bids_when_the_window_does(mesh: Mesh) -> None:
     async def never(call: CallForBids) -> Bid:
         await asyncio.Event().wait()
@@ -175,6 +176,7 @@ async def test_when_all_refuse_it_ends_with_the_last_refusal(mesh: Mesh) -> None
         assert closed == refused
 
 
+@pytest.mark.full
 async def test_fifty_auctions_among_twenty_slots_never_meet_in_one(mesh: Mesh) -> None:
     running, most, done = Counter[str](), Counter[str](), Counter[int]()
 
@@ -233,6 +235,7 @@ async def test_a_winner_that_is_killed_at_work(mesh: Mesh) -> None:
         assert (record.attempt, record.fields["deaths"]) == (2, "1")
 
 
+@pytest.mark.full
 async def test_an_initiator_that_is_killed(mesh: Mesh) -> None:
     async def never(call: CallForBids) -> Bid:
         await asyncio.Event().wait()
@@ -252,6 +255,7 @@ async def test_an_initiator_that_is_killed(mesh: Mesh) -> None:
         assert time.monotonic() - began <= 1.0 + 2.0
 
 
+@pytest.mark.full
 async def test_a_run_whose_executor_and_winner_are_killed(mesh: Mesh) -> None:
     bidders = [("best", 1.0, "", "die"), ("second", 2.0, "", ""), ("third", 3.0, "", "")]
     async with elsewhere(mesh, *bidders) as processes:

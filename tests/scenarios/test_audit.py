@@ -197,6 +197,7 @@ async def flat(mesh: Mesh, key: str) -> dict[str, str]:
     return dict(zip(found[::2], found[1::2], strict=True))
 
 
+@pytest.mark.full
 async def test_four_phases_with_a_death_in_each(mesh: Mesh, members: list[Process]) -> None:
     began = time.monotonic()
     m0 = await mesh.registry.resolve("m0")

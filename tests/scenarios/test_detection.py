@@ -50,6 +50,7 @@ def beats(agent: int, until: float, rng: random.Random) -> Iterator[float]:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.full
 def test_starved_agents_are_not_taken_for_dead_and_seldom_for_suspects(seed: int) -> None:
     rng, minutes = random.Random(seed), 10
     times = {f"w.{agent}": list(beats(agent, 60.0 * minutes, rng)) for agent in range(50)}
@@ -120,6 +121,7 @@ async def told(mesh: Mesh, kind: str) -> list[str]:
     return [one["agent"] for one in fields if one["type"] == kind]
 
 
+@pytest.mark.full
 async def test_an_agent_that_was_frozen_buries_nobody_when_it_goes_on(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, workers(mesh, url, 4) as processes:
         frozen, *_ = processes

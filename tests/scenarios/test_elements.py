@@ -114,6 +114,7 @@ async def test_no_name_is_a_word_of_the_protocol(mesh: Mesh, serve: Serve) -> No
 
 
 @on_server
+@pytest.mark.full
 async def test_mail_that_nobody_has_read_yet_is_never_cut(mesh: Mesh, serve: Serve) -> None:
     agent, heard, open_now = Agent("slow", lease=5.0), Counter[int](), asyncio.Event()
 

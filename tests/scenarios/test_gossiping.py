@@ -81,6 +81,7 @@ async def test_what_one_tells_all_know(mesh: Mesh) -> None:
         assert {each.state.counters.unreadable for each in told} == {0}
 
 
+@pytest.mark.full
 async def test_what_one_suffers_from_a_peer_all_know_of(mesh: Mesh) -> None:
     agents = [worker(f"w{n}") for n in range(3)]
 

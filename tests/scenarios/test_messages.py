@@ -165,6 +165,7 @@ async def test_two_that_forward_to_each_other_end_in_a_cycle(mesh: Mesh, serve: 
 
 
 @pytest.mark.parametrize("mesh", ["server"], indirect=True)  # twenty agents in one process are slow on memory://
+@pytest.mark.full
 async def test_a_ring_of_twenty_ends_at_the_hop_limit(mesh: Mesh, serve: Serve) -> None:
     heard: list[str] = []
     for n in range(20):
@@ -184,6 +185,7 @@ async def test_a_ring_of_twenty_ends_at_the_hop_limit(mesh: Mesh, serve: Serve) 
     assert await letters(mesh) == []
 
 
+@pytest.mark.full
 async def test_an_echo_of_broadcasts_ends_at_the_budget(mesh: Mesh, serve: Serve) -> None:
     heard: list[str] = []
     agents = [Agent(f"echo-{n}") for n in range(4)]
@@ -204,6 +206,7 @@ async def test_an_echo_of_broadcasts_ends_at_the_budget(mesh: Mesh, serve: Serve
     assert (await refused(mesh))["messages"] > 0
 
 
+@pytest.mark.full
 async def test_two_that_chat_end_at_the_hop_limit(mesh: Mesh, serve: Serve) -> None:
     heard: list[Message] = []
     for name, other in (("ann", "bob"), ("bob", "ann")):
@@ -244,6 +247,7 @@ async def test_one_message_may_cause_so_many_and_no_more(mesh: Mesh, serve: Serv
     assert "one task or message may cause 256 messages" in str(errors[0])
 
 
+@pytest.mark.full
 async def test_tasks_that_enqueue_themselves_end_at_the_hop_limit(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("loop")
     ran: list[str] = []
@@ -315,6 +319,7 @@ async def test_a_run_that_a_chain_of_tasks_starts_is_part_of_the_chain(mesh: Mes
 # -- duplicates
 
 
+@pytest.mark.full
 async def test_duplicates_and_disorder_have_one_effect_each(mesh: Mesh, serve: Serve) -> None:
     """Ids are keys of idempotency: 1000 tasks come one to three times each, shuffled; each has its effect once."""
     agent = Agent("effects", slots=64)
@@ -338,6 +343,7 @@ async def test_duplicates_and_disorder_have_one_effect_each(mesh: Mesh, serve: S
     assert effects == Counter(range(1000))
 
 
+@pytest.mark.full
 async def test_a_message_published_again_since_its_reply_was_lost_is_heard_once(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("once")
     heard: list[str] = []

@@ -20,6 +20,7 @@ from tests.support.eventually import eventually
 __all__ = ["mesh", "serve"]
 
 
+@pytest.mark.full
 async def test_a_flow_of_everything_is_one_tree_with_one_trace_id(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("all")
     seen: dict[str, str] = {}

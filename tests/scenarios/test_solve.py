@@ -92,6 +92,7 @@ def answers_in(mesh: Mesh, vote: str, count: int) -> Callable[[], Awaitable[bool
     return asked
 
 
+@pytest.mark.full
 async def test_seven_agents_of_which_one_is_killed_in_each_phase(
     mesh: Mesh, processes: list[subprocess.Popen[bytes]]
 ) -> None:

@@ -127,6 +127,7 @@ async def one_outcome(mesh: Mesh, id: str) -> Decision:
 
 
 @pytest.mark.parametrize(("killed", "outcome"), [(4, "decided"), (5, "no_quorum")])
+@pytest.mark.full
 async def test_nine_voters_quorum_five_and_some_are_killed(mesh: Mesh, start: Start, killed: int, outcome: str) -> None:
     # Others are there too: where most of a mesh falls silent at once, everybody holds back for a lease and asks whether
     # it is he.
@@ -156,6 +157,7 @@ async def test_nine_voters_quorum_five_and_some_are_killed(mesh: Mesh, start: St
     assert await one_outcome(mesh, "v") == decision
 
 
+@pytest.mark.full
 async def test_the_first_five_of_nine_agree(mesh: Mesh, start: Start) -> None:
     await voters(mesh, start, "aaaaabbbb", "     hhhh")
     began = time.monotonic()

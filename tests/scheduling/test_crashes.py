@@ -26,6 +26,7 @@ def spawn(tmp_path: Path, url: str, namespace: str) -> Iterator[Spawner]:
 
 
 @pytest.mark.parametrize("kind", ["workflow", pytest.param("task", marks=pytest.mark.slow)])
+@pytest.mark.full
 async def test_agents_are_killed_while_it_fires(url: str, namespace: str, spawn: Spawner, kind: str) -> None:
     """Three agents, of which one is killed again and again; every second of a dozen is started once."""
 

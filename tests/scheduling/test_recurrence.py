@@ -142,6 +142,7 @@ FIELDS = st.tuples(
     since=st.datetimes(datetime(2026, 1, 1), datetime(2028, 12, 31)),  # noqa: DTZ001 (made aware below)
 )
 @settings(max_examples=200, deadline=None)
+@pytest.mark.full
 def test_laws(fields: tuple[str, ...], tz: str, since: datetime) -> None:
     """Strictly later each time; asked anew after any one, the next is the same; no local time comes twice unless
     hourly.

@@ -31,6 +31,7 @@ async def mesh(sentinels: Sentinels, namespace: str) -> AsyncIterator[Mesh]:
         yield mesh
 
 
+@pytest.mark.full
 async def test_a_write_is_on_all_replicas_before_its_call_returns(sentinels: Sentinels, mesh: Mesh) -> None:
     """Also that of an id that is known: its first call may have failed before it was confirmed."""
     agent = Agent("one")
@@ -79,6 +80,7 @@ async def test_a_call_that_cannot_be_confirmed_says_so_and_has_written(sentinels
     await eventually(confirmed)
 
 
+@pytest.mark.full
 async def test_what_was_confirmed_outlives_a_forced_failover(sentinels: Sentinels, mesh: Mesh) -> None:
     """The old primary goes on accepting for a moment, and what only it has is lost."""
     accepted, over = set[str](), asyncio.Event()
@@ -105,6 +107,7 @@ async def test_what_was_confirmed_outlives_a_forced_failover(sentinels: Sentinel
     assert [id for id, known in zip(sorted(accepted), there, strict=True) if not known] == []
 
 
+@pytest.mark.full
 async def test_who_waits_for_a_task_that_a_failover_lost_is_told_soon(sentinels: Sentinels, namespace: str) -> None:
     first, *replicas = sentinels.nodes
     async with Mesh.connect(sentinels.url, namespace=namespace, patience=30) as mesh:

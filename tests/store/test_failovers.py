@@ -68,6 +68,7 @@ async def _played(cluster: Cluster, work: Work, name: str, seed: int) -> tuple[f
 
 
 @pytest.mark.parametrize(("name", "seed"), CASES)
+@pytest.mark.full
 async def test_a_fault_in_a_cluster_loses_nothing_and_stops_no_other_shard(
     cluster: Cluster, namespace: str, name: str, seed: int
 ) -> None:
@@ -105,6 +106,7 @@ async def test_connections_that_are_kept_after_a_failover_are_noticed(
         assert pause >= 2 * PAUSE
 
 
+@pytest.mark.full
 async def test_work_in_other_shards_is_renewed_while_one_is_away(cluster: Cluster, namespace: str) -> None:
     cluster.settled()
     agent, lease, over = Agent("one", lease=1.0, slots=8), 1.0, asyncio.Event()
@@ -142,6 +144,7 @@ async def test_work_in_other_shards_is_renewed_while_one_is_away(cluster: Cluste
             over.set()
 
 
+@pytest.mark.full
 async def test_the_clocks_of_two_servers_are_not_compared(tmp_path: Path, namespace: str) -> None:
     """One is half a minute ahead of that of the first shard: the work of a killed agent moves there as well."""
     clock = Clock(tmp_path)
@@ -171,6 +174,7 @@ async def test_the_clocks_of_two_servers_are_not_compared(tmp_path: Path, namesp
                 assert await mesh.results(tasks, timeout=10) == ["heir"] * len(tasks)
 
 
+@pytest.mark.full
 async def test_an_agent_that_does_not_reach_one_server_keeps_no_work(cluster: Cluster, namespace: str) -> None:
     """Nothing passes between them, and nothing is closed; the other agent takes over."""
     cluster.settled()
@@ -196,6 +200,7 @@ def sentinels(tmp_path: Path) -> Iterator[Sentinels]:
         yield found
 
 
+@pytest.mark.full
 async def test_work_goes_on_when_all_sentinels_are_gone(sentinels: Sentinels, namespace: str) -> None:
     async with working(sentinels.url, namespace) as work:
         steady = asyncio.create_task(work.go_on(2.0))
@@ -208,6 +213,7 @@ async def test_work_goes_on_when_all_sentinels_are_gone(sentinels: Sentinels, na
             await Mesh.connect(sentinels.url, namespace=namespace, patience=0.5).open()
 
 
+@pytest.mark.full
 async def test_a_sentinel_that_dies_with_the_primary_is_not_needed(sentinels: Sentinels, namespace: str) -> None:
     """The one that was asked so far."""
     async with working(sentinels.url, namespace, "replica") as work:

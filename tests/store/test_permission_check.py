@@ -80,6 +80,7 @@ def test_no_script_makes_the_name_of_a_command() -> None:
 
 
 @pytest.mark.everywhere
+@pytest.mark.full
 def test_the_table_has_every_command_that_is_called_otherwise(users: Users) -> None:
     # LATENCY is also the head of a column, ASKING the name of a constant, READONLY a refusal; CLUSTER is for clusters,
     # and WAIT for those who ask for a level of durability.
@@ -160,6 +161,7 @@ async def test_keys_that_may_not_be_touched_are_named(users: Users, namespace: s
     "right",
     ["zrem", pytest.param("xgroup|create", marks=pytest.mark.slow), pytest.param("evalsha", marks=pytest.mark.slow)],
 )
+@pytest.mark.full
 def test_an_agent_that_may_not_do_its_work_ends_with_2_and_says_what(
     users: Users, namespace: str, tmp_path: Path, right: str
 ) -> None:
@@ -189,6 +191,7 @@ async def losing(users: Users, namespace: str) -> AsyncIterator[tuple[Mesh, str]
     "right",
     ["xack", *(pytest.param(right, marks=pytest.mark.slow) for right in ("xreadgroup", "zrangebyscore", "evalsha"))],
 )
+@pytest.mark.full
 async def test_a_right_that_is_lost_is_told_once_and_the_agent_is_not_ready(
     users: Users,
     losing: tuple[Mesh, str],

@@ -56,6 +56,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
             server.kill()
 
 
+@pytest.mark.full
 async def test_a_cursor_steps_back_to_what_the_new_primary_has(pair: Pair) -> None:
     store = Store(pair.line.url, patience=10)
     tail = Tail(store, "reader", {"news": "0-0"})
@@ -82,6 +83,7 @@ async def test_a_cursor_steps_back_to_what_the_new_primary_has(pair: Pair) -> No
         await store.close()
 
 
+@pytest.mark.full
 async def test_an_agent_obeys_and_knows_its_peers_after_such_a_failover(pair: Pair, namespace: str) -> None:
     async with (
         Mesh.connect(pair.line.url, namespace=namespace, patience=None) as own,

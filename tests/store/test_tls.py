@@ -72,6 +72,7 @@ async def opened(url: str, namespace: str) -> None:
         await mesh.enqueue("anything")
 
 
+@pytest.mark.full
 async def test_certificates_that_fit_and_are_renewed(
     secured: Server, certificates: Certificates, namespace: str
 ) -> None:
@@ -88,6 +89,7 @@ async def test_certificates_that_fit_and_are_renewed(
         await opened(at(secured, ssl_ca_certs=authority), namespace)
 
 
+@pytest.mark.full
 async def test_certificates_and_passwords_change_under_load(
     secured: Server, certificates: Certificates, namespace: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -96,6 +96,7 @@ def sentinels(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sentinels]:
         yield found
 
 
+@pytest.mark.full
 async def test_a_server_that_became_a_replica_is_left_though_it_answers(tmp_path: Path, namespace: str) -> None:
     """The address moves to the new primary; connections to the old one stay open, and refuse every write."""
     servers = []
@@ -123,6 +124,7 @@ async def test_a_server_that_became_a_replica_is_left_though_it_answers(tmp_path
 
 
 @pytest.mark.parametrize("fault", [killed, frozen])
+@pytest.mark.full
 async def test_work_goes_on_after_sentinels_have_chosen_another_primary(
     sentinels: Sentinels, namespace: str, fault: Callable[[Server], Callable[[], None]]
 ) -> None:
@@ -156,6 +158,7 @@ async def test_a_slot_that_stays_half_moved_is_named(cluster: Cluster, namespace
                 ask(node, "CLUSTER", "SETSLOT", slot, "STABLE")
 
 
+@pytest.mark.full
 async def test_a_slot_that_moves_shows_no_error(cluster: Cluster, namespace: str) -> None:
     cluster.settled()
     async with working(cluster.url, namespace) as work:

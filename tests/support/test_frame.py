@@ -86,6 +86,7 @@ def test_slow_tests_are_left_out_unless_asked_for(pytester: pytest.Pytester) -> 
     pytester.runpytest(*options, "-m", "slow").assert_outcomes(passed=1, deselected=1)
 
 
+@pytest.mark.full
 def test_a_quick_run_takes_short_tests_and_a_sample_of_each_matrix(pytester: pytest.Pytester) -> None:
     pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")
     pytester.makeini("[pytest]\nmarkers =\n  full\n  every_case")

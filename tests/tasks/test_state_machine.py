@@ -338,6 +338,7 @@ def run(server: Server, examples: int, steps: int) -> None:
     )
 
 
+@pytest.mark.full
 def test_any_order_of_steps(each_server: Server) -> None:
     run(each_server, examples=40, steps=40)
 

@@ -45,6 +45,7 @@ def _example() -> str:
     return dedent("\n".join(line for line in lines[lines.index("    import pytest") :] if not line[:1].strip()))
 
 
+@pytest.mark.full
 def test_the_example_of_the_docstring_passes(session: pytest.Pytester) -> None:
     session.makepyfile(_example())
     session.runpytest_inprocess("-p", "no:cacheprovider", "-q").assert_outcomes(passed=4)
@@ -128,6 +129,7 @@ def pytest_configure(config):
 )
 
 
+@pytest.mark.full
 def test_the_application_under_test_reaches_the_mesh_of_the_test(
     session: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -332,6 +334,7 @@ def test_plain_code_is_tested_with_an_agent_at_work(sync_mesh: sync.Mesh) -> Non
 LOOP = 4_000_000
 
 
+@pytest.mark.full
 async def test_an_agent_in_memory_starts_and_stops_at_once(mesh_url: str) -> None:
     """Without a long wait, and computing no longer than a plain loop does that takes 0.1 s on a machine of its own."""
     took, computed, loops = [], [], []

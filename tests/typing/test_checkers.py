@@ -50,6 +50,7 @@ def wrong(text: str) -> set[int]:
         pytest.param(["pyright", "--pythonpath", sys.executable], id="pyright"),
     ],
 )
+@pytest.mark.full
 def test_a_checker_finds_the_mistakes_and_nothing_else(
     checker: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -13,6 +13,7 @@ from http.client import HTTPConnection
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
+import pytest
 from redis.asyncio import Redis
 
 from streammesh import Agent, Mesh
@@ -59,6 +60,7 @@ def replay_all(link: str) -> str:
         return ask("POST", place, urlencode({**fields, "typed": str(LETTERS)}), cookie=cookie)[2]
 
 
+@pytest.mark.full
 async def test_letters_are_replayed_once_each_though_the_console_is_killed(
     mesh: Mesh, serve: Serve, redis: Redis, script: Callable[[str], subprocess.Popen[str]]
 ) -> None:

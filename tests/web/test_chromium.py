@@ -42,6 +42,7 @@ async def context(place: str, access: Access) -> AsyncIterator[BrowserContext]:
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.full
 async def test_pages_are_current_and_fit_a_phone(mesh: Mesh, place: str, context: BrowserContext) -> None:
     await mesh.enqueue("read", text="x" * 300, id="t-" + "1" * 120)
     await mesh.schedule("morning", task="read", every=3600)
@@ -81,6 +82,7 @@ async def test_pages_are_current_and_fit_a_phone(mesh: Mesh, place: str, context
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.full
 async def test_a_link_in_a_mail_is_answered_on_another_machine(mesh: Mesh, serve: Serve, access: Access) -> None:
     """By a name of the console on plain http, where browsers say less about where a form comes from."""
     await serve(shop())

@@ -81,6 +81,7 @@ async def parked(mesh: Mesh, id: str, at: str) -> None:
     await eventually(there, what=f"{id} waits at {at}")
 
 
+@pytest.mark.full
 async def test_an_operators_morning(mesh: Mesh, serve: Serve, browser: Browser) -> None:
     """Find what died of one cause and run it again, answer questions, signal a run, change a limit, drain an agent."""
     agent = await serve(shop())
@@ -304,6 +305,7 @@ async def test_an_answer_needs_no_quotes(mesh: Mesh, serve: Serve, browser: Brow
     assert await run.result(20) == ["CARD", "drop", "12.5", "too dark", "untitled"]
 
 
+@pytest.mark.full
 async def test_a_server_that_is_away_is_named_and_comes_back(tmp_path: Path, access: Access) -> None:
     server = Server("valkey", tmp_path)
     server.start()
@@ -362,6 +364,7 @@ async def test_votes_and_auctions_are_shown_and_ended(mesh: Mesh, serve: Serve, 
     over.set()
 
 
+@pytest.mark.full
 async def test_a_limit_says_who_holds_it(mesh: Mesh, serve: Serve, browser: Browser) -> None:
     """On the page of the capability whose tasks wait. A dead task that holds up its key is skipped."""
     agent, over = Agent("ann"), asyncio.Event()
@@ -412,6 +415,7 @@ async def test_a_failed_run_names_the_command_that_does_its_last_step_again(
     assert "streammesh run fork r-1 --from charge.0" in (await browser.get("/runs/r-1")).words
 
 
+@pytest.mark.full
 async def test_every_page_names_its_command_and_its_line(mesh: Mesh, serve: Serve, browser: Browser) -> None:
     """And that command is one, and that line works."""
     agent = await serve(shop())
@@ -439,6 +443,7 @@ async def test_every_page_names_its_command_and_its_line(mesh: Mesh, serve: Serv
         await mesh.store.command(*said[place:])
 
 
+@pytest.mark.full
 async def test_a_console_that_only_shows(mesh: Mesh, serve: Serve, redis: Redis, access: Access) -> None:
     """It has no buttons, and whatever a form says, nothing is changed; its user in the server may only read."""
     agent = await serve(shop())

@@ -78,6 +78,7 @@ def test_a_port_that_is_taken_is_named(cli: Cli) -> None:
     assert "--port 0 takes a free one" in outcome.err
 
 
+@pytest.mark.full
 def test_without_the_extra_it_says_what_to_install() -> None:
     code = "import sys; sys.modules['jinja2'] = None; from streammesh.cli import run; sys.exit(run(['web']))"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60)

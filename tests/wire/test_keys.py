@@ -41,6 +41,7 @@ def test_no_two_of_what_ids_can_name_share_a_key() -> None:
     assert len(set(spelled)) == len(spelled)
 
 
+@pytest.mark.full
 def test_no_two_ids_that_are_given_or_made_are_equal() -> None:
     """Given ids, children by name, children and tasks by path, of runs and of such children, in several lives."""
     runs = [*WORDS, *(f"{run}/{name}" for run, name in product(WORDS, WORDS))]

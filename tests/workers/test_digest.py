@@ -72,6 +72,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.full
 async def test_summarizers_propose_critics_vote_and_the_long_one_is_auctioned(
     url: str, namespace: str, folder: Path
 ) -> None:
@@ -114,6 +115,7 @@ async def test_without_a_voter_the_scores_decide(url: str, namespace: str, folde
     assert "by its score: NoVoters: no live agent votes on topic 'best-summary'" in made["markdown"]
 
 
+@pytest.mark.full
 async def test_a_person_may_choose_the_summary_of_the_first_document(url: str, namespace: str, folder: Path) -> None:
     async with (
         Mesh.connect(url, namespace=namespace) as mesh,
