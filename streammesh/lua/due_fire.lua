@@ -17,7 +17,8 @@ local IN_TIME = {schedule = true, deadline = true, ['end'] = true}
 local due = TAG .. 'due'
 local horizon = now + tonumber(ARGV[2])
 local members = redis.call('ZRANGEBYSCORE', due, '-inf', text(horizon), 'LIMIT', 0, ARGV[1])
-local fired, others = 0, {}
+-- Timers of runs leave `due` together: one that fires again changes nothing.
+local fired, others, timers = 0, {}, {}
 
 -- The deadline of a task: it ends, unless somebody runs it, who will say so. An entry that nobody has renewed for a
 -- minute is a dead agent's, and nobody else offers the capability.
@@ -58,7 +59,8 @@ local function fire(member)
   if run then
     local told, open = tell_timer(run, path, now)
     if open and string.sub(open, 1, 4) == 'ask ' then close_question(run, path, 'expired', '', now) end
-    return told == 'woken' or told == 'told'
+    timers[#timers + 1] = member
+    return told == 'woken' or told == 'told', true
   end
   local id = string.match(member, '^task:(.+)$')
   if id then
@@ -110,4 +112,5 @@ for _, member in ipairs(members) do
   if done then fired = fired + 1 end
   if not stays then redis.call('ZREM', due, member) end
 end
+for from = 1, #timers, 1000 do redis.call('ZREM', due, unpack(timers, from, math.min(from + 999, #timers))) end
 return {fired, until_due(now), unpack(others)}

@@ -37,6 +37,7 @@ __all__ = [
     "MAX_DEPTH",
     "decode",
     "decode_object",
+    "decode_own",
     "decode_record",
     "digest",
     "either",
@@ -100,7 +101,8 @@ def encode(
             raise InvalidPayload(f"the {what} is not JSON: it is nested too deep, or holds itself") from None
     if len(text) > limit:
         raise _too_large(what, str(len(text)), limit)
-    _check_depth(text, what, depth)
+    if len(text) > depth:
+        _check_depth(text, what, depth)
     # orjson writes NaN and infinities as null: only a text with a null can hold one, and few texts have a null.
     if b"null" in text and _has_nan(value, text):
         _plain(value, what, "")
@@ -383,7 +385,8 @@ def decode(text: str | bytes, *, limit: int = MAX_BYTES, depth: int = MAX_DEPTH,
             raise InvalidPayload(f"the {what} is not UTF-8 text; expected JSON") from None
     if len(text) > limit:
         raise PayloadTooLarge(f"the {what} has {len(text)} bytes, {limit} are allowed")
-    _check_depth(text, what, depth)
+    if len(text) > depth:
+        _check_depth(text, what, depth)
     try:
         value = orjson.loads(text)
     except orjson.JSONDecodeError as error:
@@ -393,6 +396,11 @@ def decode(text: str | bytes, *, limit: int = MAX_BYTES, depth: int = MAX_DEPTH,
     if type(value) in (dict, list, float) and orjson.dumps(value) != text:
         _inspect(text, what)
     return value
+
+
+def decode_own(text: bytes) -> Any:
+    """As `decode`, for a text that `encode` has just made: nothing needs a check."""
+    return orjson.loads(text)
 
 
 def decode_record(text: str | bytes, what: str = "journal record") -> Any:
@@ -423,7 +431,7 @@ def _kind(value: Any) -> str:
 
 
 def _check_depth(text: bytes, what: str, limit: int) -> None:
-    if len(text) > limit and text.count(b"[") + text.count(b"{") > limit and _depth(text, limit) > limit:
+    if text.count(b"[") + text.count(b"{") > limit and _depth(text, limit) > limit:
         raise InvalidPayload(f"the {what} is nested deeper than {limit} levels")
 
 

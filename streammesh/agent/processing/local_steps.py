@@ -344,7 +344,7 @@ def _stop(step: asyncio.Task[None]) -> None:
 
 def _replayed(function: Callable[..., Any], result: Any) -> Any:
     """The result as a replay reads it from the journal. Raises PayloadError, and what the user's objects raise."""
-    return codec.decode(written(function, result, "result of the step", strict=True))
+    return codec.decode_own(written(function, result, "result of the step", strict=True))
 
 
 def _unasked() -> BaseException:

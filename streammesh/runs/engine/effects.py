@@ -31,13 +31,15 @@ class Effect:
     verb: str
     path: str
     args: tuple[Any, ...] = ()
-    #: Its approximate size in bytes.
-    size: int = field(init=False, default=100)
 
-    def __post_init__(self) -> None:
+    @property
+    def size(self) -> int:
+        """Its approximate size in bytes."""
+        size = 100
         for word in self.args:
             if isinstance(word, _TEXTS):
-                self.size += len(word)
+                size += len(word)
+        return size
 
 
 def add(effects: list[Effect], effect: Effect) -> None:

@@ -16,6 +16,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, MutableMapping
+from functools import partial
 from types import CoroutineType
 from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
@@ -133,22 +134,18 @@ class RunLoop(asyncio.AbstractEventLoop):
 
     def driving(self, first: Callable[[], object]) -> Iterator[None]:
         """The same in pieces of SLICE seconds, for callers that have other work to do in between."""
-        turns, more = self._turns(first), True
-
-        def go_on() -> None:
-            nonlocal more
-            more = next(turns, False)
-
-        while more:
+        turns = self._turns(first)
+        while True:
             if self._driving():
                 # For the watchdog: the loop came this far.
                 self.drives += 1
-                go_on()
+                more = next(turns, False)
                 self._check()
             else:
-                self.within(go_on)
-            if more:
-                yield
+                more = self.within(partial(next, turns, False))
+            if not more:
+                return
+            yield
 
     def _check(self) -> None:
         if self.overdue:
@@ -217,8 +214,8 @@ class RunLoop(asyncio.AbstractEventLoop):
         self._resting.append(future)
         await future
 
-    def within(self, work: Callable[[], object]) -> None:
-        """Do ``work`` as the running loop of this thread, outside of the loop and the task that are running."""
+    def within(self, work: Callable[[], Any]) -> Any:
+        """Return ``work()``, done as the running loop of this thread, outside of the loop and the task that run."""
         self.drives += 1
         thread, outer, hooks = threading.get_ident(), asyncio._get_running_loop(), sys.get_asyncgen_hooks()
         # A thread has one current task (from Python 3.14 on no second one can be entered): ours run outside of the task
@@ -227,12 +224,12 @@ class RunLoop(asyncio.AbstractEventLoop):
         asyncio._set_running_loop(self)
         # Otherwise the outer loop would finish our unfinished generators, on itself.
         sys.set_asyncgen_hooks(self._begun, self._dropped)
-        before = driving.get(thread)
+        before, result = driving.get(thread), None
         driving[thread] = self
         try:
             try:
                 begin(thread)
-                work()
+                result = work()
             finally:
                 # From here on nobody interrupts; an interrupt that was already sent is taken back.
                 if before is None:
@@ -252,6 +249,7 @@ class RunLoop(asyncio.AbstractEventLoop):
             if outer is not None:
                 _swap_task(outer, task)
         self._check()
+        return result
 
     def fire(self, handle: asyncio.TimerHandle) -> None:
         """The timer is due."""

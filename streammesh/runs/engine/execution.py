@@ -281,7 +281,7 @@ class Execution:
                 self._end = self._ending()
             self.loop.unwind()
         self._check_given()
-        if self.passed:
+        if self.rested and self.passed:
             self._check_passed()
 
     def _check_passed(self) -> None:

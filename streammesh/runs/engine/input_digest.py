@@ -38,6 +38,7 @@ SHOWN = 256
 #: Characters of a text, items of a collection and levels of nesting that a sketch holds.
 TEXT, ITEMS, LEVELS = 1_000, 40, 6
 _SIMPLE = frozenset((type(None), bool, float))
+_SCALARS = _SIMPLE | {str, int}
 _BIG = 1 << 53
 #: Values by which steps are told apart. Times and paths may differ from process to process, and harm nobody.
 _FIXED = (str, int, bytes, UUID, Decimal)
@@ -47,9 +48,9 @@ _METHODS, _OWNERS = (MethodType, BuiltinMethodType), (*_FIXED, date, PurePath)
 def given(body: bytes, values: Mapping[str, Any]) -> dict[str, Any]:
     """For the record of a command with the payload ``body``, which was made of ``values``."""
     if len(body) <= SHOWN:
-        return {"payload": codec.decode(body), **_core(values)}
+        return {"payload": codec.decode_own(body), **_core(values)}
     # Equal payloads have equal digests, in whatever order their keys came.
-    return {"bytes": len(body), **digested(codec.decode(body)), **_core(values)}
+    return {"bytes": len(body), **digested(codec.decode_own(body)), **_core(values)}
 
 
 def given_to_child(values: Mapping[str, Any]) -> dict[str, str]:
@@ -60,7 +61,7 @@ def given_to_child(values: Mapping[str, Any]) -> dict[str, str]:
 def _core(values: Mapping[str, Any]) -> dict[str, str]:
     """The digest of ``values`` without the fields of models and dataclasses that have their default: a release may add
     one. Nothing where there are no such objects."""
-    if not any(map(holds_classes, values.values())):
+    if _SCALARS.issuperset(map(type, values.values())) or not any(map(holds_classes, values.values())):
         return {}
     with suppress(Exception):
         return {"core": digested(without_defaults(dict(values)))["digest"]}
@@ -113,10 +114,12 @@ def difference(known: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     Older journals have less to compare.
     """
     used = known.get("uses")
-    if all(known[key] == now.get(key) for key in _GIVEN if key in known) and (
-        not used or alike(used, now.get("uses", ""))
-    ):
-        return ""
+    for key in _GIVEN:
+        if key in known and known[key] != now.get(key):
+            break
+    else:
+        if not used or alike(used, now.get("uses", "")):
+            return ""
     if ("core" in known or "core" in now) and _core_of(known) == _core_of(now):
         return ""
     was, given = ({key: record[key] for key in (*_GIVEN, "uses") if key in record} for record in (known, now))
