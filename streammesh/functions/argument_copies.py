@@ -106,7 +106,7 @@ class Tables:
         """Remember all that was copied with ``value``, if it is plain data."""
         kinds = {type(one) for one, _ in copies.values()}
         if _copies_itself(type(value)) or all(kind in _COLLECTIONS or is_record(kind) for kind in kinds):
-            if len(self._found) == TABLES:
+            if len(self._found) == TABLES and id(value) not in self._found:
                 del self._found[next(iter(self._found))]
             self._found[id(value)] = copies
 
@@ -315,8 +315,7 @@ class _Copies:
             while len(known) > before:
                 known.popitem()
             return value
-        size = getattr(value, "size", 0) if _copies_itself(type(value)) else len(known) - before
-        if type(size) is int and size >= LARGE and len(self.kept) == kept and not self._within:
+        if len(known) - before >= LARGE and len(self.kept) == kept and not self._within:
             copies = dict(islice(known.items(), before, None))
             # Else it has something in common with what only this call has.
             if self._met <= copies.keys():
@@ -335,7 +334,10 @@ class _Copies:
         if isinstance(value, _VALUES) or self._stays(value) or _ends(kind):
             return value
         if _copies_itself(kind):
-            known[id(value)] = value, copy.deepcopy(value)
+            copies = self._tables.find(value) or {id(value): (value, copy.deepcopy(value))}
+            if type(size := getattr(value, "size", 0)) is int and size >= LARGE:
+                self._tables.keep(value, copies)
+            known.update(copies)
             return known[id(value)][1]
         return self._copy_parts(value, pure)
 
@@ -350,9 +352,10 @@ class _Copies:
                 # Plain objects are found by their identity: the keys are copies, like the objects that look for them.
                 made.clear()
                 made.update((self._copy(key, pure), self._copy(item, pure)) for key, item in value.items())
-            elif not _FIXED.issuperset(map(type, value.values())):
-                for key, item in value.items():
-                    made[key] = self._copy(item, pure)
+            elif not _FIXED.issuperset(map(type, dict.values(value))):
+                # Not by the methods of a subclass: those of a MultiValueDict know the last value of a key alone.
+                for key, item in dict.items(value):
+                    dict.__setitem__(made, key, self._copy(item, pure))
             return self._with_attributes(value, made, pure)
         if isinstance(value, list | deque):
             made = copy.copy(value)
@@ -452,8 +455,8 @@ def _ends(kind: type) -> bool:
 
 def _copies_itself(kind: type) -> bool:
     """Whether it is an array or table, as of numpy and pandas, or an XML element: data that is not in attributes. An
-    array that stands for a file is none."""
-    if kind in _COLLECTIONS or not hasattr(kind, "__deepcopy__"):
+    array that stands for a file is none, nor is a single number."""
+    if kind in _COLLECTIONS or not hasattr(kind, "__deepcopy__") or not hasattr(kind, "__len__"):
         return False
     return (hasattr(kind, "__array__") and kind.__name__ != "memmap") or hasattr(kind, "iterfind")
 

@@ -46,17 +46,23 @@ def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
 
 
 def _clear(loop: Any) -> bool:
-    """End what a handler has left on the loop; False where something of it would go on in the next one."""
+    """End what a handler has left on the loop; False where the loop is of no use for the next one."""
     loop.set_task_factory(None)
+    # A client whose tasks are cancelled would hang on this loop.
+    had_tasks = bool(asyncio.all_tasks(loop))
     loop.run_until_complete(_end_tasks())
+    if had_tasks or asyncio.all_tasks(loop):
+        return False
     loop.set_exception_handler(None)
     if not hasattr(loop, "_scheduled"):
         # The application has chosen another loop than asyncio's own, which tells no more.
-        return not asyncio.all_tasks(loop)
+        return True
     loop._asyncgens_shutdown_called = False
     for timer in loop._scheduled:
         timer.cancel()
-    return not (asyncio.all_tasks(loop) or loop._signal_handlers or loop._executor_shutdown_called)
+    # Such as the socket of a server.
+    watched = set(loop._selector.get_map()) - {loop._ssock.fileno(), *loop._transports}
+    return not (watched or loop._signal_handlers or loop._executor_shutdown_called)
 
 
 async def _end_tasks() -> None:

@@ -36,7 +36,7 @@ class Saga:
     """The undos that run if an exception leaves the block of `Run.saga`: the last first.
 
     ``call`` runs a task of a capability, and ``verb`` is the function that names its options; ``step`` runs a function.
-    ``hold``, if given, waits for an operator to repair an undo that failed.
+    ``mark`` is that of the execution. ``hold``, if given, waits for an operator to repair an undo that failed.
     """
 
     def __init__(
@@ -44,11 +44,13 @@ class Saga:
         call: Callable[..., Awaitable[Any]],
         verb: Callable[..., Any],
         step: Callable[..., Awaitable[Any]],
+        mark: Callable[[str], bool],
         hold: Callable[[BaseException], Awaitable[None]] | None = None,
     ) -> None:
         self._call = call
         self._verb = verb
         self._step = step
+        self._mark = mark
         self._hold = hold
         self._undo: list[Callable[[], Any]] = []
         #: The task that owns the block.
@@ -95,11 +97,11 @@ class Saga:
             name = check_name(step, "capability")
             if len(args) > 1:
                 raise ConfigError(f"saga.undo({name!r}, …) takes one payload, or fields; it got {len(args)} payloads")
-            self._store(_as_now(self._call, name, args, kwargs))
+            self._store(_as_now(self._mark, self._call, name, args, kwargs))
             return
         if getattr(step, "__streammesh__", ()):
             given("capability", step, args, dict(kwargs), self._verb)
-            self._store(_as_now(self._call, step, args, kwargs))
+            self._store(_as_now(self._mark, self._call, step, args, kwargs))
             return
         later: Any = step
         if inspect.iscoroutine(later):
@@ -112,7 +114,7 @@ class Saga:
                 f'a {type(later).__name__}. Write saga.undo("refund", payment=p), or saga.undo(give_back, 5)'
             )
         if _is_step(later, (*args, *kwargs.values())):
-            self._store(_as_now(self._step, later, args, kwargs))
+            self._store(_as_now(self._mark, self._step, later, args, kwargs))
             return
         self._store(lambda: later(*args, **kwargs))
 
@@ -192,7 +194,7 @@ async def open_saga(
 
     # It came while another saga was undone.
     await execution.take_cancellation()
-    saga = Saga(call, verb, as_step, hold if stuck else None)
+    saga = Saga(call, verb, as_step, execution.mark, hold if stuck else None)
     execution.sagas.append(saga)
     try:
         yield saga
@@ -228,7 +230,9 @@ def _closed_early(execution: Execution, saga: Saga) -> bool:
     return execution.mark("undo-in-closed-generators")
 
 
-def _as_now(verb: Callable[..., Any], step: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
+def _as_now(
+    mark: Callable[[str], bool], verb: Callable[..., Any], step: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Callable[[], Any]:
     """``verb(step, …)`` for later, with the arguments as they are now: a loop may use one dict for all its steps."""
     try:
         text = codec.encode((args, kwargs))
@@ -238,9 +242,12 @@ def _as_now(verb: Callable[..., Any], step: Any, args: tuple[Any, ...], kwargs: 
     kept = snapshot((args, kwargs))
 
     def undo() -> Any:
+        same = False
         with suppress(PayloadError):
-            if codec.encode((args, kwargs)) == text:
-                return verb(step, *args, **kwargs)
+            same = codec.encode((args, kwargs)) == text
+        # Runs from before have undone it with the last ones.
+        if same or not mark("undo-as-stored"):
+            return verb(step, *args, **kwargs)
         _log.warning(
             "run=%s the arguments of the undo %s have changed since saga.undo(…), and it gets them as they were then; "
             "for the last ones write saga.undo(lambda: run.call(…))",

@@ -339,3 +339,25 @@ async def test_steps_that_have_changed_places_do_not_fit(mesh: Mesh, step: Any, 
         run = await run.fork(from_step="timer.0") if forked else run
         await run.signal("go")
         await reaches(run, "stuck")
+
+
+async def test_another_folder_of_a_release_and_another_input_of_a_fork_fit(mesh: Mesh) -> None:
+    def ordering(folder: str) -> Callable[..., Any]:
+        async def order(run: Run, year: int) -> str:
+            await run.step(Path(folder, "template").exists)
+            await run.step(int, year)
+            await run.step(int, year - 1)
+            await run.signal("go")
+            return await run.step(str, year)
+
+        return order
+
+    async with release(mesh, ordering("/releases/1")):
+        run = await mesh.start("order", year=2025)
+        await reaches(run, "parked")
+    async with release(mesh, ordering("/releases/2")):
+        await run.signal("go")
+        assert await run.result(20) == "2025"
+        for input in ({"year": 2026}, None):
+            run = await run.fork("str.0", input=input)
+            assert await run.result(20) == "2026"

@@ -8,9 +8,10 @@ from xml.etree.ElementTree import Element
 
 import numpy as np
 import pytest
+from django.utils.datastructures import MultiValueDict
 
 from streammesh import Agent, Mesh, Run
-from streammesh.functions.argument_copies import LARGE, Tables, copied
+from streammesh.functions.argument_copies import LARGE, Tables, copied, snapshot
 from streammesh.testing import run_until_idle
 from tests.guide.library import reaches
 from tests.support.eventually import eventually
@@ -68,7 +69,7 @@ def test_steps_share_the_copy_of_a_large_array_until_it_changes() -> None:
     numbers, tables = np.zeros(LARGE), Tables()
 
     def copy() -> Any:
-        return copied(change, (numbers,), {}, tables=tables)[1][0]
+        return copied(change, ({"of": numbers},), {}, tables=tables)[1][0]["of"]
 
     first = copy()
     assert copy() is first is not numbers
@@ -94,3 +95,8 @@ async def test_the_error_of_a_kept_task_is_logged(mesh: Mesh, parks: bool, caplo
         await reaches(run, "parked" if parks else "succeeded")
         await eventually(lambda: "KeyError: 'no address'" in caplog.text)
         await run.terminate()
+
+
+def test_a_copy_has_all_values_of_a_key() -> None:
+    form = MultiValueDict({"a": [{"x": 1}, {"x": 2}]})
+    assert snapshot(form).getlist("a") == [{"x": 1}, {"x": 2}]

@@ -106,9 +106,13 @@ LOOPS: list[asyncio.AbstractEventLoop] = []
 TIMERS: list[asyncio.TimerHandle] = []
 
 
-async def counts_loops() -> list[int]:
+async def counts_loops(leaves: str = "") -> list[int]:
     """How many tasks and loops this process has had, and how many timers of earlier tasks are still set."""
     left = sum(not timer.cancelled() for timer in TIMERS)
     LOOPS.append(asyncio.get_running_loop())
     TIMERS.append(LOOPS[-1].call_later(3600, print))
+    if leaves == "a task":
+        await asyncio.wait([asyncio.create_task(asyncio.Event().wait())], timeout=0)
+    elif leaves == "a server":
+        await asyncio.start_server(print, "127.0.0.1")
     return [len(LOOPS), len(set(LOOPS)), left]

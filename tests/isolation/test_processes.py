@@ -386,3 +386,12 @@ async def test_tasks_of_a_process_have_one_loop_without_the_timers_of_earlier_on
     tasks = [await mesh.enqueue("counts") for _ in range(3)]
     await run_until_idle(mesh, agent)
     assert await mesh.results(tasks) == [[1, 1, 0], [2, 1, 0], [3, 1, 0]]
+
+
+@pytest.mark.parametrize("leaves", ["a task", "a server"])
+async def test_a_loop_on_which_something_was_left_is_not_used_again(mesh: Mesh, leaves: str) -> None:
+    agent = Agent("here", slots=1)
+    agent.capability("counts", isolation="process")(counts_loops)
+    tasks = [await mesh.enqueue("counts", leaves=leaves) for _ in range(2)]
+    await run_until_idle(mesh, agent)
+    assert (await tasks[1].result())[:2] == [2, 2]

@@ -73,7 +73,11 @@ async def test_one_death_makes_no_suspect(url: str, namespace: str, monkeypatch:
         await eventually(lambda: len(begun) == 3)
 
 
-async def test_a_timer_beside_the_step_of_a_death_is_no_progress(mesh: Mesh) -> None:
+@pytest.mark.parametrize(("seconds", "deaths"), [(600, "1"), (0, None)])
+async def test_a_timer_beside_the_step_of_a_death_is_no_progress_at_first(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch, seconds: int, deaths: str | None
+) -> None:
+    monkeypatch.setattr("streammesh.agent.processing.local_steps.SUSPECTED", seconds)
     agent, go = Agent("tries"), asyncio.Event()
 
     async def convert() -> None:
@@ -92,7 +96,7 @@ async def test_a_timer_beside_the_step_of_a_death_is_no_progress(mesh: Mesh) -> 
     await mesh.store.command("HSET", mesh.keys.run(run.id), "deaths", 1)
     async with gated(mesh, agent, go):
         await eventually(run.status)
-        assert (await run.head()).fields["deaths"] == "1"
+        assert (await run.head()).fields.get("deaths") == deaths
         go.set()
         await run.result(10)
         assert "deaths" not in (await run.head()).fields

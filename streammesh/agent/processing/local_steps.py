@@ -43,6 +43,8 @@ THREADS, PATIENCE = 256, 1.0
 LEFT = 100_000
 #: The longest wait, in seconds, between two attempts of a local step.
 LONGEST_WAIT = 60.0
+#: Seconds after which a step that has ended no agent is a suspect no more; less than the longest turn of `Suspects`.
+SUSPECTED = 20.0
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -191,6 +193,7 @@ class LocalSteps:
         self._queued: dict[str, StepStart] = {}
         #: Paths of those that may have ended an earlier agent.
         self._suspected: set[str] = set()
+        self._suspected_until = 0.0
 
     @cached_property
     def _flow(self) -> Lineage:
@@ -201,14 +204,15 @@ class LocalSteps:
         """After the replay of a run whose agent died: one of its oldest steps without an outcome may be the cause."""
         starts = self._execution.starts
         self._suspected = {start.path for start in starts if start.after == starts[0].after}
+        self._suspected_until = time.monotonic() + SUSPECTED
 
     def suspected(self, records: list[dict[str, Any]]) -> bool:
-        """Whether all of those go on, also by ``records``. Until one has ended, a timer that ticks beside them is no
-        progress."""
+        """Whether all of those go on, also by ``records``. Until one has ended, and for SUSPECTED seconds at most, a
+        timer that ticks beside them is no progress."""
         paths = self._suspected
         if paths and (not paths <= self.tasks.keys() or any(record.get("path") in paths for record in records)):
             paths.clear()
-        return bool(paths)
+        return bool(paths) and time.monotonic() < self._suspected_until
 
     def drop(self) -> None:
         """Stop the steps that nobody waits for any more: an async one is cancelled, a thread goes on."""

@@ -85,7 +85,8 @@ def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mappin
     nothing where there are none."""
     used = uses(function, _plain)
     if not used and type(function) in _METHODS and isinstance(owner := cast(Any, function).__self__, _OWNERS):
-        # As in `path.read_text`: it is the first argument.
+        # As in `path.read_text`: it is the first argument. The folder may be that of a release.
+        owner = owner.name if isinstance(owner, PurePath) and owner.is_absolute() else owner
         used = _digest(ascii(_sketch(owner, 0)).encode())
     said = {"uses": used} if used else {}
     if args or kwargs:

@@ -89,6 +89,8 @@ def opening(
     life = records[0].get("life", "")
     first["seed"] = records[0].get("seed", f"{of}~{life}" if life else of)
     first["fork"] = {"of": of, "from": path, "records": len(places) + 1, "life": life}
+    if input is not None or "new_input" in records[0].get("fork", ()):
+        first["fork"]["new_input"] = True
     clock = "".join(f"{codec.encode(entry).decode()}," for entry in records[0].get("clock", ()) if entry[0] <= after)
     text = codec.encode_record(first, "first record of the fork").decode()
     return f'{text[:-1]},"clock":[{clock}[{after},"'.encode(), places
@@ -109,7 +111,9 @@ class ForkHistory:
         first = records[0]
         past = records[1 : first["fork"]["records"]]
         self._commands = {record["path"] for record in past if record["what"] in COMMANDS}
-        self._arguments = {(one.get("name"), fingerprint(one)) for one in past if one["what"] in COMMANDS}
+        # With another input, any command may get any arguments.
+        compared = () if "new_input" in first["fork"] else past
+        self._arguments = {(one.get("name"), fingerprint(one)) for one in compared if one["what"] in COMMANDS}
         self._answered = {record["of"] for record in past if "of" in record}
         self._clock = [(after, datetime.fromisoformat(at).timestamp()) for after, at in first["clock"]]
         self._reissued = any(record["what"] == "reissued" for record in records)
