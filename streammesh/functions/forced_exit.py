@@ -293,6 +293,9 @@ def end_with(
 
     # As concurrent.futures does for its threads.
     threading._register_atexit(over)  # type: ignore[attr-defined]
+    # Python may close a file before its buffer, where the collector frees the application's module.
+    atexit.unregister(_flush_files)
+    atexit.register(_flush_files)
     atexit.register(_begun.set)
 
 
@@ -312,7 +315,8 @@ def _flush_files() -> None:
     for one in gc.get_objects():
         if issubclass(type(one), (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
             with suppress(Exception):
-                if one.writable():
+                # No pipe or socket: its reader may never read.
+                if one.writable() and one.seekable():
                     one.flush()
 
 
