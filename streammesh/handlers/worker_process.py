@@ -354,8 +354,9 @@ def _folder() -> str:
 def write_lines() -> None:
     """Print whole lines, so that those of several workers do not mix, and escape characters that the agent's encoding
     does not have."""
+    stream: Any
     for stream in (sys.stdout, sys.stderr):
-        stream.reconfigure(line_buffering=True, write_through=False, errors="backslashreplace")  # type: ignore[union-attr]
+        stream.reconfigure(line_buffering=True, write_through=False, errors="backslashreplace")
 
 
 def settle_in(head: Head) -> None:

@@ -151,10 +151,10 @@ def _origin(kind: Any) -> Any:
     return (getattr(kind, "__pydantic_generic_metadata__", None) or {}).get("origin") or kind
 
 
-def _why(error: Exception) -> str:
+def _why(error: Any) -> str:
     """The place and kind of pydantic's error. Not its whole text, which shows the value."""
     try:
-        first = error.errors(include_url=False, include_context=False, include_input=False)[0]  # type: ignore[attr-defined]
+        first = error.errors(include_url=False, include_context=False, include_input=False)[0]
         return f"{'.'.join(map(str, first['loc'])) or 'all of it'}: {first['msg']}"
     except Exception:
         return error_text(error).partition("\n")[0][:200]
