@@ -10,6 +10,7 @@ import pytest
 from streammesh import Agent, Mesh, TaskContext
 from streammesh.errors import InvalidPayload, MeshError
 from tests.guide.conftest import Serve
+from tests.support.eventually import eventually
 
 
 def printer(go_on: asyncio.Event) -> Agent:
@@ -41,6 +42,9 @@ async def test_tasks_are_listed_newest_first_by_all_that_is_known_of_them(mesh: 
         if record.progress:
             break
     await mesh.enqueue("print", {"page": 0}, id="queued")
+    # Tasks of one millisecond have no order.
+    then = datetime.now(UTC) + timedelta(milliseconds=1)
+    await eventually(lambda: datetime.now(UTC) > then)
     later = await mesh.enqueue("bind", {}, id="later", delay=3600, headers={"user": "ada"})
 
     async def ids(**options: object) -> list[str]:
