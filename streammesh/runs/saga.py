@@ -167,7 +167,7 @@ class Saga:
             except asyncio.CancelledError:
                 waiting = not undoing.done() or waiting
         if waiting and not cancelled and me is not None:
-            cancel_again(me)
+            cancel_again(me, self._mark)
         return undoing.result()
 
 

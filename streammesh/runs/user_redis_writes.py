@@ -53,7 +53,7 @@ async def write(execution: Execution, prefix: str, writes: Sequence[Sequence[Any
             # Nothing takes the commit back.
             cancelled = True
     if cancelled and task is not None:
-        cancel_again(task)
+        cancel_again(task, execution.mark)
     replies: list[Any] = future.result()
     return replies
 

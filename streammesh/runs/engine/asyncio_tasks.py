@@ -24,6 +24,9 @@ class Scope:
 class RunTask(asyncio.Task[Any]):
     """A task of a workflow."""
 
+    #: The task that awaited this one when it was cancelled: asyncio gives its cancellation to this one alone.
+    cancelled_for: RunTask | None = None
+
     def __init__(
         self,
         work: Coroutine[Any, Any, Any],
@@ -44,6 +47,9 @@ class RunTask(asyncio.Task[Any]):
 
     def cancel(self, msg: Any = None) -> bool:
         """As usual; but where it has failed already, asyncio would forget to report that."""
+        awaited = self._fut_waiter  # type: ignore[attr-defined]
+        if isinstance(awaited, RunTask) and not awaited.done():
+            awaited.cancelled_for = self
         return not self.done() and super().cancel(msg)
 
     def __hash__(self) -> int:

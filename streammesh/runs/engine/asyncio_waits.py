@@ -23,13 +23,14 @@ __all__ = [
     "cancel_again",
     "install",
     "is_cancelled_next",
+    "missed_cancellation",
     "waited_for",
 ]
 
 
 _GatheringFuture: Any = tasks._GatheringFuture  # type: ignore[attr-defined]
 _wait: Callable[..., Any] = tasks._wait  # type: ignore[attr-defined]
-#: Tasks that `cancel_again` cancels soon.
+#: Tasks that `cancel_again` cancels soon, or that have ended before it could.
 _on_its_way: WeakSet[asyncio.Task[Any]] = WeakSet()
 
 
@@ -107,26 +108,40 @@ async def _leaving(group: Any, *raised: Any) -> Any:
         raise
 
 
-def cancel_again(task: asyncio.Task[Any]) -> None:
+def cancel_again(task: asyncio.Task[Any], mark: Callable[[str], bool] | None = None) -> None:
     """Deliver once more, where the task waits next, a cancellation that it has received and that is still asked for.
 
     Not by `Task.cancel` at once: before Python 3.13 `Task.uncancel` does not take back what was not delivered yet, and
     the step after an `asyncio.timeout` would be cancelled.
+
+    With the ``mark`` of its execution: where the task ends before it waits again, the cancellation goes back to the
+    task that it came from.
     """
 
     def again() -> None:
-        _on_its_way.discard(task)
-        if task.cancelling() and not task.done():
-            task.uncancel()
-            task.cancel()
+        if not task.done():
+            _on_its_way.discard(task)
+            if task.cancelling():
+                task.uncancel()
+                task.cancel()
+        elif mark is not None and not task.cancelled():
+            outer: Any = getattr(task, "cancelled_for", None)
+            if outer is not None and outer._fut_waiter is task and mark("cancel-passed-on"):
+                cancel_again(outer, mark)
 
     _on_its_way.add(task)
     task.get_loop().call_soon(again)
 
 
 def is_cancelled_next(task: asyncio.Task[Any]) -> bool:
-    """Whether a cancellation is on its way that the task gets where it waits next."""
+    """Whether a cancellation is on its way that the task gets where it waits next, or would have got."""
     return task in _on_its_way and bool(task.cancelling())
+
+
+def missed_cancellation(task: asyncio.Task[Any]) -> bool:
+    """Whether a task has ended before a cancellation that was put off could reach it."""
+    # From Python 3.13 on, asyncio's own TaskGroup puts one off in the second way.
+    return task.done() and (is_cancelled_next(task) or task._must_cancel)  # type: ignore[attr-defined]
 
 
 _aexit: Any = asyncio.TaskGroup.__aexit__

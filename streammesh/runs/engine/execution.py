@@ -22,11 +22,11 @@ from typing import Any, NoReturn
 
 from streammesh.errors import InvalidPayload, NonDeterminism, PayloadError, WorkflowRunaway
 from streammesh.functions.argument_copies import Tables, detached
-from streammesh.functions.guarded_call import Raised, looked_at
 from streammesh.runs.engine import asyncio_waits, journal_records
 from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.code_location import place
 from streammesh.runs.engine.effects import Effect, StepStart, add, asked_again
+from streammesh.runs.engine.ending import ending_of
 from streammesh.runs.engine.event_loop import RunLoop
 from streammesh.runs.engine.input_digest import difference, sketched
 from streammesh.runs.engine.journal_records import COMMANDS, error_of, error_of_step, is_told, named, read_record
@@ -94,10 +94,11 @@ class Execution:
         self.known: dict[str, dict[str, Any]] = {}
         self._expected: deque[dict[str, Any]] = deque()
         self._settled = -1
-        self._cancelled_by = ""
+        #: The last request to cancel that the workflow was given.
+        self._cancel: dict[str, Any] | None = None
         #: The exception of the workflow, where it has failed.
         self.failure: BaseException | None = None
-        #: A request to cancel that came when the workflow had ended.
+        #: A request to cancel that came when the workflow had ended, or that it had put off until then.
         self.late_cancel: dict[str, Any] | None = None
         self._given, self._tables = set[str](), Tables()
         self.pending: dict[str, asyncio.Future[Any]] = {}
@@ -240,7 +241,7 @@ class Execution:
                 if self._root is not None and self._root.done():
                     self.late_cancel = record
                     return
-                self._cancelled_by = record["by"]
+                self._cancel = record
                 if self._root is not None:
                     self._root.cancel()
             case "end":
@@ -279,6 +280,8 @@ class Execution:
             # The tasks that it has left behind get no more notifications, and cannot change how it ended.
             with contextlib.suppress(PayloadError, NonDeterminism):
                 self._end = self._ending()
+            if self._cancel and self._root and asyncio_waits.missed_cancellation(self._root):
+                self.late_cancel = self.late_cancel or self._cancel
             self.loop.unwind()
         self._check_given()
         if self.rested and self.passed:
@@ -546,23 +549,8 @@ class Execution:
 
     def _ending(self) -> tuple[str, Any]:
         assert self._root is not None
-        try:
-            return "succeeded", self._write(self._root.result())
-        except asyncio.CancelledError as cancelled:
-            if self._cancelled_by and self._root.cancelled():
-                # Such as errors of undos that failed.
-                notes = getattr(cancelled, "__notes__", ()) if type(cancelled) is asyncio.CancelledError else ()
-                return "cancelled", truncated("; ".join([f"cancelled by {self._cancelled_by}", *map(str, notes)]))
-            self.failure = Raised(cancelled).error
-            return "failed", error_text(self.failure)
-        except NonDeterminism:
-            raise
-        except BaseException as error:
-            self.failure = error = looked_at(error)
-            again = asked_again(error)
-            if again is not None:
-                return "again", again.fields
-            return "failed", error_text(error)
+        state, value, self.failure = ending_of(self._root, self._write, self._cancel)
+        return state, value
 
     def wanted(self) -> str:
         """The waits of a run that only its code knows, as JSON: names of signals; or, as text, the place where it waits
