@@ -51,9 +51,8 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     parser.addoption(
         "--programs",
         type=int,
-        default=100,
         metavar="N",
-        help="how many workflows made by chance are checked (tests/runs/programs.py)",
+        help="how many workflows made by chance are checked (tests/runs/test_programs.py)",
     )
     if not pluginmanager.has_plugin("streammesh"):
         # Not installed, only on the path: then there is no entry point by which pytest would find the plugin.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from tests.runs import program_maker, programs, pythons
@@ -12,29 +14,28 @@ from tests.runs.test_laws import fingerprint
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 
 PARTS = 10
+#: How many programs are checked, and how many with --quick.
+PROGRAMS = (500, 100)
 #: On each other Python, and those with --slow.
 ELSEWHERE = (40, 400)
 #: The tests that need neither a server nor an agent.
 SUITE = ("test_loop", "test_dropping", "test_waits", "test_given", "test_outside", "test_corpus")
+#: Those that need the fixtures.
+WITH_SERVER = ("runs/test_laws", "runs/test_crash_points", "guide/test_runs_cancel_put_off")
 
 
 @pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.timeout(3600)
 def test_programs_keep_the_laws(part: int, pytestconfig: pytest.Config) -> None:
-    count = max(1, pytestconfig.getoption("--programs") // PARTS)
+    count = max(1, (pytestconfig.getoption("--programs") or PROGRAMS[pytestconfig.getoption("--quick")]) // PARTS)
     programs.main(count, part * count)
 
 
-@pytest.mark.parametrize(
-    "version", ["newest", *(pytest.param(version, marks=pytest.mark.slow) for version in pythons.PYTHONS)]
-)
+@pytest.mark.parametrize("version", pythons.PYTHONS)
 @pytest.mark.timeout(900)
 @pytest.mark.full
 def test_runs_are_the_same_on_every_python(version: str, pytestconfig: pytest.Config) -> None:
-    """With other hashes, and memory that is laid out otherwise; the suite of runs passes there as well. On the newest
-    other Python that is here, and with --slow on each.
-    """
-    version = pythons.newest() if version == "newest" else version
+    """With other hashes, and memory that is laid out otherwise; the suite of runs passes there as well."""
     count = ELSEWHERE[pytestconfig.getoption("--slow")]
     files = [f"tests/runs/{name}.py" for name in SUITE] if version in pythons.OTHERS else []
     said = pythons.run(
@@ -43,23 +44,12 @@ def test_runs_are_the_same_on_every_python(version: str, pytestconfig: pytest.Co
     assert said.split()[:3] == [fingerprint(), programs.main(count, thorough=False), str(len(JOURNALS))]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("version", pythons.OTHERS)
-def test_laws_of_every_shape_hold_on_every_python(version: str) -> None:
-    pythons.run(
-        version,
-        "-m",
-        "pytest",
-        "-q",
-        "-x",
-        "--noconftest",
-        "-p",
-        "no:cacheprovider",
-        "-k",
-        "not anything",
-        "tests/runs/test_laws.py",
-        timeout=600,
-    )
+@pytest.mark.timeout(900)
+@pytest.mark.full
+def test_laws_and_crash_points_hold_on_every_python(version: str, tmp_path: Path) -> None:
+    options = "-q", "-x", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'p'}"
+    pythons.run(version, "-m", "pytest", *options, *(f"tests/{name}.py" for name in WITH_SERVER), timeout=600)
 
 
 def test_every_construct_is_in_some_program() -> None:
