@@ -150,8 +150,20 @@ __all__ = [
 ]
 
 
+def as_it_is(error: BaseException) -> tuple[Any, ...]:
+    """``__reduce__`` of an exception, which may leave a process pool of the user. Python's own calls the class with
+    the text alone: that fails where it takes other arguments, and the pool breaks."""
+    return _blank, (type(error),), {"args": error.args, **vars(error)}
+
+
+def _blank(kind: type[BaseException]) -> BaseException:
+    return kind.__new__(kind)
+
+
 class MeshError(Exception):
     """The base class of every error that streammesh itself raises."""
+
+    __reduce__ = as_it_is
 
 
 class ConfigError(MeshError):

@@ -142,7 +142,7 @@ class Mesh(Services):
 
         Options as for `enqueue`, and ``ids``: an id for each payload.
         """
-        name, built, own = given_many(capability, ManyOptions.__annotations__)
+        name, payloads, built, own = given_many(capability, payloads, ManyOptions.__annotations__)
         options = own | options
         if options.get("to") is not None:
             options["to"] = await self._addressee(options["to"])
@@ -219,7 +219,7 @@ class Mesh(Services):
         payload; ``deadline``, ``priority``, ``headers``, ``key`` and ``cost`` are as in `enqueue`.
         """
         whole(limit, "limit", least=1, error=InvalidPayload)
-        name, built, own = given_many(capability, MapOptions.__annotations__)
+        name, payloads, built, own = given_many(capability, payloads, MapOptions.__annotations__)
         options = own | options
         payloads = as_drawn(payloads)
         async for _, result in self.queue.map(name, payloads, limit=limit, ordered=ordered, ids=ids, **options):

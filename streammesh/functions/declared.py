@@ -19,9 +19,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import count
 from typing import Any, Literal, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast
 
-from streammesh.errors import ConfigError, InvalidName, InvalidPayload, PayloadError, UnknownAgent
+from streammesh.errors import ConfigError, InvalidName, InvalidPayload, UnknownAgent
 from streammesh.functions.declaration_checks import signature_of
 from streammesh.functions.signature import Arguments, returned
 from streammesh.functions.value_builders import Shape
@@ -29,8 +30,7 @@ from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.names import check_name
-from streammesh.wire.option_checks import Close, OnConflict, Priority, known_only
-from streammesh.wire.pydantic_models import as_another, holds_classes
+from streammesh.wire.option_checks import Close, OnConflict, Priority, known_only, several
 
 __all__ = [
     "Callee",
@@ -136,9 +136,7 @@ class Declaration:
                 f"{self.name} has no parameter {options[0]}; give the option apart: "
                 f"{function}.with_options({options[0]}=…)"
             ) from None
-        for name, shape in self.takes.shapes:
-            if holds_classes(value := fields.get(name)):
-                _check_kept(self.name, name, shape, value)
+        self.takes.check_classes(fields, self.name)
         return fields
 
     def shape(self) -> Shape | None:
@@ -146,17 +144,6 @@ class Declaration:
         with suppress(Unbuildable):
             return returned(self.makes or self.function)
         return None
-
-
-def _check_kept(callee: str, name: str, shape: Shape, value: Any) -> None:
-    """Raise InvalidPayload where ``value`` would arrive as an object of another class, without its own fields."""
-    try:
-        said = as_another(value, shape.build(codec.decode(codec.encode(value))))
-    except (Misfit, PayloadError):
-        # Who sends it, or gets it, tells what does not fit.
-        return
-    if said:
-        raise InvalidPayload(f"the field {name!r} of {callee}: {said}")
 
 
 def declared_below(function: Any, decorator: str) -> Declaration:
@@ -252,15 +239,26 @@ def given(kind: str, callee: Any, args: tuple[Any, ...], fields: dict[str, Any],
     return Given(one.name, one.version, one.payload(args, fields), options, one.shape())
 
 
-def given_many(capability: Any, taken: Iterable[str]) -> tuple[str, Callable[[Any], Any] | None, dict[str, Any]]:
-    """For one call with many payloads, which knows the options ``taken``: the name of the ``capability``; the function
-    that makes the results of a declared function of their JSON; the options that it has. Raises InvalidName,
-    ConfigError."""
+def given_many(
+    capability: Any, payloads: Iterable[Any], taken: Iterable[str]
+) -> tuple[str, Iterable[Any], Callable[[Any], Any] | None, dict[str, Any]]:
+    """For one call with many ``payloads``, which knows the options ``taken``: the name of the ``capability``; the
+    payloads, which raise InvalidPayload as in `Arguments.check_classes`; the function that makes the results of a
+    declared function of their JSON; the options that it has. Raises InvalidName, ConfigError."""
     if isinstance(capability, str):
-        return check_name(capability, "capability"), None, {}
+        return check_name(capability, "capability"), payloads, None, {}
     options = _options_of(capability, taken)
     one = _declared("capability", capability)
-    return one.name, Given(one.name, one.version, {}, shape=one.shape()).built, options
+
+    def checked(number: int, payload: Any) -> Any:
+        if isinstance(payload, Mapping):
+            one.takes.check_classes(payload, f"payload {number} (counted from 0) for {one.name}")
+        return payload
+
+    if not all(shape.plain for _, shape in one.takes.shapes):
+        each = map(checked, count(), several(payloads, "payloads", error=InvalidPayload))
+        payloads = list(each) if isinstance(payloads, list | tuple) else each
+    return one.name, payloads, Given(one.name, one.version, {}, shape=one.shape()).built, options
 
 
 def _options_of(callee: Any, taken: Iterable[str]) -> dict[str, Any]:

@@ -12,7 +12,10 @@ from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, message_of
 
-__all__ = ["by_pydantic", "is_pydantic", "schema_by_pydantic"]
+__all__ = ["by_pydantic", "is_pydantic", "lapsing_check", "schema_by_pydantic"]
+
+#: How such checks look in the text of a core schema.
+_LAPSING = {"'now_op': 'future'": "FutureDatetime or FutureDate", "PathType.validate_new": "NewPath"}
 
 
 def is_pydantic(kind: Any) -> bool:
@@ -58,6 +61,16 @@ def schema_by_pydantic(annotation: Any) -> dict[str, Any]:
     with suppress(Exception):
         return TypeAdapter(annotation).json_schema()
     return {}
+
+
+def lapsing_check(annotation: Any) -> str:
+    """The check of pydantic in an annotation that a value passes today and fails later, in words; '' for none."""
+    from pydantic import TypeAdapter
+
+    with suppress(Exception):
+        schema = str(TypeAdapter(annotation).core_schema)
+        return next((said for mark, said in _LAPSING.items() if mark in schema), "")
+    return ""
 
 
 def _of_pydantic(errors: list[Any]) -> Misfit:

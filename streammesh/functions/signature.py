@@ -10,7 +10,7 @@ import ast
 import functools
 import inspect
 import typing
-from collections.abc import Callable, Collection, KeysView, MutableMapping
+from collections.abc import Callable, Collection, KeysView, Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
@@ -18,7 +18,7 @@ from types import FunctionType, UnionType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from streammesh.errors import ConfigError, InvalidPayload
+from streammesh.errors import ConfigError, InvalidPayload, PayloadError
 from streammesh.functions.annotations import name_of, resolved, with_self
 from streammesh.functions.declaration_checks import signature_of
 from streammesh.functions.value_builders import Shape, shape_of
@@ -133,6 +133,18 @@ class Arguments:
             unknown = ", ".join(sorted(names - self.allowed)) if not self.anything else ""
             parts = ([f"misses {missing}"] if missing else []) + ([f"has the unknown {unknown}"] if unknown else [])
             raise InvalidPayload(f"the {what} {' and '.join(parts)}; {who} takes {self.usage()}")
+
+    def check_classes(self, fields: Mapping[str, Any], who: str) -> None:
+        """Raise InvalidPayload where a field would arrive as an object of another class, without its own fields."""
+        for name, shape in self.shapes:
+            if holds_classes(value := fields.get(name)):
+                try:
+                    said = as_another(value, shape.build(codec.decode(codec.encode(value))))
+                except (Misfit, PayloadError):
+                    # Who sends it, or gets it, tells what does not fit.
+                    continue
+                if said:
+                    raise InvalidPayload(f"the field {name!r} of {who}: {said}")
 
     def bind(self, given: dict[str, Any], what: str, who: str) -> dict[str, Any]:
         """The keyword arguments for the fields in ``given``, which is changed in place.

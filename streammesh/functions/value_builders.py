@@ -61,12 +61,13 @@ _EXACT_SECONDS = re.compile(r"-?[0-9]{1,14}\.[0-9]{6}")
 class Shape:
     """How a JSON value becomes one of the annotated type. A value of the type ``right`` already is one;
     ``plain`` means that values are only checked, not built. ``unresolved`` are the annotations inside it
-    whose names cannot be found."""
+    whose names cannot be found, ``pydantic`` those that pydantic builds."""
 
     build: Build
     right: type | None = None
     plain: bool = False
     unresolved: tuple[str, ...] = ()
+    pydantic: tuple[Any, ...] = ()
 
 
 def shape_of(annotation: Any) -> Shape | None:
@@ -134,12 +135,16 @@ class _Making:
         self._again = 0
         self._inside: list[Any] = []
         self._unresolved: list[str] = []
+        self._pydantic: list[Any] = []
 
     def shape(self, annotation: Any) -> Shape | None:
         found = self._shape(annotation)
-        if found is None or not self._unresolved:
-            return found
-        return dataclasses.replace(found, unresolved=tuple(dict.fromkeys(self._unresolved)))
+        unresolved = tuple(dict.fromkeys(self._unresolved))
+        return found and dataclasses.replace(found, unresolved=unresolved, pydantic=tuple(self._pydantic))
+
+    def _by_pydantic(self, annotation: Any) -> Shape:
+        self._pydantic.append(annotation)
+        return Shape(by_pydantic(annotation))
 
     def _shape(self, annotation: Any) -> Shape | None:
         if annotation in _ANYTHING:
@@ -156,7 +161,7 @@ class _Making:
         origin, args = typing.get_origin(annotation), typing.get_args(annotation)
         if origin is typing.Annotated:
             if any(is_pydantic(type(extra)) for extra in args[1:]):
-                return Shape(by_pydantic(annotation))
+                return self._by_pydantic(annotation)
             return self._shape(args[0])
         if origin in (typing.Final, typing.Required, typing.NotRequired, typing.ClassVar):
             return self._shape(args[0])
@@ -168,7 +173,7 @@ class _Making:
         if alias is not None and not isinstance(annotation, type):
             if is_pydantic(annotation):
                 # Such as its JsonValue.
-                return Shape(by_pydantic(annotation))
+                return self._by_pydantic(annotation)
             # type X = …, of Python 3.12.
             return self._lazily(annotation, alias[args] if args else alias)
         if origin in (typing.Union, types.UnionType):
@@ -207,7 +212,7 @@ class _Making:
         if not isinstance(kind, type):
             raise self._no(annotation)
         if is_pydantic(kind):
-            return Shape(by_pydantic(annotation))
+            return self._by_pydantic(annotation)
         if issubclass(kind, Enum):
             return self._one_of(kind, {codec.encode(one.value): one for one in kind.__members__.values()}, kind)
         if dataclasses.is_dataclass(kind):
@@ -304,7 +309,7 @@ class _Making:
             rest[one], rest[other] = rest[other], rest[one]
         if rest and all(isinstance(arg, type) and is_pydantic(arg) for arg in rest) and len(rest) > 1:
             # pydantic knows best which of its models is meant.
-            return Shape(by_pydantic(annotation))
+            return self._by_pydantic(annotation)
         before = self._again
         shapes = [(arg, self._shape(arg)) for arg in rest]
         if any(shape is None for _, shape in shapes):

@@ -98,7 +98,7 @@ def replay(
     keys = keys or _keys(journal)
 
     def begin(execution: Execution, input: dict[str, Any]) -> Coroutine[Any, Any, Any]:
-        return workflow.begin(execution, Run(execution, keys, _nobody, _nobody), input)
+        return workflow.begin(execution, Run(execution, keys, _nobody, _nobody, takes=workflow.takes), input)
 
     id = id or _id(journal)
     execution = Execution(id, begin, write=workflow.written)

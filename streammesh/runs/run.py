@@ -26,7 +26,7 @@ from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, StepFail
 from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.declaration_checks import check_options, check_uncalled
 from streammesh.functions.declared import Callee, given, given_many
-from streammesh.functions.signature import returned
+from streammesh.functions.signature import Arguments, returned
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.runs.ask import ask
 from streammesh.runs.child_ids import LONGEST_TASK, child_id, named_child
@@ -79,12 +79,14 @@ class Run:
         eligible: Eligible | None = None,
         electorate: Callable[..., Awaitable[Mapping[str, int]]] | None = None,
         resolve: Callable[[str], Awaitable[Any]] | None = None,
+        takes: Arguments | None = None,
     ) -> None:
         self._execution = execution
         self._keys = keys
         self._eligible = eligible
         self._electorate = electorate
         self._resolve = resolve
+        self._takes = takes
         self._emitted = -1
         self.id = execution.id
         self._shard = keys.shard_of(execution.id)
@@ -192,7 +194,7 @@ class Run:
                 "them out among children (run.child) of some 1,000 items each, or do some of them and go on with the "
                 "others by run.continue_as_new(…)"
             )
-        name, built, options = given_many(capability, cast(Any, self._call).__kwdefaults__)
+        name, checked, built, options = given_many(capability, listed, cast(Any, self._call).__kwdefaults__)
         gate = asyncio.Semaphore(limit) if option_checks.whole(limit, "limit", error=InvalidPayload) else None
 
         async def one(item: Mapping[str, Any]) -> Any:
@@ -200,7 +202,7 @@ class Run:
                 result = await self._call(name, item, **options)
                 return result if built is None else fitted(self._execution, built, result)
 
-        tasks = [asyncio.ensure_future(one(item)) for item in listed]
+        tasks = [asyncio.ensure_future(one(item)) for item in checked]
         try:
             return list(await asyncio.gather(*tasks))
         except BaseException:
@@ -526,6 +528,8 @@ class Run:
         """
         self._execution.check_inside()
         # Refused here, where the workflow can see it, rather than when it has ended.
+        if self._takes is not None:
+            self._takes.check_classes(input, self._execution.workflow)
         fields: dict[str, Any] = codec.decode(codec.encode(input, what="input"), what="input")
         raise ContinueAsNew(fields)
 

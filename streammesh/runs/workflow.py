@@ -18,6 +18,7 @@ from streammesh.errors import ConfigError
 from streammesh.functions.declaration_checks import check_function, signature_of
 from streammesh.functions.declared import DeclaredFunction
 from streammesh.functions.guarded_call import own_decimals
+from streammesh.functions.pydantic_builder import lapsing_check
 from streammesh.functions.signature import Arguments, annotation_of, written
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.typed_journal_values import with_defaults
@@ -82,6 +83,12 @@ class Workflow:
                 f"workflow {name!r}: {takes.injected[0][0]!r} is injected, and a workflow cannot have it: it would be "
                 "another one in a replay; take it in the steps"
             )
+        for parameter, shape in takes.shapes:
+            if check := next(filter(None, map(lapsing_check, shape.pydantic)), ""):
+                raise ConfigError(
+                    f"workflow {name!r}: {parameter!r} has a {check}; each replay checks the input again, and later it "
+                    "would not fit. Annotate it with datetime, date or Path, and check it where the run is started"
+                )
         return Workflow(name, version, function, takes, _changeable(function), retention)
 
     def begin(self, execution: Execution, run: Run, input: Mapping[str, Any]) -> Coroutine[Any, Any, Any]:

@@ -11,16 +11,24 @@ import re
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING
+from itertools import islice
 from math import isfinite
 from typing import Any
 
 from streammesh.wire.error_text import error_text
 
 __all__ = [
+    "ARRAYS",
     "as_another",
     "check_secret",
+    "fields_of",
+    "has_factory",
     "holds_classes",
+    "is_default",
+    "makes_defaults",
+    "same",
     "way_to_write",
+    "without_defaults",
 ]
 
 
@@ -31,7 +39,11 @@ _WAYS: tuple[Mapping[str, bool], ...] = (
     {"by_alias": True, "round_trip": True},
     {"by_alias": False, "round_trip": True},
 )
-_ARRAYS = (list, tuple, deque)
+ARRAYS = (list, tuple, deque)
+_COLLECTIONS = (dict, *ARRAYS)
+_SCALARS = frozenset((str, int, float, bool, type(None)))
+#: Items of a collection that tell whether it holds models.
+_LOOKED_AT = 5
 _JSON = (str, int, dict, list, float, bool, type(None))
 _EMPTY = (None, MISSING, list, dict, set, tuple, frozenset, deque)
 #: In the text of an annotation: a value of any type, or a type variable.
@@ -79,9 +91,9 @@ def as_another(value: Any, again: Any) -> str:
     """How ``again``, which was built from the JSON of ``value``, is of another class, in words; '' where it is not.
     JSON does not say which of two classes with the same fields it was, or which subclass."""
     kind, other = type(value), type(again)
-    fields = _fields_of(kind)
+    fields = fields_of(kind)
     if fields is not None:
-        if _fields_of(other) is None or (hasattr(kind, "__pydantic_validator__") and _origin(other) is _origin(kind)):
+        if fields_of(other) is None or (hasattr(kind, "__pydantic_validator__") and _origin(other) is _origin(kind)):
             # `way_to_write` has looked into a model.
             return ""
         if other is kind:
@@ -93,7 +105,7 @@ def as_another(value: Any, again: Any) -> str:
         )
     if isinstance(value, dict) and isinstance(again, dict) and len(value) == len(again):
         return next(filter(None, map(as_another, value.values(), again.values())), "")
-    if isinstance(value, _ARRAYS) and isinstance(again, _ARRAYS):
+    if isinstance(value, ARRAYS) and isinstance(again, ARRAYS):
         return next(filter(None, map(as_another, value, again)), "")
     return ""
 
@@ -101,9 +113,9 @@ def as_another(value: Any, again: Any) -> str:
 def makes_defaults(value: Any) -> bool:
     """Whether there is a model or dataclass in ``value`` whose own code may give it other values each time it is built:
     by a default that is made anew, and is more than an empty collection, or by ``__post_init__`` or a validator."""
-    fields = _fields_of(type(value))
+    fields = fields_of(type(value))
     if fields is None:
-        items = value.values() if isinstance(value, dict) else value if isinstance(value, _ARRAYS) else ()
+        items = value.values() if isinstance(value, dict) else value if isinstance(value, ARRAYS) else ()
         return any(map(makes_defaults, items))
     kind = type(value)
     if hasattr(kind, "__post_init__") or getattr(kind, "__pydantic_post_init__", None):
@@ -113,24 +125,26 @@ def makes_defaults(value: Any) -> bool:
         getattr(rules, name, None) for name in ("validators", "field_validators", "root_validators", "model_validators")
     ):
         return True
-    return any(
-        getattr(field, "default_factory", None) not in _EMPTY or makes_defaults(getattr(value, name, None))
-        for name, field in fields.items()
-    )
+    return any(has_factory(field) or makes_defaults(getattr(value, name, None)) for name, field in fields.items())
+
+
+def has_factory(field: Any) -> bool:
+    """Whether a field has a default that is made anew, and is more than an empty collection."""
+    return getattr(field, "default_factory", None) not in _EMPTY
 
 
 def without_defaults(value: Any) -> Any:
     """``value`` with a dict in place of each model and dataclass, which has no field that is as its default."""
-    fields = _fields_of(type(value))
+    fields = fields_of(type(value))
     if fields is not None:
         found = ((name, field, getattr(value, name, None)) for name, field in fields.items())
-        return {name: without_defaults(one) for name, field, one in found if not _is_default(field, one)}
+        return {name: without_defaults(one) for name, field, one in found if not is_default(field, one)}
     if isinstance(value, dict):
         return {key: without_defaults(one) for key, one in value.items()}
-    return [without_defaults(one) for one in value] if isinstance(value, _ARRAYS) else value
+    return [without_defaults(one) for one in value] if isinstance(value, ARRAYS) else value
 
 
-def _is_default(field: Any, value: Any) -> bool:
+def is_default(field: Any, value: Any) -> bool:
     """Whether a field of a model or dataclass has its default."""
     if hasattr(field, "get_default"):
         return bool(not field.is_required() and field.get_default(call_default_factory=True) == value)
@@ -139,11 +153,14 @@ def _is_default(field: Any, value: Any) -> bool:
     return bool(field.default is not MISSING and field.default == value)
 
 
-def holds_classes(value: Any) -> bool:
-    """Whether a value is a model or dataclass, or, to judge by the first item, holds some."""
-    if isinstance(value, (*_ARRAYS, dict)) and value:
-        value = next(iter(value.values() if isinstance(value, dict) else value))
-    return _fields_of(type(value)) is not None
+def holds_classes(value: Any, levels: int = 3) -> bool:
+    """Whether a value is a model or dataclass, or, to judge by the first items of a few ``levels``, holds some."""
+    if not isinstance(value, _COLLECTIONS):
+        return fields_of(type(value)) is not None
+    for item in islice(value.values() if isinstance(value, dict) else value, _LOOKED_AT if levels else 0):
+        if type(item) not in _SCALARS and holds_classes(item, levels - 1):
+            return True
+    return False
 
 
 def _origin(kind: Any) -> Any:
@@ -170,7 +187,7 @@ def _holds_no_number(written: Any) -> bool:
 def _changed(value: Any, again: Any, place: str) -> str:
     """How ``again``, which was read back, differs from ``value``, in words; '' where it is the same."""
     kind: Any = type(value)
-    names = _fields_of(kind)
+    names = fields_of(kind)
     if names is not None:
         if type(again) is not kind:
             other = type(again).__name__
@@ -193,11 +210,11 @@ def _changed(value: Any, again: Any, place: str) -> str:
     if isinstance(value, dict) and isinstance(again, dict) and len(value) == len(again):
         pairs = zip(value, value.values(), again.values(), strict=True)
         return next((said for key, one, other in pairs if (said := _changed(one, other, f"{place}.{key!s:.40}"))), "")
-    if isinstance(value, _ARRAYS) and isinstance(again, _ARRAYS) and len(value) == len(again):
+    if isinstance(value, ARRAYS) and isinstance(again, ARRAYS) and len(value) == len(again):
         items = enumerate(zip(value, again, strict=True))
         return next((said for n, (one, other) in items if (said := _changed(one, other, f"{place}[{n}]"))), "")
     _check_lasts(value, place)
-    if _same(value, again):
+    if same(value, again):
         return ""
     if hasattr(kind, "get_secret_value"):
         return (
@@ -220,14 +237,14 @@ def _check_whole(value: Any) -> None:
         way_to_write(value)
     elif isinstance(value, dict):
         _check_whole([*value.values()])
-    elif isinstance(value, (*_ARRAYS, set, frozenset)):
+    elif isinstance(value, (*ARRAYS, set, frozenset)):
         for one in value:
             _check_whole(one)
     else:
         check_secret(value)
 
 
-def _fields_of(kind: Any) -> Mapping[str, Any] | None:
+def fields_of(kind: Any) -> Mapping[str, Any] | None:
     """The fields of a model or dataclass, by name."""
     if kind in _JSON:
         # Most values; to ask a class for what it does not have is slow.
@@ -236,7 +253,8 @@ def _fields_of(kind: Any) -> Mapping[str, Any] | None:
     return found if isinstance(found, Mapping) else None
 
 
-def _same(value: Any, again: Any) -> bool:
+def same(value: Any, again: Any) -> bool:
+    """Whether two values are equal; those that cannot be compared are, where their types are."""
     try:
         if value is again or value == again:
             return True

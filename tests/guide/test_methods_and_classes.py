@@ -135,6 +135,37 @@ async def test_an_object_that_would_arrive_as_another_is_refused(mesh: Mesh, cap
         assert caplog.text.count("returns another class than it declares: a Circle would arrive as Shape") == 2
 
 
+async def test_such_an_object_is_refused_among_many_and_in_the_next_input(mesh: Mesh) -> None:
+    agent = Agent("shop")
+    good: dict[str, Any] = {"shapes": {"a": [None, Shape(name="s")]}}
+    bad: dict[str, Any] = {"shapes": {"a": [None, Circle(name="c", radius=2.5)]}}
+
+    @agent.capability("draw")
+    async def draw(shapes: dict[str, list[Shape | None]]) -> int:
+        return len(shapes)
+
+    @agent.workflow("many")
+    async def many(run: Run) -> None:
+        await run.map(draw, [good, bad])
+
+    @agent.workflow("again")
+    async def again(run: Run, shapes: dict[str, list[Shape | None]] | None = None) -> None:
+        if shapes is None:
+            run.continue_as_new(**bad)
+
+    async with working(mesh, agent):
+        assert [one async for one in mesh.map(draw, iter([good, good]))] == [1, 1]
+        for payloads in (list, iter):
+            with pytest.raises(InvalidPayload, match=r"payload 1 \(counted from 0\).*a Circle would arrive as Shape"):
+                await mesh.enqueue_many(draw, payloads([good, bad]))
+            with pytest.raises(InvalidPayload, match="a Circle would arrive as Shape"):
+                await anext(mesh.map(draw, payloads([good, bad])))
+        for name in ("many", "again"):
+            with pytest.raises(RunFailed, match="a Circle would arrive as Shape"):
+                await (await mesh.start(name)).result(10)
+        assert len(await mesh.tasks(capability="draw")) == 2
+
+
 async def test_the_order_of_keys_stays_and_makes_no_other_payload(mesh: Mesh) -> None:
     agent, columns = Agent("shop"), OrderedDict(name=1, first=2, born=3)
 

@@ -153,6 +153,7 @@ class RunActivation:
                 self._mesh.auctions.eligible,
                 self._mesh.votes.electorate,
                 self._mesh.registry.resolve,
+                self._workflow.takes,
             ),
             input,
         )

@@ -389,7 +389,7 @@ class Execution:
     def check_past(self, path: str, why: str) -> None:
         """A value does not fit its type, as ``why`` says. Raises NonDeterminism where an earlier execution took it (it
         went on from here without the command ``path``), and Unread where other code may take it."""
-        cure = "give a new field or parameter a default"
+        cure = "give a new field or parameter a default; let no validator look at the clock or at files"
         if path in self.known or self._over():
             return
         if max(self._heard, self._settled - 1) >= self.consumed:

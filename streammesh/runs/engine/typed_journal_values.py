@@ -8,17 +8,21 @@ is left to others, and none of its `except` blocks sees that.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, TypeVar
 
 from streammesh.errors import PayloadError
 from streammesh.functions.value_errors import Misfit
 from streammesh.runs.engine.execution import Execution
-from streammesh.wire import codec
+from streammesh.runs.engine.made_fields import made_fields, with_fields
+from streammesh.wire.printable import logger
 from streammesh.wire.pydantic_models import makes_defaults
 
 __all__ = ["fitted", "with_defaults"]
 
 T = TypeVar("T")
+
+_log = logger("streammesh.agent")
 
 
 def fitted(
@@ -39,24 +43,32 @@ def fitted(
 
 
 def with_defaults(execution: Execution, build: Callable[[Any], T], value: Any) -> T:
-    """``build(value)``, the same in each replay: a default that is made anew each time, as by
-    ``field(default_factory=uuid4)``, is written into the journal when it is first used."""
+    """``build(value)``, the same in each replay: a field that its class fills, as by ``field(default_factory=uuid4)``,
+    is written into the journal when it is first used. The log names one for which that is of no use."""
     built = build(value)
     if not makes_defaults(built):
         return built
     path = execution.path("defaults")
-    known, whole = execution.known.get(path), None
-    if known is None:
-        try:
-            whole, again = (codec.decode(codec.encode(one)) for one in (built, build(value)))
-        except PayloadError:
-            # Such as one that holds a secret: it is not written.
+    record = execution.known.get(path)
+    if record is None:
+        made, varying = made_fields(build, value, built)
+        if varying:
+            _warn(varying)
+        if not made:
             return built
-        if whole == again:
-            return built
-    # In a journal from before, an earlier execution has used another one.
+        record = {"name": "made", "payload": made}
+    # In a journal from before, an earlier execution has used other ones.
     if not execution.mark(f"has {path}"):
         return built
-    payload = known["payload"] if known else whole
-    execution.command("patched", "defaults", {"payload": payload}, None, path)
-    return build(payload)
+    execution.command("patched", record["name"], {"payload": record["payload"]}, None, path)
+    # Earlier journals have the whole value.
+    return build(with_fields(value, record["payload"]) if record["name"] == "made" else record["payload"])
+
+
+@lru_cache(256)
+def _warn(place: str) -> None:
+    _log.warning(
+        "%s is another one each time that a workflow reads it, so also after a crash or a wait, and the journal cannot "
+        "keep it; give it to the run, or take it from run.uuid(), run.now() or a step",
+        place,
+    )

@@ -1,0 +1,123 @@
+"""The fields of models and dataclasses that their own code has filled, as by ``field(default_factory=uuid4)``.
+
+A replay builds the value again, and that code may give another result then. So the run writes these fields into its
+journal, and builds the value from what it was given together with them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any
+
+from streammesh.errors import PayloadError
+from streammesh.functions.value_errors import Misfit
+from streammesh.wire import codec
+from streammesh.wire.pydantic_models import ARRAYS, fields_of, has_factory, is_default, same
+
+__all__ = ["made_fields", "with_fields"]
+
+#: The keys and indexes that lead into a JSON value.
+Place = tuple[str | int, ...]
+
+
+def made_fields(build: Callable[[Any], Any], given: Any, built: Any) -> tuple[list[list[Any]], str]:
+    """[place in the JSON ``given``, JSON] of each field of ``built`` that its class has filled, as far as they fit into
+    a record; and the name of an attribute that is another one each time all the same, such as 'Order._id', or ''."""
+    again = build(given)
+    found = [*_made(given, built, again, ())]
+    # The date of today is the same in both, until midnight. But a defaultdict would come back as a dict.
+    for only_varying in (False, True) if found else ():
+        made = _written((place, value) for place, value, other in found if not only_varying or _differs(value, other))
+        with suppress(Misfit, PayloadError):
+            codec.encode(made)
+            rebuilt = build(with_fields(given, made))
+            if only_varying:
+                return made, _differs(rebuilt, build(with_fields(given, made)))
+            if not _differs(built, rebuilt):
+                return made, ""
+    return [], _differs(built, again)
+
+
+def _written(values: Iterable[tuple[Place, Any]]) -> list[list[Any]]:
+    """Those that have a form in JSON: a secret has none."""
+    found = []
+    for place, value in values:
+        with suppress(PayloadError):
+            found.append([[*place], codec.decode_own(codec.encode(value))])
+    return found
+
+
+def _made(given: Any, built: Any, again: Any, place: Place) -> Iterator[tuple[Place, Any, Any]]:
+    """The place of each such field, and its values in two objects that were built of ``given``."""
+    fields = fields_of(type(built))
+    if fields is None:
+        if isinstance(given, dict) and isinstance(built, dict) and isinstance(again, dict):
+            for key, one in built.items():
+                if (name := codec.key_of(key)) is not None and name in given:
+                    yield from _made(given[name], one, again.get(key), (*place, name))
+        elif isinstance(given, list) and isinstance(built, ARRAYS) and isinstance(again, ARRAYS):
+            for index, three in enumerate(zip(given, built, again, strict=False) if len(given) == len(built) else ()):
+                yield from _made(*three, (*place, index))
+        return
+    if getattr(type(built), "__pydantic_root_model__", False):
+        yield from _made(given, built.root, getattr(again, "root", None), place)
+        return
+    for name, field in fields.items() if isinstance(given, dict) else ():
+        value, other = getattr(built, name, None), getattr(again, name, None)
+        key = next((one for one in _aliases(field) if one in given), name)
+        if given.get(key) is None:
+            if value is not None and (has_factory(field) or not _is_constant(field, value)):
+                yield (*place, key), value, other
+        elif inner := [*_made(given[key], value, other, (*place, key))]:
+            yield from inner
+        elif _differs(value, other):
+            yield (*place, key), value, other
+
+
+def _aliases(field: Any) -> list[str]:
+    alias = getattr(field, "validation_alias", None)
+    return [one for one in getattr(alias, "choices", [alias]) if isinstance(one, str)]
+
+
+def _is_constant(field: Any, value: Any) -> bool:
+    """Whether the value is the default that the class writes down, or the field a variable of the class."""
+    if getattr(getattr(field, "_field_type", None), "name", "_FIELD") != "_FIELD":
+        return True
+    with suppress(Exception):
+        return is_default(field, value)
+    return False
+
+
+def with_fields(given: Any, made: Sequence[Sequence[Any]]) -> Any:
+    """A copy of the JSON ``given`` with what `made_fields` has found."""
+    whole = deepcopy(given)
+    for (*way, last), value in made:
+        inner = whole
+        for key in way:
+            inner = inner[key]
+        inner[last] = deepcopy(value)
+    return whole
+
+
+def _differs(built: Any, again: Any) -> str:
+    """The name of an attribute in which two values differ, also by its type; '' where they do not."""
+    pending, seen = [(built, again, type(built).__name__)], set[int]()
+    while pending:
+        one, other, name = pending.pop()
+        kind = type(one)
+        if type(other) is not kind:
+            return name
+        if (fields := fields_of(kind)) is not None:
+            if id(one) not in seen:
+                seen.add(id(one))
+                names = {*fields, *getattr(one, "__dict__", ()), *getattr(kind, "__private_attributes__", ())}
+                pending += [(getattr(one, n, None), getattr(other, n, None), f"{kind.__name__}.{n}") for n in names]
+        elif isinstance(one, dict) and one.keys() == other.keys():
+            pending += [(item, other[key], name) for key, item in one.items()]
+        elif isinstance(one, ARRAYS) and len(one) == len(other):
+            pending += [(*items, name) for items in zip(one, other, strict=True)]
+        elif not same(one, other):
+            return name
+    return ""

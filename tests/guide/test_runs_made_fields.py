@@ -1,0 +1,179 @@
+"""A class fills fields of a value that a run reads: each replay has those of the first execution."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from dataclasses import dataclass, field
+from datetime import date, timedelta
+from pathlib import Path
+from typing import Any
+from uuid import UUID, uuid4
+
+import pytest
+from pydantic import BaseModel, Field, FutureDate, FutureDatetime, NewPath, PrivateAttr, SecretStr, field_validator
+
+from streammesh import Agent, Run
+from streammesh.errors import ConfigError
+from streammesh.functions.value_builders import shape_of
+from streammesh.runs.engine.typed_journal_values import with_defaults
+from tests.runs.world import execute
+
+START = {"what": "start", "workflow": "w", "version": 1, "typed": True, "input": {}}
+DAYS = [date(2026, 1, 1)]
+
+
+class Order(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+
+
+class WithSecret(Order):
+    token: SecretStr
+
+
+class WithInfinity(Order):
+    most: float = float("inf")
+
+
+class WithCents(Order):
+    price: int
+
+    @field_validator("price")
+    @classmethod
+    def in_cents(cls, price: int) -> int:
+        return price * 100
+
+
+class WithAlias(BaseModel):
+    id: UUID | None = Field(None, alias="orderId")
+
+    def model_post_init(self, context: Any) -> None:
+        self.id = self.id or uuid4()
+
+
+class WithText(Order):
+    text: str
+
+
+@dataclass
+class Daily:
+    day: date = field(default_factory=lambda: DAYS[0])
+    folder: str = ""
+
+    def __post_init__(self) -> None:
+        self.folder = self.folder or f"reports/{DAYS[0]}"
+
+
+@dataclass
+class Counting:
+    id: UUID = field(default_factory=uuid4)
+    seen: dict[str, int] = field(default_factory=lambda: defaultdict(int))
+
+
+@dataclass
+class Nested:
+    lines: dict[int, list[WithSecret]]
+    daily: Daily = field(default_factory=Daily)
+
+
+@dataclass
+class Parent:
+    children: list[Daily]
+
+    def __post_init__(self) -> None:
+        for child in self.children:
+            vars(child)["parent"] = self
+        self.id = uuid4()
+
+
+class WithPrivate(Order):
+    _id: UUID = PrivateAttr(default_factory=uuid4)
+
+
+def read(kind: Any, given: Any, journal: list[dict[str, Any]]) -> Any:
+    """The value as an execution builds it; its new records go into the journal."""
+    found, shape = [], shape_of(kind)
+    assert shape is not None
+
+    async def workflow(run: Run) -> None:
+        found.append(with_defaults(run._execution, shape.build, json.loads(json.dumps(given))))
+        await run.signal("never")
+
+    execution = execute(workflow, journal)
+    journal += execution.records
+    execution.close()
+    DAYS[0] += timedelta(days=1)
+    return found[0]
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("kind", "given"),
+    [
+        (Order, {}),
+        (WithSecret, {"token": "hush"}),
+        (WithInfinity, {}),
+        (WithCents, {"price": 3}),
+        (WithAlias, {"orderId": None}),
+        (WithText, {"text": "x" * (1024 * 1024 - 20)}),
+        (Daily, {}),
+        (Counting, {}),
+        (list[Order | None], [None, {}, {}]),
+        (Nested, {"lines": {"1": [{"token": "hush"}]}}),
+    ],
+    ids=lambda one: getattr(one, "__name__", ""),
+)
+def test_a_replay_builds_the_same_value(kind: Any, given: Any, caplog: pytest.LogCaptureFixture) -> None:
+    journal: list[dict[str, Any]] = [START]
+    live = read(kind, given, journal)
+    assert read(kind, given, journal) == live
+    assert len(journal) == 3
+    assert "hush" not in json.dumps(journal)
+    assert not caplog.records
+    if kind is WithCents:
+        assert live.price == 300
+    if kind is Counting:
+        assert live.seen["anything"] == 0
+
+
+def test_a_value_that_came_whole_needs_no_record() -> None:
+    journal: list[dict[str, Any]] = [START]
+    read(Order, {"id": str(uuid4())}, journal)
+    assert journal == [START]
+
+
+def test_an_earlier_journal_has_the_whole_value() -> None:
+    id, patched = uuid4(), {"what": "patched", "after": 0}
+    journal: list[dict[str, Any]] = [
+        START,
+        {**patched, "path": "patched/has defaults.0", "name": "has defaults.0"},
+        {**patched, "path": "defaults.0", "name": "defaults", "payload": {"id": str(id)}},
+    ]
+    assert read(Order, {}, journal).id == id
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "name"), [(WithPrivate, {}, "WithPrivate._id"), (Parent, {"children": [{}]}, "Parent.id")]
+)
+def test_the_log_names_what_cannot_be_kept(kind: Any, given: Any, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    read(kind, given, [START])
+    assert f"{name} is another one each time" in caplog.text
+
+
+class Reminder(BaseModel):
+    when: FutureDatetime
+
+
+@dataclass
+class Reminders:
+    all: list[Reminder]
+
+
+@pytest.mark.parametrize("kind", [Reminder, Reminders, FutureDate | None, list[NewPath]])
+def test_an_input_that_would_lapse_is_refused(kind: Any) -> None:
+    async def remind(run: Run, what: Path) -> None: ...
+
+    Agent("fine").workflow("remind")(remind)
+    remind.__annotations__["what"] = kind
+    with pytest.raises(ConfigError, match=r"'what' has a (Future|NewPath).*check it where the run is started"):
+        Agent("clock").workflow("remind")(remind)

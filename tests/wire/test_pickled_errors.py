@@ -1,0 +1,24 @@
+"""Errors of streammesh leave a process pool of the user, which pickles them, as they are."""
+
+from __future__ import annotations
+
+import inspect
+import pickle
+from typing import Any
+
+import pytest
+
+from streammesh import errors
+from streammesh.functions import task_control_exceptions
+
+KINDS = [getattr(module, name) for module in (errors, task_control_exceptions) for name in module.__all__]
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("kind", KINDS)
+def test_an_error_comes_back_with_its_text_and_attributes(kind: Any) -> None:
+    own = inspect.isfunction(kind.__init__)
+    names = [*inspect.signature(kind).parameters] if own else []
+    error = kind(**{name: "why" if name in ("message", "reason") else 2 for name in names}) if own else kind("why")
+    again = pickle.loads(pickle.dumps(error))
+    assert (type(again), str(again), vars(again)) == (kind, str(error), vars(error))
