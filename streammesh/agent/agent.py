@@ -17,18 +17,13 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack
 
 import tenacity
 
-from streammesh.agent.assembly import Declared
-from streammesh.agent.collaboration.bidder import BidFunction, check_bids
-from streammesh.agent.collaboration.gossip import GossipLoop
-from streammesh.agent.declared_schedule import DeclaredSchedule
+from streammesh.agent.declared_schedule import DeclaredSchedule, interval
 from streammesh.agent.declared_topic import DeclaredTopic
-from streammesh.agent.offered_capabilities import OfferedCapabilities
 from streammesh.agent.process import AgentProcess, check_start
-from streammesh.agent.runtime import AgentRuntime
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError
 from streammesh.functions import forced_exit
@@ -50,6 +45,11 @@ from streammesh.wire import option_checks
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.printable import logger, to_stderr
 from streammesh.wire.retention import RUN_RETENTION
+
+if TYPE_CHECKING:
+    from streammesh.agent.collaboration.gossip import GossipLoop
+    from streammesh.agent.offered_capabilities import OfferedCapabilities
+    from streammesh.agent.runtime import AgentRuntime
 
 __all__ = [
     "Agent",
@@ -91,7 +91,7 @@ class Agent:
         self.workflows: dict[str, Workflow] = {}
         self.predicates: dict[str, Callable[..., Any]] = {}
         self.watching: list[tuple[frozenset[str], Callable[[Membership], Any]]] = []
-        self.bidders: dict[str, BidFunction] = {}
+        self.bidders: dict[str, Callable[..., Any]] = {}
         self.voters: dict[str, Callable[..., Any]] = {}
         self.bridges: dict[str, Bridge] = {}
         self.lifespans: list[Lifespan] = []
@@ -378,11 +378,7 @@ class Agent:
         **options: Unpack[ScheduleOptions],
     ) -> Callable[[_Function], _Function]:
         """As `cron`, at an interval: ``@agent.every(minutes=5)``."""
-        try:
-            span = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
-        except (TypeError, ValueError, OverflowError) as error:
-            raise ConfigError(f"@agent.every takes numbers, such as minutes=5: {error}") from None
-        return self._scheduled("every", name, {"every": span, **options})
+        return self._scheduled("every", name, {"every": interval(days, hours, minutes, seconds), **options})
 
     def _scheduled(
         self, decorator: str, name: str | None, options: Mapping[str, Any]
@@ -444,7 +440,8 @@ class Agent:
         """
         check_decorator("bids", capability)
         capability = check_name(capability, "capability")
-        return self._kept(self.bidders, capability, f"bids for {capability!r}", partial(check_bids, capability))
+        where, takes = f"bids for capability {capability!r}", "one parameter, the CallForBids, as in async def f(call)"
+        return self._kept(self.bidders, capability, where, partial(check_takes, where, count=1, takes=takes))
 
     def votes(self, topic: str = "default") -> Callable[[_Function], _Function]:
         """Declare a voter: ``async def f(ballot: Ballot)`` answers an option, a list of them (approval, ranked), or
@@ -489,6 +486,10 @@ class Agent:
     async def serve(self, mesh: Mesh, *, burst: bool = False, ready_file: Path | None = None) -> None:
         """Serve on an open mesh until `stop`; with ``burst`` until nothing waits. Leaves the registry in order, also
         when it is cancelled: that counts as a `stop`."""
+        # Not before: callers, and the processes of handlers, import an agent's module for its functions alone.
+        from streammesh.agent.assembly import Declared
+        from streammesh.agent.runtime import AgentRuntime
+
         check_start(self.name, ready_file)
         if self._serving is not None and not self._serving.forked:
             raise ConfigError(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 from streammesh.client.mesh import Mesh
@@ -12,7 +13,15 @@ from streammesh.functions.declared import Declaration, declared_below
 from streammesh.wire import codec
 from streammesh.wire.names import check_name
 
-__all__ = ["DeclaredSchedule"]
+__all__ = ["DeclaredSchedule", "interval"]
+
+
+def interval(days: float, hours: float, minutes: float, seconds: float) -> timedelta:
+    """That of ``@agent.every``. Raises ConfigError."""
+    try:
+        return timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise ConfigError(f"@agent.every takes numbers, such as minutes=5: {error}") from None
 
 
 @dataclass(frozen=True, slots=True)

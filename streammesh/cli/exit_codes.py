@@ -6,12 +6,8 @@ import contextlib
 import errno
 import os
 import sys
-import traceback
-from pathlib import Path
 
 import click
-
-from streammesh.wire.printable import clean, indented
 
 __all__ = [
     "EXIT_CODES",
@@ -26,7 +22,7 @@ __all__ = [
 
 
 #: How files of this package and of Python begin. Installed code lies in a folder of packages.
-_OURS = (str(Path(__file__).parent.parent), str(Path(os.__file__).parent), "<")
+_OURS = (__file__.rsplit(os.sep, 2)[0], os.__file__.rsplit(os.sep, 1)[0], "<")
 
 EXIT_CODES = {
     0: "done; the task succeeded; the mesh is healthy",
@@ -123,10 +119,13 @@ def report(error: BaseException, *, verbose: bool, color: bool | None = None) ->
     if isinstance(error, click.Abort | KeyboardInterrupt):
         _say("interrupted", color)
         return 130
+    import traceback
+
+    from streammesh.errors import MeshError
+    from streammesh.wire.printable import indented
+
     if verbose:
         click.echo(indented("".join(traceback.format_exception(error)).rstrip()), err=True)
-    from streammesh.errors import MeshError
-
     if isinstance(error, MeshError):
         _say(str(error) or type(error).__name__, color)
         return code_of(error)
@@ -151,4 +150,6 @@ def report(error: BaseException, *, verbose: bool, color: bool | None = None) ->
 
 
 def _say(message: str, color: bool | None, *, lines: bool = False) -> None:
+    from streammesh.wire.printable import clean
+
     click.echo(f"{click.style('error:', fg='red', bold=True)} {clean(message, lines=lines)}", err=True, color=color)

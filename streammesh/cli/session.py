@@ -15,10 +15,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from streammesh.cli.name_completion import KnownName, kind_of
-from streammesh.cli.output import Output
-from streammesh.wire.printable import to_stderr
 
 if TYPE_CHECKING:
+    from streammesh.cli.output import Output
     from streammesh.client.mesh import Mesh
 
 __all__ = ["GLOBALS", "Command", "Noun", "Session", "command"]
@@ -51,6 +50,8 @@ class Session:
 
     @property
     def output(self) -> Output:
+        from streammesh.cli.output import Output
+
         return Output(json=self.json, quiet=self.quiet, color=self.colored, time=self.time)
 
     def settings(self) -> tuple[str, str]:
@@ -99,6 +100,7 @@ class Session:
 
     def log(self, level: str, form: str = "%(levelname)s %(message)s") -> None:
         """Send the library's log to stderr from ``level`` on; -v lowers it to INFO, -vv to DEBUG."""
+        from streammesh.wire.printable import to_stderr
 
         wanted = "DEBUG" if self.verbose > 1 else "INFO" if self.verbose and level != "INFO" else level
         to_stderr(wanted, form)

@@ -79,6 +79,19 @@ def test_what_must_be_fast_loads_nothing_but_click(arguments: list[str]) -> None
 
 
 @pytest.mark.parametrize(
+    ("code", "later"),
+    [
+        ("from streammesh.cli import run; run(['--help'])", "streammesh.wire"),
+        ("from streammesh import Agent", "streammesh.agent.processing"),
+    ],
+)
+def test_the_help_and_a_declaration_load_nothing_that_only_work_needs(code: str, later: str) -> None:
+    # Isolated: no process that has imported the package stands in for this one.
+    program = f"import sys; {code}; sys.exit({later!r} in sys.modules)"
+    assert subprocess.run([sys.executable, "-I", "-c", program], capture_output=True, cwd=ROOT).returncode == 0
+
+
+@pytest.mark.parametrize(
     ("typed", "offered"),
     [
         ("ta", "plain,task"),

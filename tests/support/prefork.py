@@ -23,7 +23,8 @@ from typing import TypedDict
 
 #: Imported before the first fork. A program imports everything else by itself.
 MODULES = (
-    "streammesh.agent.assembly",
+    "streammesh.agent.agent",
+    "streammesh.agent.runtime",
     "streammesh.cli.main",
     "streammesh.cli.views.run",
     "streammesh.health",

@@ -20,7 +20,6 @@ from streammesh.agent.processing.streams import TaskStreams
 from streammesh.auctions.bid import Bid, CallForBids, Refusal
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
-from streammesh.functions.declaration_checks import check_takes
 from streammesh.functions.guarded_call import Raised, in_own_task
 from streammesh.messaging.message import Message
 from streammesh.wire.error_text import error_text, exc_info
@@ -28,20 +27,12 @@ from streammesh.wire.error_text import error_text, exc_info
 __all__ = [
     "BidFunction",
     "Bidder",
-    "check_bids",
 ]
 
 
 BidFunction = Callable[[CallForBids], Bid | Refusal | Awaitable[Bid | Refusal]]
 
 _log = logging.getLogger("streammesh.agent")
-
-
-def check_bids(capability: str, function: Callable[..., Any]) -> None:
-    """Check a bidding function when it is declared. Raises ConfigError."""
-    check_takes(
-        f"bids for capability {capability!r}", function, 1, "one parameter, the CallForBids, as in async def bid(call)"
-    )
 
 
 class Bidder:
