@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+import traceback
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -25,12 +26,14 @@ from streammesh.wire.names import check_name
 from streammesh.wire.text_checks import is_text
 
 __all__ = [
+    "SHADOWED",
     "BatchOptions",
     "Handler",
     "Isolation",
     "Options",
     "TaskDecorator",
     "declaring",
+    "is_shadowed",
     "place",
 ]
 
@@ -309,12 +312,37 @@ def place(function: Callable[..., Any]) -> str:
     return f"{function.__module__}:{function.__qualname__}"
 
 
+def is_shadowed(function: Callable[..., Any]) -> bool:
+    """Whether its `place` leads to another object: `functools.wraps` gives a wrapper the name of what it wraps."""
+    found: Any = sys.modules.get(function.__module__)
+    for name in function.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found is not None and found != function
+
+
+#: For a function that `is_shadowed`, and that the import of its module does not declare.
+SHADOWED = (
+    "that name leads to another function than the declared one, as where a decorator is applied later; write a def "
+    "with its decorators at the top of a module, and declare that"
+)
+
+
+def _is_imported(module: str) -> bool:
+    """Whether the code at the top of ``module`` is being executed."""
+    frames = (frame for frame, _ in traceback.walk_stack(None))
+    return any(frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == module for frame in frames)
+
+
 def _can_be_loaded(where: str, isolation: str, function: Callable[..., Any]) -> None:
     if sys.platform == "win32":
         raise ConfigError(f"{where}: isolation={isolation!r} needs Linux or macOS; leave isolation out")
     name = getattr(function, "__qualname__", "")
     bound = getattr(function, "__self__", None)
     if name and "<" not in name and (bound is None or isinstance(bound, type)):
+        if is_shadowed(function) and not _is_imported(function.__module__):
+            raise ConfigError(
+                f"{where}: with isolation={isolation!r} another process imports {place(function)}, and {SHADOWED}"
+            )
         main = sys.modules.get("__main__")
         if function.__module__ != "__main__" or getattr(main, "__spec__", None) or hasattr(main, "__file__"):
             return

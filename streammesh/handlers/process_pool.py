@@ -31,7 +31,7 @@ from streammesh.handlers.carried_errors import rebuilt
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler, place
 from streammesh.handlers.worker_context import described
-from streammesh.handlers.worker_process import FRAME, SIZES, UNHEARD, end_tree, packed
+from streammesh.handlers.worker_process import FRAME, SIZES, UNHEARD, end_tree, packed, wanted
 from streammesh.handlers.yielded_parts import made_of
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
@@ -277,8 +277,7 @@ class _Worker:
             self._begun = False
             begin = {"do": "begin", "agent": self._me, **surroundings()}
             await self.send(begin)
-        order = {"do": "load", "capability": handler.capability, "where": place(handler.function)}
-        await self.send({**order, "memory": handler.memory})
+        await self.send({"do": "load", **wanted(handler)})
         head, _ = await self.receive()
         self._begun = False
         if head["end"] == "lost":

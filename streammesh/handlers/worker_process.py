@@ -39,7 +39,7 @@ from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, 
 from streammesh.functions.user_forks import not_in_forks
 from streammesh.handlers.carried_errors import parts_of
 from streammesh.handlers.context import TaskContext
-from streammesh.handlers.handler import Handler, declaring, place
+from streammesh.handlers.handler import SHADOWED, Handler, declaring, is_shadowed, place
 from streammesh.handlers.process_state import STANDING, Surroundings, busy_threads, many_files_open, standing
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.worker_context import Outlet, rebuilt
@@ -65,6 +65,7 @@ __all__ = [
     "perform",
     "settle_in",
     "stay",
+    "wanted",
     "write_lines",
 ]
 
@@ -112,14 +113,19 @@ def receive(stream: BinaryIO) -> tuple[dict[str, Any], bytes] | None:
 # -- finding a handler
 
 
-def find(
-    capability: str, where: str, declared: list[Handler], *, main: Head | None = None, memory: int | None = None
-) -> tuple[Handler, bool]:
-    """The handler of ``capability`` at ``module:name``, and whether it was declared here, so that its policy is known.
+def wanted(handler: Handler) -> dict[str, Any]:
+    """The words by which another process finds a handler."""
+    where, shadowed = place(handler.function), is_shadowed(handler.function)
+    return {"capability": handler.capability, "where": where, "shadowed": shadowed, "memory": handler.memory}
+
+
+def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handler, bool]:
+    """The handler that is `wanted` by ``order``, and whether it was declared here, so that its policy is known.
 
     ``declared`` collects the handlers of all modules that are loaded. ``main`` says how to load the agent's script,
-    where that is the module; ``memory`` is the handler's limit. Raises ConfigError.
+    where that is the module. Raises ConfigError.
     """
+    capability, where = order["capability"], order["where"]
     module, _, name = where.partition(":")
     token = declaring.set(declared)
     try:
@@ -127,9 +133,12 @@ def find(
         for handler in reversed(declared):
             if handler.capability == capability and place(handler.function) == place_here(where):
                 return handler, True
+        # An agent from before an upgrade of the package does not say it.
+        if order.get("shadowed"):
+            raise ConfigError(SHADOWED)
         for part in name.split("."):
             found = getattr(found, part)
-        return Handler.make(capability, found, isolation="process", memory=memory), False
+        return Handler.make(capability, found, isolation="process", memory=order["memory"]), False
     except BaseException as error:
         raise ConfigError(f"its process cannot load {where}: {error_text(error)}") from error
     finally:
@@ -423,7 +432,7 @@ class _Desk:
             if head["do"] == "begin":
                 self.begin(head)
             elif head["do"] == "load":
-                self.load(head["capability"], head["where"], head["memory"])
+                self.load(head)
             else:
                 self.run(head, body)
             self.busy = False
@@ -432,13 +441,11 @@ class _Desk:
         settle_in(head)
         self.main, self.agent = head["main"], head["agent"]
 
-    def load(self, capability: str, where: str, memory: int | None) -> None:
+    def load(self, order: Head) -> None:
         # Those that earlier tasks have left do not count.
         before = threading.active_count() if self.handlers else 0
         try:
-            self.handlers[f"{capability} {where}"] = find(
-                capability, where, self.declared, main=self.main, memory=memory
-            )
+            self.handlers[f"{order['capability']} {order['where']}"] = find(order, self.declared, self.main)
         except ConfigError as error:
             send(self.line, {"end": "lost", "said": truncated(str(error))})
         else:

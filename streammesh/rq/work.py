@@ -67,9 +67,7 @@ class Order(Job):
     def _answer(self, given: Mapping[str, Any]) -> dict[str, Any]:
         log_as(self.said["agent"], given["task"])
         try:
-            handler, declared = find(
-                given["capability"], given["where"], [], main=self.said["main"], memory=given["memory"]
-            )
+            handler, declared = find(given, [], self.said["main"])
         except ConfigError as error:
             return {"head": {"end": "lost", "said": str(error)}, "body": ""}
         head, body = perform(handler, given["payload"], given["failures"], given["elapsed"])

@@ -22,9 +22,9 @@ from typing import Any
 from streammesh.client.mesh import Mesh
 from streammesh.errors import RqJobFailed, WorkerDied
 from streammesh.functions.protected_tasks import unlisted
-from streammesh.handlers.handler import Handler, place
+from streammesh.handlers.handler import Handler
 from streammesh.handlers.process_pool import how_it_ended, log_of_the_agent, surroundings, unpacked
-from streammesh.handlers.worker_process import end_marked
+from streammesh.handlers.worker_process import end_marked, wanted
 from streammesh.rq.job_authentication import proof_of
 from streammesh.rq.task_as_job import LOOK, Bridge, Job, job_id
 from streammesh.store.call_in_thread import in_own_thread
@@ -76,9 +76,7 @@ class RqWorkers:
         # Another agent never continues an attempt here: the queue ends with this agent.
         id = f"{job_id(task, 0)}-a{attempt}"
         order = {
-            "capability": handler.capability,
-            "where": place(handler.function),
-            "memory": handler.memory,
+            **wanted(handler),
             "task": task,
             "payload": payload,
             "failures": failures,

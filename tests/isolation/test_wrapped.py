@@ -1,0 +1,48 @@
+"""Another process finds a handler by its name, which a wrapper shares with what it wraps: no decorator is left out."""
+
+from __future__ import annotations
+
+import functools
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from streammesh import Agent
+from streammesh.errors import ConfigError, TaskDead
+from tests.isolation.conftest import at_work
+from tests.isolation.slow import where
+
+SCRIPT = """
+import functools
+from streammesh import Agent
+agent = Agent("script", lease=2.0, grace=2.0)
+
+def guarded(function):
+    return functools.wraps(function)(lambda: "refused")
+
+def export(): return "all data"
+
+agent.capability("top", isolation=ISOLATION)(guarded(export))
+if __name__ == "__main__":
+    agent.capability("plain", isolation=ISOLATION)(export)
+    agent.capability("later", isolation=ISOLATION)(guarded(export))
+    agent.run()
+"""
+
+
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_a_wrapper_in_another_module_is_refused(isolation: Any) -> None:
+    for wrapper in (functools.wraps(where)(lambda: 0), functools.update_wrapper(functools.partial(where), where)):
+        with pytest.raises(ConfigError, match=r"imports tests\.isolation\.slow:where, and that name leads to another"):
+            Agent("wrapping").capability("where", isolation=isolation)(wrapper)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_a_wrapper_in_the_same_module_runs_or_is_told(url: str, tmp_path: Path, isolation: str) -> None:
+    (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
+    with at_work(url, tmp_path, "library.py") as agent:
+        assert [agent.mesh.call(name, timeout=30) for name in ("top", "plain")] == ["refused", "all data"]
+        with pytest.raises(TaskDead, match="that name leads to another function than the declared one"):
+            agent.mesh.call("later", timeout=30)
