@@ -110,7 +110,8 @@ def terms_of(
             )
     terms: dict[str, Any] = {
         "capability": capability,
-        "payload": codec.encode(dict(payload), sort=True),
+        "payload": codec.encode(dict(payload)),
+        "digest": codec.digest(codec.encode(dict(payload), sort=True)),
         "window": int(window * 1000),
         "confirm": int(confirm * 1000),
         "weights": codec.encode(weights),

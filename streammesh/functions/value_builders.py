@@ -494,6 +494,8 @@ def _decimal(value: Any) -> Decimal:
         found = None
     if found is None or not found.is_finite():
         raise _expected("a number, as a string, for Decimal", value)
+    if type(value) is float and float(f"{value:.15g}") != value:
+        raise Misfit("a number with more than 15 digits may have been rounded on its way; give a Decimal as a string")
     return found
 
 

@@ -1,5 +1,6 @@
 #!lua
--- Makes a schedule, or changes it: its definition, and when it is next due. The same definition again changes nothing.
+-- Makes a schedule, or changes it: its definition, and when it is next due. The same definition again changes nothing,
+-- but for the order of the keys of its input.
 -- KEYS 1 prefix of the shard
 -- ARGV 1 name  2 first occurrence, ms since 1970 ('' when there is none)  3 when that is due, ms  4 what an interval
 --      counts from, ms then the definition as pairs, always all of them ('' for what is not given)
@@ -11,11 +12,17 @@ local now = clock()
 local name = ARGV[1]
 local key = TAG .. 'schedule:' .. name
 local known = fields(redis.call('HGETALL', key))
-local same = known.state
+local same, input = known.state, nil
+-- The digest of the input is the same for keys in any order. Earlier schedules have none.
+local ignored = known.digest and 'input' or 'digest'
 for i = 5, #ARGV, 2 do
-  if (known[ARGV[i]] or '') ~= ARGV[i + 1] then same = false end
+  if ARGV[i] == 'input' then input = ARGV[i + 1] end
+  if ARGV[i] ~= ignored and (known[ARGV[i]] or '') ~= ARGV[i + 1] then same = false end
 end
-if same then return 'unchanged' end
+if same then
+  if input and input ~= known.input then redis.call('HSET', key, 'input', input) end
+  return 'unchanged'
+end
 for i = 5, #ARGV, 2 do
   if ARGV[i + 1] == '' then
     redis.call('HDEL', key, ARGV[i])

@@ -389,11 +389,13 @@ def _target(
         # A declared function has a version of its own.
         version = next((one.version for one in getattr(workflow, "__streammesh__", ()) if one.kind == "workflow"), 1)
     version = option_checks.whole(version, "version", least=1, error=InvalidSchedule)
+    fields = codec.fields_of(input) if input is not None else {}
     return {
         "workflow": check_name(workflow, "workflow") if workflow is not None else "",
         "version": version if workflow is not None else "",
         "task": check_name(task, "capability") if task is not None else "",
-        "input": codec.encode(codec.fields_of(input) if input is not None else {}, sort=True),
+        "input": codec.encode(fields),
+        "digest": codec.digest(codec.encode(fields, sort=True)),
     }
 
 

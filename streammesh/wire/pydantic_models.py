@@ -11,6 +11,7 @@ import re
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING
+from datetime import UTC, datetime
 from itertools import islice
 from math import isfinite
 from typing import Any
@@ -253,10 +254,17 @@ def fields_of(kind: Any) -> Mapping[str, Any] | None:
     return found if isinstance(found, Mapping) else None
 
 
+def _comparable(value: Any) -> Any:
+    """In the hour in which clocks change, a time is equal to none of another zone (PEP 495): here it is."""
+    if isinstance(value, set | frozenset):
+        return frozenset(map(_comparable, value))
+    return value.astimezone(UTC) if isinstance(value, datetime) and value.tzinfo is not None else value
+
+
 def same(value: Any, again: Any) -> bool:
     """Whether two values are equal; those that cannot be compared are, where their types are."""
     try:
-        if value is again or value == again:
+        if value is again or value == again or _comparable(value) == _comparable(again):
             return True
     except Exception:
         # Such as a numpy array, which has no truth value.

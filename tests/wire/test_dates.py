@@ -1,13 +1,17 @@
-"""Dates and times in unions."""
+"""Dates and times in unions and models, and numbers for a Decimal."""
 
 from __future__ import annotations
 
 from datetime import UTC, date, datetime
+from decimal import Decimal
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
+from pydantic import BaseModel
 
 from streammesh.functions.value_builders import shape_of
+from streammesh.functions.value_errors import Misfit
 from streammesh.wire import codec
 
 
@@ -18,3 +22,24 @@ def test_a_date_stays_one_beside_a_datetime(annotation: Any) -> None:
     for value in (date(2024, 1, 1), datetime(2024, 1, 1, tzinfo=UTC)):
         found = shape.build(codec.decode(codec.encode(value)))
         assert (type(found), found) == (type(value), value)
+
+
+class Receipt(BaseModel):
+    at: datetime
+    earlier: set[datetime]
+
+
+@pytest.mark.parametrize(("month", "day", "fold"), [(10, 25, 0), (10, 25, 1), (3, 29, 0)])
+def test_a_model_is_written_in_the_hour_in_which_clocks_change(month: int, day: int, fold: int) -> None:
+    at = datetime(2026, month, day, 2, 30, fold=fold, tzinfo=ZoneInfo("Europe/Berlin"))
+    assert codec.decode(codec.encode(Receipt(at=at, earlier={at})))["at"] == at.isoformat()
+
+
+def test_no_decimal_is_made_of_a_number_that_may_have_been_rounded() -> None:
+    shape = shape_of(Decimal)
+    assert shape is not None
+    assert shape.build(codec.decode("1234567890123.45")) == Decimal("1234567890123.45")
+    for text in ("1.123456789012345678", "12345678901234567.89"):
+        assert shape.build(text) == Decimal(text)
+        with pytest.raises(Misfit, match="give a Decimal as a string"):
+            shape.build(codec.decode(text))

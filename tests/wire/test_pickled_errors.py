@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import pickle
+from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 import pytest
@@ -20,5 +20,5 @@ def test_an_error_comes_back_with_its_text_and_attributes(kind: Any) -> None:
     own = inspect.isfunction(kind.__init__)
     names = [*inspect.signature(kind).parameters] if own else []
     error = kind(**{name: "why" if name in ("message", "reason") else 2 for name in names}) if own else kind("why")
-    again = pickle.loads(pickle.dumps(error))
+    again = ForkingPickler.loads(ForkingPickler.dumps(error))
     assert (type(again), str(again), vars(again)) == (kind, str(error), vars(error))

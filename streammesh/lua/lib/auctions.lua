@@ -209,10 +209,12 @@ end
 -- Opens the auction `id` on `terms` for `list` of agents. Returns 'ok' | 'duplicate <state>' | 'conflict <state>'.
 local function open_auction(id, terms, list, now)
   local key = TAG .. 'auction:' .. id
-  local known = soft('HMGET', key, 'state', 'capability', 'payload')
+  local known = soft('HMGET', key, 'state', 'capability', 'payload', 'digest')
   if not known or not soft('HLEN', TAG .. 'bids:' .. id) then return 'conflict unusable' end
   if known[1] then
-    return (known[2] == terms.capability and known[3] == terms.payload and 'duplicate ' or 'conflict ') .. known[1]
+    -- The digest is the same for keys in any order.
+    local same = known[3] == terms.payload or known[4] == terms.digest
+    return (known[2] == terms.capability and same and 'duplicate ' or 'conflict ') .. known[1]
   end
   local work = redis.pcall('HGET', TAG .. 'task:' .. id .. '/work', 'state')
   if work then return 'conflict task' end
