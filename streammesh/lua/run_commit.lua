@@ -20,7 +20,8 @@
 --        redis   `after`, a digest of the writes, their number, then for each: number of words, the words (see
 --                user_redis_writes.py)
 --        unread  name of a signal -> how many of them the code has not read (JSON)
---        rested  after how many notifications the code has come to rest, with all its commands on record
+--        rested  after how many notifications the code has come to rest, with all its commands on record; and for
+--                how many signals it waits there
 --        suspect (no arguments) a local step goes on in which an agent may have died: this commit is no progress
 --        detail  file and line, and the traceback, of what the run failed with
 --        ask     ms for which it is open (0: without end), who is meant, the question (JSON)

@@ -15,7 +15,7 @@
 -- Returns {items, skipped, left over, ms until a limit lets more begin ('' where no time does that)}; an item is
 --      {index into KEYS, entry, id ('' for a message), attempt, failures, deaths, fields}. Of a run ('run <id>') it has
 --      hops and traceparent for failures, and for fields its journal, or, where that is long, how many records it has;
---      how many records earlier executions may have read, and after how many notifications one came to rest.
+--      how many records earlier executions may have read, and where one came to rest (see run_commit).
 --      Left over are index into KEYS and entry of what was read, and would have made the reply too large: they are the
 --      agent's, and it asks for them next
 -- Called by agent.processing.claimer.ShardClaimer._ask
@@ -133,7 +133,7 @@ local function take_run(s, entry, id, f, dead, client, workflow)
   -- How much of the journal was read when somebody last committed: what an execution read that was lost is read anew.
   local read = r[5] and finite(r[11]) or 0
   items[#items + 1] = {s, entry, 'run ' .. id, attempt, (r[6] or '0') .. ' ' .. (r[7] or ''), deaths, journal, read,
-    r[13] and finite(r[13]) or 0}
+    r[13] or ''}
   left = left - 1
   spent = spent + (bytes or 0)
 end

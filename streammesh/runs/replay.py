@@ -16,6 +16,7 @@ from typing import Any
 
 from streammesh.errors import InvalidPayload, NonDeterminism
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.resting_place import RestingPlace
 from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow
 from streammesh.wire import codec
@@ -86,13 +87,15 @@ def replay(
     given_up: set[str] | None = None,
     keys: Keys | None = None,
     read: bool = True,
+    rested: str = "",
 ) -> Replay:
     """Run ``workflow`` through a journal. Raises NonDeterminism when they do not fit: expected, got, path, file and
     line.
 
     ``id`` is the run's id: random numbers and names of children are made from it. ``given_up`` gets the paths of the
     steps that nobody waited for in the end. ``keys`` are those of the run's mesh, where the journal does not tell them.
-    ``read``: an agent has read the whole journal, as that of a run that is parked.
+    ``read``: an agent has read the whole journal, as that of a run that is parked. ``rested`` is that of its head:
+    it tells the lines that the run has passed without a command.
     """
     journal = _checked(list(records))
     keys = keys or _keys(journal)
@@ -105,6 +108,7 @@ def replay(
     execution.compares = id != NOBODY
     # The last that a run read may have ended it, for the first time.
     execution.read = len(journal) if read and journal[-1]["what"] != "end" else 0
+    execution.rested = RestingPlace.read(rested)
     try:
         # The code sets context variables for itself alone.
         copy_context().run(execution.load, [json.dumps(record) for record in journal])
@@ -121,7 +125,9 @@ def replay(
         execution.close()
 
 
-def replay_every_prefix(workflow: Workflow, records: Sequence[Mapping[str, Any]], *, id: str | None = None) -> Replay:
+def replay_every_prefix(
+    workflow: Workflow, records: Sequence[Mapping[str, Any]], *, id: str | None = None, rested: str = ""
+) -> Replay:
     """The same for every state that the run went through; the commands after each prefix must be those that came next.
 
     Raises NonDeterminism, which says how many records there were.
@@ -129,7 +135,7 @@ def replay_every_prefix(workflow: Workflow, records: Sequence[Mapping[str, Any]]
     journal = list(records)
     ended: set[str] = set()
     keys = _keys(journal)
-    whole = replay(workflow, journal, id=id, given_up=ended, keys=keys)
+    whole = replay(workflow, journal, id=id, given_up=ended, keys=keys, rested=rested)
     id = id or _id(journal)
     # A local step that a timeout ended has no record.
     given = {record["path"] for record in journal if "path" in record} | ended

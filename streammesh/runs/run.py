@@ -553,8 +553,6 @@ class Run:
     def patched(self, id: str) -> bool:
         """True where the code may take its new branch: in runs that had not yet reached this place when the code was
         changed. A run gets the same answer for an ``id`` each time.
-
-        A run that has given no command since, and has had no answer or signal at all, takes the new branch.
         """
         execution = self._execution
         return execution.mark(check_id(id, "patch id"), passed=execution.passed)
@@ -562,10 +560,7 @@ class Run:
     def set_status(self, **fields: Any) -> None:
         """Set fields that anybody can read without waking the run."""
         self._execution.check_inside()
-        status = {**self._execution.status, **fields}
-        body = codec.encode(status, what="status")
-        self._execution.status = codec.decode(body, what="status")
-        self._execution.effect("status", "status", (body,))
+        self._execution.effect("status", "status", (self._execution.status.set(fields),))
 
     def emit(self, chunk: Any) -> None:
         """Give out a chunk in the stream of this run (`RunHandle.stream`), once, however often the run is replayed."""

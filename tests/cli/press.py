@@ -68,6 +68,11 @@ async def page2(run: Run, words: list[str]) -> str:
     return "second edition"
 
 
+@changed.workflow("draft")
+async def draft_otherwise(run: Run) -> str:
+    return "nothing"
+
+
 @changed.workflow("dry")
 async def dry_otherwise(run: Run, seconds: float = 3600) -> str:
     await run.call("set-type", word="first")

@@ -65,6 +65,15 @@ def test_replay_tries_the_code_of_an_app_against_a_journal(press: Cli) -> None:
     press.ok("run", "cancel", "drying")
 
 
+def test_replay_knows_where_a_parked_run_waits_for_a_signal(press: Cli) -> None:
+    press.ok("run", "start", "draft", "--id", "drafted")
+    in_state(press, "drafted", "parked")
+    assert "the code waits" in press.ok("run", "replay", "drafted", "--app", PRESS, "--prefixes").out
+    other = press("run", "replay", "drafted", "--app", "tests.cli.press:changed")
+    assert (other.code, "the code ends where an earlier execution went on" in other.err) == (1, True)
+    press.ok("run", "cancel", "drafted")
+
+
 def test_graph_draws_the_flow_for_people_and_for_programs(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a","b"]', "--id", "drawn", "--signal", "approved=1")
     press.ok("run", "wait", "drawn", "--timeout", "10s")

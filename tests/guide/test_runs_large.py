@@ -9,6 +9,7 @@ import pytest
 from redis.asyncio import Redis
 
 from streammesh import Agent, Mesh, Run
+from streammesh.agent.processing import commit_parts
 from streammesh.agent.processing.claim import RunClaim
 from streammesh.agent.processing.run_executor import RunExecutor
 from streammesh.errors import PayloadTooLarge, StepFailed
@@ -130,3 +131,47 @@ async def test_a_long_journal_is_read_in_pages(mesh: Mesh, serve: Serve, monkeyp
     monkeypatch.setattr(RunExecutor, "start", start)
     await run.signal("go", 1)
     assert await run.result(10) == 110_016
+
+
+async def test_of_many_statuses_in_a_row_the_last_one_is_sent(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(commit_parts, "HEAVIEST", 3 * len(BOOK))
+    agent = Agent("printer")
+
+    @agent.workflow("count")
+    async def count(run: Run) -> None:
+        pages = [BOOK]
+        run.set_status(pages=pages)
+        pages.clear()
+        for page in range(100):
+            run.set_status(page=page)
+            run.emit(page)
+        with pytest.raises(PayloadTooLarge, match="the status has"):
+            run.set_status(page=-1, more=BOOK * 16)
+
+    await serve(agent)
+    run = await mesh.start("count")
+    await run.result(10)
+    assert await run.status() == {"pages": [BOOK], "page": 99}
+
+
+@pytest.mark.leaves_work
+async def test_a_run_that_gives_out_too_much_at_once_is_stuck(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(commit_parts, "HEAVIEST", 3 * len(BOOK))
+    agent = Agent("printer")
+
+    @agent.workflow("read")
+    async def read(run: Run, waits: bool) -> None:
+        for _ in range(5):
+            run.emit(BOOK)
+            if waits:
+                await run.sleep(0.001)
+
+    await serve(agent)
+    await (await mesh.start("read", waits=True)).result(10)
+    run = await mesh.start("read", waits=False)
+    await reaches(run, "stuck")
+    assert "wait in between" in (await run.head()).fields["error"]

@@ -123,7 +123,7 @@ async def test_code_that_waits_for_what_was_taken_back_does_not_fit(mesh: Mesh, 
         return order
 
     async with release(mesh, ordering(new=False)):
-        run = await mesh.start("order", signals=[("hurry", None)])
+        run = await mesh.start("order", signals=[("hurry", None), ("unread", None)])
         await reaches(run, "parked")
     async with release(mesh, ordering(new=True)):
         await run.signal("sent")
@@ -301,6 +301,93 @@ async def test_code_that_raises_in_lines_that_a_run_has_passed_does_not_fit(mesh
     async with release(mesh, ordering(1)):
         await run.resume()
         assert await run.result(20) == 10
+
+
+Slip = Callable[[], object]
+
+
+async def at_first(run: Run, slip: Slip) -> None:
+    slip()
+    await run.signal("go")
+
+
+async def compensating(run: Run, slip: Slip) -> None:
+    try:
+        await at_first(run, slip)
+    except ZeroDivisionError:
+        await run.call("refund")
+
+
+async def by_a_step(run: Run, slip: Slip) -> None:
+    try:
+        await at_first(run, slip)
+    except ZeroDivisionError:
+        await run.step(int)
+
+
+async def by_a_write(run: Run, slip: Slip) -> None:
+    try:
+        await at_first(run, slip)
+    except ZeroDivisionError:
+        await run.redis(("INCR", run.key("refunds")))
+
+
+async def catching(run: Run, slip: Slip) -> None:
+    await asyncio.gather(at_first(run, slip), return_exceptions=True)
+
+
+async def listening(run: Run, slip: Slip) -> None:
+    async def listen() -> None:
+        slip()
+        await run.signal("item")
+
+    listener = asyncio.create_task(listen())
+    await run.signal("go")
+    listener.cancel()
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("steps", [0, 1])
+@pytest.mark.parametrize("shape", [at_first, compensating, by_a_step, by_a_write, catching, listening])
+async def test_a_release_leads_no_run_past_the_signal_that_it_waited_for(mesh: Mesh, shape: Any, steps: int) -> None:
+    def ordering(parts: int) -> Callable[..., Any]:
+        async def order(run: Run) -> None:
+            for _ in range(steps):
+                await run.step(str)
+            await shape(run, lambda: 1 / parts)
+
+        return order
+
+    async with release(mesh, ordering(1)):
+        run = await mesh.start("order")
+        await reaches(run, "parked")
+    before = await run.history()
+    async with release(mesh, ordering(0)):
+        await run.signal("go")
+        await reaches(run, "stuck")
+        assert "where an earlier execution went on" in (await run.head()).fields["error"]
+        assert (await run.history())[:-1] == before
+    async with release(mesh, ordering(1)):
+        await run.resume()
+        await run.result(20)
+
+
+async def test_a_release_mends_the_name_of_a_signal_and_guards_a_step_before_the_first_wait(mesh: Mesh) -> None:
+    def ordering(name: str, new: bool) -> Callable[..., Any]:
+        async def order(run: Run) -> str:
+            more = await run.step(str, "checked, ") if new and run.patched("check") else ""
+            return more + await run.step(str, await run.signal(name))
+
+        return order
+
+    async with release(mesh, ordering("og", new=False)):
+        runs = [await mesh.start("order"), await mesh.start("order", signals=[("go", "early")])]
+        for run in runs:
+            await reaches(run, "parked")
+    async with release(mesh, ordering("go", new=True)):
+        for run in runs:
+            await run.signal("go", "late")
+        assert await mesh.results(runs, timeout=20) == ["late", "early"]
 
 
 async def test_a_run_that_goes_on_as_new_has_passed_nothing(mesh: Mesh) -> None:

@@ -122,6 +122,9 @@ async def test_a_lock_of_a_module_fails_every_run_and_keeps_none_waiting(mesh: M
     first = await mesh.start("limited")
     await reaches(first, "parked")
     await first.signal("go")
-    for run in (first, await mesh.start("limited"), await mesh.start("limited"), await mesh.start("limited")):
+    await reaches(first, "stuck")
+    assert "bound to a different event loop" in (await first.head()).fields["error"]
+    await first.terminate()
+    for run in (await mesh.start("limited"), await mesh.start("limited"), await mesh.start("limited")):
         with pytest.raises(RunFailed, match="bound to a different event loop"):
             await run.result(10)

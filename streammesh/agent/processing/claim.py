@@ -98,7 +98,7 @@ class RunClaim(Claim):
 
     ``flow`` is its hops and its traceparent; ``journal`` is empty where it is long, and then ``length`` is the number
     of its records. ``deaths`` counts the agents that died with it since it last made progress; ``read`` is how many
-    records earlier executions may have read, ``rested`` as in `Execution`.
+    records earlier executions may have read, ``rested`` is the text of a `RestingPlace`.
     """
 
     flow: str = "0 "
@@ -108,7 +108,7 @@ class RunClaim(Claim):
     final: bool = False
     deaths: int = 0
     read: int = 0
-    rested: int = 0
+    rested: str = ""
 
     @property
     def traceparent(self) -> str:

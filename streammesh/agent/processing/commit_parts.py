@@ -4,16 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
+from streammesh.errors import HistoryFull
 from streammesh.runs.engine.code_location import raised_at
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.resting_place import RestingPlace
+from streammesh.runs.run_store import Commit
 from streammesh.wire import codec
 from streammesh.wire.error_text import traceback_text
 
-__all__ = ["next_part", "notes_for_head"]
+__all__ = ["check_weight", "next_part", "notes_for_head"]
 
 #: Bytes of records and effects that are committed together.
 PART = 8 * 1024 * 1024
+#: The most bytes that one commit may have: signals that a run takes along, chunks and answers cannot be shared out.
+HEAVIEST = 64 * 1024 * 1024
 
 
 def next_part(execution: Execution) -> tuple[list[dict[str, Any]], list[bytes], list[Effect]]:
@@ -42,6 +47,17 @@ def next_part(execution: Execution) -> tuple[list[dict[str, Any]], list[bytes], 
     return records, encoded, effects
 
 
+def check_weight(commit: Commit) -> None:
+    """Raises HistoryFull for a commit that would keep the server from all others for seconds."""
+    if commit.weight > HEAVIEST:
+        what, cure = (
+            (f"goes on as new with {commit.weight} bytes of signals that it has not read", "read them")
+            if commit.then == "again"
+            else (f"gives out {commit.weight} bytes at once", "wait in between, as by await run.sleep(0.001)")
+        )
+        raise HistoryFull(f"it {what}, {HEAVIEST} are allowed; {cure}")
+
+
 def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: bool) -> list[Effect]:
     """The effects by which a commit tells the head of the run where it has failed, or how far it has come where no
     record says that: it parks, or has effects ``alone``; and that a step goes on that is ``suspected`` of a death."""
@@ -49,6 +65,8 @@ def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: b
     if then == "failed" and failure is not None:
         return [Effect("detail", "", (raised_at(failure), traceback_text(failure)))]
     notes = [Effect("suspect", "")] if suspected and then == "continue" else []
-    if execution.consumed and (then == "park" or (then == "continue" and alone)):
-        notes.append(Effect("rested", "", (execution.consumed,)))
+    # A release may read a signal that this code has left unread, such as one whose name it has misspelt, and go on.
+    signals = execution.signals.count() if then == "park" and not any(execution.signals.unread()) else 0
+    if signals or (execution.consumed and (then == "park" or (then == "continue" and alone))):
+        notes.append(Effect("rested", "", (str(RestingPlace(execution.consumed, signals)),)))
     return notes

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from streammesh.agent.processing.claim import RunClaim
-from streammesh.agent.processing.commit_parts import next_part, notes_for_head
+from streammesh.agent.processing.commit_parts import check_weight, next_part, notes_for_head
 from streammesh.agent.processing.fatal_step_recorder import Witness
 from streammesh.agent.processing.journal_memory_budget import JournalMemory
 from streammesh.agent.processing.local_steps import LocalSteps, Threads
@@ -45,6 +45,7 @@ from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import LONG, LONGEST, Unread, named, read_record
 from streammesh.runs.engine.next_life import next_life
+from streammesh.runs.engine.resting_place import RestingPlace
 from streammesh.runs.run import Run
 from streammesh.runs.run_store import Commit
 from streammesh.runs.updates import unread_updates
@@ -61,8 +62,6 @@ __all__ = [
 ]
 
 
-#: The most bytes that one commit may have.
-HEAVIEST = 64 * 1024 * 1024
 #: Bytes of records that are read without room for them.
 SHORT = 64 * 1024
 #: How often a run comes back to agents whose code does not fit it, while others may have the right code; and the
@@ -117,7 +116,7 @@ class RunActivation:
         self._id = held.id.removeprefix("run ")
         self._workflow = shared.workflows[held.capability]
         self._execution = Execution(self._id, self._begin, self._report, self._workflow.written)
-        self._execution.read, self._execution.rested = held.read, held.rested
+        self._execution.read, self._execution.rested = held.read, RestingPlace.read(held.rested)
         self._execution.leaves_misfits = not held.final
         self._moved = TimedEvent()
         #: The number of records so far, and the last of them, where it is short.
@@ -421,11 +420,7 @@ class RunActivation:
             [*effects, *notes_for_head(execution, then, alone=bool(effects) and not records, suspected=suspected)],
             self._workflow.retention,
         )
-        if then == "again" and commit.weight > HEAVIEST:
-            raise HistoryFull(
-                f"it goes on as new with {commit.weight} bytes of signals that it has not read, {HEAVIEST} are "
-                "allowed; read them"
-            )
+        check_weight(commit)
         said, *tail = await self._send(commit)
         word, _, unstarted = said.partition(" ")
         # It is nobody's by now, and a heartbeat may say so before this activation has ended.

@@ -135,16 +135,16 @@ def replay(session: Session, id: str | None, app: str, journal: str | None, pref
         raise click.UsageError("which run? give its ID, or a --journal")
     agent = find_agent(app, verbose=bool(session.verbose))
     if journal is not None:
-        records = journal_of(read_text(journal, "journal"))
+        records, rested = journal_of(read_text(journal, "journal")), ""
     else:
-        records = session.run(lambda mesh: _history(mesh, str(id)), looking=True)
+        records, rested = session.run(lambda mesh: _history(mesh, str(id)), looking=True)
     first = records[0]
     name = first["workflow"] if first["version"] == 1 else f"{first['workflow']}@{first['version']}"
     if name not in agent.workflows:
         raise Ended(f"{app} has no workflow {name}; it has {', '.join(sorted(agent.workflows)) or 'none'}", 2)
     shown, out = id or journal, session.output
     try:
-        found = (replay_every_prefix if prefixes else replay)(agent.workflows[name], records, id=id)
+        found = (replay_every_prefix if prefixes else replay)(agent.workflows[name], records, id=id, rested=rested)
     except NonDeterminism as error:
         if out.json:
             out.object({"run": shown, "ok": False, "records": len(records), "error": str(error)})
@@ -174,7 +174,9 @@ def replay(session: Session, id: str | None, app: str, journal: str | None, pref
     return 0
 
 
-async def _history(mesh: Mesh, id: str) -> list[dict[str, Any]]:
+async def _history(mesh: Mesh, id: str) -> tuple[list[dict[str, Any]], str]:
+    """The journal of a run, and how far an open one has come to rest."""
     handle = mesh.run(id)
-    await handle.head()
-    return await handle.history()
+    rested = (await handle.head()).fields.get("rested", "")
+    records = await handle.history()
+    return records, rested if records[-1]["what"] != "end" else ""

@@ -44,7 +44,12 @@ class Effect:
 
 def add(effects: list[Effect], effect: Effect) -> None:
     """Append an effect. Chunks that follow each other become one entry of their stream: a workflow may give out
-    thousands without waiting in between, and the server does nothing else meanwhile."""
+    thousands without waiting in between, and the server does nothing else meanwhile. A status takes the place of
+    the one before."""
+    if effect.verb == "status":
+        former = next((at for at in reversed(range(len(effects))) if effects[at].verb == "status"), None)
+        if former is not None:
+            del effects[former]
     last = effects[-1] if effect.verb == "emit" and effects else None
     if last and last.verb == "emit" and len(last.args) < _WORDS and last.size + effect.size <= CHUNK_BYTES:
         _, first, *chunks = last.args

@@ -32,9 +32,11 @@ from streammesh.runs.engine.input_digest import difference, sketched
 from streammesh.runs.engine.journal_records import COMMANDS, error_of, error_of_step, is_told, named, read_record
 from streammesh.runs.engine.object_owners import Owners
 from streammesh.runs.engine.open_sagas import Undoing, unfinished, wind_up
-from streammesh.runs.engine.patches import OLD_WAY, Patches
+from streammesh.runs.engine.patches import Patches
+from streammesh.runs.engine.resting_place import RestingPlace, astray
 from streammesh.runs.engine.run_fork import ForkHistory, stopped
 from streammesh.runs.engine.signals import Signals
+from streammesh.runs.engine.status import Status
 from streammesh.runs.engine.timers import Timers
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
@@ -75,8 +77,7 @@ class Execution:
         #: How many records earlier executions may have read, and how many notifications are among them (-1: there was
         #: no earlier execution); whether the journal says which values did not fit their types (earlier ones do not).
         self.read, self._heard, self.typed = 0, -1, False
-        #: After how many notifications an earlier execution has surely come to rest, with all its commands on record.
-        self.rested = 0
+        self.rested = RestingPlace()
         #: Whether a value that does not fit, and that no execution has read, is left to agents with other code.
         self.leaves_misfits = False
         self.records: list[dict[str, Any]] = []
@@ -104,7 +105,7 @@ class Execution:
         self.pending: dict[str, asyncio.Future[Any]] = {}
         self.signals = Signals(self.loop)
         self.workflow, self.version = "", 1
-        self.status: dict[str, Any] = {}
+        self.status = Status()
         #: A word for this start of the id, and how often the run began anew: leftovers must not meet the next steps.
         self.life, self.generation = "", 0
         #: The run that seeds the random numbers of this one: its own id, or that of the run that it was forked from.
@@ -177,7 +178,7 @@ class Execution:
             self.records.insert(0, {"what": "reissued", "paths": [effect.path for effect in again]})
             again += stopped(again, self.given_up)
             if self.status:
-                again.append(Effect("status", "status", (codec.encode(self.status, what="status"),)))
+                again.append(Effect("status", "status", (self.status.set({}),)))
             self.effects[:0] = again
 
     def telling(self, texts: list[str]) -> Iterator[None]:
@@ -217,6 +218,7 @@ class Execution:
             # It waits for its reader, and nothing runs.
             self.signals.deliver(record["name"], record["payload"])
             self._check_given()
+            self._check_passed()
         else:
             yield from self._settling(partial(self._late if self.done else self._take, record))
 
@@ -284,16 +286,11 @@ class Execution:
                 self.late_cancel = self.late_cancel or self._cancel
             self.loop.unwind()
         self._check_given()
-        if self.rested and self.passed:
-            self._check_passed()
+        self._check_passed()
 
-    def _check_passed(self) -> None:
-        """A bad release fails no run, and undoes none, in lines that the run has behind it."""
-        causes = [saga.cause for saga in self.sagas if saga.cause is not None]
-        undoes = causes and any(not one["path"].startswith(OLD_WAY) for one in self.records)
-        error = causes[0] if undoes else self.failure
-        if error is not None and not self.again:
-            self._break(f"the code fails where an earlier execution went on: {error_text(error)}")
+    def _check_passed(self, asks: str = "") -> None:
+        if self.passed and (why := astray(self, asks)):
+            self._break(why)
 
     def _check_given(self) -> None:
         while self._expected and self._expected[0]["after"] <= self.consumed:
@@ -367,6 +364,8 @@ class Execution:
                 f"the code gives {what} {name!r} at path {path!r} after {self.consumed} notifications, and the "
                 f"journal, which goes on to {self._settled}, does not have it"
             )
+        if self.rested.signals and what != "patched":
+            self._check_passed(f"gives {what} {name!r}")
         self.records.append({"what": what, "path": path, "name": name, **journal, "after": self.consumed})
         if effect is not None:
             self.effects.append(effect)
@@ -509,7 +508,7 @@ class Execution:
     @property
     def passed(self) -> bool:
         """Whether an earlier execution has gone on from here, though the journal may have no command of that."""
-        return bool(self.rested) and self.consumed <= self.rested
+        return self.consumed <= self.rested.after
 
     @property
     def asked(self) -> int:

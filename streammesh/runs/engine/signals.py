@@ -63,6 +63,10 @@ class Signals:
         """The names that readers wait for."""
         return sorted({name for name, _ in self._readers})
 
+    def count(self) -> int:
+        """For how many names readers wait, without those of updates: a release may add and remove these."""
+        return sum(not name.startswith("update ") for name in self.wanted())
+
     def unread(self) -> Iterator[tuple[str, Any]]:
         """Name and payload of each signal that nobody has read."""
         return ((name, payload) for name, payloads in self._unread.items() for payload in payloads)
