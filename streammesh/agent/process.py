@@ -70,7 +70,7 @@ class AgentProcess:
         #: Files that are closed when a handler has taken all others, so that the agent can hand back its work.
         self._spare = [os.open(os.devnull, os.O_RDONLY) for _ in range(SPARE)]
         self._exhausted = 0
-        self._before = forced_exit.threads()
+        self._before = forced_exit.at_work()
         self._loop = _loop(name)
         self._loop.set_default_executor(forced_exit.loop_threads())
         self._caught, self._drained = 0, False
@@ -109,7 +109,7 @@ class AgentProcess:
             free_turns()
             self._free_files()
             gc.unfreeze()
-            forced_exit.end_with(_exit_code(sys.exc_info()[1], self._code), self._grace, self._before, left)
+            forced_exit.end_with(forced_exit.code_of(sys.exc_info()[1], self._code), self._grace, self._before, left)
             for number, handler in former.items():
                 signal.signal(number, signal.SIG_DFL if handler is None else handler)
         if self._code == forced_exit.STILL:
@@ -204,13 +204,6 @@ class AgentProcess:
 
 
 not_in_forks(AgentProcess._on_signal)
-
-
-def _exit_code(error: BaseException | None, code: int) -> int:
-    """The code with which Python ends a program that ``error`` leaves; ``code`` where there is none."""
-    if isinstance(error, SystemExit):
-        return error.code if isinstance(error.code, int) else int(error.code is not None)
-    return code if error is None else 1
 
 
 def _open_standard_files() -> None:

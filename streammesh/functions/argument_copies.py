@@ -19,7 +19,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cached_property, lru_cache, partial
 from io import BytesIO, StringIO
-from itertools import islice
+from itertools import chain, islice
 from pathlib import PurePath
 from random import Random
 from types import (
@@ -63,6 +63,8 @@ _WHOLE, _OPEN = (
 _STDLIB = sys.stdlib_module_names - {"argparse", "configparser", "email"}
 #: A collection in which so many objects are copied is a table; and so many tables are remembered for a run.
 LARGE, TABLES = 1_000, 8
+#: So many texts and numbers of large collections are copied for the steps of a run before they share these, too.
+COPIED = 1_000_000
 _COLLECTIONS = frozenset((dict, list, tuple, set, deque))
 _CACHED = type(lru_cache(len))
 _FUNCTIONS = (FunctionType, MethodType, BuiltinMethodType, MethodWrapperType, partial, _CACHED)
@@ -91,6 +93,19 @@ class Tables:
     def __init__(self) -> None:
         #: By the id of a collection: it and its copy, and all that was copied with it, as in `_Copies`.
         self._found: dict[int, dict[int, tuple[Any, Any]]] = {}
+        self._copied = 0
+
+    def flat_copy(self, value: Any) -> Any:
+        """A copy of a large list, set or dict that holds texts and numbers alone; None for any other."""
+        if found := self.find(value):
+            return found[id(value)][1] if len(found) == 1 else None
+        if not _FIXED.issuperset(map(type, chain(value, value.values()) if type(value) is dict else value)):
+            return None
+        made = value.copy()
+        self._copied += len(value)
+        if self._copied > COPIED:
+            self.keep(value, {id(value): (value, made)})
+        return made
 
     def find(self, value: Any) -> dict[int, tuple[Any, Any]]:
         """All that was copied with ``value``, where that is still as it was; else nothing."""
@@ -339,6 +354,9 @@ class _Copies:
                 self._tables.keep(value, copies)
             known.update(copies)
             return known[id(value)][1]
+        if kind in (list, set, dict) and len(value) >= LARGE and (made := self._tables.flat_copy(value)) is not None:
+            known[id(value)] = value, made
+            return made
         return self._copy_parts(value, pure)
 
     def _copy_parts(self, value: Any, pure: bool) -> Any:

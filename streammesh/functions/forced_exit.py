@@ -17,24 +17,28 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+import traceback
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any
+from types import FrameType
+from typing import Any, Protocol
 
 from streammesh.functions.protected_tasks import agent_loop
 from streammesh.wire.error_text import error_text, exc_info
 
 __all__ = [
     "HELD",
+    "at_work",
     "closed",
+    "code_of",
     "end_when_held",
     "end_when_still",
     "end_with",
+    "flush_files",
     "held_for",
     "keep_threads",
     "still_for",
-    "threads",
     "through",
     "watch",
 ]
@@ -42,6 +46,8 @@ __all__ = [
 
 #: Seconds that tasks on the loop get to end when they are cancelled, and threads when the program is over.
 LAST = 1.0
+#: Seconds in which the idle threads of a closed pool end.
+MOMENT = 0.1
 #: Seconds for the functions that the application has registered with `atexit`, such as one that sends its log.
 GOODBYE = 2.0
 #: Seconds after which a loop that does not respond counts as blocked, once the grace is over.
@@ -55,9 +61,19 @@ HELD: signal.Signals | None = getattr(signal, "SIGVTALRM", None)
 _log = logging.getLogger("streammesh.agent")
 
 
-def threads() -> frozenset[threading.Thread]:
-    """The threads for which Python would wait at its end, except the current one."""
-    return frozenset(one for one in threading.enumerate() if not one.daemon) - {threading.current_thread()}
+class Joinable(Protocol):
+    """A thread, or a child process of `multiprocessing`."""
+
+    name: str
+
+    def join(self, timeout: float | None = None) -> None: ...
+    def is_alive(self) -> bool: ...
+
+
+def at_work() -> frozenset[Joinable]:
+    """The threads and children for which Python would wait at its end, except the current thread."""
+    threads = (one for one in threading.enumerate() if not one.daemon and one is not threading.current_thread())
+    return frozenset([*threads, *_children()])
 
 
 def watch(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> Callable[[], None]:
@@ -259,44 +275,91 @@ def closed(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
 
 
 def end_with(
-    code: int, grace: float, before: Iterable[threading.Thread] = (), tasks: Iterable[asyncio.Task[Any]] = ()
+    code: int, grace: float, before: Collection[Joinable] = (), tasks: Iterable[asyncio.Task[Any]] = ()
 ) -> None:
-    """When the program is over, let only the threads of ``before`` keep its process alive; then end it with ``code``.
-    The functions that are registered with `atexit` have ``grace`` seconds, GOODBYE at least.
+    """When the program is over, let no thread or child that is at work now keep its process alive, but for those of
+    ``before``; those that the program begins later do. It ends with the code of the program's own SystemExit then, else
+    with ``code``. The functions that are registered with `atexit` have ``grace`` seconds, GOODBYE at least.
 
     ``tasks`` swallow their cancellation. They are kept: if Python collected them, they would
     go on in their own ``except``.
     """
-    here, spared, left = os.getpid(), frozenset(before), list(tasks)
+    here, swallowing, left = os.getpid(), list(tasks), _left_behind(before)
+    exit_code = _followed(code) if left or swallowing else lambda: code
 
     def hurry() -> None:
         _begun.wait()
         time.sleep(max(grace, GOODBYE))
         _log.warning("a function that is registered with atexit goes on: the process ends without it")
-        os._exit(code)
+        os._exit(exit_code())
+
+    def end_the_rest(own: Iterable[Joinable]) -> None:
+        for one in own:
+            one.join()
+        # Idle threads end by themselves now, as those of an executor do.
+        time.sleep(LAST)
+        _hard(exit_code(), [one.name for one in left if one.is_alive()])
 
     def over() -> None:
         # In the main thread, before Python begins to wait.
         if os.getpid() != here:
             return
-        names = [one.name for one in threads() - spared] + [task.get_name() for task in left]
-        names += [child.name for child in _children()]
-        if left:
-            _hard(code, names)
+        going = [one.name for one in left if one.is_alive()]
+        if swallowing:
+            _hard(exit_code(), [*going, *(task.get_name() for task in swallowing)])
         # Begun here, since a thread cannot begin any more when those functions run.
         threading.Thread(target=hurry, name="goodbye", daemon=True).start()
-        if names:
-            # Idle threads end by themselves now, as those of an executor do.
-            timer = threading.Timer(LAST, _hard, (code, names))
-            timer.daemon = True
-            timer.start()
+        if going:
+            threading.Thread(target=end_the_rest, args=(at_work() - left,), daemon=True).start()
 
     # As concurrent.futures does for its threads.
     threading._register_atexit(over)  # type: ignore[attr-defined]
     # Python may close a file before its buffer, where the collector frees the application's module.
-    atexit.unregister(_flush_files)
-    atexit.register(_flush_files)
+    atexit.unregister(flush_files)
+    atexit.register(flush_files)
     atexit.register(_begun.set)
+
+
+def _left_behind(before: Collection[Joinable]) -> frozenset[Joinable]:
+    """All that is `at_work` but for ``before``, and does not end in a moment, as the threads of a closed pool do."""
+    left, until = set[Joinable](), time.monotonic() + MOMENT
+    # Several looks: a thread may begin another one meanwhile.
+    for _ in range(3):
+        found = at_work().difference(before, left)
+        left |= found
+        for one in found:
+            if isinstance(one, threading.Thread):
+                # Threads that it begins, as a timer that sets the next one, are daemons then.
+                one._daemonic = True  # type: ignore[attr-defined]
+        for one in found:
+            one.join(max(0.0, until - time.monotonic()))
+    return frozenset(one for one in left if one.is_alive())
+
+
+def _followed(code: int) -> Callable[[], int]:
+    """Tells the code of the last SystemExit that has reached the top of the program, else ``code``.
+
+    Python tells that to no function that runs at its end, so the outermost frame is traced, unless a debugger does.
+    """
+    codes = [code]
+
+    def trace(frame: FrameType, event: str, raised: Any) -> Any:
+        if event == "exception" and issubclass(raised[0], SystemExit):
+            codes.append(code_of(raised[1], code))
+        return trace
+
+    if sys.gettrace() is None:
+        *_, (top, _) = traceback.walk_stack(None)
+        top.f_trace, top.f_trace_lines = trace, False
+        sys.settrace(lambda *_: None)
+    return lambda: codes[-1]
+
+
+def code_of(error: BaseException | None, code: int) -> int:
+    """The code with which Python ends a program that ``error`` leaves; ``code`` where there is none."""
+    if isinstance(error, SystemExit):
+        return error.code if isinstance(error.code, int) else int(error.code is not None)
+    return code if error is None else 1
 
 
 def _children() -> list[Any]:
@@ -309,7 +372,7 @@ def _children() -> list[Any]:
 _begun = threading.Event()
 
 
-def _flush_files() -> None:
+def flush_files() -> None:
     """Write what open files hold back, as the usual end of a program does: tasks that have succeeded wrote it."""
     gc.unfreeze()
     for one in gc.get_objects():
@@ -334,6 +397,6 @@ def _hard(code: int, left: Sequence[str] = ()) -> None:
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()
-    _flush_files()
+    flush_files()
     # If an error ended the program, exit code 1 says more than the agent's own.
     os._exit(1 if getattr(sys, "last_value", None) is not None else code)

@@ -194,7 +194,12 @@ async def in_thread(
         given_up = True
         raise Raised(Refuse(f"{error}, as this process or machine has too many", retry_after=FULL)) from None
     try:
-        return await asyncio.wrap_future(future)
+        answer = asyncio.wrap_future(future)
+        if answer.done():
+            # Python 3.14 goes on at once where the thread is done: its chunks and its progress still wait on the loop.
+            answer.exception()
+            await asyncio.sleep(0)
+        return await answer
     except asyncio.CancelledError:
         if left is not None and not future.done() and not future.cancel() and left():
             await _end_of(future, loop)

@@ -38,6 +38,7 @@ from streammesh.wire.error_text import error_text
 from streammesh.wire.text_checks import truncated
 
 __all__ = [
+    "START",
     "Unfit",
     "Workers",
     "how_it_ended",

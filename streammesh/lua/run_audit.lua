@@ -2,7 +2,7 @@
 -- Looks at some runs, in turn, for what they wait for in vain: open commands with nothing behind them, wake-ups that
 -- are gone. It ends these waits, or sets right what they wait for. Normally there is nothing: every script does all or
 -- nothing.
--- Uses journal
+-- Uses journal, tasks
 -- KEYS 1 prefix of the shard
 -- ARGV 1 about how many keys to look at  2 ms that must have passed since the last look of anybody  3 the most open
 --      commands to look at  4.. ids of the live agents
@@ -30,6 +30,28 @@ local function gone(id, path, what)
   mended(id, 'nothing was left of ' .. what .. ', for which it waited at ' .. path)
 end
 
+-- The record of a task may be there without its entry, as after an XTRIM, or without its time. Tasks for one agent are
+-- left to those who drain its inbox.
+local function look_at_task(id, path, task)
+  local key = TAG .. 'task:' .. task
+  local got = redis.pcall('HMGET', key, 'state', 'entry', 'to', 'capability', 'priority', 'agent', 'due')
+  if got.err then return end
+  local state, entry = got[1], got[2] or ''
+  if not state then
+    gone(id, path, 'task ' .. task)
+  elseif state == 'delayed' and not redis.call('ZSCORE', TAG .. 'due', 'task:' .. task) then
+    redis.call('ZADD', TAG .. 'due', text(finite(got[7]) or now), 'task:' .. task)
+    mended(id, 'the time of its task ' .. task .. ' was gone')
+  elseif entry ~= '' and not got[3] and (state == 'queued' or state == 'running' and not live[got[6]]) then
+    local entries = redis.pcall('XRANGE', lane_of({capability = got[4], priority = got[5]}), entry, entry)
+    if not entries.err and not entries[1] then
+      bury_task(task, fields(redis.call('HGETALL', key)), 'stream_unusable',
+        'its entry is gone from its stream: it was deleted, or lost by the server', now)
+      mended(id, 'the entry of its task ' .. task .. ' was gone')
+    end
+  end
+end
+
 -- Whether there is anything behind the command that is open at `path` of the run `id`.
 local function look(id, path, target)
   local kind, rest = string.match(target, '^(%a+) ?(.*)$')
@@ -45,8 +67,7 @@ local function look(id, path, target)
       mended(id, 'its timer ' .. path .. ' was gone')
     end
   elseif kind == 'task' then
-    local state = redis.pcall('HGET', TAG .. 'task:' .. rest, 'state')
-    if not state then gone(id, path, 'task ' .. rest) end
+    look_at_task(id, path, rest)
   elseif kind == 'child' then
     local child = string.match(rest, '^%S+') or ''
     local state = redis.pcall('HGET', TAG .. 'run:' .. child, 'state')

@@ -10,6 +10,7 @@ would call for a job.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import faulthandler
 import hmac
@@ -26,6 +27,9 @@ from rq import Queue, Worker
 from rq.job import Job
 
 from streammesh.errors import ConfigError, RqJobFailed
+from streammesh.functions.forced_exit import flush_files
+from streammesh.handlers.handler import Handler
+from streammesh.handlers.process_pool import START
 from streammesh.handlers.worker_process import (
     MARK,
     end_tree,
@@ -60,23 +64,42 @@ class Order(Job):
                 "agent=%s refused a job of somebody who writes into its queue: %s", self.said["agent"], ascii(said)
             )
             raise RqJobFailed(said)
-        done.began(self, self.connection)
         answer = json.dumps(self._answer(given))
         return {"answer": answer, "proof": proof_of(self.said["secret"], f"end of {self.id}", answer)}
 
     def _answer(self, given: Mapping[str, Any]) -> dict[str, Any]:
         log_as(self.said["agent"], given["task"])
+        # Those of RQ's worker are not for its fork to call.
+        atexit._clear()
         try:
-            handler, declared = find(given, [], self.said["main"])
+            handler, declared = self._loaded(given)
         except ConfigError as error:
             return {"head": {"end": "lost", "said": str(error)}, "body": ""}
+        done.began(self, self.connection)
         head, body = perform(handler, given["payload"], given["failures"], given["elapsed"])
         if not declared:
             head.pop("wait", None)
+        # RQ ends a work-horse by `os._exit`, which does none of this.
+        atexit._run_exitfuncs()
+        flush_files()
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):
                 stream.flush()
         return {"head": head, "body": body.decode()}
+
+    def _loaded(self, given: Mapping[str, Any]) -> tuple[Handler, bool]:
+        """As `find`, within START seconds: the handler's own time has not begun."""
+
+        def late(*_: object) -> None:
+            raise TimeoutError(f"not within {START:.0f} s; see what its import waits for")
+
+        # RQ's own limit has the same signal.
+        former, limit = signal.signal(signal.SIGALRM, late), signal.alarm(int(START))
+        try:
+            return find(given, [], self.said["main"])
+        finally:
+            signal.alarm(limit)
+            signal.signal(signal.SIGALRM, former)
 
     def _order(self) -> Mapping[str, Any] | None:
         try:

@@ -523,14 +523,16 @@ class Run:
     def continue_as_new(self, **input: Any) -> NoReturn:
         """End this execution and go on with a new input and an empty journal, under the same id.
 
-        Signals that were not read come along, and a cancellation that came too late for this execution; and children
-        that nobody waits for. All other open commands are cancelled.
+        Signals that were not read before this call come along, and a cancellation that came too late for this
+        execution; and children that nobody waits for. All other open commands are cancelled.
         """
         self._execution.check_inside()
         # Refused here, where the workflow can see it, rather than when it has ended.
         if self._takes is not None:
             self._takes.check_classes(input, self._execution.workflow)
         fields: dict[str, Any] = codec.decode(codec.encode(input, what="input"), what="input")
+        if not self._execution.loop.scope.path and self._execution.mark("keeps-signals"):
+            self._execution.signals.keep()
         raise ContinueAsNew(fields)
 
     def key(self, name: str) -> str:

@@ -62,6 +62,8 @@ def answered_by(execution: Execution, name: str) -> Callable[[F], F]:
                 match await execution.signal(signal):
                     case {"id": str(id), "given": dict(given)}:
                         said = await _answer(execution, name, given)
+                        # Its effect is not in the input of the next life: then its caller is told to ask again.
+                        await execution.signals.released()
                         if said[0] == "succeeded":
                             # Code that has changed must not reject what was accepted: its caller was told.
                             execution.mark(f"accepted update {name} {id}")

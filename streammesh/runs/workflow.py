@@ -96,7 +96,8 @@ class Workflow:
         own_decimals()
         given = self._bind(input)
         if makes_defaults(given):
-            return _begin(run, self.function, partial(with_defaults, execution, self._bind, input))
+            replaced = bool(execution.forked and execution.forked.has_new_input)
+            return _begin(run, self.function, partial(with_defaults, execution, self._bind, input, replaced=replaced))
         made: Any = self.function(run, **given)
         return cast("Coroutine[Any, Any, Any]", made)
 
@@ -150,8 +151,10 @@ def shapes(workflows: Iterable[Workflow]) -> str:
         found[one.stream] = one.takes.usage()
         names = getattr(inspect.unwrap(one.function), "__globals__", {})
         # Also `models.Order`.
-        scopes = [names, *(vars(value) for value in list(names.values()) if isinstance(value, ModuleType))]
-        for kind in {value for scope in scopes for value in list(scope.values()) if isinstance(value, type)}:
+        scopes = [names, *(vars(one) for one in list(names.values()) if issubclass(type(one), ModuleType))]
+        # Neither `isinstance` nor `hash`: a proxy, or the metaclass of a library, would be asked, and may raise.
+        kinds = {id(one): one for scope in scopes for one in list(scope.values()) if issubclass(type(one), type)}
+        for kind in kinds.values():
             with suppress(Exception):
                 if fields := inspect.get_annotations(kind):
                     found[f"{kind.__module__}.{kind.__qualname__}"] = repr(fields)

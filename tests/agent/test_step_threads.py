@@ -30,7 +30,16 @@ def threads(monkeypatch: pytest.MonkeyPatch) -> Threads:
 async def test_a_run_with_many_steps_lets_others_pass(threads: Threads) -> None:
     did: list[str] = []
     runs = ["large"] * 20 + ["small", "other"]
-    await asyncio.gather(*(threads.call(run, partial(did.append, run)) for run in runs))
+    asked = threading.Event()
+
+    def step(run: str) -> None:
+        # Else the first ones may end before the last ones have asked.
+        asked.wait(30)
+        did.append(run)
+
+    steps = asyncio.gather(*(threads.call(run, partial(step, run)) for run in runs))
+    asyncio.get_running_loop().call_soon(asked.set)
+    await steps
     assert did[:4] == ["large", "large", "small", "other"]
     assert sorted(did) == sorted(runs)
 

@@ -29,7 +29,7 @@ def client(server: Server) -> Iterator[redis.Redis]:
 
 
 def raw(word: object) -> bytes:
-    """The bytes of a word; ``\udcff`` stands for the byte 0xff, which is no text."""
+    """The bytes of a word; U+DCFF stands for the byte 0xff, which is no text."""
     return str(word).encode("utf-8", "surrogateescape")
 
 

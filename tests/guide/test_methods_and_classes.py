@@ -359,6 +359,9 @@ async def test_errors_are_the_same_from_a_process(mesh: Mesh, isolation: Literal
             yield
         except HTTPError as error:
             seen.append((error.code, error.reason))
+            if isolation == "thread":
+                # Python 3.14 warns of one that is left open.
+                error.close()
             raise
         except Late as error:
             seen.append((error.errno, error.filename, error.wait, error.said))

@@ -13,10 +13,11 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import BaseModel, Field, FutureDate, FutureDatetime, NewPath, PrivateAttr, SecretStr, field_validator
 
-from streammesh import Agent, Run
+from streammesh import Agent, Mesh, Run
 from streammesh.errors import ConfigError
 from streammesh.functions.value_builders import shape_of
 from streammesh.runs.engine.typed_journal_values import with_defaults
+from tests.guide.conftest import Serve
 from tests.runs.world import execute
 
 START = {"what": "start", "workflow": "w", "version": 1, "typed": True, "input": {}}
@@ -158,6 +159,27 @@ def test_an_earlier_journal_has_the_whole_value() -> None:
 def test_the_log_names_what_cannot_be_kept(kind: Any, given: Any, name: str, caplog: pytest.LogCaptureFixture) -> None:
     read(kind, given, [START])
     assert f"{name} is another one each time" in caplog.text
+
+
+class Patch(Order):
+    name: str = ""
+    email: str | None = None
+
+
+async def test_fields_that_were_not_given_stay_unset_and_a_fork_takes_its_new_input(mesh: Mesh, serve: Serve) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("change")
+    async def change(run: Run, patches: list[Patch]) -> list[dict[str, Any]]:
+        return await run.step(list, [one.model_dump(mode="json", exclude_unset=True) for one in patches])
+
+    await serve(agent)
+    run = await mesh.start("change", patches=[{"name": "Ada"}, {}, {}])
+    first, *_ = await run.result(10)
+    assert first.keys() == {"id", "name"}
+    given = {"id": str(uuid4()), "email": "bob@example.org"}
+    fork = await run.fork("list.0", input={"patches": [{"name": "Bob"}, given]})
+    assert await fork.result(10) == [{**first, "name": "Bob"}, given]
 
 
 class Reminder(BaseModel):

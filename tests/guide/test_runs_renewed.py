@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
+from typing import Any
 
 import pytest
 
-from streammesh import Agent, Mesh, Run
+from streammesh import Agent, Mesh, Run, RunHandle
 from streammesh.errors import HistoryFull, InvalidPayload, RunCancelled, RunConflict
 from tests.guide.conftest import Serve
 from tests.guide.library import library, reaches, whats
@@ -208,3 +210,50 @@ async def test_what_a_journal_cannot_hold_does_not_begin_and_mended_code_goes_on
     await eventually(lambda: former.serving is None, what="the former code is gone")
     assert await run.resume() == "ok"
     assert await run.result(20) == 2 * sum(range(40)) + 2 * 2
+
+
+@pytest.mark.parametrize("goes_on", [True, False])
+async def test_nothing_is_lost_while_a_run_leaves_its_blocks(mesh: Mesh, serve: Serve, goes_on: bool) -> None:
+    agent = Agent("basket", lease=3.0)
+
+    @agent.workflow("basket")
+    async def basket(run: Run, items: list[str], first: bool = True) -> list[str]:
+        @run.update("add")
+        async def add(item: str) -> None:
+            await asyncio.sleep(0 if item != "slow" else 0.05)
+            items.append(item)
+
+        async def listen() -> None:
+            while True:
+                items.append(await run.signal("item"))
+
+        listener = asyncio.create_task(listen())
+        with suppress(KeyError):
+            if first:
+                await run.signal("renew")
+                try:
+                    run.continue_as_new(items=items, first=False)
+                finally:
+                    await run.signal("left")
+                    if not goes_on:
+                        raise KeyError
+        await run.signal("end")
+        listener.cancel()
+        return sorted(items)
+
+    slow = ("update add", {"id": "slow", "given": {"item": "slow"}})
+    run = await mesh.start("basket", items=[], signals=[("item", "before"), slow, ("renew", None)])
+    await serve(agent)
+    await eventually(lambda: has(run, "fired"))
+    await run.signal("item", "signal")
+    updating = asyncio.create_task(run.update("add", item="update", timeout=20))
+    await eventually(lambda: has(run, "signal", 5))
+    assert "accepted update" not in str(await run.history())
+    await run.signal("left")
+    await updating
+    await run.signal("end")
+    assert await run.result(10) == ["before", "signal", *([] if goes_on else ["slow"]), "update"]
+
+
+async def has(run: RunHandle[Any], what: str, count: int = 1) -> bool:
+    return [record["what"] for record in await run.history()].count(what) >= count

@@ -128,3 +128,25 @@ async def test_a_lock_of_a_module_fails_every_run_and_keeps_none_waiting(mesh: M
     for run in (await mesh.start("limited"), await mesh.start("limited"), await mesh.start("limited")):
         with pytest.raises(RunFailed, match="bound to a different event loop"):
             await run.result(10)
+
+
+async def test_an_agent_starts_whatever_the_module_of_a_workflow_holds(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Proxy:
+        """As Flask's `request` outside of a request, or Django's settings before they are configured."""
+
+        def __getattribute__(self, name: str) -> None:
+            raise RuntimeError("working outside of a request")
+
+    unhashable = type("Meta", (type,), {"__hash__": None})("Unhashable", (), {})
+    agent = Agent("proxies")
+
+    @agent.workflow("nothing")
+    async def nothing(run: Run) -> None: ...
+
+    with monkeypatch.context() as patch:
+        for name, value in {"proxy": Proxy(), "unhashable": unhashable}.items():
+            patch.setitem(globals(), name, value)
+        await serve(agent)
+    await (await mesh.start("nothing")).result(10)

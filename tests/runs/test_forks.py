@@ -197,3 +197,19 @@ def test_a_fork_waits_for_the_calls_that_a_saga_has_cancelled(seed: int) -> None
         fork = World(shape, seed, crash=0.5).forked(world.journal, path)
         assert fork.run() == ("succeeded", [-1, 4]), path
         assert replayed(torn, fork.journal, "f1")[:2] == ([], []), path
+
+
+@pytest.mark.parametrize(("close", "started"), [("abandon", 0), ("cancel", 1)])
+def test_a_child_that_goes_on_by_itself_is_not_started_again(close: Any, started: int) -> None:
+    async def order(run: Run) -> Any:
+        mail = await run.child("mail", wait=False, close=close)
+        await run.step(int)
+        return mail
+
+    shape = Shape("order", order)
+    first = World(shape, ordered=True)
+    _, mail = first.run()
+    fork = World(shape, ordered=True).forked(first.journal, "int.0")
+    _, again = fork.run()
+    assert (len(fork.ids), again != mail) == (started, bool(started))
+    assert replayed(order, fork.journal, "f1")[2] == ("succeeded", f'"{again}"'.encode())

@@ -1,16 +1,19 @@
-"""Sagas in async generators, which end where nobody goes on with them."""
+"""Sagas and `finally` blocks in async generators, which end where nobody goes on with them."""
 
 from __future__ import annotations
 
+import asyncio
+import gc
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from itertools import cycle
 from typing import Any
 
 import pytest
 
 from streammesh.runs.run import Run
 from tests.runs.shapes import Shape
-from tests.runs.world import World, replayed
+from tests.runs.world import World, execute, replayed
 
 
 async def booked(run: Run) -> AsyncGenerator[int]:
@@ -80,3 +83,93 @@ def test_a_saga_is_undone_where_its_generator_is_not_ended(function: Callable[..
         shape = Shape(function.__name__, function, cancel=function is cancelled)
         assert World(shape, seed, crash=0.3).run()[0] == ended[0]
     assert replayed(function, world.journal)[:2] == ([], [])
+
+
+async def leased(run: Run, name: str = "a") -> AsyncGenerator[int]:
+    await run.call("open", v=name)
+    try:
+        yield 1
+        yield 2
+    finally:
+        await asyncio.gather(run.sleep(1), run.call("flush", v=name))
+        await run.call("close", v=name)
+
+
+async def body_fails(run: Run) -> None:
+    async for _ in leased(run):
+        await run.call("refuse")
+
+
+async def body_is_cancelled(run: Run) -> None:
+    async for _ in leased(run):
+        await run.signal("never")
+
+
+async def returns_inside(run: Run) -> int:
+    async for number in leased(run):
+        return number
+    return 0
+
+
+async def is_still_closing(run: Run) -> None:
+    await returns_inside(run)
+    await run.call("echo", v=1)
+
+
+async def is_garbage(run: Run) -> None:
+    """The collector finds the second one in some executions, and not in others."""
+    kept = leased(run, "a")
+    await anext(kept)
+    circle: list[Any] = [leased(run, "b")]
+    circle.append(circle)
+    await anext(circle[0])
+    del circle
+    await run.sleep(1)
+    if next(COLLECTS):
+        gc.collect(0)
+
+
+async def goes_on_beside_a_reader(run: Run, again: bool = False) -> Any:
+    if again:
+        return await run.signal("mail")
+    reader = asyncio.create_task(run.signal("mail"))
+    async for _ in leased(run):
+        if reader.done():
+            return reader.result()
+        run.continue_as_new(again=True)
+    return None
+
+
+COLLECTS = cycle([True, False, False])
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("function", "state", "closed"),
+    [
+        (body_fails, "failed", "a"),
+        (body_is_cancelled, "cancelled", "a"),
+        (returns_inside, "succeeded", "a"),
+        (is_still_closing, "succeeded", "a"),
+        (is_garbage, "succeeded", "ab"),
+        (goes_on_beside_a_reader, "succeeded", "a"),
+    ],
+)
+def test_a_run_ends_when_its_generators_are_closed(function: Callable[..., Any], state: str, closed: str) -> None:
+    shape = Shape(function.__name__, function, signals=(("mail", "kept"),), cancel=function is body_is_cancelled)
+    for seed in range(10):
+        world = World(shape, seed, crash=0.3, ordered=function is body_is_cancelled)
+        ended = world.run()
+        assert ended[0] == state
+        assert function is not goes_on_beside_a_reader or ended[1] == "kept"
+        journal = [record for records in (*world.generations, world.journal) for record in records]
+        names = [record["payload"]["v"] for record in journal if record.get("name") == "close"]
+        assert sorted(names) == [*closed]
+        assert replayed(function, world.journal)[:2] == ([], [])
+
+
+def test_an_earlier_journal_ends_without_that() -> None:
+    world = World(Shape("earlier", returns_inside), ordered=True)
+    world.run()
+    execution = execute(returns_inside, [*world.journal[:3], world.journal[-1]])
+    assert (execution.ending(), execution.records) == (("succeeded", b"1"), [])

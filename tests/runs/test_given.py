@@ -235,3 +235,12 @@ def test_a_lambda_is_known_by_the_names_that_it_uses() -> None:
     # A release may add something, or leave something out.
     assert difference(known, sketched(lambda: _price(str("a")), (), {})) == ""  # noqa: UP018
     assert sketched(_price, (), {}) == {} == sketched(_cached_price, (), {}), "a cache differs from process to process"
+
+
+def test_another_member_of_an_enum_is_found() -> None:
+    one, other = uuid.SafeUUID.safe, uuid.SafeUUID.unsafe
+    known = sketched(identity, (one,), {})
+    assert (difference(known, sketched(identity, (one,), {})), "uses" in known) == ("", True)
+    assert difference(known, sketched(identity, (other,), {}))
+    # An earlier journal.
+    assert not difference({"digest": known["digest"]}, known)

@@ -7,6 +7,7 @@ import contextlib
 import gc
 import json
 import sys
+import time
 import uuid
 from collections.abc import AsyncGenerator, Callable
 from contextvars import ContextVar, copy_context
@@ -15,7 +16,10 @@ from typing import Any
 import pytest
 
 from streammesh.runs.engine.effects import ContinueAsNew, asked_again
+from streammesh.runs.engine.event_loop import SLICE
+from streammesh.runs.engine.execution import Execution
 from streammesh.runs.run import Run
+from streammesh.wire.keys import Keys
 from tests.runs.shapes import SHAPES, Shape
 from tests.runs.world import World, collect_what_others_left, execute, replayed
 
@@ -176,6 +180,8 @@ def test_what_is_left_is_unwound_at_the_end_on_its_own_loop() -> None:
 
     async def leaves(run: Run) -> str:
         async def pump() -> None:
+            kept = numbers()
+            await anext(kept)
             try:
                 await run.signal("x")
             finally:
@@ -195,18 +201,16 @@ def test_what_is_left_is_unwound_at_the_end_on_its_own_loop() -> None:
                 await run.call("clean")
                 seen.append("never")
 
-        kept = numbers()
         asyncio.create_task(pump())  # noqa: RUF006
-        await anext(kept)
         await run.call("echo", v=1)
         return "ended"
 
     world = World(Shape("leaves", leaves))
     assert world.run() == ("succeeded", "ended")
     assert [one if isinstance(one, str) else type(one).__name__ for one in seen] == [
-        "generator",
         "RunLoop",
         "to its end",
+        "generator",
     ]
     assert [record["path"] for record in world.journal if "path" in record] == ["echo.0"]
     gc.collect()
@@ -301,3 +305,17 @@ def test_a_task_that_nobody_refers_to_is_not_collected() -> None:
         return log
 
     assert World(Shape("forgets", forgets)).run() == ("succeeded", [])
+
+
+def test_a_replay_pauses_between_steps_that_compute() -> None:
+    async def computes(run: Run) -> None:
+        for _ in range(5):
+            await run.call("echo")
+            until = time.monotonic() + 2 * SLICE
+            while time.monotonic() < until:
+                pass
+
+    world = World(Shape("computes", computes))
+    world.run()
+    execution = Execution("r1", lambda execution, _: computes(Run(execution, Keys("t"))))
+    assert {execution.consumed for _ in execution.replaying(world.journal, True)} >= {1, 2, 3, 4}

@@ -192,3 +192,26 @@ async def test_a_run_that_nothing_can_move_is_named_with_its_place(url: str, nam
             assert any(f"run {cause.id} waits" in text and f"[{__file__}:{line + at}]" in text for text in found)
         for run in runs:
             await run.terminate()
+
+
+@pytest.mark.parametrize("lost", ["entry", "time"])
+async def test_a_task_whose_record_alone_is_left_is_found(mesh: Mesh, lost: str) -> None:
+    run, agent = await mesh.start("waits", id="task", what="task"), waiter()
+    async with working(mesh, agent):
+        (target,) = await eventually(lambda: open_ones(mesh))
+        id = target.removeprefix("task ")
+        if lost == "time":
+            await mesh.store.command("HSET", mesh.keys.task(id), "state", "delayed", "due", 1)
+        await mesh.store.command("XTRIM", mesh.keys.tasks("nobody"), "MAXLEN", 0)
+        await mended(mesh)
+        if lost == "time":
+            await eventually(lambda: mesh.store.command("XLEN", mesh.keys.tasks("nobody")))
+            assert await mended(mesh) == []
+            await run.terminate()
+        else:
+            assert "its entry is gone from its stream" in await run.result(20)
+
+
+async def open_ones(mesh: Mesh) -> list[str]:
+    head = await mesh.run("task").head()
+    return [*head.open.values()] if head.state == "parked" else []

@@ -21,7 +21,7 @@ ELSEWHERE = (40, 400)
 #: The tests that need neither a server nor an agent.
 SUITE = ("test_loop", "test_dropping", "test_waits", "test_given", "test_outside", "test_corpus")
 #: Those that need the fixtures.
-WITH_SERVER = ("runs/test_laws", "runs/test_crash_points", "guide/test_runs_cancel_put_off")
+WITH_SERVER = ("runs/test_laws", "runs/test_crash_points", "guide/test_runs_cancel_put_off", "agent/test_quick_threads")
 
 
 @pytest.mark.parametrize("part", range(PARTS))

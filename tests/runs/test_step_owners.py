@@ -18,7 +18,7 @@ from streammesh.errors import ConfigError, RunFailed
 from streammesh.runs.run import Run
 from streammesh.testing.until_idle import run_until_idle, working
 from tests.runs.shapes import Shape
-from tests.runs.world import World
+from tests.runs.world import World, execute
 
 
 @dataclass
@@ -321,3 +321,15 @@ async def test_a_step_that_may_be_tried_again_takes_no_iterator(mesh: Mesh) -> N
     with pytest.raises(RunFailed, match="give the step a list"):
         await run.result(5)
     assert tries == []
+
+
+@pytest.mark.parametrize("kind", [list, set, dict.fromkeys])
+def test_thousands_of_steps_share_the_copy_of_a_long_list_of_texts(kind: Any) -> None:
+    async def crawl(run: Run) -> None:
+        job = {"urls": kind(map(str, range(4_000)))}
+        await asyncio.gather(*(run.step(len, job) for _ in range(1_000)))
+
+    execution = execute(crawl, [{"what": "start", "workflow": "crawl", "version": 1, "input": {}}])
+    copies = [id(start.args[0]["urls"]) for start in execution.starts]
+    execution.close()
+    assert (len(copies), len({*copies[:200]}), len({*copies[300:]})) == (1_000, 200, 1)

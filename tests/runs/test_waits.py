@@ -239,4 +239,4 @@ def test_going_on_as_new_cuts_no_undo_off() -> None:
 
     world = World(Shape("again", again))
     assert world.run() == ("succeeded", "went on")
-    assert [record["payload"]["v"] for record in commands(world.generations[0])] == [2, 1]
+    assert [record["payload"]["v"] for record in commands(world.generations[0]) if record["what"] == "call"] == [2, 1]

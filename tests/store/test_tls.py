@@ -23,7 +23,9 @@ class Certificates:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._openssl("req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.crt -days 2 -subj /CN=authority")
+        # From Python 3.13 on, an authority has to say that it is one.
+        usage = "-subj /CN=authority -addext keyUsage=critical,keyCertSign"
+        self._openssl(f"req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.crt -days 2 {usage}")
         self._openssl("req -newkey rsa:2048 -nodes -keyout server.key -out server.csr -subj /CN=redis.test")
 
     def _openssl(self, words: str) -> None:

@@ -14,6 +14,7 @@ import atexit
 import ctypes
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -41,8 +42,8 @@ def prefork() -> str | bytes:
 
 
 def _begin() -> str:
-    folder = tempfile.TemporaryDirectory(prefix="prefork-")
-    path = f"{folder.name}/socket"
+    folder, mine = tempfile.mkdtemp(prefix="prefork-"), os.getpid()
+    path = f"{folder}/socket"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         listener.listen(64)
@@ -55,8 +56,10 @@ def _begin() -> str:
         )
 
     def end() -> None:
-        process.communicate()
-        folder.cleanup()
+        # Not in a fork of this process that ends.
+        if os.getpid() == mine:
+            process.communicate()
+            shutil.rmtree(folder)
 
     atexit.register(end)
     return path

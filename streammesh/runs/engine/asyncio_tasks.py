@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Coroutine
 from typing import Any
 
 __all__ = ["RunFuture", "RunTask", "Scope"]
+
+_UNUSUAL = re.compile(r"[^A-Za-z0-9_.-]+")
 
 
 class Scope:
@@ -19,6 +22,13 @@ class Scope:
         self.path = path
         self.children = 0
         self.given: dict[str, int] = {}
+
+    def next_path(self, name: str) -> str:
+        """The path of its next command called ``name``."""
+        name = name if name.isascii() and name.isidentifier() else _UNUSUAL.sub("-", name) or "command"
+        number = self.given.get(name, 0)
+        self.given[name] = number + 1
+        return f"{self.path}:{name}.{number}" if self.path else f"{name}.{number}"
 
 
 class RunTask(asyncio.Task[Any]):

@@ -24,6 +24,7 @@ from zlib import crc32
 
 from streammesh.errors import WorkflowRunaway
 from streammesh.functions.protected_tasks import unlist
+from streammesh.runs.engine.async_generators import AsyncGenerators, aclose
 from streammesh.runs.engine.asyncio_tasks import RunFuture, RunTask, Scope
 from streammesh.runs.engine.code_location import is_ours, maker, place
 from streammesh.runs.engine.coroutine_drop import drop
@@ -115,9 +116,7 @@ class RunLoop(asyncio.AbstractEventLoop):
         self._most = KEPT
         #: Tasks that have failed; one that nobody refers to reports its error itself.
         self._failed: list[ref[RunTask]] = []
-        #: Async generators that have begun; those that the collector found, at any time, wait for the end.
-        self._generators: MutableMapping[AsyncGenerator[Any, Any], None] = {}
-        self._found: list[AsyncGenerator[Any, Any]] = []
+        self.generators = AsyncGenerators()
 
     def number_from(self, seed: str) -> None:
         """Restart the hashes at a number that the run ``seed`` decides; tasks of many runs share a weak set in
@@ -223,7 +222,7 @@ class RunLoop(asyncio.AbstractEventLoop):
         task = _swap_task(outer, None) if outer is not None else None
         asyncio._set_running_loop(self)
         # Otherwise the outer loop would finish our unfinished generators, on itself.
-        sys.set_asyncgen_hooks(self._begun, self._dropped)
+        sys.set_asyncgen_hooks(self.generators.begun, self._dropped)
         before, result = driving.get(thread), None
         driving[thread] = self
         try:
@@ -412,10 +411,10 @@ class RunLoop(asyncio.AbstractEventLoop):
 
     def _let_go(self) -> None:
         tasks = self.unfinished()
-        if not drop(tasks, [*self._generators, *self._found]):
+        if not drop(tasks, self.generators.all()):
             self._unwind()
-        self._tasks, self._found = [], []
-        self._generators.clear()
+        self._tasks = []
+        self.generators.clear()
         self._ahead.clear()
 
     def waits_at(self) -> str:
@@ -436,7 +435,7 @@ class RunLoop(asyncio.AbstractEventLoop):
         """The coroutines of the workflow's code that have not ended, each in a task, and its async generators."""
         begun = [task.get_coro() for task in self.unfinished()]
         own = [one for one in begun if isinstance(one, CoroutineType) and not is_ours(one.cr_code)]
-        return [*own, *self._generators]
+        return [*own, *self.generators.held()]
 
     def unwind(self) -> None:
         """Close it, and end every coroutine and async generator that is left, on this loop; commands that they give
@@ -445,7 +444,7 @@ class RunLoop(asyncio.AbstractEventLoop):
         Otherwise the garbage collector would end them later, on whichever loop runs then.
         """
         self._close()
-        if self._generators or self._found or self.unfinished():
+        if self.generators or self.unfinished():
             self.within(self._unwind)
         self._tasks = []
 
@@ -453,16 +452,16 @@ class RunLoop(asyncio.AbstractEventLoop):
         # Several rounds: coroutines that end may make new tasks.
         for _ in range(10):
             tasks = self.unfinished()
-            generators = [*self._generators]
-            self._tasks, self._found = [], []
-            self._generators.clear()
+            generators = self.generators.all()
+            self._tasks = []
+            self.generators.clear()
             if not tasks and not generators:
                 break
             for task in sorted(tasks, key=hash):
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
                 self._end(cast(Any, task.get_coro()), task)
             for generator in generators:
-                self._end(_aclose(generator), None)
+                self._end(aclose(generator), None)
 
     def _end(self, coroutine: Coroutine[Any, Any, Any], task: asyncio.Task[Any] | None) -> None:
         """End a coroutine where it waits. One that awaits something in a `finally` is ended there again, and so on to
@@ -483,28 +482,14 @@ class RunLoop(asyncio.AbstractEventLoop):
 
     # -- async generators
 
-    def _begun(self, generator: AsyncGenerator[Any, Any]) -> None:
-        self._generators = self._generators or WeakKeyDictionary()
-        self._generators[generator] = None
-
     def _dropped(self, generator: AsyncGenerator[Any, Any]) -> None:
         """Nobody refers to an unfinished generator: close it as asyncio does, in a task."""
         if self._closed:
             return
         if self._driving():
-            self.call_soon(self._close_generator, generator)
+            self.call_soon(self.generators.close, generator)
         else:
-            # The collector found it, at a time of its own; in a replay that is another time.
-            self._found.append(generator)
-
-    def _close_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
-        self.create_task(_aclose(generator))
-
-    def close_generators(self) -> None:
-        """Close those that have not ended and that nobody goes on with just now, each in a task, the newest first."""
-        for generator in reversed([*self._generators, *self._found]):
-            if generator.ag_frame is not None and not generator.ag_running:
-                self._close_generator(generator)
+            self.generators.found(generator)
 
     async def shutdown_asyncgens(self) -> None:
         return None
@@ -515,10 +500,6 @@ class RunLoop(asyncio.AbstractEventLoop):
         self, callback: Callable[..., object], *args: Any, context: Any = None
     ) -> asyncio.Handle:
         refuse("be called from a thread")
-
-
-async def _aclose(generator: AsyncGenerator[Any, Any]) -> None:
-    await generator.aclose()
 
 
 def _task_of(handle: Any) -> asyncio.Task[Any] | None:

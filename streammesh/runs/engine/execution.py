@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from datetime import datetime
@@ -27,17 +27,17 @@ from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.code_location import place
 from streammesh.runs.engine.effects import Effect, StepStart, add, asked_again
 from streammesh.runs.engine.ending import ending_of
-from streammesh.runs.engine.event_loop import RunLoop
+from streammesh.runs.engine.event_loop import SLICE, RunLoop
 from streammesh.runs.engine.input_digest import difference, sketched
 from streammesh.runs.engine.journal_records import COMMANDS, error_of, error_of_step, is_told, named, read_record
 from streammesh.runs.engine.object_owners import Owners
-from streammesh.runs.engine.open_sagas import Undoing, unfinished, wind_up
 from streammesh.runs.engine.patches import Patches
 from streammesh.runs.engine.resting_place import RestingPlace, astray
 from streammesh.runs.engine.run_fork import ForkHistory, stopped
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.engine.status import Status
 from streammesh.runs.engine.timers import Timers
+from streammesh.runs.engine.winding_up import Undoing, unfinished, wind_up
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
 from streammesh.wire.text_checks import is_text, truncated
@@ -50,8 +50,6 @@ __all__ = [
 #: Records of a journal that are read without a pause.
 PIECE = 20
 asyncio_waits.install()
-
-_UNUSUAL = re.compile(r"[^A-Za-z0-9_.-]+")
 
 
 class Execution:
@@ -94,7 +92,8 @@ class Execution:
         self.updates: dict[str, Any] = {}
         self.known: dict[str, dict[str, Any]] = {}
         self._expected: deque[dict[str, Any]] = deque()
-        self._settled = -1
+        #: After how many notifications the last command was given, and the run has ended.
+        self._settled = self._last = -1
         #: The last request to cancel that the workflow was given.
         self._cancel: dict[str, Any] | None = None
         #: The exception of the workflow, where it has failed.
@@ -161,6 +160,7 @@ class Execution:
         self._heard = max(past, sum(map(is_told, records[1 : self.read])) if self.read else -1)
         self.typed = "typed" in first
         told = [record for record in records[1:] if is_told(record)]
+        self._last = len(told) - 1 if records[-1]["what"] == "end" else -1
         try:
             if not sound:
                 raise InvalidPayload("the input is not UTF-8 text; expected JSON")
@@ -169,10 +169,9 @@ class Execution:
             # The input does not fit the workflow: that fails the run, as if its code had raised the error.
             work = self._refuse(error)
         yield from self._settling(partial(self._start, work))
-        for start in range(0, len(told), PIECE):
-            if start:
-                yield
-            self.loop.within(partial(self._feed_all, told[start : start + PIECE]))
+        unfed = deque(told)
+        while unfed and self.loop.within(partial(self._feed_piece, unfed)):
+            yield
         again = self._fork.again() if self._fork else None
         if again is not None:
             self.records.insert(0, {"what": "reissued", "paths": [effect.path for effect in again]})
@@ -201,13 +200,19 @@ class Execution:
     def _start(self, work: Coroutine[Any, Any, Any]) -> None:
         self._root = self.loop.create_task(work)
 
-    def _feed_all(self, records: list[dict[str, Any]]) -> None:
-        for record in records:
+    def _feed_piece(self, records: deque[dict[str, Any]]) -> bool:
+        """Feed the next records, fewer where the workflow computes between them. True where more are left."""
+        until = time.monotonic() + SLICE
+        for _ in range(min(PIECE, len(records))):
+            record = records.popleft()
             for _ in self._feeding(record):
                 pass
             record.pop("result", None)
             if record["what"] == "signal":
                 del record["payload"]
+            if time.monotonic() > until:
+                break
+        return bool(records)
 
     def _feeding(self, record: dict[str, Any]) -> Iterator[None]:
         self.consumed += 1
@@ -269,9 +274,10 @@ class Execution:
         now must have been consumed."""
         self.loop.replays = self.consumed <= self._heard
         yield from self.loop.driving(first)
-        if self.sagas and self._root is not None and self._root.done() and not self.loop.is_closed():
-            begun, self.winding_up = self.winding_up, True
-            wind_up(self.loop, self.sagas, not begun)
+        if self._root and self._root.done() and not self.loop.is_closed() and (self.sagas or self._closes_generators()):
+            if not self.sagas:
+                self._keep_ending()
+            wind_up(self.loop, self.sagas, self.winding_up, partial(setattr, self, "winding_up", True))
         if self.given_up and self.starts:
             # A step that nobody waits for any more is not begun again by the agent that takes over the run.
             self.starts = [start for start in self.starts if start.path not in self.given_up]
@@ -279,14 +285,17 @@ class Execution:
             # Even if the workflow has caught it.
             raise self._broken
         if self.done and not self.loop.is_closed():
-            # The tasks that it has left behind get no more notifications, and cannot change how it ended.
-            with contextlib.suppress(PayloadError, NonDeterminism):
-                self._end = self._ending()
+            self._keep_ending()
             if self._cancel and self._root and asyncio_waits.missed_cancellation(self._root):
                 self.late_cancel = self.late_cancel or self._cancel
             self.loop.unwind()
         self._check_given()
         self._check_passed()
+
+    def _keep_ending(self) -> None:
+        """The tasks and generators that it has left behind cannot change how it ended."""
+        with contextlib.suppress(PayloadError, NonDeterminism):
+            self._end = self._end or self._ending()
 
     def _check_passed(self, asks: str = "") -> None:
         if self.passed and (why := astray(self, asks)):
@@ -326,12 +335,9 @@ class Execution:
 
     def path(self, name: str) -> str:
         """The path of the next command called ``name`` in the current task."""
-        scope = self.loop.scope
-        given, base = scope.given, f"{scope.path}:" if scope.path else ""
-        name = name if name.isascii() and name.isidentifier() else _UNUSUAL.sub("-", name) or "command"
-        number = given.get(name, 0)
-        given[name] = number + 1
-        return f"{base}{name}.{number}"
+        if self.signals.kept_for is not None:
+            self.signals.check_kept()
+        return self.loop.scope.next_path(name)
 
     def command(self, what: str, name: str, journal: dict[str, Any], effect: Effect | None, path: str) -> bool:
         """Give a command; True when it is new. Raises NonDeterminism when the journal has another one at its path."""
@@ -520,14 +526,18 @@ class Execution:
         """Whether the workflow has ended, and everything it has left behind is undone."""
         if self._root is None or not self._root.done():
             return False
-        if not self.sagas or self.loop.is_closed():
+        if self.loop.is_closed():
             return True
-        return not unfinished(self.sagas)
+        return not unfinished(self.sagas) and not (self.loop.generators.closing and self._closes_generators())
+
+    def _closes_generators(self) -> bool:
+        """Whether the end of the run waits for its async generators: earlier journals end without that."""
+        return bool(self.loop.generators) and (self.winding_up or self.consumed != self._last or self.behind)
 
     @property
-    def forked(self) -> bool:
-        """Whether the run took over steps of another one."""
-        return self._fork is not None
+    def forked(self) -> ForkHistory | None:
+        """The steps that the run took over of another one, if it did."""
+        return self._fork
 
     @property
     def again(self) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
+from enum import Enum
 from pathlib import PurePath
 from types import BuiltinMethodType, MethodType
 from typing import Any, cast
@@ -88,6 +89,10 @@ def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mappin
         # As in `path.read_text`: it is the first argument. The folder may be that of a release.
         owner = owner.name if isinstance(owner, PurePath) and owner.is_absolute() else owner
         used = _digest(ascii(_sketch(owner, 0)).encode())
+    members = [one for one in (*args, *kwargs.values()) if isinstance(one, Enum)] if args or kwargs else ()
+    if members:
+        # Not in the digest, which earlier journals have without them.
+        used = " ".join([*used.split(), *(_digest(ascii(one.name).encode()) for one in members)])
     said = {"uses": used} if used else {}
     if args or kwargs:
         # Not as JSON: this is done for each local step, also in a replay.

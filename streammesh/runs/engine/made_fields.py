@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from functools import reduce
+from operator import getitem
 from typing import Any
 
 from streammesh.errors import PayloadError
@@ -16,7 +18,7 @@ from streammesh.functions.value_errors import Misfit
 from streammesh.wire import codec
 from streammesh.wire.pydantic_models import ARRAYS, fields_of, has_factory, is_default, same
 
-__all__ = ["made_fields", "with_fields"]
+__all__ = ["differs_at", "made_fields", "with_fields"]
 
 #: The keys and indexes that lead into a JSON value.
 Place = tuple[str | int, ...]
@@ -29,15 +31,15 @@ def made_fields(build: Callable[[Any], Any], given: Any, built: Any) -> tuple[li
     found = [*_made(given, built, again, ())]
     # The date of today is the same in both, until midnight. But a defaultdict would come back as a dict.
     for only_varying in (False, True) if found else ():
-        made = _written((place, value) for place, value, other in found if not only_varying or _differs(value, other))
+        made = _written((place, value) for place, value, other in found if not only_varying or differs_at(value, other))
         with suppress(Misfit, PayloadError):
             codec.encode(made)
             rebuilt = build(with_fields(given, made))
             if only_varying:
-                return made, _differs(rebuilt, build(with_fields(given, made)))
-            if not _differs(built, rebuilt):
+                return made, differs_at(rebuilt, build(with_fields(given, made)))
+            if not differs_at(built, rebuilt):
                 return made, ""
-    return [], _differs(built, again)
+    return [], differs_at(built, again)
 
 
 def _written(values: Iterable[tuple[Place, Any]]) -> list[list[Any]]:
@@ -72,7 +74,7 @@ def _made(given: Any, built: Any, again: Any, place: Place) -> Iterator[tuple[Pl
                 yield (*place, key), value, other
         elif inner := [*_made(given[key], value, other, (*place, key))]:
             yield from inner
-        elif _differs(value, other):
+        elif differs_at(value, other):
             yield (*place, key), value, other
 
 
@@ -90,18 +92,19 @@ def _is_constant(field: Any, value: Any) -> bool:
     return False
 
 
-def with_fields(given: Any, made: Sequence[Sequence[Any]]) -> Any:
-    """A copy of the JSON ``given`` with what `made_fields` has found."""
+def with_fields(given: Any, made: Sequence[Sequence[Any]], *, only_missing: bool = False) -> Any:
+    """A copy of the JSON ``given`` with what `made_fields` has found: all of it, or the fields that it is missing."""
     whole = deepcopy(given)
     for (*way, last), value in made:
-        inner = whole
-        for key in way:
-            inner = inner[key]
-        inner[last] = deepcopy(value)
+        # Another value than the first one may not have the place.
+        with suppress(LookupError, TypeError, AttributeError):
+            inner = reduce(getitem, way, whole)
+            if not only_missing or inner.get(last) is None:
+                inner[last] = deepcopy(value)
     return whole
 
 
-def _differs(built: Any, again: Any) -> str:
+def differs_at(built: Any, again: Any) -> str:
     """The name of an attribute in which two values differ, also by its type; '' where they do not."""
     pending, seen = [(built, again, type(built).__name__)], set[int]()
     while pending:

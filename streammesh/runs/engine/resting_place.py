@@ -11,9 +11,9 @@ from typing import Any, NamedTuple, Protocol, Self
 
 from streammesh.runs.engine.effects import StepStart
 from streammesh.runs.engine.event_loop import RunLoop
-from streammesh.runs.engine.open_sagas import Undoing
 from streammesh.runs.engine.patches import OLD_WAY
 from streammesh.runs.engine.signals import Signals
+from streammesh.runs.engine.winding_up import Undoing
 from streammesh.wire.error_text import error_text
 
 __all__ = ["RestingPlace", "astray"]
@@ -59,13 +59,13 @@ def astray(execution: Replayed, asks: str = "") -> str:
     it gives now, and that the journal does not have."""
     cause = next((saga.cause for saga in execution.sagas if saga.cause is not None), None)
     undoes = asks or any(not one["path"].startswith(OLD_WAY) for one in execution.records)
-    error = cause if undoes and cause is not None else execution.failure
+    error = cause if undoes and cause is not None else execution.failure if execution.done else None
     if error is not None and not execution.again:
         return f"the code fails where an earlier execution went on: {error_text(error)}"
     how = asks or _stops_elsewhere(execution)
     if not how:
         return ""
-    error = cause or sys.exception() or next((one for _, one in execution.loop.unawaited()), None)
+    error = cause or execution.failure or sys.exception() or next((one for _, one in execution.loop.unawaited()), None)
     why = f", after {error_text(error)}" if error is not None else ""
     return f"the code {how} where an earlier execution went on and waited for a signal{why}"
 

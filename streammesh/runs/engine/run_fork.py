@@ -112,11 +112,13 @@ class ForkHistory:
         past = records[1 : first["fork"]["records"]]
         self._commands = {record["path"] for record in past if record["what"] in COMMANDS}
         # With another input, any command may get any arguments.
-        compared = () if "new_input" in first["fork"] else past
+        self.has_new_input = "new_input" in first["fork"]
+        compared = () if self.has_new_input else past
         self._arguments = {(one.get("name"), fingerprint(one)) for one in compared if one["what"] in COMMANDS}
         self._answered = {record["of"] for record in past if "of" in record}
         self._clock = [(after, datetime.fromisoformat(at).timestamp()) for after, at in first["clock"]]
         self._reissued = any(record["what"] == "reissued" for record in records)
+        self._sent_again = {path for record in records if record["what"] == "reissued" for path in record["paths"]}
         self._open: dict[str, Effect] = {}
 
     def excuses(self, known: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
@@ -138,6 +140,10 @@ class ForkHistory:
 
     def given(self, path: str, effect: Effect | None) -> None:
         """The workflow gives a command that is on record."""
+        on_its_own = effect is not None and effect.verb == "child" and effect.args[4:6] == ("abandon", "detached")
+        if on_its_own and path not in self._sent_again:
+            # The original run has started it, and does not end it. Forks of before have started another one.
+            self._answered.add(path)
         if (
             path in self._commands
             and path not in self._answered
@@ -156,7 +162,8 @@ class ForkHistory:
         return None if self._reissued else list(self._open.values())
 
     def child(self, path: str, recorded: str, id: str) -> str:
-        """The run that the command at ``path`` began: the child of the original run, if that had ended."""
+        """The run that the command at ``path`` began: the child of the original run, if that had ended, or goes
+        on by itself."""
         return recorded if path in self._commands and path in self._answered else id
 
     def same_child(self, path: str, recorded: str, id: str, owner: str) -> bool:

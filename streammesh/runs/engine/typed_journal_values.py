@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from streammesh.errors import PayloadError
 from streammesh.functions.value_errors import Misfit
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.made_fields import made_fields, with_fields
+from streammesh.runs.engine.made_fields import differs_at, made_fields, with_fields
 from streammesh.wire.printable import logger
 from streammesh.wire.pydantic_models import makes_defaults
 
@@ -42,9 +42,12 @@ def fitted(
         raise error from None
 
 
-def with_defaults(execution: Execution, build: Callable[[Any], T], value: Any) -> T:
+def with_defaults(execution: Execution, build: Callable[[Any], T], value: Any, *, replaced: bool = False) -> T:
     """``build(value)``, the same in each replay: a field that its class fills, as by ``field(default_factory=uuid4)``,
-    is written into the journal when it is first used. The log names one for which that is of no use."""
+    is written into the journal when it is first used. The log names one for which that is of no use.
+
+    Where a fork has ``replaced`` the value, it gets those fields of the journal that it does not have.
+    """
     built = build(value)
     if not makes_defaults(built):
         return built
@@ -57,12 +60,21 @@ def with_defaults(execution: Execution, build: Callable[[Any], T], value: Any) -
         if not made:
             return built
         record = {"name": "made", "payload": made}
-    # In a journal from before, an earlier execution has used other ones.
+    kept = record["payload"]
     if not execution.mark(f"has {path}"):
-        return built
-    execution.command("patched", record["name"], {"payload": record["payload"]}, None, path)
-    # Earlier journals have the whole value.
-    return build(with_fields(value, record["payload"]) if record["name"] == "made" else record["payload"])
+        # An earlier execution, or the run that this one is a fork of, has gone on without them.
+        whole = value
+    else:
+        execution.command("patched", record["name"], {"payload": kept}, None, path)
+        if record["name"] == "made":
+            whole = with_fields(value, kept, only_missing=replaced)
+        else:
+            # Earlier journals have the whole value.
+            whole = value if replaced else kept
+    built = build(whole)
+    if replaced and (varying := differs_at(built, build(whole))):
+        _warn(varying)
+    return built
 
 
 @lru_cache(256)

@@ -1,0 +1,24 @@
+"""A thread may be done before its caller waits for it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+from streammesh.functions.guarded_call import in_thread
+
+
+class Quick(ThreadPoolExecutor):
+    def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future = super().submit(work, *args, **kwargs)
+        future.result()
+        return future
+
+
+async def test_what_it_has_sent_to_the_loop_comes_before_its_end() -> None:
+    loop, chunks = asyncio.get_running_loop(), list[str]()
+    with Quick() as threads:
+        await in_thread(lambda: loop.call_soon_threadsafe(chunks.append, "chunk"), threads)
+    assert chunks == ["chunk"]

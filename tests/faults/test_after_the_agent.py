@@ -1,0 +1,53 @@
+"""A script goes on after `agent.run()`: its own threads, children and exit code stay, whatever handlers have left."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+
+import pytest
+
+from streammesh import sync
+from tests.conftest import ended
+
+SCRIPT = """
+import concurrent.futures, multiprocessing, sys, threading, time
+from streammesh import Agent
+from streammesh.functions import forced_exit
+forced_exit.LAST, agent = 0.05, Agent("a")
+
+def own():
+    time.sleep(0.8)
+    print("finished", flush=True)
+
+def tick(): threading.Timer(0.02, tick).start()
+
+@agent.capability("leave")
+def leave(): {leaves}
+
+{before}
+agent.run({url!r}, namespace={namespace!r}, burst=True)
+{after}
+"""
+LEAVES = {"nothing": "pass", "a thread": "threading.Thread(target=time.sleep, args=(600,)).start()", "timers": "tick()"}
+ENDS = {
+    "a thread before": ("threading.Thread(target=own).start()", "", 0),
+    "a child before": ("multiprocessing.get_context('fork').Process(target=own).start()", "", 0),
+    "a thread after": ("", "threading.Thread(target=own).start(); sys.exit(7)", 7),
+    "a pool after": ("", "concurrent.futures.ThreadPoolExecutor().submit(own); raise SystemExit('3 failed')", 1),
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("leaves", LEAVES)
+@pytest.mark.parametrize("end", ENDS)
+def test_the_script_ends_as_it_would_without_the_agent(
+    script: Callable[..., subprocess.Popen[str]], url: str, namespace: str, leaves: str, end: str
+) -> None:
+    before, after, wanted = ENDS[end]
+    with sync.Mesh.connect(url, namespace=namespace) as mesh:
+        mesh.enqueue("leave")
+    code = SCRIPT.format(leaves=LEAVES[leaves], before=before, after=after, url=url, namespace=namespace)
+    # An interpreter of its own: a fork of a prepared one ends in another way.
+    found, out, err = ended(script(f"import os, sys\nos.execv(sys.executable, [sys.executable, '-c', {code!r}])"))
+    assert (found, out) == (wanted, "finished\n"), err
