@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import Any
 
+from streammesh.functions.generator_context import generator_context
 from streammesh.functions.guarded_call import Raised, on_loop
 
 __all__ = ["Around", "Work"]
@@ -35,7 +36,7 @@ class Around:
 
     def __init__(self, functions: Sequence[_Function]) -> None:
         self._given = functions
-        self._functions = [asynccontextmanager(function) for function in functions]
+        self._functions = [generator_context(function) for function in functions]
 
     def __bool__(self) -> bool:
         return bool(self._functions)

@@ -39,8 +39,10 @@ from streammesh.wire.text_checks import truncated
 
 __all__ = [
     "START",
+    "STARTS",
     "Unfit",
     "Workers",
+    "command_for",
     "how_it_ended",
     "log_of_the_agent",
     "result_of_parts",
@@ -64,7 +66,6 @@ _flags: Callable[[], list[str]] = vars(subprocess)["_args_from_interpreter_flags
 #: Seconds to wait after a worker's end for the end of its socket, and the other way round.
 GAP = 0.5
 
-_BOOT = "import sys; sys.path.append(sys.argv.pop(3)); from streammesh.handlers.worker_process import main; main()"
 _SENT = frozenset({-signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP})
 _CRASHES = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGABRT, signal.SIGSYS})
 
@@ -255,9 +256,8 @@ class _Worker:
         theirs.settimeout(None)
         self._line = ours
         with theirs:
-            folder = str(Path(__file__).parent.parent)
             self._process = subprocess.Popen(
-                [sys.executable, *_flags(), "-P", "-c", _BOOT, str(theirs.fileno()), self._mark, folder],
+                command_for("streammesh.handlers.worker_process", str(theirs.fileno()), self._mark),
                 stdin=subprocess.DEVNULL,
                 stdout=log_of_the_agent(),
                 pass_fds=[theirs.fileno()],
@@ -383,6 +383,13 @@ def result_of_parts(handler: Handler, parts: bytes) -> bytes:
         return codec.encode(made_of(handler, codec.decode(parts)), what="result")
     except PayloadError as error:
         raise Unfit(truncated(str(error)), "invalid_result") from None
+
+
+def command_for(module: str, *args: str) -> list[str]:
+    """The command that calls ``main`` of one of our modules in a Python like this one. It imports nothing from the
+    current folder, where a file may have the name of a standard module."""
+    boot = f"import sys; sys.path.append(sys.argv.pop()); from {module} import main; main()"
+    return [sys.executable, *_flags(), "-P", "-c", boot, *args, str(Path(__file__).parents[2])]
 
 
 def how_it_ended(code: int | None, handler: Handler) -> str:

@@ -1,4 +1,4 @@
-"""An agent's private RQ worker: `python -m streammesh.rq.work QUEUE MARK`; its work-horses run the handlers.
+"""An agent's private RQ worker; its work-horses run the handlers.
 
 Its stdin is a pipe from the agent. The first line holds the URL of the server and a secret (a command line would show
 both). When the pipe ends, the agent has ended, and the worker ends with all processes that it started.
@@ -175,8 +175,9 @@ def _first_line(pipe: int) -> dict[str, Any]:
     return said
 
 
-def main(queue: str, mark: str) -> None:
-    """Work for the agent at the other end of stdin until it ends."""
+def main() -> None:
+    """Work for the agent at the other end of stdin until it ends; the arguments are the queue and the mark."""
+    _, queue, mark = sys.argv
     pipe = os.dup(0)
     with open(os.devnull, "rb") as nothing:
         # The handlers' stdin is empty.
@@ -194,4 +195,5 @@ def main(queue: str, mark: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    # As agents from before an upgrade of the package start it.
+    main()

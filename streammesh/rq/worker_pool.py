@@ -14,16 +14,15 @@ import os
 import re
 import secrets
 import subprocess
-import sys
 from collections.abc import Callable
 from hmac import compare_digest
-from typing import Any
+from typing import IO, Any, cast
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import RqJobFailed, WorkerDied
 from streammesh.functions.protected_tasks import unlisted
 from streammesh.handlers.handler import Handler
-from streammesh.handlers.process_pool import how_it_ended, log_of_the_agent, surroundings, unpacked
+from streammesh.handlers.process_pool import STARTS, command_for, how_it_ended, log_of_the_agent, surroundings, unpacked
 from streammesh.handlers.worker_process import end_marked, wanted
 from streammesh.rq.job_authentication import proof_of
 from streammesh.rq.task_as_job import LOOK, Bridge, Job, job_id
@@ -54,6 +53,8 @@ class RqWorkers:
         #: Worker -> the mark of the processes that it starts.
         self._workers: dict[subprocess.Popen[bytes], str] = {}
         self._running = 0
+        #: How many workers have ended, and how many had when a job last began; the exit code of the last one.
+        self._ended = self._ended_before = self._code = 0
         #: By it the workers recognize the agent's own orders among other entries of their queue.
         self._secret = secrets.token_hex(32)
 
@@ -87,11 +88,22 @@ class RqWorkers:
         job = Job(id, "streammesh.rq.work.Order", self._queue, LONGEST)
         sent = {"order": text, "proof": proof_of(self._secret, id, text)}
         self._running += 1
+        ended_before = self._ended
+
+        def began() -> None:
+            self._ended_before = self._ended
+            begun()
+
         try:
-            work = unlisted(self._bridge.run(self._mesh, job, sent, ends=lambda _: True, callbacks=False, begun=begun))
+            work = unlisted(self._bridge.run(self._mesh, job, sent, ends=lambda _: True, callbacks=False, begun=began))
             try:
                 while not work.done():
                     self._staff()
+                    if self._ended - max(ended_before, self._ended_before) >= STARTS * self._limit:
+                        raise WorkerDied(
+                            f"the workers of RQ end before they begin a job, the last one with exit code {self._code}; "
+                            "the agent's log has their errors"
+                        )
                     await asyncio.wait([work], timeout=LOOK)
                 answer = work.result()
             except RqJobFailed as failed:
@@ -122,12 +134,15 @@ class RqWorkers:
         """Start as many workers as there are jobs, up to the limit; replace those that died."""
         for worker in [worker for worker in self._workers if worker.poll() is not None]:
             _log.warning("agent=%s a worker of RQ ended with exit code %s; it is replaced", self._me, worker.returncode)
+            self._ended, self._code = self._ended + 1, worker.returncode
+            with contextlib.suppress(BrokenPipeError):
+                cast(IO[bytes], worker.stdin).close()
             # In a thread, because it may have to wait for them.
             asyncio.get_running_loop().run_in_executor(None, end_marked, self._workers.pop(worker))
         while len(self._workers) < min(self._running, self._limit):
             mark = f"streammesh-horses-{secrets.token_hex(8)}"
             worker = subprocess.Popen(
-                [sys.executable, "-m", "streammesh.rq.work", self._queue, mark],
+                command_for("streammesh.rq.work", self._queue, mark),
                 stdin=subprocess.PIPE,
                 stdout=log_of_the_agent(),
                 start_new_session=True,

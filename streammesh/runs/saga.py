@@ -6,13 +6,14 @@ import asyncio
 import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from types import FunctionType
 from typing import Any, cast
 
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.argument_copies import snapshot
 from streammesh.functions.declared import Callee, given
+from streammesh.functions.generator_context import generator_context
 from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.asyncio_waits import cancel_again
 from streammesh.runs.engine.effects import asked_again
@@ -171,7 +172,7 @@ class Saga:
         return undoing.result()
 
 
-@asynccontextmanager
+@generator_context
 async def open_saga(
     execution: Execution,
     call: Callable[..., Awaitable[Any]],

@@ -39,7 +39,7 @@ _TOO_LATE = (
 )
 
 
-#: In the thread of a loop: the id of its portal.
+#: In the thread of a loop: the id of its portal. In one that forks: whether it holds `_beginning`.
 _own = threading.local()
 #: Held while a thread begins a loop, so that two first calls share one.
 _beginning = threading.Lock()
@@ -51,7 +51,17 @@ def _begin_anew() -> None:
     _beginning = threading.Lock()
 
 
-os.register_at_fork(after_in_child=_begin_anew)
+def _hold_beginnings() -> None:
+    """Before a fork: a loop that begins imports anyio's backend, and the fork would wait for that import for ever."""
+    _own.holds = _beginning.acquire(timeout=GOODBYE)
+
+
+def _allow_beginnings() -> None:
+    if _own.holds:
+        _beginning.release()
+
+
+os.register_at_fork(before=_hold_beginnings, after_in_parent=_allow_beginnings, after_in_child=_begin_anew)
 
 
 class _Loop:

@@ -368,7 +368,7 @@ def _has_nan(value: Any, text: bytes) -> bool:
                 pending.append(_written(item))
             if hasattr(type(item), "__pydantic_serializer__"):
                 # pydantic may already have written a NaN as null: look at the original fields too.
-                pending.extend(vars(item).values())
+                pending += (vars(item), getattr(item, "__pydantic_extra__", None))
     return False
 
 

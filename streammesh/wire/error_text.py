@@ -28,6 +28,8 @@ LONGEST_PART = 600
 LONGEST_DETAIL = 16384
 #: The most errors of a group, and notes of an error, that the text shows.
 TOLD = 5
+#: The most errors in groups and causes of which a traceback is made.
+WALKED = 2000
 
 #: The name of a class, also where its metaclass overrides ``__name__``.
 _name: Callable[[type], str] = type.__dict__["__name__"].__get__
@@ -75,21 +77,40 @@ def _told(error: BaseException) -> str:
 
 
 def leaves_of(group: BaseExceptionGroup[Any]) -> Iterator[BaseException]:
-    """The errors in a group and in the groups in it, in their order.
+    """The errors in a group and in the groups in it, in their order; a group that several others hold counts once.
     Not recursive: groups may be nested to any depth."""
     waiting: list[BaseException] = [group]
+    seen = set[int]()
     while waiting:
         one = waiting.pop()
-        if isinstance(one, BaseExceptionGroup):
-            waiting += reversed(one.exceptions)
-        else:
+        if not isinstance(one, BaseExceptionGroup):
             yield one
+        elif id(one) not in seen:
+            seen.add(id(one))
+            waiting += reversed(one.exceptions)
+
+
+def _check_extent(error: BaseException) -> None:
+    """Raises ValueError for an error with more than WALKED others in it. Python formats a group once for each way
+    that leads to it: millions of times, where each node of a graph raises the errors of those before it."""
+    waiting, causes = [error], set[int]()
+    for _ in range(WALKED):
+        if not waiting:
+            return
+        one = waiting.pop()
+        waiting += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+        for cause in (one.__cause__, one.__context__):
+            if cause is not None and id(cause) not in causes:
+                causes.add(id(cause))
+                waiting.append(cause)
+    raise ValueError("too many errors for a traceback")
 
 
 def traceback_text(error: BaseException) -> str:
     """The traceback of an error, with those of its causes;
     only the end of it, where it is longer than LONGEST_DETAIL."""
     try:
+        _check_extent(error)
         lines = traceback.format_exception(error)
     except BaseException:
         # Python calls methods of the error and of its causes here, such as `__bool__`, and the loader of the module for
@@ -113,6 +134,7 @@ def exc_info(error: BaseException | None) -> tuple[type[BaseException], BaseExce
         return None
     came: TracebackType | None = traceback_of(error)
     try:
+        _check_extent(error)
         for _ in traceback.TracebackException(type(error), error, came, lookup_lines=False).format_exception_only():
             pass
     except BaseException:

@@ -379,6 +379,42 @@ async def test_errors_are_the_same_from_a_process(mesh: Mesh, isolation: Literal
     assert seen == [(503, "Service Unavailable"), (ENOENT, "a.txt", 2.5, b"raw")]
 
 
+async def test_an_error_that_cannot_be_changed_passes_around_and_a_saga(mesh: Mesh) -> None:
+    agent = Agent("shop")
+    agent.capability("refuse")(refuse)
+
+    @agent.around
+    async def look(work: Work) -> AsyncIterator[None]:
+        yield
+
+    @agent.workflow("buy")
+    async def buy(run: Run) -> None:
+        with pytest.raises(Frozen):
+            async with run.saga():
+                refuse("frozen")
+
+    async with working(mesh, agent):
+        with pytest.raises(TaskDead, match="Frozen: 429"):
+            await mesh.call("refuse", how="frozen", timeout=30)
+        await (await mesh.start("buy")).result(30)
+
+
+async def test_groups_that_share_their_errors_are_told(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("pipeline")
+    async def pipeline(run: Run) -> None:
+        errors: list[Exception] = [ValueError("the source is missing")]
+        for _ in range(40):
+            errors = [ExceptionGroup("dependencies failed", errors) for _ in range(4)]
+        raise errors[0]
+
+    async with working(mesh, agent):
+        with pytest.raises(RunFailed, match="the source is missing") as failed:
+            await (await mesh.start("pipeline")).result(30)
+        assert "in pipeline" in failed.value.detail
+
+
 async def test_an_error_that_cannot_be_changed_comes_from_a_process_as_well(mesh: Mesh) -> None:
     agent = Agent("shop")
     agent.capability("refuse", isolation="process", timeout=30)(refuse)

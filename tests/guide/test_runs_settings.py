@@ -11,6 +11,8 @@ import queue
 import sys
 import threading
 import warnings
+from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -150,3 +152,22 @@ async def test_an_agent_starts_whatever_the_module_of_a_workflow_holds(
             patch.setitem(globals(), name, value)
         await serve(agent)
     await (await mesh.start("nothing")).result(10)
+
+
+async def test_a_module_that_a_workflow_imports_is_refused_nothing(
+    mesh: Mesh, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """urllib3 asks for a socket to know whether there is IPv6, and keeps the answer for all tasks."""
+    (tmp_path / "probing.py").write_text("import socket\ndef probe(): socket.socket().close()\nprobe()")
+    monkeypatch.syspath_prepend(tmp_path)
+    agent = Agent("lazy")
+
+    @agent.workflow("imports")
+    async def imports(run: Run) -> None:
+        module = import_module("probing")
+        del sys.modules["probing"]
+        with pytest.raises(RuntimeError, match="a workflow cannot open a connection"):
+            module.probe()
+
+    await serve(agent)
+    await (await mesh.start("imports")).result(10)

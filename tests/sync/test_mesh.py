@@ -514,3 +514,28 @@ logging.getLogger("shop").error("the payment service is down")
 """)
     out, _ = program.communicate(timeout=30)
     assert "StoreUnavailable" in out
+
+
+def test_a_fork_in_the_first_call_of_another_thread_works(script: Callable[..., subprocess.Popen[str]]) -> None:
+    code = """
+import os, sys, threading, time
+from streammesh.sync import Mesh
+mesh, importing = Mesh.connect(sys.argv[1], namespace=sys.argv[2]), threading.Event()
+
+class Telling:
+    def find_spec(self, name, *rest):
+        if name == "anyio._backends._asyncio":
+            importing.set()
+
+sys.meta_path.insert(0, Telling())
+first = threading.Thread(target=lambda: mesh.enqueue("x"))
+first.start()
+assert importing.wait(30)
+if child := os.fork():
+    first.join()
+    sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+os._exit(0 if mesh.enqueue("x").created else 1)
+"""
+    # An interpreter of its own: a prepared one has imported everything.
+    program = script(f"import os, sys\nos.execv(sys.executable, [sys.executable, '-c', {code!r}, URL, SPACE])")
+    assert program.wait(40) == 0

@@ -118,6 +118,10 @@ def test_a_model_comes_back_as_it_is(value: Any) -> None:
     assert shape.build(codec.decode(codec.encode(value))) == value
 
 
+class Metrics(pydantic.BaseModel, extra="allow"):
+    """All of its fields are extra ones."""
+
+
 SECRET = Login(user="ada", password=pydantic.SecretStr("hunter2"))
 
 
@@ -134,6 +138,7 @@ SECRET = Login(user="ada", password=pydantic.SecretStr("hunter2"))
         (Cage(holds=Animal(name="a"), others=[Bird(name="b")]), r"others\[0\] would arrive as Animal"),
         (Zoo(first=Bird(name="b")), "first would arrive as Animal; annotate its field with Bird"),
         (Rounded(price=math.nan), "holds NaN or an infinity, which JSON has not at .*price"),
+        (Metrics.model_validate({"loss": [math.inf]}), "holds NaN or an infinity"),
         (Dated(on=date(2026, 1, 2)), r"could not be read again \(on: "),
         (Rounded(price=0.55), "price would arrive changed"),
     ],

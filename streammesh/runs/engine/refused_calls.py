@@ -104,13 +104,13 @@ def _refusing(what: str) -> Callable[..., NoReturn]:
 
 
 def _for_the_process(inside: CodeType) -> bool:
-    """Whether a signal handler or a handler of `logging` is at work: it may start a thread or send a line, and is no
-    part of the workflow that it came into."""
+    """Whether a signal handler, a handler of `logging` or an import is at work: it may start a thread or send a line,
+    and is no part of the workflow that it came into. A module that was refused something stays so for all."""
     handlers = [getattr(one, "__func__", one) for one in map(signal.getsignal, signal.valid_signals())]
     codes = {logging.Handler.handle.__code__, *(getattr(one, "__code__", None) for one in handlers)}
     frame: FrameType | None = sys._getframe(2)
     while frame is not None and frame.f_code is not inside:
-        if frame.f_code in codes:
+        if frame.f_code in codes or frame.f_code.co_filename == "<frozen importlib._bootstrap>":
             return True
         frame = frame.f_back
     return False

@@ -72,7 +72,7 @@ def with_defaults(execution: Execution, build: Callable[[Any], T], value: Any, *
             # Earlier journals have the whole value.
             whole = value if replaced else kept
     built = build(whole)
-    if replaced and (varying := differs_at(built, build(whole))):
+    if varying := differs_at(built, build(whole)):
         _warn(varying)
     return built
 

@@ -1,0 +1,65 @@
+"""The start of another process, and the import of a module there, are not the time of the task, and lose nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from streammesh import Agent, Mesh
+from streammesh.errors import TaskDead
+from streammesh.rq import worker_pool
+from streammesh.testing.until_idle import working
+from tests.isolation.conftest import at_work
+from tests.isolation.slow import where
+
+SCRIPT = """
+import atexit, time
+from streammesh import Agent
+agent = Agent("script", lease=2.0, grace=2.0)
+if __name__ != "__main__":
+    time.sleep(3)
+    file = open("lines", "a")
+    atexit.register(file.write, " goodbye")
+
+@agent.capability("note", isolation=ISOLATION, timeout=2.5)
+def note(): file.write("noted")
+
+if __name__ == "__main__":
+    agent.run()
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_a_module_takes_its_time_and_keeps_its_lines(url: str, tmp_path: Path, isolation: str) -> None:
+    (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
+    with at_work(url, tmp_path, "library.py") as agent:
+        agent.mesh.call("note", timeout=30)
+        agent.process.terminate()
+        agent.process.wait(30)
+    assert (tmp_path / "lines").read_text() == "noted goodbye"
+
+
+@pytest.mark.full
+async def test_no_worker_imports_a_file_of_the_current_folder(
+    mesh: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "email.py").write_text("raise SystemExit('no standard module')")
+    monkeypatch.chdir(tmp_path)
+    agent = Agent("mailer")
+    agent.capability("process", isolation="process")(where)
+    agent.capability("rq", isolation="rq")(where)
+    async with working(mesh, agent):
+        await asyncio.gather(mesh.call("process", timeout=30), mesh.call("rq", timeout=30))
+
+
+@pytest.mark.full
+async def test_a_task_fails_where_no_worker_of_rq_starts(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker_pool, "command_for", lambda *_: ["sh", "-c", "exit 3"])
+    agent = Agent("mailer", slots=1)
+    agent.capability("rq", isolation="rq")(where)
+    async with working(mesh, agent):
+        with pytest.raises(TaskDead, match="end before they begin a job, the last one with exit code 3"):
+            await mesh.call("rq", timeout=30)
