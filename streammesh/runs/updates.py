@@ -45,6 +45,7 @@ def answered_by(execution: Execution, name: str) -> Callable[[F], F]:
     """Lets a function of the workflow answer updates called ``name``, one after the other, until another one is
     declared for them; see `Run.update`."""
     execution.check_inside()
+    name = check_text(name, "the name of an update")
     signal, where = signal_of(name), f"update {name!r}"
 
     def declared(function: F) -> F:

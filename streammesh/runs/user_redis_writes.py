@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from enum import Enum
 from typing import Any
 
 from streammesh.errors import InvalidPayload
@@ -72,7 +73,7 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
     for write in writes:
         if isinstance(write, str | bytes) or len(write) < 2:
             raise InvalidPayload(f"{write!r} is no write; expected a tuple such as ('SET', run.key('stock'), 5)")
-        name, key = str(write[0]).upper(), write[1]
+        name, key = _word(write[0]).upper(), write[1]
         if name not in COMMANDS:
             raise InvalidPayload(f"run.redis cannot do {name}; it can do {' '.join(sorted(COMMANDS))}")
         if not isinstance(key, str) or not key.startswith(prefix) or key == prefix:
@@ -94,7 +95,7 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
 def _word(value: Any) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         raise InvalidPayload(f"{value!r} is neither text nor a number; encode it, for example as JSON")
-    text = str(value)
+    text = str(value.value if isinstance(value, Enum) else value)
     try:
         text.encode()
     except UnicodeEncodeError:

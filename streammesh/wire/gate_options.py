@@ -7,6 +7,7 @@ import re
 from streammesh.errors import InvalidName
 from streammesh.wire.duration_checks import shown
 from streammesh.wire.option_checks import number
+from streammesh.wire.text_checks import plain
 
 __all__ = ["check_key", "gate_pairs"]
 
@@ -17,7 +18,7 @@ _KEY = re.compile(r"[!-z|~]{1,128}\Z")
 def check_key(key: object) -> str:
     """Return ``key`` if a task may have it; raise InvalidName otherwise."""
     if isinstance(key, str) and _KEY.match(key):
-        return key
+        return plain(key)
     raise InvalidName(
         f"key={shown(key)} is not usable: expected 1 to 128 printable ASCII characters without spaces and braces, such "
         "as a customer's id; put a field of the payload that is called like an option into a dict"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from enum import Enum
 from typing import Any
 
 import pytest
@@ -184,6 +185,22 @@ async def test_a_counter_beyond_what_lua_can_count_is_told_exactly(mesh: Mesh, s
     await serve(agent)
     _, told, _ = await (await mesh.start("count")).result(10)
     assert told == start + (-by if write == "DECRBY" else by)
+
+
+async def test_a_member_of_an_enum_is_its_value(mesh: Mesh, serve: Serve) -> None:
+    paid: Any = Enum("Status", {"PAID": "paid"}, type=str)["PAID"]
+    agent = Agent("till")
+
+    @agent.workflow("pay")
+    async def pay(run: Run) -> Any:
+        key = run.key("status")
+        return (await run.redis(("SET", key, paid), ("SET", key, "", "GET"), ("DEL", key)))[1]
+
+    await serve(agent)
+    assert await (await mesh.start("pay")).result(10) == "paid"
+    tasks = [await mesh.enqueue("report", unique=key, delay=60) for key in (paid, "paid")]
+    assert [task.created for task in tasks] == [True, False]
+    await tasks[0].cancel()
 
 
 async def test_a_reply_that_is_no_utf_8_is_a_failed_step(mesh: Mesh, serve: Serve, redis: Redis) -> None:
