@@ -308,11 +308,14 @@ class RunError(MeshError):
 
 class StepFailed(RunError):
     """A step's task could not be done, or a local step's function raised; the text is the error. ``path`` is the
-    step's.
+    step's, ``attempts`` how often it was begun (0: unknown); ``detail`` is the end of its traceback.
     """
 
-    def __init__(self, message: str, *, path: str = "", error_type: str = "") -> None:
-        super().__init__(message, error_type=error_type)
+    def __init__(
+        self, message: str, *, path: str = "", error_type: str = "", attempts: int = 0, detail: str = ""
+    ) -> None:
+        super().__init__(message, error_type=error_type, detail=detail)
+        self.attempts = attempts
         self.path = path
 
 

@@ -40,7 +40,7 @@ from streammesh.messaging.messages import check_type
 from streammesh.registry.membership_events import Membership
 from streammesh.rq.task_as_job import Bridge, bridged
 from streammesh.runs.workflow import Workflow, WorkflowDecorator
-from streammesh.scheduling.schedules import ScheduleOptions, ScheduleTerms
+from streammesh.scheduling.schedules import ScheduleOptions
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.printable import logger, to_stderr
@@ -365,6 +365,7 @@ class Agent:
         declared is shown as stale, and stays until somebody removes it. Raises ConfigError, and InvalidSchedule at the
         start.
         """
+        check_decorator("cron", expression)
         return self._scheduled("cron", name, {"cron": expression, "tz": tz, **options})
 
     def every(
@@ -383,8 +384,6 @@ class Agent:
     def _scheduled(
         self, decorator: str, name: str | None, options: Mapping[str, Any]
     ) -> Callable[[_Function], _Function]:
-        option_checks.known_only(options, ScheduleTerms.__annotations__, f"@agent.{decorator}")
-
         def declared(function: _Function) -> _Function:
             one = DeclaredSchedule.make(function, name, decorator, options)
             if one.name in self.schedules:

@@ -10,8 +10,10 @@ from typing import Any
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.declared import Declaration, declared_below
+from streammesh.scheduling.schedules import ScheduleTerms
 from streammesh.wire import codec
 from streammesh.wire.names import check_name
+from streammesh.wire.option_checks import known_only
 
 __all__ = ["DeclaredSchedule", "interval"]
 
@@ -34,7 +36,8 @@ class DeclaredSchedule:
 
     @staticmethod
     def make(function: Any, name: str | None, decorator: str, options: Mapping[str, Any]) -> DeclaredSchedule:
-        """Raises ConfigError for a function that was not declared before."""
+        """Raises ConfigError for a function that was not declared before, and for unknown options."""
+        known_only(options, ScheduleTerms.__annotations__, f"@agent.{decorator}")
         target = declared_below(function, decorator)
         try:
             fields = codec.encode(codec.fields_of(options.get("input") or {}), what="input")

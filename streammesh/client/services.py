@@ -41,6 +41,7 @@ from streammesh.voting.votes import Votes
 from streammesh.wire.hash_slots import shard_tags
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_name
+from streammesh.wire.option_checks import seconds
 from streammesh.wire.printable import logger
 from streammesh.wire.runaway_limits import FlowLimits
 
@@ -182,7 +183,7 @@ class Services:
             settings.server(url),
             namespace or settings.namespace,
             shards=shards,
-            patience=patience,
+            patience=patience and seconds(patience, "patience"),
             name=name,
             unsafe=unsafe,
             durability=durability,

@@ -258,6 +258,7 @@ def _policy(where: str, retries: int, retry: tenacity.BaseRetrying | None) -> te
 
 #: A policy has one of these where tenacity calls no function.
 _NO_HOOK = (None, tenacity.before_nothing, tenacity.after_nothing)
+_PARTS = {"stop": "stop_after_attempt(3)", "wait": "wait_fixed(5)", "retry": "retry_if_exception_type(OSError)"}
 
 
 def _check_policy(where: str, retry: Any) -> None:
@@ -275,6 +276,10 @@ def _check_policy(where: str, retry: Any) -> None:
             f"{where}: retry= has {hooks[0]}=…, which nobody calls: the server does the waiting; leave it out (the "
             "agent's log has a line for each attempt that fails), or catch the error in the function"
         )
+    for name, example in _PARTS.items():
+        part = getattr(retry, name)
+        if isinstance(part, type) or not callable(part):
+            raise ConfigError(f"{where}: retry= has {name}={part!r:.80}; expected one such as tenacity.{example}")
     waiting: list[Any] = [retry.retry, retry.stop, retry.wait]
     for _ in range(LARGEST_POLICY):
         if not waiting:

@@ -14,6 +14,7 @@ import secrets
 from collections import deque
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, Self
 
@@ -29,6 +30,7 @@ from streammesh.wire.error_text import error_text
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import Lineage, lineage
 from streammesh.wire.names import check_name
+from streammesh.wire.option_checks import seconds, whole
 from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import check_entry, truncated
 
@@ -96,7 +98,7 @@ class Topics:
         group: str | None = None,
         start: str = "tail",
         *,
-        lease: float = 10.0,
+        lease: float | timedelta = 10.0,
         prefetch: int = 1,
         mesh: Any = None,
         who: str = "",
@@ -112,6 +114,7 @@ class Topics:
             raise ConfigError(
                 f"start={start!r} is not usable: expected 'tail', 'head', or an entry's id such as message.entry"
             )
+        lease, prefetch = seconds(lease, "lease"), whole(prefetch, "prefetch")
         if not 0.1 <= lease < 86_400 or not 1 <= prefetch <= 1000:
             raise ConfigError(
                 f"lease={lease!r}, prefetch={prefetch!r} are not usable: expected 0.1 s to a day, and 1 to 1000"

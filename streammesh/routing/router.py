@@ -35,6 +35,7 @@ from streammesh.routing.peer_stats import PeerStats
 from streammesh.routing.strategies import STRATEGIES, affine, least_loaded, two_choices
 from streammesh.tasks.chosen_agent import Chosen
 from streammesh.wire.option_checks import seconds_left, whole
+from streammesh.wire.text_checks import check_text
 
 __all__ = [
     "Router",
@@ -109,7 +110,7 @@ class Router:
         tried: Collection[str] = (),
     ) -> AgentInfo:
         if affinity is not None:
-            strategy = "affinity"
+            strategy, affinity = "affinity", check_text(affinity, "affinity")
         if strategy not in STRATEGIES[1:] or (strategy == "affinity" and affinity is None):
             raise ConfigError(
                 f"strategy={strategy!r} is not usable: expected one of {', '.join(STRATEGIES)}; affinity needs "

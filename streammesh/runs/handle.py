@@ -13,7 +13,7 @@ from streammesh.runs.updates import signal_of
 from streammesh.tasks.chunks import Chunk, Restarted
 from streammesh.tasks.queue import Tasks
 from streammesh.wire import codec
-from streammesh.wire.names import check_id, new_id
+from streammesh.wire.names import check_id, check_run_id, new_id
 
 __all__ = [
     "RunHandle",
@@ -123,7 +123,7 @@ class RunHandle(Generic[R]):
         With ``id`` the fork is made once; ``input`` replaces the input. This run does not change, in whatever state it
         is. `Run.id` has another value in the fork. Raises StepNotFound (it lists the paths), RunNotFound, RunConflict.
         """
-        id = id or new_id()
+        id = new_id() if id is None else check_run_id(id)
         created = await self._journal.fork(self.id, from_step, id=id, input=input)
         return RunHandle(self._journal, self._tasks, id, created, self._built)
 

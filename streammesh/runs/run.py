@@ -495,6 +495,7 @@ class Run:
         **input: Any,
     ) -> Any:
         fields = codec.either(payload, input)
+        wait = option_checks.switch(wait, "wait")
         if close is None:
             close = "cancel" if wait else "abandon"
         ending = option_checks.one_of(close, "close", ("cancel", "terminate", "abandon"), error=InvalidPayload)

@@ -16,7 +16,7 @@ from streammesh.functions.declared import Callee, given
 from streammesh.functions.generator_context import generator_context
 from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.asyncio_waits import cancel_again
-from streammesh.runs.engine.effects import asked_again
+from streammesh.runs.engine.effects import Effect, asked_again
 from streammesh.runs.engine.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
 from streammesh.wire import codec
@@ -184,7 +184,14 @@ async def open_saga(
     """The block of `Run.saga`."""
 
     async def hold(error: BaseException) -> None:
-        await execution.hold("undo", error_text(error))
+        """Wait for an operator, who answers the command by hand; the run is stuck meanwhile, and says why."""
+        path, why = execution.path("undo"), error_text(error)
+        execution.command("hold", "undo", {"error": why}, Effect("wait", path, ("operator",)), path)
+        execution.holds[path] = why
+        try:
+            await execution.outcome(path)
+        finally:
+            del execution.holds[path]
 
     async def as_step(function: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         # Runs from before have called it in the workflow's own code.

@@ -142,7 +142,7 @@ def _written(value: Any) -> Any:
         check_secret(value)
         way = way_to_write(value) if hasattr(kind, "__pydantic_validator__") else {"by_alias": True}
         written = serializer.to_python(value, mode="json", **way)
-        return _sets_ordered(written, serializer.to_python(value, **way)) if _may_hold_sets(kind) else written
+        return _sets_ordered(written, _as_python(value, way)) if _may_hold_sets(kind) else written
     names = _fields_of(kind)
     if names is not None:
         if hasattr(kind, "__post_init__"):
@@ -262,8 +262,19 @@ def _may_hold_sets(kind: Any) -> bool:
     return any(f"'type': '{word}'" in schema for word in ("set", "frozenset", "any"))
 
 
+def _as_python(model: Any, way: Mapping[str, bool]) -> Any:
+    """A model as dicts and lists, with its sets."""
+    try:
+        return model.__pydantic_serializer__.to_python(model, **way)
+    except TypeError:
+        # A set of models, of which pydantic would make a set of dicts.
+        return vars(model)
+
+
 def _sets_ordered(written: Any, value: Any) -> Any:
     """``written``, which pydantic made of ``value``, with every set in order."""
+    if hasattr(type(value), "__pydantic_serializer__"):
+        value = _as_python(value, {})
     if isinstance(written, dict) and isinstance(value, dict) and len(written) == len(value):
         pairs = zip(written.items(), value.values(), strict=True)
         return {name: _sets_ordered(one, inner) for (name, one), inner in pairs}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -84,6 +85,8 @@ def trace_of(flow: str) -> str:
 
 #: The lineage of the task or message that the current handler works on, if any.
 lineage: ContextVar[Lineage | None] = ContextVar("streammesh_lineage", default=None)
+# The workers of a process pool are forks of the task that used it first, and work for all later ones.
+os.register_at_fork(after_in_child=lambda: lineage.set(None))
 
 
 @contextmanager

@@ -58,7 +58,10 @@ def refusal(word: str, what: str, line: Lineage | None) -> Exception:
         case "cycle":
             return Cycle(f"{what} was with {limit} before ({flow}{path}); forward it to somebody else, or answer it")
         case "deadline":
-            return DeadlinePassed(f"{what} was not sent: the deadline of {flow} has passed{path}")
+            return DeadlinePassed(
+                f"{what} was not sent: the deadline of {flow} has passed{path}; work that outlives its task belongs "
+                "into `with streammesh.new_flow():`"
+            )
         case "fan_out":
             return BudgetExceeded(
                 f"{what} was not sent: one task or message may cause {limit} messages ({flow}{path}); broadcast, or "

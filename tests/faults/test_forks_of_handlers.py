@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
+import subprocess
 import sys
 
 import pytest
@@ -37,3 +38,13 @@ async def test_a_fork_of_a_thread_has_the_exit_code_that_it_gives() -> None:
     async with Mesh.connect("memory://") as mesh, working(mesh, agent):
         assert await mesh.call("codes", timeout=60) == [0, 4]
         assert await (await mesh.start("step")).result(60) == [0, 4]
+
+
+def test_a_fork_is_in_no_flow() -> None:
+    """The workers of a process pool outlive the task that made them, and its deadline."""
+    code = (
+        "import os; from streammesh.wire.lineage import Lineage, lineage; lineage.set(Lineage('first', 'first'))\n"
+        "if not os.fork(): os._exit(lineage.get() is not None)\n"
+        "raise SystemExit(os.wait()[1] != 0 or lineage.get() is None)"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -158,7 +158,8 @@ def test_a_fork_that_comes_back_from_a_handler_ends_as_a_program_does(
     program.terminate()
     _, _, err = ended(program)
     assert "ValueError: said by the fork" in err
-    assert "ERROR" not in err
+    # Python 3.14 itself refuses to go on with a task in a fork, and logs that.
+    assert not [line for line in err.splitlines() if "ERROR" in line and "TaskStepMethWrapper" not in line]
 
 
 # -- the end of a script

@@ -9,7 +9,7 @@ import functools
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import tenacity
@@ -162,6 +162,8 @@ WRONG_OPTIONS: list[tuple[str, Any, str]] = [
     *[("retries", value, "expected a whole number") for value in ("3", -1, 1.5, True, None, timedelta(1))],
     ("retry", 3, "did you mean retries=3"),
     ("retry", "3", "is no policy"),
+    ("retry", tenacity.Retrying(stop=cast(Any, 3)), "has stop=3; expected one such as"),
+    ("retry", tenacity.Retrying(retry=cast(Any, OSError)), "expected one such as tenacity.retry_if_exception_type"),
     ("retry", tenacity.Retrying, "is the class Retrying"),
     ("retry", tenacity.AsyncRetrying, "is the class AsyncRetrying"),
     ("retry", tenacity.retry(stop=tenacity.stop_after_attempt(3)), "is a decorator"),

@@ -155,7 +155,7 @@ async def test_a_run_and_its_step(mesh: Mesh, serve: Serve) -> None:
         try:
             await (run.call("boom") if how == "task" else run.step(boom))
         except StepFailed as error:
-            seen.append((error.reason, error.error_type, error.path))
+            seen.append((error.reason, error.error_type, error.path, error.attempts, "in boom" in error.detail))
             raise
 
     await serve(agent)
@@ -166,8 +166,9 @@ async def test_a_run_and_its_step(mesh: Mesh, serve: Serve) -> None:
         error = failed.value
         assert (error.id, error.error_type) == (run.id, "StepFailed")
         assert error.reason == str(error)
-        assert "test_errors.py" in error.detail
-    assert set(seen) == {("ValueError: the disk is full", "ValueError", "boom.0")}
+        assert "in calls" in error.detail
+        assert "in boom" in error.detail
+    assert set(seen) == {("ValueError: the disk is full", "ValueError", "boom.0", 1, True)}
 
 
 async def test_a_request_and_an_auction(mesh: Mesh, serve: Serve) -> None:

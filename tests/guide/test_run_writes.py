@@ -188,8 +188,10 @@ async def test_a_counter_beyond_what_lua_can_count_is_told_exactly(mesh: Mesh, s
 
 
 async def test_a_member_of_an_enum_is_its_value(mesh: Mesh, serve: Serve) -> None:
-    paid: Any = Enum("Status", {"PAID": "paid"}, type=str)["PAID"]
-    agent = Agent("till")
+    class Status(str, Enum):  # noqa: UP042 - as people wrote it before StrEnum
+        PAID = "paid"
+
+    agent, paid = Agent("till"), Status.PAID
 
     @agent.workflow("pay")
     async def pay(run: Run) -> Any:
@@ -197,7 +199,8 @@ async def test_a_member_of_an_enum_is_its_value(mesh: Mesh, serve: Serve) -> Non
         return (await run.redis(("SET", key, paid), ("SET", key, "", "GET"), ("DEL", key)))[1]
 
     await serve(agent)
-    assert await (await mesh.start("pay")).result(10) == "paid"
+    run = await mesh.start("pay")
+    assert await run.result(10) == await (await run.fork("redis.0", id=paid)).result(10) == "paid"
     tasks = [await mesh.enqueue("report", unique=key, delay=60) for key in (paid, "paid")]
     assert [task.created for task in tasks] == [True, False]
     await tasks[0].cancel()

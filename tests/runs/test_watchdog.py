@@ -15,6 +15,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from redis import Redis
 
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import WorkflowRunaway
@@ -22,6 +23,8 @@ from streammesh.runs import watchdog as watching
 from streammesh.runs.watchdog import Watchdog
 from tests.runs.shapes import Function, Shape
 from tests.runs.world import World, execute
+from tests.support.eventually import eventually_sync
+from tests.support.serving import serving
 
 pytestmark = pytest.mark.anyio
 
@@ -190,3 +193,19 @@ def test_the_time_for_which_the_whole_process_was_stopped_is_no_computing(monkey
         watchdog.look(1_060.5 + half / 2)
     assert ended
     assert ended[0].startswith("it computed for 30 s")
+
+
+async def test_an_async_step_that_blocks_the_loop_is_noted_on_its_run(mesh: Mesh, url: str) -> None:
+    """Where its agent is lost then, no other one tries it."""
+    agent = Agent("blocked", lease=0.2)
+
+    async def blocks(key: str) -> Any:
+        with Redis.from_url(url, decode_responses=True) as client:
+            return eventually_sync(lambda: client.hget(key, "wedged_at"))
+
+    @agent.workflow("fetch")
+    async def fetch(run: Run) -> Any:
+        return await run.step(blocks, mesh.keys.run(run.id))
+
+    async with serving(mesh, agent):
+        assert re.fullmatch(r".*\.py:\d+", await (await mesh.start("fetch")).result(30))

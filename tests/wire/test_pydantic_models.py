@@ -151,6 +151,20 @@ def test_a_model_that_would_come_back_as_another_is_refused(value: Any, says: st
         assert "hunter2" not in str(caught.value)
 
 
+def test_a_set_of_models_is_written_in_one_order() -> None:
+    class Tag(pydantic.BaseModel, frozen=True):
+        name: str
+
+    class Post(pydantic.BaseModel):
+        tags: set[Tag]
+
+    class Blog(pydantic.BaseModel):
+        posts: list[Post]
+
+    blog = Blog(posts=[Post(tags={Tag(name=name) for name in "abcdefgh"})])
+    assert codec.decode(codec.encode(blog)) == {"posts": [{"tags": [{"name": name} for name in "abcdefgh"]}]}
+
+
 def test_a_model_in_a_field_of_any_type_is_json() -> None:
     assert codec.decode(codec.encode(Bag(of=Cage(holds=Animal(name="leo"))))) == {
         "of": {"holds": {"name": "leo"}, "others": []}

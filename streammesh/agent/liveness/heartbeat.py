@@ -11,6 +11,7 @@ import asyncio
 import json
 import logging
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -18,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from streammesh.agent.processing.local_steps import blocking_step
 from streammesh.agent.processing.server_clock import ServerClock
 from streammesh.agent.processing.task_counts import CountedTasks
 from streammesh.agent.processing.upkeep_counters import Counters
@@ -97,7 +99,8 @@ class Heartbeat(threading.Thread):
         self._counted = counted
         self._soon = beat_now
         # Made on the thread of the event loop.
-        self._watchdog = Watchdog(threading.get_ident())
+        self._loop_thread = threading.get_ident()
+        self._watchdog = Watchdog(self._loop_thread)
         self._loop = asyncio.get_running_loop()
         #: Before the first beat it is at the beginning of time.
         self._clock = ServerClock(0)
@@ -153,9 +156,9 @@ class Heartbeat(threading.Thread):
             _log.warning("agent=%s its last tasks are missing in the statistics: %s", self._id, error)
 
     def _tell_wedged(self) -> None:
-        """Report the workflow that does not give way, and could not be ended either: no other agent should be lost to
-        it."""
-        found = self._watchdog.lost(time.monotonic())
+        """Report the workflow that does not give way, and could not be ended either, or the step that blocks the loop:
+        no other agent should be lost to it."""
+        found = self._watchdog.lost(time.monotonic()) or blocking_step(sys._current_frames().get(self._loop_thread))
         if found is None or self._link is None:
             return
         run, place = found

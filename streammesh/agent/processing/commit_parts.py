@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from streammesh.errors import HistoryFull
+from streammesh.errors import HistoryFull, StepFailed
 from streammesh.runs.engine.code_location import raised_at
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.execution import Execution
@@ -63,7 +63,12 @@ def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: b
     record says that: it parks, or has effects ``alone``; and that a step goes on that is ``suspected`` of a death."""
     failure = execution.failure
     if then == "failed" and failure is not None:
-        return [Effect("detail", "", (raised_at(failure), traceback_text(failure)))]
+        inner = (
+            f"\nThe step {failure.path} ended so:\n{failure.detail}"
+            if type(failure) is StepFailed and failure.detail
+            else ""
+        )
+        return [Effect("detail", "", (raised_at(failure), traceback_text(failure) + inner))]
     notes = [Effect("suspect", "")] if suspected and then == "continue" else []
     # A release may read a signal that this code has left unread, such as one whose name it has misspelt, and go on.
     signals = execution.signals.count() if then == "park" and not any(execution.signals.unread()) else 0

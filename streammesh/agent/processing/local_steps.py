@@ -12,6 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
+from types import FrameType
 from typing import Any
 
 from streammesh.agent.processing.claim import RunClaim
@@ -24,15 +25,17 @@ from streammesh.functions.protected_tasks import listed, unlisted
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Reject
 from streammesh.handlers.around import Around, Work
+from streammesh.runs.engine.code_location import inside
 from streammesh.runs.engine.effects import StepStart
 from streammesh.runs.engine.execution import Execution
 from streammesh.wire import codec
-from streammesh.wire.error_text import error_text, exc_info
+from streammesh.wire.error_text import error_text, exc_info, traceback_text
 from streammesh.wire.lineage import Lineage, lineage
 
 __all__ = [
     "LocalSteps",
     "Threads",
+    "blocking_step",
 ]
 
 
@@ -45,6 +48,8 @@ LEFT = 100_000
 LONGEST_WAIT = 60.0
 #: Seconds after which a step that has ended no agent is a suspect no more; less than the longest turn of `Suspects`.
 SUSPECTED = 20.0
+#: The most characters of a step's traceback that the journal keeps, as in lua/lib/replies.lua.
+DETAIL = 1000
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -317,7 +322,11 @@ class LocalSteps:
                     exc_info=exc_info(error),
                 )
                 if last:
-                    self._execution.step_done(start, error=error_text(error), at=self._now())
+                    detail = traceback_text(error)
+                    detail = detail if len(detail) <= DETAIL else detail[-DETAIL:].partition("\n")[2]
+                    self._execution.step_done(
+                        start, None, error_text(error), self._now(), attempts=attempt, detail=detail
+                    )
                     break
         self._moved()
 
@@ -338,6 +347,14 @@ class LocalSteps:
             return _replayed(start.function, await function(*args, **kwargs))
 
         return await on_loop(answer)
+
+
+def blocking_step(frame: FrameType | None) -> tuple[str, str] | None:
+    """(run, file and line) where ``frame``, of the thread of a loop, is at work for an ``async def`` step."""
+    place = inside(frame)
+    while frame is not None and frame.f_code is not LocalSteps._step.__code__:
+        frame = frame.f_back
+    return (frame.f_locals["run"], place) if frame is not None and place else None
 
 
 def _stop(step: asyncio.Task[None]) -> None:

@@ -10,6 +10,18 @@ local function key_of(id)
   return TAG .. 'task:' .. id
 end
 
+-- The record of a task's end in the journal of a run; of a failure with its attempts and the end of its traceback.
+local function outcome_of_task(id, path, state, value, now)
+  local record = outcome(path, state, value, iso(now))
+  if state ~= 'dead' and state ~= 'failed' then return record end
+  local r = soft('HMGET', TAG .. 'task:' .. id, 'attempt', 'error_detail') or {}
+  local detail = r[2] or ''
+  -- Whole lines, and so whole characters.
+  if #detail > 1000 then detail = string.match(string.sub(detail, -1000), '\n(.*)$') or '' end
+  local before, at = string.match(record, '^(.*)(,"at":"[^"]*"})$')
+  return before .. ',"attempts":' .. text(finite(r[1]) or 0) .. ',"detail":' .. cjson.encode(detail) .. at
+end
+
 -- Tells the run that a task works for, and every waiting client, what became of it. `r` has run, step and waiters. For
 -- clients it is a hint: the record is the truth. A task that was auctioned has the waiter 'auction'.
 -- Waiter -> what ends it: `auction_endings` puts itself in. The waiters `unique=<key>`, `run=<id>=<path>` and
@@ -34,7 +46,7 @@ end
 -- A run waits for a task that others may count on as well.
 function ENDINGS.run(id, command, state, value, now)
   local run, path = string.match(command, '^(.-)=(.+)$')
-  tell_run(run, path, outcome(path, state, value, iso(now)), now, 'task ' .. id)
+  tell_run(run, path, outcome_of_task(id, path, state, value, now), now, 'task ' .. id)
 end
 
 -- It has done the work of a task in another shard, which an agent lets go on.
@@ -43,8 +55,8 @@ function ENDINGS.forwarded(id, task, state, value, now)
 end
 
 local function notify_waiters(id, r, state, value, now)
-  if r.run and r.step then tell_run(r.run, r.step, outcome(r.step, state, value or '', iso(now)), now, 'task ' ..
-    id) end
+  if r.run and r.step then tell_run(r.run, r.step, outcome_of_task(id, r.step, state, value or '', now), now,
+    'task ' .. id) end
   local waiters = r.waiters
   if not waiters then return end
   for client in string.gmatch(waiters, '%S+') do

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from typing import Any
@@ -84,11 +84,11 @@ class StepStart:
             if not variable.name.startswith("streammesh_"):
                 variable.set(value)
 
-    def record(self, result: Any, error: str | None, at: str) -> dict[str, Any]:
-        """The record of its outcome, at the time ``at`` where that is known."""
+    def record(self, result: Any, error: str | None, at: str, about: Mapping[str, Any]) -> dict[str, Any]:
+        """The record of its outcome, at the time ``at`` where that is known; ``about`` tells more of an error."""
         record: dict[str, Any] = {"what": "step", "path": self.path, "name": self.name, **self.given}
         if error is not None:
-            record["error"] = error
+            record |= {"error": error, **about}
         else:
             record["result"] = result
         record["after"] = self.after

@@ -451,16 +451,6 @@ class Execution:
         if self._settled <= self.consumed and not theirs:
             add(self.effects, Effect(verb, path, args))
 
-    async def hold(self, name: str, why: str) -> None:
-        """Wait for an operator, who answers the command by hand; the run is stuck meanwhile, and says ``why``."""
-        path = self.path(name)
-        self.command("hold", name, {"error": why}, Effect("wait", path, ("operator",)), path)
-        self.holds[path] = why
-        try:
-            await self.outcome(path)
-        finally:
-            del self.holds[path]
-
     def local(
         self,
         path: str,
@@ -490,9 +480,11 @@ class Execution:
         call = detached(function, args, kwargs, owners, f"{self.seed} {self.generation} {path}", tables=self._tables)
         self.starts.append(StepStart(path, name, *call, self.consumed, retries, once, given))
 
-    def step_done(self, start: StepStart, result: Any = None, error: str | None = None, at: str = "") -> None:
+    def step_done(
+        self, start: StepStart, result: Any = None, error: str | None = None, at: str = "", **about: Any
+    ) -> None:
         """The outcome of a local step, for the next commit."""
-        self.records.append(start.record(result, error, at))
+        self.records.append(start.record(result, error, at, about))
 
     async def signal(self, name: str) -> Any:
         """The next signal of that name: one that came before, or the next to come."""

@@ -75,9 +75,9 @@ def error_of(record: Mapping[str, Any]) -> BaseException:
             return NoBids(said, id=record["of"])
         case "failed":
             # Of a task: its handler rejected it, and the text is a reason of its own. Else see `with_type`.
-            return StepFailed(said, path=record["of"])
+            return StepFailed(said, path=record["of"], **_about(record))
         case _:
-            return StepFailed(said, path=record["of"], error_type=error_type_of(said))
+            return StepFailed(said, path=record["of"], error_type=error_type_of(said), **_about(record))
 
 
 async def with_type(outcome: Awaitable[Any]) -> Any:
@@ -95,7 +95,12 @@ def error_of_step(record: Mapping[str, Any]) -> BaseException | None:
         return StepInDoubt(record["error"])
     if "error" not in record:
         return None
-    return StepFailed(record["error"], path=record["path"], error_type=error_type_of(record["error"]))
+    return StepFailed(record["error"], path=record["path"], error_type=error_type_of(record["error"]), **_about(record))
+
+
+def _about(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Earlier records do not say it."""
+    return {name: record[name] for name in ("attempts", "detail") if name in record}
 
 
 def read_record(text: str) -> dict[str, Any]:
