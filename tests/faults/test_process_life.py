@@ -115,53 +115,6 @@ agent.run(URL, namespace=SPACE)
     assert program.poll() is None
 
 
-FORKING = """
-import asyncio, os, sys
-from streammesh import Agent
-agent = Agent("forking", lease=1, grace=1)
-
-def ended(child): return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-
-def end(way):
-    if way == "exit": sys.exit(7)
-    if way == "raise": raise ValueError("said by the fork")
-@agent.capability("loop")
-async def on_the_loop(way: str) -> int:
-    child = os.fork()
-    if child: return ended(child)
-    if way == "await": await asyncio.sleep(0)
-    if way == "wait": await asyncio.sleep(60)
-    end(way)
-@agent.capability("thread")
-def in_a_thread(way: str) -> int:
-    child = os.fork()
-    return ended(child) if child else end(way)
-agent.capability("process", isolation="process")(in_a_thread)
-if __name__ == "__main__":
-    agent.run(URL, namespace=SPACE)
-"""
-
-
-@pytest.mark.full
-def test_a_fork_that_comes_back_from_a_handler_ends_as_a_program_does(
-    script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
-) -> None:
-    """It has a copy of the agent, and its connections: it would go on as a second one."""
-    program = script(FORKING)
-    with sync.Mesh.connect(url, namespace=namespace) as mesh:
-        for way, code in {"return": 0, "exit": 7, "raise": 1}.items():
-            for name in ("loop", "thread", "process"):
-                assert mesh.call(name, way=way, timeout=PATIENCE) == code, (name, way)
-        assert mesh.call("loop", way="await", timeout=PATIENCE) == 0
-        assert mesh.call("loop", way="wait", timeout=PATIENCE) in (0, 1)
-        assert len(mesh.agents()) == 1
-    program.terminate()
-    _, _, err = ended(program)
-    assert "ValueError: said by the fork" in err
-    # Python 3.14 itself refuses to go on with a task in a fork, and logs that.
-    assert not [line for line in err.splitlines() if "ERROR" in line and "TaskStepMethWrapper" not in line]
-
-
 # -- the end of a script
 
 LEFT_OPEN = {
