@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack
 
 import tenacity
 
-from streammesh.agent.declared_schedule import DeclaredSchedule, interval
+from streammesh.agent.declared_schedule import DeclaredSchedule, check_terms, interval
 from streammesh.agent.declared_topic import DeclaredTopic
 from streammesh.agent.process import AgentProcess, check_start
 from streammesh.client.mesh import Mesh
@@ -365,7 +365,6 @@ class Agent:
         declared is shown as stale, and stays until somebody removes it. Raises ConfigError, and InvalidSchedule at the
         start.
         """
-        check_decorator("cron", expression)
         return self._scheduled("cron", name, {"cron": expression, "tz": tz, **options})
 
     def every(
@@ -384,6 +383,8 @@ class Agent:
     def _scheduled(
         self, decorator: str, name: str | None, options: Mapping[str, Any]
     ) -> Callable[[_Function], _Function]:
+        check_terms(decorator, options)
+
         def declared(function: _Function) -> _Function:
             one = DeclaredSchedule.make(function, name, decorator, options)
             if one.name in self.schedules:

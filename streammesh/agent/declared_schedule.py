@@ -9,13 +9,20 @@ from typing import Any
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, PayloadError
+from streammesh.functions.declaration_checks import check_decorator
 from streammesh.functions.declared import Declaration, declared_below
 from streammesh.scheduling.schedules import ScheduleTerms
 from streammesh.wire import codec
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import known_only
 
-__all__ = ["DeclaredSchedule", "interval"]
+__all__ = ["DeclaredSchedule", "check_terms", "interval"]
+
+
+def check_terms(decorator: str, options: Mapping[str, Any]) -> None:
+    """Raises ConfigError for an unknown option, and for ``@agent.cron`` without its expression."""
+    check_decorator(decorator, options.get("cron"))
+    known_only(options, ScheduleTerms.__annotations__, f"@agent.{decorator}")
 
 
 def interval(days: float, hours: float, minutes: float, seconds: float) -> timedelta:
@@ -36,8 +43,7 @@ class DeclaredSchedule:
 
     @staticmethod
     def make(function: Any, name: str | None, decorator: str, options: Mapping[str, Any]) -> DeclaredSchedule:
-        """Raises ConfigError for a function that was not declared before, and for unknown options."""
-        known_only(options, ScheduleTerms.__annotations__, f"@agent.{decorator}")
+        """Raises ConfigError for a function that was not declared before."""
         target = declared_below(function, decorator)
         try:
             fields = codec.encode(codec.fields_of(options.get("input") or {}), what="input")

@@ -68,10 +68,11 @@ local function task(f, entry, wide)
     return
   end
   redis.call('HDEL', key, 'to', 'chosen')
-  local deaths = (finite(r.deaths) or 0) + 1
-  if r.state == 'running' then redis.call('HSET', key, 'deaths', text(deaths)) end
-  if r.state == 'running' and doomed(deaths, tonumber(ARGV[4]), r.started_at, silence(TAG .. 'inbox:' .. agent, entry),
-    now) then
+  local deaths, doomed
+  if r.state == 'running' then
+    deaths, doomed = count_death(id, tonumber(ARGV[4]), silence(TAG .. 'inbox:' .. agent, entry), now)
+  end
+  if doomed then
     bury_task(id, r, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
     -- As in task_claim: its own outcome must not look as if it had been recorded.
     redis.call('HDEL', key, 'agent')

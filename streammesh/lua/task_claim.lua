@@ -229,16 +229,10 @@ local function take(s, entry, flat, dead)
     return drop(s, entry)
   end
   if state == 'running' then
-    -- After two deaths, or one in a batch, it is tried alone: had its turn not come, another task is to blame.
-    local tried = deaths > 0 and redis.call('HGET', key, 'tried')
-    local outlived = tried == r[3] .. '+'
-    local blamed = not tried or tried == r[3] or outlived
-    if blamed then deaths = deaths + 1 end
-    redis.call('HSET', key, 'deaths', deaths)
+    local doomed
+    deaths, doomed = count_death(id, poison, silent, now)
     event('task.reclaimed', 'task', id, 'capability', capability, 'agent', dead, 'deaths', deaths, 'at', at)
-    -- It has to be alone twice: agents may die for another reason.
-    local began = not (outlived or tried and deaths <= poison) and past[5]
-    if blamed and doomed(deaths, poison, began or '', silent, now) then
+    if doomed then
       told.payload, told.attempt, told.agent, told.slots = f.payload, r[3], dead, past[6]
       bury_task(id, told, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
       -- Without an owner: were the last one to come back, its own outcome must not look as if it had been recorded.

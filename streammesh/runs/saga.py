@@ -7,11 +7,13 @@ import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from types import FunctionType
+from functools import partial
+from types import FunctionType, ModuleType
 from typing import Any, cast
 
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.argument_copies import snapshot
+from streammesh.functions.declaration_checks import is_async
 from streammesh.functions.declared import Callee, given
 from streammesh.functions.generator_context import generator_context
 from streammesh.runs.engine.asyncio_tasks import RunTask
@@ -37,7 +39,8 @@ class Saga:
     """The undos that run if an exception leaves the block of `Run.saga`: the last first.
 
     ``call`` runs a task of a capability, and ``verb`` is the function that names its options; ``step`` runs a function.
-    ``mark`` is that of the execution. ``hold``, if given, waits for an operator to repair an undo that failed.
+    ``mark`` and ``outlives`` are those of the execution. ``hold``, if given, waits for an operator to repair an undo
+    that failed.
     """
 
     def __init__(
@@ -46,12 +49,14 @@ class Saga:
         verb: Callable[..., Any],
         step: Callable[..., Awaitable[Any]],
         mark: Callable[[str], bool],
+        outlives: Callable[[Any, Any], bool],
         hold: Callable[[BaseException], Awaitable[None]] | None = None,
     ) -> None:
         self._call = call
         self._verb = verb
         self._step = step
         self._mark = mark
+        self._outlives = outlives
         self._hold = hold
         self._undo: list[Callable[[], Any]] = []
         #: The task that owns the block.
@@ -83,9 +88,10 @@ class Saga:
         another function.
 
         ``saga.undo("refund", payment=p)`` and ``saga.undo(refund, payment=p)`` run a task of ``refund``, as `Run.call`
-        does. ``saga.undo(give_back, 5)`` runs a plain ``def`` of a module, which is given data, as a step. These get
-        their arguments as they are now. Any other function belongs to the workflow: it is called, and what it returns
-        is awaited. Raises ConfigError or InvalidPayload at once where that could not work.
+        does. ``saga.undo(give_back, 5)`` runs a function of a module, or a method of an object that outlives the run,
+        as a step, where it is given data. These get their arguments as they are now. Any other function, such as a
+        lambda, belongs to the workflow: it is called, also in each replay, and what it returns is awaited. Raises
+        ConfigError or InvalidPayload at once where that could not work.
 
         Where another task finishes a step after the block has failed, its undo runs at once. Raises ConfigError when
         the block has ended well: then nothing is undone any more.
@@ -114,7 +120,7 @@ class Saga:
                 "got "
                 f'a {type(later).__name__}. Write saga.undo("refund", payment=p), or saga.undo(give_back, 5)'
             )
-        if _is_step(later, (*args, *kwargs.values())):
+        if _is_step(later, (*args, *kwargs.values()), self._outlives):
             self._store(_as_now(self._mark, self._step, later, args, kwargs))
             return
         self._store(lambda: later(*args, **kwargs))
@@ -193,16 +199,17 @@ async def open_saga(
         finally:
             del execution.holds[path]
 
-    async def as_step(function: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+    async def as_step(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         # Runs from before have called it in the workflow's own code.
-        if execution.mark("undo-as-step"):
-            await step(function, *args, **kwargs)
-        else:
-            function(*args, **kwargs)
+        plain = _is_plain(function)
+        if execution.mark("undo-as-step" if plain else "undo-of-a-module-as-step"):
+            await step(function if plain else _without_result(function), *args, **kwargs)
+        elif inspect.isawaitable(done := function(*args, **kwargs)):
+            await done
 
     # It came while another saga was undone.
     await execution.take_cancellation()
-    saga = Saga(call, verb, as_step, execution.mark, hold if stuck else None)
+    saga = Saga(call, verb, as_step, execution.mark, execution.outlives, hold if stuck else None)
     execution.sagas.append(saga)
     try:
         yield saga
@@ -267,12 +274,43 @@ def _as_now(
     return undo
 
 
-def _is_step(function: Any, given: tuple[Any, ...]) -> bool:
+def _is_step(function: Any, given: tuple[Any, ...], outlives: Callable[[Any, Any], bool]) -> bool:
     """Whether a function cannot ask anything of the run: what it does would be done anew by each replay."""
-    if type(function) is not FunctionType or "<" in function.__qualname__ or "." in function.__qualname__:
+    while isinstance(function, partial):
+        function, given = function.func, (*given, *function.args, *function.keywords.values())
+    owner = getattr(function, "__self__", function)
+    if isinstance(owner, FunctionType | type):
+        lasts = "<" not in owner.__qualname__
+    else:
+        lasts = isinstance(owner, ModuleType) or outlives(function, owner)
+    if not lasts or type(owner).__module__.startswith("streammesh.runs"):
         return False
     try:
         codec.encode(given)
     except PayloadError:
         return False
-    return not inspect.iscoroutinefunction(function)
+    return True
+
+
+def _is_plain(function: Any) -> bool:
+    """Whether it is a plain ``def`` at the top of a module."""
+    return type(function) is FunctionType and "." not in function.__qualname__ and not is_async(function)
+
+
+def _without_result(function: Callable[..., Any]) -> Callable[..., Any]:
+    """``function`` as a step whose result nobody needs: that of a client's method is often no JSON."""
+
+    async def awaited(*args: Any, **kwargs: Any):  # type: ignore[no-untyped-def]
+        await function(*args, **kwargs)
+
+    def called(*args: Any, **kwargs: Any):  # type: ignore[no-untyped-def]
+        result = function(*args, **kwargs)
+        return _nothing(result) if inspect.isawaitable(result) else None
+
+    step = awaited if is_async(function) else called
+    step.__name__ = getattr(getattr(function, "func", function), "__name__", "undo")
+    return step
+
+
+async def _nothing(result: Awaitable[Any]) -> None:
+    await result

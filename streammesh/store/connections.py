@@ -114,6 +114,13 @@ class _Plain(_Resolved, aconn.Connection):
 class _Encrypted(_Resolved, aconn.SSLConnection):
     """To ``rediss://``."""
 
+    async def disconnect(self, nowait: bool = False, *args: Any, **more: Any) -> None:
+        writer = self._writer
+        await super().disconnect(nowait, *args, **more)
+        if nowait and writer is not None:
+            # Else the socket stays open until the server has answered the end of TLS, which a lost one never does.
+            writer.transport.abort()
+
 
 class _Sockets:
     """Connections by URL: ``redis://``, ``rediss://``, ``unix://``; to several servers ``redis+sentinel://`` and

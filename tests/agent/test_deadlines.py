@@ -28,6 +28,7 @@ async def test_a_task_expires_though_the_servers_clock_seems_to_be_behind(mesh: 
         await asyncio.Event().wait()
 
     serving = asyncio.create_task(agent.serve(mesh))
+    await eventually(lambda: agent.serving)
     task = await mesh.enqueue("ponder", {}, deadline=0.5)
     with pytest.raises(TaskExpired, match="while it ran"):
         await task.result(timeout=10)

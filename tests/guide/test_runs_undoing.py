@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -469,16 +470,47 @@ def give_back(amount: int, place: str) -> None:
         file.write(f"{amount}\n")
 
 
-async def test_a_function_of_a_module_is_undone_as_a_step(mesh: Mesh, serve: Serve, tmp_path: Path) -> None:
+class Bank:
+    def give_back(self, amount: int, place: str) -> object:
+        give_back(amount, place)
+        return self
+
+    @classmethod
+    def by_class(cls, amount: int, place: str) -> None:
+        give_back(amount, place)
+
+
+async def awaited(amount: int, place: str) -> None:
+    give_back(amount, place)
+
+
+BANK = Bank()
+
+
+@pytest.mark.parametrize(
+    ("undo", "name"),
+    [
+        (lambda: give_back, "give_back"),
+        (lambda: BANK.give_back, "give_back"),
+        (lambda: Bank.by_class, "by_class"),
+        (lambda: partial(give_back), "give_back"),
+        (lambda: awaited, "awaited"),
+    ],
+)
+async def test_a_function_of_a_module_is_undone_as_a_step(
+    mesh: Mesh, serve: Serve, tmp_path: Path, undo: Any, name: str
+) -> None:
     """In the workflow's own code it would be done again by each replay."""
     agent, place = Agent("shop"), tmp_path / "given back"
 
     @agent.workflow("book")
     async def book(run: Run) -> None:
+        booked = ["room"]
         async with run.saga() as saga:
             # The run is parked meanwhile, and replayed.
-            saga.undo(run.sleep, 1)
-            saga.undo(give_back, 5, place=str(place))
+            saga.undo(lambda: run.sleep(1 - len(booked)))
+            saga.undo(booked.clear)
+            saga.undo(undo(), 5, place=str(place))
             raise OSError("sold out")
 
     await serve(agent)
@@ -486,4 +518,4 @@ async def test_a_function_of_a_module_is_undone_as_a_step(mesh: Mesh, serve: Ser
     with pytest.raises(RunFailed, match="sold out"):
         await run.result(20)
     assert place.read_text() == "5\n"
-    assert [one["name"] for one in await run.history() if one["what"] == "step"] == ["give_back"]
+    assert [one["name"] for one in await run.history() if one["what"] in ("step", "timer")] == [name, "timer"]

@@ -130,6 +130,15 @@ def test_work_that_kills_its_agents_is_buried(sale: Sale) -> None:
     assert (sale.state(), sale.shard.record("a/work")["reason"]) == ("failed", "poison")
 
 
+@pytest.mark.parametrize("tried", ["0", "3"])
+def test_work_is_not_buried_before_it_was_alone_twice(sale: Sale, tried: str) -> None:
+    """It waited for its turn, or had it for the first time: another task may kill these agents."""
+    sale.working()
+    sale.shard.redis.hset(sale.shard.key("task:a/work"), mapping={"deaths": "2", "attempt": "3", "tried": tried})
+    sale.shard.drain("b1.1", "x")
+    assert sale.shard.state("a/work") == "delayed"
+
+
 def test_a_winner_whose_capability_nobody_else_offers(sale: Sale) -> None:
     sale.working()
     assert sale.shard.drain("b1.1") == ("ok", 0, 1)

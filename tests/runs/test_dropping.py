@@ -11,6 +11,7 @@ import weakref
 from collections.abc import AsyncGenerator, Generator
 from typing import Any
 
+import anyio
 import pytest
 
 from streammesh.runs.engine import coroutine_drop
@@ -192,3 +193,18 @@ def test_a_parked_run_holds_no_signal_that_it_did_not_read() -> None:
     assert [name for name, _ in execution.signals.unread()] == ["other"]
     execution.close()
     assert [*execution.signals.unread()] == []
+
+
+def test_a_run_that_is_parked_in_a_scope_of_anyio_is_freed() -> None:
+    held = []
+
+    async def scoped(run: Run) -> None:
+        local = Local()
+        held.append(weakref.ref(local))
+        with anyio.move_on_after(86_400):
+            async with anyio.create_task_group() as group:
+                group.start_soon(run.signal, "never")
+
+    execute(scoped, [{"what": "start", "workflow": "scoped", "version": 1, "input": {}}]).close()
+    collect_what_others_left()
+    assert held[0]() is None

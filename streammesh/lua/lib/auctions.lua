@@ -283,8 +283,11 @@ local function move_work(work, r, agent, now)
   local a = id and fields(soft('HGETALL', TAG .. 'auction:' .. id) or {}) or {}
   if a.state ~= 'working' or a.winner ~= agent then return false end
   local key = TAG .. 'task:' .. work
-  local deaths = r.state == 'running' and redis.call('HINCRBY', key, 'deaths', 1) or 0
-  if doomed(deaths, 3, r.started_at, silence(TAG .. 'inbox:' .. agent, r.entry), now) then
+  local deaths, doomed
+  if r.state == 'running' then
+    deaths, doomed = count_death(work, 3, silence(TAG .. 'inbox:' .. agent, r.entry), now)
+  end
+  if doomed then
     bury_task(work, r, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
     return true
   end

@@ -1,11 +1,22 @@
 -- The life of a task after it was enqueued.
 -- Uses streams, dead_letters, list_updates, replies, deadlines, progress_watchers, limits, statistics
 
--- Whether a task is given up that has lost its agent `deaths` times: from `most` on where it died within a second of
--- beginning it, and at twice as many in any case. One that takes long is often merely there when agents are killed.
--- `idle`: ms since it was last renewed.
-local function doomed(deaths, most, started_at, idle, now)
-  return deaths >= 2 * most or deaths >= most and (started_at or '') >= iso(now - idle - 1000)
+-- Counts the death of the agent that ran the task `id`. Returns how often that happened, and whether it is given up:
+-- from `most` deaths on where the agent died within a second of beginning it, and at twice as many in any case. One
+-- that takes long is often merely there when agents are killed. `idle`: ms since it was last renewed.
+local function count_death(id, most, idle, now)
+  local key = TAG .. 'task:' .. id
+  local r = redis.call('HMGET', key, 'deaths', 'tried', 'attempt', 'started_at')
+  local deaths, attempt = finite(r[1]) or 0, r[3] or ''
+  -- After two deaths, or one in a batch, it is tried alone: had its turn not come, another task is to blame.
+  local tried = deaths > 0 and r[2]
+  local outlived = tried == attempt .. '+'
+  local blamed = not tried or tried == attempt or outlived
+  if blamed then deaths = deaths + 1 end
+  redis.call('HSET', key, 'deaths', text(deaths))
+  -- It has to be alone twice: agents may die for another reason.
+  local at_once = not (outlived or tried and deaths <= most) and (r[4] or '') >= iso(now - idle - 1000)
+  return deaths, blamed and (deaths >= 2 * most or deaths >= most and at_once)
 end
 
 -- The stream in which the task with the record `r` has its entry.

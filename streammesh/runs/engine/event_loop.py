@@ -411,6 +411,10 @@ class RunLoop(asyncio.AbstractEventLoop):
 
     def _let_go(self) -> None:
         tasks = self.unfinished()
+        # A task in a scope of anyio stands in a table of that library until it leaves the scope, which these never do.
+        states = getattr(sys.modules.get("anyio._backends._asyncio"), "_task_states", None)
+        for task in tasks if states else ():
+            cast(Any, states).pop(task, None)
         if not drop(tasks, self.generators.all()):
             self._unwind()
         self._tasks = []

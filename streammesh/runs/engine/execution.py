@@ -451,6 +451,10 @@ class Execution:
         if self._settled <= self.consumed and not theirs:
             add(self.effects, Effect(verb, path, args))
 
+    def outlives(self, function: Any, value: object) -> bool:
+        """Whether ``value``, which belongs to ``function``, is there for other runs, too."""
+        return Owners(self._root, self.loop, function).outlives(value)
+
     def local(
         self,
         path: str,
