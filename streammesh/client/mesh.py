@@ -304,11 +304,11 @@ class Mesh(Services):
 
         If a run with this ``id`` exists already, the handle is on that run, provided that it has this workflow, version
         and input: else PayloadConflict is raised. With ``on_conflict="fail"`` an existing run is a RunConflict in any
-        case, with "replace" it is ended and started anew, with "again" started anew only if it has ended: so there is
-        one run at a time. ``signals`` are (name, payload) that wait for the run from its start; a run that exists gets
-        them too, once for each call. ``delay`` (seconds) or ``at`` let it begin later; at its ``deadline`` (seconds
-        from now, or a datetime) it is cancelled; ``headers`` are texts by which `runs` finds it again; ``retention`` is
-        seconds that it is kept after its end. Atomic.
+        case, with "replace" it is ended (not an open one of another workflow) and started anew, with "again" started
+        anew only if it has ended: so there is one run at a time. ``signals`` are (name, payload) that wait for the run
+        from its start; a run that exists gets them too, once for each call. ``delay`` (seconds) or ``at`` let it begin
+        later; at its ``deadline`` (seconds from now, or a datetime) it is cancelled; ``headers`` are texts by which
+        `runs` finds it again; ``retention`` is seconds that it is kept after its end. Atomic.
         """
         if isinstance(workflow, str):
             return await self._start(workflow, *args, **fields)

@@ -12,10 +12,11 @@ from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, message_of
 
-__all__ = ["by_pydantic", "is_pydantic", "lapsing_check", "schema_by_pydantic"]
+__all__ = ["by_pydantic", "has_serializer", "is_pydantic", "lapsing_check", "schema_by_pydantic"]
 
 #: How such checks look in the text of a core schema.
 _LAPSING = {"'now_op': 'future'": "FutureDatetime or FutureDate", "PathType.validate_new": "NewPath"}
+_SERIALIZERS = ("PlainSerializer", "WrapSerializer", "EncodedStr")
 
 
 def is_pydantic(kind: Any) -> bool:
@@ -61,6 +62,11 @@ def schema_by_pydantic(annotation: Any) -> dict[str, Any]:
     with suppress(Exception):
         return TypeAdapter(annotation).json_schema()
     return {}
+
+
+def has_serializer(annotation: Any) -> bool:
+    """Whether it is an Annotated that says how its value is written, which only a model around it heeds."""
+    return any(type(one).__name__ in _SERIALIZERS for one in getattr(annotation, "__metadata__", ()))
 
 
 def lapsing_check(annotation: Any) -> str:

@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary
 from streammesh.errors import ConfigError, InvalidPayload, PayloadError
 from streammesh.functions.annotations import name_of, resolved, with_self
 from streammesh.functions.declaration_checks import signature_of
+from streammesh.functions.pydantic_builder import has_serializer
 from streammesh.functions.value_builders import Shape, shape_of
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
@@ -137,9 +138,10 @@ class Arguments:
     def check_classes(self, fields: Mapping[str, Any], who: str) -> None:
         """Raise InvalidPayload where a field would arrive as an object of another class, without its own fields."""
         for name, shape in self.shapes:
-            if holds_classes(value := fields.get(name)):
+            value, own_form = fields.get(name), any(map(has_serializer, shape.pydantic))
+            if own_form or holds_classes(value):
                 try:
-                    said = as_another(value, shape.build(codec.decode(codec.encode(value))))
+                    said = as_another(value, shape.build(codec.decode(codec.encode(value))), own_form)
                 except (Misfit, PayloadError):
                     # Who sends it, or gets it, tells what does not fit.
                     continue
@@ -227,11 +229,15 @@ def written(function: Callable[..., Any], result: Any, what: str = "result", *, 
     the check is ``strict``. Else the work is done, callers by name get it whole, and the log says so.
     """
     body = codec.encode(_as_declared(function, result), what=what)
-    if holds_classes(result):
+    classes = holds_classes(result)
+    if classes or (strict and not _bare(function)):
         with suppress(Misfit, Unbuildable):
             # Who sent the task or run is told of a misfit.
             shape = returned(function)
-            if shape is not None and (said := as_another(result, shape.build(codec.decode(body)))):
+            own_form = shape is not None and any(map(has_serializer, shape.pydantic))
+            if shape is None or not (own_form or classes):
+                return body
+            if said := as_another(result, shape.build(codec.decode(body)), own_form):
                 if strict:
                     raise InvalidPayload(f"the {what} cannot be built again: {said}")
                 _tell_once(

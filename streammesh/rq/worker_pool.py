@@ -16,7 +16,7 @@ import secrets
 import subprocess
 from collections.abc import Callable
 from hmac import compare_digest
-from typing import IO, Any, cast
+from typing import Any
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import RqJobFailed, WorkerDied
@@ -135,8 +135,7 @@ class RqWorkers:
         for worker in [worker for worker in self._workers if worker.poll() is not None]:
             _log.warning("agent=%s a worker of RQ ended with exit code %s; it is replaced", self._me, worker.returncode)
             self._ended, self._code = self._ended + 1, worker.returncode
-            with contextlib.suppress(BrokenPipeError):
-                cast(IO[bytes], worker.stdin).close()
+            _close_pipe(worker)
             # In a thread, because it may have to wait for them.
             asyncio.get_running_loop().run_in_executor(None, end_marked, self._workers.pop(worker))
         while len(self._workers) < min(self._running, self._limit):
@@ -167,6 +166,12 @@ class RqWorkers:
                 worker.wait(timeout=5)
         for worker, mark in self._workers.items():
             end_marked(mark)
-            if worker.stdin:
-                worker.stdin.close()
+            _close_pipe(worker)
             worker.wait()
+
+
+def _close_pipe(worker: subprocess.Popen[bytes]) -> None:
+    """Also where the worker has ended before it read its first line."""
+    if worker.stdin:
+        with contextlib.suppress(BrokenPipeError):
+            worker.stdin.close()

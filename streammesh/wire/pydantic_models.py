@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import islice, repeat
 from math import isfinite
 from typing import Any
 
@@ -88,9 +88,10 @@ def way_to_write(value: Any) -> Mapping[str, bool]:
     raise TypeError(lost)
 
 
-def as_another(value: Any, again: Any) -> str:
+def as_another(value: Any, again: Any, values: bool = False) -> str:
     """How ``again``, which was built from the JSON of ``value``, is of another class, in words; '' where it is not.
-    JSON does not say which of two classes with the same fields it was, or which subclass."""
+    JSON does not say which of two classes with the same fields it was, or which subclass. With ``values`` also how
+    it is another value of the same class."""
     kind, other = type(value), type(again)
     fields = fields_of(kind)
     if fields is not None:
@@ -99,15 +100,20 @@ def as_another(value: Any, again: Any) -> str:
             return ""
         if other is kind:
             pairs = ((getattr(value, name, None), getattr(again, name, None)) for name in fields)
-            return next((said for one, new in pairs if (said := as_another(one, new))), "")
+            return next((said for one, new in pairs if (said := as_another(one, new, values))), "")
         return (
             f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give each "
             "class of a union a field that no other has, such as kind: Literal[…]"
         )
     if isinstance(value, dict) and isinstance(again, dict) and len(value) == len(again):
-        return next(filter(None, map(as_another, value.values(), again.values())), "")
+        return next(filter(None, map(as_another, value.values(), again.values(), repeat(values))), "")
     if isinstance(value, ARRAYS) and isinstance(again, ARRAYS):
-        return next(filter(None, map(as_another, value, again)), "")
+        return next(filter(None, map(as_another, value, again, repeat(values))), "")
+    if values and kind is other and not same(value, again):
+        return (
+            f"a {kind.__name__} would arrive changed: the serializer of an Annotated is used in a pydantic model "
+            "alone; put the field into one"
+        )
     return ""
 
 

@@ -14,12 +14,12 @@ from email.message import Message
 from enum import Enum
 from errno import ENOENT
 from functools import lru_cache, partial
-from typing import Any, Literal, Protocol, Self
+from typing import Annotated, Any, Literal, Protocol, Self
 from urllib.error import HTTPError
 
 import pytest
 import typing_extensions
-from pydantic import BaseModel
+from pydantic import BaseModel, BeforeValidator, PlainSerializer
 
 from streammesh import Agent, Ballot, Load, Mesh, Reject, Run, Work, injected
 from streammesh.errors import (
@@ -133,6 +133,35 @@ async def test_an_object_that_would_arrive_as_another_is_refused(mesh: Mesh, cap
         assert await mesh.call("make", timeout=10) == {"name": "c", "radius": 2.5}
         assert await (await mesh.start("build")).result(10) == [{"name": "c", "radius": 2.5}]
         assert caplog.text.count("returns another class than it declares: a Circle would arrive as Shape") == 2
+
+
+German = Annotated[
+    Decimal,
+    BeforeValidator(lambda text: str(text).replace(".", "").replace(",", ".")),
+    PlainSerializer(lambda amount: str(amount).replace(".", ",")),
+]
+
+
+async def test_a_value_that_its_own_serializer_has_to_write_is_refused(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.capability("pay")
+    async def pay(amounts: list[German]) -> str:
+        return str(sum(amounts))
+
+    def price() -> German:
+        return Decimal("12.50")
+
+    @agent.workflow("ask")
+    async def ask(run: Run) -> None:
+        await run.step(price)
+
+    async with working(mesh, agent):
+        assert await mesh.call("pay", amounts=["12,50"], timeout=10) == "12.50"
+        with pytest.raises(InvalidPayload, match="a Decimal would arrive changed"):
+            await mesh.call(pay, [Decimal("12.50")])
+        with pytest.raises(RunFailed, match="a Decimal would arrive changed"):
+            await (await mesh.start("ask")).result(10)
 
 
 async def test_such_an_object_is_refused_among_many_and_in_the_next_input(mesh: Mesh) -> None:

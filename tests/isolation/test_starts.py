@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from streammesh import Agent, Mesh
+from streammesh import Agent, Mesh, Work
 from streammesh.errors import TaskDead
 from streammesh.rq import worker_pool
 from streammesh.testing.until_idle import working
@@ -63,3 +64,17 @@ async def test_a_task_fails_where_no_worker_of_rq_starts(mesh: Mesh, monkeypatch
     async with working(mesh, agent):
         with pytest.raises(TaskDead, match="end before they begin a job, the last one with exit code 3"):
             await mesh.call("rq", timeout=30)
+
+
+async def test_the_timeout_bounds_the_code_around_a_handler_in_another_process(mesh: Mesh) -> None:
+    agent = Agent("mailer")
+    agent.capability("where", isolation="process", timeout=0.05)(where)
+
+    @agent.around
+    async def pooled(work: Work) -> AsyncIterator[None]:
+        await asyncio.Event().wait()
+        yield
+
+    async with working(mesh, agent):
+        with pytest.raises(TaskDead, match="took longer than"):
+            await mesh.call("where", timeout=30)

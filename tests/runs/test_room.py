@@ -15,6 +15,7 @@ from streammesh import Agent, Mesh, Run
 from streammesh.agent.processing import journal_memory_budget
 from streammesh.agent.processing.journal_memory_budget import JournalMemory
 from tests.support.eventually import eventually
+from tests.support.serving import serving
 
 pytestmark = pytest.mark.anyio
 MB = 1_000_000
@@ -75,6 +76,34 @@ async def test_who_waits_for_whom_it_keeps_out_is_let_go_on(monkeypatch: pytest.
     await space.enter(10)
     await asyncio.wait_for(space.enter(10), 5)
     assert space.taken == 20
+
+
+async def test_who_stays_for_long_keeps_others_out_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal_memory_budget, "PATIENCE", 0.02)
+    space = JournalMemory(10)
+    await space.enter(10)
+    await space.enter(1)
+    space.leave(1)
+    monkeypatch.setattr(journal_memory_budget, "PATIENCE", 600)
+    await asyncio.wait_for(space.enter(10), 5)
+
+
+async def test_runs_with_large_results_do_not_wait_for_each_other(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal_memory_budget, "PATIENCE", 600)
+    monkeypatch.setattr("streammesh.agent.processing.run_executor.ROOM", MB // 4)
+    agent = Agent("crawler")
+
+    @agent.capability("fetch")
+    async def fetch() -> str:
+        await asyncio.sleep(0.01)
+        return "x" * 100_000
+
+    @agent.workflow("crawl")
+    async def crawl(run: Run) -> int:
+        return sum([len(await run.call("fetch")) for _ in range(8)])
+
+    async with serving(mesh, agent):
+        assert await mesh.results([await mesh.start("crawl") for _ in range(3)], timeout=30) == [800_000] * 3
 
 
 async def test_long_journals_are_held_one_after_the_other(

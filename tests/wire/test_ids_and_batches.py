@@ -37,6 +37,7 @@ async def test_an_id_is_of_one_workflow_and_input(mesh: Mesh) -> None:
     for start in (
         lambda: mesh.start("publish", book="Z", edition=1, id="u4"),
         lambda: mesh.start("print", book="Q", edition=1, id="u4"),
+        lambda: mesh.start("print", id="u4", on_conflict="replace"),
         lambda: mesh.start("publish", book="Z", id="u4", signals=[("go", 1)]),
     ):
         with pytest.raises(PayloadConflict, match="run u4 is there already"):

@@ -250,10 +250,14 @@ class Attempt:
             if handler.timeout is not None:
                 timers.append(self._shared.loop.call_later(handler.timeout, self._slots.stop, claim, "timeout"))
 
-        if not handler.apart:
-            begun()
+        def call() -> Awaitable[bytes]:
+            if handler.apart and handler.timeout is not None:
+                # The time for the code around it is over, and the start of a process is not the task's time.
+                timers.pop().cancel()
+            return self._call(handler, arguments, given, begun)
+
+        begun()
         try:
-            call = partial(self._call, handler, arguments, given, begun)
             if self._shared.around:
                 trace = claim.lineage.traceparent if claim.lineage else ""
                 work = Work("task", claim.capability, claim.id, claim.attempt, trace)

@@ -9,8 +9,8 @@ __all__ = [
 ]
 
 
-#: Seconds after which the first in line enters though there is no room, if nobody has left: those inside may wait for
-#: it.
+#: Seconds without anybody leaving after which those inside count no more: they may wait for the first in line, or for a
+#: step that takes hours.
 PATIENCE = 5.0
 
 
@@ -22,22 +22,23 @@ class JournalMemory:
         #: Held by the first in line.
         self._door = asyncio.Lock()
         self._left = asyncio.Event()
-        #: Bytes that are in use.
-        self.taken = 0
+        #: Bytes that are in use, and those of them that count no more.
+        self.taken = self._lasting = 0
 
     async def enter(self, weight: int) -> None:
         """Wait for room for ``weight`` bytes, and take it; a cancelled call has taken none."""
         async with self._door:
-            while self.taken and self.taken + weight > self.size:
+            while (counted := self.taken - self._lasting) and counted + weight > self.size:
                 self._left.clear()
                 try:
                     async with asyncio.timeout(PATIENCE):
                         await self._left.wait()
                 except TimeoutError:
-                    break
+                    self._lasting = self.taken
             self.taken += weight
 
     def leave(self, weight: int) -> None:
         """Give back the room."""
         self.taken -= weight
+        self._lasting = min(self._lasting, self.taken)
         self._left.set()

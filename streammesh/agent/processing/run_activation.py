@@ -300,11 +300,12 @@ class RunActivation:
             if self._nudges:
                 await self._take_nudges()
             peek = self._missed()
-            if peek and self._coming > SHORT:
-                # Hundreds of runs may get large results at once.
+            if peek and self._coming > SHORT and not self._held.length:
+                # Hundreds of runs may get large results at once. Nobody waits for room while holding some, for a long
+                # journal or for earlier results: all would wait for each other.
+                self._leave()
                 await self._a.room.enter(self._coming)
-                self._weight += self._coming
-                self._coming = 0
+                self._weight, self._coming = self._coming, 0
 
     async def _find_vain(self) -> str:
         """The path of a command of an earlier execution that the code waits for, and that is not open any more; ''

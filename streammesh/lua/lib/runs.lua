@@ -63,6 +63,7 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
     end
     if not final then
       local old = redis.call('HMGET', key, 'capability', 'version', 'entry')
+      if old[1] ~= workflow then return 'other workflow ' .. tostring(old[1]) end
       ack_and_delete(runs_of(old[1], old[2]), {old[3] or nil})
       finish_run(id, 'cancelled', 'replaced by a new start', '1', now)
     end
