@@ -17,6 +17,7 @@ from streammesh import Agent, Mesh
 from streammesh.errors import ConfigError, RunFailed
 from streammesh.runs.run import Run
 from streammesh.testing.until_idle import run_until_idle, working
+from tests.runs.lazy_clients import get_client
 from tests.runs.shapes import Shape
 from tests.runs.world import World, execute
 
@@ -333,3 +334,23 @@ def test_thousands_of_steps_share_the_copy_of_a_long_list_of_texts(kind: Any) ->
     copies = [id(start.args[0]["urls"]) for start in execution.starts]
     execution.close()
     assert (len(copies), len({*copies[:200]}), len({*copies[300:]})) == (1_000, 200, 1)
+
+
+class Pool:
+    def __init__(self) -> None:
+        self.idle: list[int] = []
+
+    def give_back(self, connection: int) -> None:
+        self.idle.append(connection)
+
+
+def test_a_client_that_another_module_keeps_is_not_copied() -> None:
+    async def uses(run: Run) -> list[int]:
+        own = Pool()
+        for pool in (get_client(Pool), own):
+            await run.step(pool.give_back, 1)
+        return own.idle
+
+    get_client(Pool).idle.clear()
+    assert World(Shape("uses", uses), ordered=True).run() == ("succeeded", [])
+    assert get_client(Pool).idle == [1]

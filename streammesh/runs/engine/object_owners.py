@@ -12,7 +12,7 @@ import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import cache, lru_cache, partial
+from functools import cache, cached_property, lru_cache, partial
 from types import (
     AsyncGeneratorType,
     BuiltinFunctionType,
@@ -122,7 +122,8 @@ class Owners:
     def outlives(self, value: object) -> bool:
         """Whether ``value`` is there for other runs, too: as a variable of a module or of a function around the
         workflow, as an attribute of such a variable or of its own class, or as the object whose method the workflow is;
-        and, unless it is a list, dict or record, as an item of such a variable."""
+        and, unless it is a list, dict or record, as an item of such a variable, or as a variable of a module next to
+        those."""
         kind = type(value)
         if kind.__module__ != "builtins":
             self._add_module(kind.__module__)
@@ -132,7 +133,14 @@ class Owners:
             return id(value) in self._lasting
         while self._collections:
             self._lasting.update(map(id, gc.get_referents(self._collections.pop())))
-        return id(value) in self._lasting
+        return id(value) in self._lasting or id(value) in self._of_neighbours
+
+    @cached_property
+    def _of_neighbours(self) -> set[int]:
+        """The ids of the variables of modules from which the workflow's modules import: a function there may give a
+        client that it has made at its first call."""
+        names = {name for frame in self._frames for name in _imported_by(frame.f_globals)}
+        return {id(one) for name in names for one in [*getattr(sys.modules.get(name), "__dict__", {}).values()]}
 
     def share(self, value: object) -> bool:
         """Whether the run comes to ``value`` by another way than through the step, and through the lasting objects."""
@@ -146,6 +154,13 @@ class Owners:
             leading = [one for key, one in fresh.items() if _leads(one) and key not in self._lasting]
             self._next = gc.get_referents(*leading)
         return id(value) in found
+
+
+def _imported_by(space: dict[str, Any]) -> set[str]:
+    """The names of the modules that a module has imported, or functions of which; neither Python's nor ours."""
+    values = [*space.values()]
+    names = {one.__module__ for one in values if type(one) is FunctionType}
+    return set(filter(_is_others, names | {one.__name__ for one in values if type(one) is ModuleType}))
 
 
 def _variables_of(frame: FrameType) -> dict[str, Any]:
