@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import tenacity
 
 from streammesh.errors import NonDeterminism
 from streammesh.runs.engine.input_digest import SHOWN, difference, digested, given, sketched
@@ -244,3 +245,25 @@ def test_another_member_of_an_enum_is_found() -> None:
     assert difference(known, sketched(identity, (other,), {}))
     # An earlier journal.
     assert not difference({"digest": known["digest"]}, known)
+
+
+async def inner_functions(name: str) -> list[Any]:
+    def by_default(name: str = name) -> str:
+        return name
+
+    @tenacity.retry
+    def decorated() -> str:
+        return name
+
+    return [by_default, decorated]
+
+
+@pytest.mark.parametrize("which", [0, 1])
+def test_what_an_inner_function_has_by_a_default_or_under_a_decorator_is_compared(which: int) -> None:
+    def record(name: str) -> dict[str, str]:
+        with pytest.raises(StopIteration) as made:
+            inner_functions(name).send(None)
+        return sketched(made.value.value[which], (), {})
+
+    assert not difference(record("ada"), record("ada"))
+    assert difference(record("ada"), record("bob"))

@@ -46,8 +46,9 @@ THREADS, PATIENCE = 256, 1.0
 LEFT = 100_000
 #: The longest wait, in seconds, between two attempts of a local step.
 LONGEST_WAIT = 60.0
-#: Seconds after which a step that has ended no agent is a suspect no more; less than the longest turn of `Suspects`.
-SUSPECTED = 20.0
+#: Seconds after which a step that has ended no agent is a suspect no more: one that watches something for weeks
+#: meets deaths that are not its fault.
+SUSPECTED = 3600.0
 #: The most characters of a step's traceback that the journal keeps, as in lua/lib/replies.lua.
 DETAIL = 1000
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import lru_cache, partial
 from types import CodeType, FunctionType
 from typing import Any
@@ -21,7 +21,7 @@ MOST = 20
 
 def uses(function: Callable[..., Any], digest: Callable[[Any], str]) -> str:
     """The words for ``function``; ``digest`` gives that of a value, '' for what may differ from process to process."""
-    if type(function) is FunctionType and function.__closure__ is None and function.__name__ != "<lambda>":
+    if type(function) is FunctionType and function.__closure__ is None and "<" not in function.__qualname__:
         # Most steps.
         return ""
     words: set[str] = set()
@@ -48,8 +48,14 @@ def _collect(function: Any, digest: Callable[[Any], str], words: set[str], seen:
         if function.__name__ == "<lambda>":
             words.update(function.__code__.co_names)
             values += function.__defaults__ or ()
+        around = _coroutine_around(function.__module__, function.__qualname__)
+        if around is not None and function.__name__ != "<lambda>":
+            # As in `def send(name=name)` in a loop.
+            words.update(filter(None, map(digest, function.__defaults__ or ())))
+            if type(inner := getattr(function, "__wrapped__", None)) is FunctionType:
+                _collect(inner, digest, words, seen)
         if function.__closure__:
-            own = _variables_of_coroutine(function.__module__, function.__qualname__)
+            own = around.co_cellvars if around is not None else ()
             named = zip(function.__code__.co_freevars, function.__closure__, strict=True)
             for name, cell in named:
                 for one in _contents(cell) if name in own else ():
@@ -74,9 +80,9 @@ def _contents(cell: Any) -> tuple[Any, ...]:
 
 
 @lru_cache(1000)
-def _variables_of_coroutine(module: str, name: str) -> Collection[str]:
-    """The variables that inner functions share with the function around them, where that is an ``async def``, as a
-    workflow is. Those of decorators and factories, such as a cache, are other ones in each process."""
+def _coroutine_around(module: str, name: str) -> CodeType | None:
+    """The code of the function around an inner one, where that is an ``async def``, as a workflow is. The variables
+    of decorators and factories, such as a cache, are other ones in each process."""
     root, *inner = name.split(".<locals>.")[:-1] or [""]
     found: Any = sys.modules.get(module)
     for part in root.split("."):
@@ -87,4 +93,4 @@ def _variables_of_coroutine(module: str, name: str) -> Collection[str]:
         code = next(
             (one for one in nested if isinstance(one, CodeType) and one.co_name == part.rpartition(".")[2]), None
         )
-    return code.co_cellvars if code is not None and code.co_flags & inspect.CO_COROUTINE else ()
+    return code if code is not None and code.co_flags & inspect.CO_COROUTINE else None
