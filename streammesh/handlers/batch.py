@@ -25,7 +25,7 @@ from streammesh.errors import ConfigError, MeshError
 from streammesh.functions.annotations import hints_of, is_typed_dict, name_of
 from streammesh.functions.declaration_checks import check_function, is_async, signature_of
 from streammesh.functions.declared import DeclaredFunction
-from streammesh.functions.guarded_call import Raised, call_function
+from streammesh.functions.guarded_call import UNWINDS, Raised, call_function
 from streammesh.functions.protected_tasks import listed, unlisted
 from streammesh.functions.signature import annotation_of, injected
 from streammesh.functions.task_control_exceptions import Refuse, Reject
@@ -214,7 +214,7 @@ class _Gatherer:
             self._inside -= 1
             if group.work is not None and not group.open:
                 # All of them were stopped.
-                _give_up(group.work)
+                self._give_up(group.work)
 
     def _let(self, group: _Group) -> None:
         """The group may begin, when it is its turn. Until then others may join it, as long as there is room."""
@@ -286,13 +286,20 @@ class _Gatherer:
         for item in group.items:
             item.context.cancel_requested = True
         if group.work is not None:
-            _give_up(group.work)
+            self._give_up(group.work)
 
+    def _give_up(self, work: asyncio.Task[None]) -> None:
+        """Cancel a call for which nobody waits. It may swallow that: then the end of the loop has to find it."""
 
-def _give_up(work: asyncio.Task[None]) -> None:
-    """Cancel a call for which nobody waits. It may swallow that: then the end of the loop has to find it."""
-    work.cancel()
-    listed(work)
+        def look() -> None:
+            if not work.done():
+                said = "a call of %s goes on though it was cancelled: the next tasks wait until it ends"
+                _log.warning(said, self._batch.capability)
+
+        if not work.cancelling():
+            self.loop.call_later(UNWINDS, look)
+        work.cancel()
+        listed(work)
 
 
 class _Call:

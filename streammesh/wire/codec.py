@@ -192,11 +192,24 @@ def _written(value: Any) -> Any:
 
 
 def _as_its_base(value: Any) -> Any:
-    """An object of a subclass of dict, list, str or int, with all that it holds, whatever its own methods say."""
+    """An object of a subclass of dict, list, str or int, as it shows itself; where its methods raise, as it is stored.
+    Raises TypeError for a dict that stores more than it shows."""
     if isinstance(value, dict):
-        return dict(OrderedDict.items(value) if isinstance(value, OrderedDict) else dict.items(value))
+        stored = dict(OrderedDict.items(value) if isinstance(value, OrderedDict) else dict.items(value))
+        try:
+            shown = dict(value.items())
+        except Exception:
+            return stored
+        # The forms of Flask and Django keep a list for each key, and show one of its items.
+        if any(type(one) is list and len(one) > 1 and type(shown.get(key)) is not list for key, one in stored.items()):
+            raise TypeError("it has several values for a key; pass dict(value.lists()), or the values that are meant")
+        return shown
     if isinstance(value, list):
-        return list.copy(value)
+        try:
+            # Django's list of errors keeps them elsewhere.
+            return [*value]
+        except Exception:
+            return list.copy(value)
     return str.__str__(value) if isinstance(value, str) else int.__int__(value)
 
 
@@ -319,7 +332,7 @@ def _plain(value: Any, what: str, place: str) -> Any:
         if value != value or value in _INFINITE:
             raise _no_number(what, place)
         return value
-    if isinstance(value, dict):
+    if type(value) is dict:
         plain: dict[str, Any] = {}
         for key, item in value.items():
             name = key_of(key)
@@ -329,7 +342,7 @@ def _plain(value: Any, what: str, place: str) -> Any:
                 raise _no_json(what, place, value, f"two of its keys are {name[:80]!r} in JSON")
             plain[name] = _plain(item, what, f"{place}.{name[:40]}" if place else name[:40])
         return plain
-    if isinstance(value, list):
+    if type(value) is list:
         return [_plain(item, what, f"{place}[{number}]") for number, item in enumerate(value)]
     if isinstance(value, set | frozenset):
         # The items of a set have no index: an error names the place of the set.

@@ -269,3 +269,21 @@ def test_mistakes_are_named_with_their_cure() -> None:
 def test_a_batch_runs_in_the_process_of_its_agent() -> None:
     with pytest.raises(ConfigError, match="takes no option isolation="):
         Agent("shop").batch("embed", isolation="process")  # type: ignore[call-arg]
+
+
+async def test_the_log_names_a_call_that_swallows_its_cancellation(
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
+    agent, free = Agent("deaf"), asyncio.Event()
+
+    @agent.batch("embed", wait=0, timeout=0.01)
+    async def embed(texts: list[dict[str, Any]]) -> None:
+        try:
+            await free.wait()
+        except asyncio.CancelledError:
+            await free.wait()
+
+    await serve(agent)
+    await mesh.enqueue("embed")
+    await eventually(lambda: "a call of embed goes on though it was cancelled" in caplog.text)
+    free.set()
