@@ -533,7 +533,7 @@ class Run:
             self._takes.check_classes(input, self._execution.workflow)
         fields: dict[str, Any] = codec.decode(codec.encode(input, what="input"), what="input")
         if not self._execution.loop.scope.path and self._execution.mark("keeps-signals"):
-            self._execution.signals.keep()
+            self._execution.signals.keep(self._execution.loop.next_number())
         raise ContinueAsNew(fields)
 
     def key(self, name: str) -> str:

@@ -202,7 +202,9 @@ async def open_saga(
     async def as_step(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         # Runs from before have called it in the workflow's own code.
         plain = _is_plain(function)
-        if execution.mark("undo-as-step" if plain else "undo-of-a-module-as-step"):
+        # Only agents from before park a run without counting its signals.
+        passed = not plain and execution.passed and not execution.rested.signals
+        if execution.mark("undo-as-step" if plain else "undo-of-a-module-as-step", passed=passed):
             await step(function if plain else _without_result(function), *args, **kwargs)
         elif inspect.isawaitable(done := function(*args, **kwargs)):
             await done
@@ -279,10 +281,13 @@ def _is_step(function: Any, given: tuple[Any, ...], outlives: Callable[[Any, Any
     while isinstance(function, partial):
         function, given = function.func, (*given, *function.args, *function.keywords.values())
     owner = getattr(function, "__self__", function)
+    # `Order.cancel` and `setattr` change the objects that they get, and those are the run's.
     if isinstance(owner, FunctionType | type):
-        lasts = "<" not in owner.__qualname__
+        lasts = "<" not in owner.__qualname__ and (isinstance(owner, type) or "." not in owner.__qualname__)
+    elif isinstance(owner, ModuleType):
+        lasts = owner.__name__ not in ("builtins", "_operator", "_heapq", "_bisect")
     else:
-        lasts = isinstance(owner, ModuleType) or outlives(function, owner)
+        lasts = outlives(function, owner)
     if not lasts or type(owner).__module__.startswith("streammesh.runs"):
         return False
     try:

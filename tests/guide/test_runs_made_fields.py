@@ -139,7 +139,7 @@ def test_a_replay_builds_the_same_value(kind: Any, given: Any, caplog: pytest.Lo
 
 def test_a_value_that_came_whole_needs_no_record() -> None:
     journal: list[dict[str, Any]] = [START]
-    read(Order, {"id": str(uuid4())}, journal)
+    read(Patch, {"id": str(uuid4()), "tags": []}, journal)
     assert journal == [START]
 
 
@@ -161,8 +161,14 @@ def test_the_log_names_what_cannot_be_kept(kind: Any, given: Any, name: str, cap
     assert f"{name} is another one each time" in caplog.text
 
 
+class Options(BaseModel):
+    gift: bool = False
+
+
 class Patch(Order):
     name: str = ""
+    tags: list[str] = Field(default_factory=lambda: ["new"])
+    options: Options = Field(default_factory=Options)
     email: str | None = None
 
 
@@ -171,7 +177,7 @@ async def test_fields_that_were_not_given_stay_unset_and_a_fork_takes_its_new_in
 
     @agent.workflow("change")
     async def change(run: Run, patches: list[Patch]) -> list[dict[str, Any]]:
-        return await run.step(list, [one.model_dump(mode="json", exclude_unset=True) for one in patches])
+        return await run.step(list, [{**one.model_dump(exclude_unset=True), "id": str(one.id)} for one in patches])
 
     await serve(agent)
     run = await mesh.start("change", patches=[{"name": "Ada"}, {}, {}])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import operator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -509,7 +510,8 @@ async def test_a_function_of_a_module_is_undone_as_a_step(
         async with run.saga() as saga:
             # The run is parked meanwhile, and replayed.
             saga.undo(lambda: run.sleep(1 - len(booked)))
-            saga.undo(booked.clear)
+            saga.undo(operator.delitem, booked, 0)
+            saga.undo(booked.reverse)
             saga.undo(undo(), 5, place=str(place))
             raise OSError("sold out")
 

@@ -173,3 +173,40 @@ def test_an_earlier_journal_ends_without_that() -> None:
     world.run()
     execution = execute(returns_inside, [*world.journal[:3], world.journal[-1]])
     assert (execution.ending(), execution.records) == (("succeeded", b"1"), [])
+
+
+def test_a_run_ends_though_a_finally_waits_for_a_task_that_was_cancelled() -> None:
+    async def joins(run: Run) -> int:
+        queue: asyncio.Queue[int] = asyncio.Queue()
+
+        async def numbers() -> AsyncGenerator[int]:
+            try:
+                queue.put_nowait(1)
+                yield 1
+            finally:
+                await queue.join()
+
+        return await anext(numbers())
+
+    said: list[str] = []
+    world = World(Shape("joins", joins))
+    world.report = lambda text, _: said.append(text)
+    assert world.run() == ("succeeded", 1)
+    assert "waits for what nothing can bring" in said[0]
+
+
+@pytest.mark.parametrize("by", ["new tasks", "a task from before"])
+def test_a_finally_behind_continue_as_new_gets_signals_by_other_tasks(by: str) -> None:
+    async def renews(run: Run, again: bool = False) -> bool:
+        if again:
+            return True
+        worker = asyncio.create_task(run.signal("a" if by != "new tasks" else "never"))
+        try:
+            run.continue_as_new(again=True)
+        finally:
+            await run.call("flush")
+            await (asyncio.gather(run.signal("a"), run.signal("b")) if by == "new tasks" else worker)
+
+    for seed in range(10):
+        shape = Shape("renews", renews, signals=(("a", 1), ("b", 2)))
+        assert World(shape, seed, crash=0.3).run() == ("succeeded", True)

@@ -12,8 +12,9 @@ from streammesh.runs.engine.resting_place import RestingPlace
 from streammesh.runs.run_store import Commit
 from streammesh.wire import codec
 from streammesh.wire.error_text import traceback_text
+from streammesh.wire.text_checks import truncated
 
-__all__ = ["check_weight", "next_part", "notes_for_head"]
+__all__ = ["check_weight", "next_part", "notes_for_head", "waits_of"]
 
 #: Bytes of records and effects that are committed together.
 PART = 8 * 1024 * 1024
@@ -45,6 +46,15 @@ def next_part(execution: Execution) -> tuple[list[dict[str, Any]], list[bytes], 
         execution.effects = [effect for effect in effects if effect.path in later]
         effects = [effect for effect in effects if effect.path not in later]
     return records, encoded, effects
+
+
+def waits_of(execution: Execution) -> str:
+    """The waits of a run that only its code knows, as JSON: names of signals; or, as text, the place where it waits for
+    nothing that can come. Or ''."""
+    names = execution.signals.wanted()
+    if names or execution.pending or execution.timers:
+        return codec.encode(names).decode() if names else ""
+    return codec.encode(truncated(execution.where()[2:-1])).decode()
 
 
 def check_weight(commit: Commit) -> None:

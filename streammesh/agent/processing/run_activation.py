@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from streammesh.agent.processing.claim import RunClaim
-from streammesh.agent.processing.commit_parts import check_weight, next_part, notes_for_head
+from streammesh.agent.processing.commit_parts import check_weight, next_part, notes_for_head, waits_of
 from streammesh.agent.processing.fatal_step_recorder import Witness
 from streammesh.agent.processing.journal_memory_budget import JournalMemory
 from streammesh.agent.processing.local_steps import LocalSteps, Threads
@@ -293,7 +293,7 @@ class RunActivation:
                         "execution has taken back: nothing would ever come; run.patched(…) keeps the old way for "
                         "old runs"
                     )
-                word, _ = await self._commit("park", self._execution.wanted())
+                word, _ = await self._commit("park", waits_of(execution))
                 if word not in ("more", "part"):
                     self._tell_unanswered()
                     return

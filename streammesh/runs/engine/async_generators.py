@@ -54,6 +54,12 @@ class AsyncGenerators:
         task.add_done_callback(self.closing.discard)
         self.closing.add(task)
 
+    def give_up(self) -> None:
+        """Let the run end without the tasks that close generators: they wait for something that cannot come."""
+        while self.closing:
+            said = "the `finally` of an async generator waits for what nothing can bring, and the run ends without it"
+            self.closing.pop().get_loop().call_exception_handler({"message": said})
+
     def left(self, *, by_all: bool) -> list[Generator]:
         """Those that have not ended and that nobody goes on with just now, the newest first. Unless ``by_all``, only
         those whose task has ended: in another one it may be a context manager that is still to be left."""

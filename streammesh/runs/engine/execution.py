@@ -93,7 +93,7 @@ class Execution:
         self.known: dict[str, dict[str, Any]] = {}
         self._expected: deque[dict[str, Any]] = deque()
         #: After how many notifications the last command was given, and the run has ended.
-        self._settled = self._last = -1
+        self._settled = self.ended_after = -1
         #: The last request to cancel that the workflow was given.
         self._cancel: dict[str, Any] | None = None
         #: The exception of the workflow, where it has failed.
@@ -160,7 +160,7 @@ class Execution:
         self._heard = max(past, sum(map(is_told, records[1 : self.read])) if self.read else -1)
         self.typed = "typed" in first
         told = [record for record in records[1:] if is_told(record)]
-        self._last = len(told) - 1 if records[-1]["what"] == "end" else -1
+        self.ended_after = len(told) - 1 if records[-1]["what"] == "end" else -1
         try:
             if not sound:
                 raise InvalidPayload("the input is not UTF-8 text; expected JSON")
@@ -267,17 +267,15 @@ class Execution:
     def _check_end(self, record: dict[str, Any]) -> None:
         if record["state"] != "cancelled" and (not self.done or self.records):
             asked = f" asks for {named(self.records[0])}" if self.records else ""
-            raise NonDeterminism(f"the journal ends here, and the code{asked or ' goes on'}{self._where()}")
+            raise NonDeterminism(f"the journal ends here, and the code{asked or ' goes on'}{self.where()}")
 
     def _settling(self, first: Callable[[], object]) -> Iterator[None]:
         """Call ``first``, and run everything that is ready; then every notification that the journal calls consumed by
         now must have been consumed."""
         self.loop.replays = self.consumed <= self._heard
         yield from self.loop.driving(first)
-        if self._root and self._root.done() and not self.loop.is_closed() and (self.sagas or self._closes_generators()):
-            if not self.sagas:
-                self._keep_ending()
-            wind_up(self.loop, self.sagas, self.winding_up, partial(setattr, self, "winding_up", True))
+        if self._root and not self.loop.is_closed() and (self.signals.kept or self._root.done()):
+            self._wind_up(self._root)
         if self.given_up and self.starts:
             # A step that nobody waits for any more is not begun again by the agent that takes over the run.
             self.starts = [start for start in self.starts if start.path not in self.given_up]
@@ -291,6 +289,17 @@ class Execution:
             self.loop.unwind()
         self._check_given()
         self._check_passed()
+
+    def _wind_up(self, root: RunTask) -> None:
+        """The workflow has ended, or goes on as new: end what it leaves, and wait for nothing that cannot come."""
+        if not root.done() and not self.signals.is_left_alone([*self.pending, *self.timers.paths]):
+            self.loop.drive(self.signals.release)
+        if root.done() and (self.sagas or self._closes_generators()):
+            if not self.sagas:
+                self._keep_ending()
+            wind_up(self.loop, self.sagas, self.winding_up, partial(setattr, self, "winding_up", True))
+            if not (self.pending or self.timers or self.signals.count()):
+                self.loop.generators.give_up()
 
     def _keep_ending(self) -> None:
         """The tasks and generators that it has left behind cannot change how it ended."""
@@ -335,9 +344,10 @@ class Execution:
 
     def path(self, name: str) -> str:
         """The path of the next command called ``name`` in the current task."""
-        if self.signals.kept_for is not None:
-            self.signals.check_kept()
-        return self.loop.scope.next_path(name)
+        path = self.loop.scope.next_path(name)
+        if self.signals.kept:
+            self.signals.gives(path)
+        return path
 
     def command(self, what: str, name: str, journal: dict[str, Any], effect: Effect | None, path: str) -> bool:
         """Give a command; True when it is new. Raises NonDeterminism when the journal has another one at its path."""
@@ -388,7 +398,7 @@ class Execution:
 
     def _break(self, why: str, cure: str = "run.patched(…) keeps the old way for old runs") -> NoReturn:
         """The code does not fit the journal: raised here, and again where the workflow cannot catch it."""
-        self._broken = NonDeterminism(f"{why}; {cure}{self._where()}")
+        self._broken = NonDeterminism(f"{why}; {cure}{self.where()}")
         raise self._broken
 
     def check_past(self, path: str, why: str) -> None:
@@ -400,7 +410,7 @@ class Execution:
         if max(self._heard, self._settled - 1) >= self.consumed:
             self._break(f"an earlier execution took a value that no longer fits the code: {why}", cure)
         if self.leaves_misfits:
-            self._broken = journal_records.Unread(f"a value does not fit the code: {why}; {cure}{self._where()}")
+            self._broken = journal_records.Unread(f"a value does not fit the code: {why}; {cure}{self.where()}")
             raise asyncio.CancelledError("no `except` of the workflow is to see that")
 
     def mark(self, id: str, *, passed: bool = False) -> bool:
@@ -528,7 +538,7 @@ class Execution:
 
     def _closes_generators(self) -> bool:
         """Whether the end of the run waits for its async generators: earlier journals end without that."""
-        return bool(self.loop.generators) and (self.winding_up or self.consumed != self._last or self.behind)
+        return bool(self.loop.generators) and (self.winding_up or self.consumed != self.ended_after or self.behind)
 
     @property
     def forked(self) -> ForkHistory | None:
@@ -557,15 +567,7 @@ class Execution:
         state, value, self.failure = ending_of(self._root, self._write, self._cancel)
         return state, value
 
-    def wanted(self) -> str:
-        """The waits of a run that only its code knows, as JSON: names of signals; or, as text, the place where it waits
-        for nothing that can come. Or ''."""
-        names = self.signals.wanted()
-        if names or self.pending or self.timers:
-            return codec.encode(names).decode() if names else ""
-        return codec.encode(truncated(self._where()[2:-1])).decode()
-
-    def _where(self) -> str:
+    def where(self) -> str:
         """File and line in the workflow's own code, for an operator."""
         work: Any = self._root.get_coro() if self._root is not None else None
         found = place(work, asyncio._get_running_loop() is self.loop)

@@ -16,9 +16,9 @@ from typing import Any
 from streammesh.errors import PayloadError
 from streammesh.functions.value_errors import Misfit
 from streammesh.wire import codec
-from streammesh.wire.pydantic_models import ARRAYS, fields_of, has_factory, is_default, same
+from streammesh.wire.pydantic_models import ARRAYS, fields_of, has_factory, is_default, makes_defaults, same
 
-__all__ = ["differs_at", "made_fields", "with_fields"]
+__all__ = ["differs_at", "leave_unset", "made_fields", "with_fields"]
 
 #: The keys and indexes that lead into a JSON value.
 Place = tuple[str | int, ...]
@@ -70,7 +70,7 @@ def _made(given: Any, built: Any, again: Any, place: Place) -> Iterator[tuple[Pl
         value, other = getattr(built, name, None), getattr(again, name, None)
         key = next((one for one in _aliases(field) if one in given), name)
         if given.get(key) is None:
-            if value is not None and (has_factory(field) or not _is_constant(field, value)):
+            if value is not None and not _is_constant(field, value):
                 yield (*place, key), value, other
         elif inner := [*_made(given[key], value, other, (*place, key))]:
             yield from inner
@@ -87,6 +87,9 @@ def _is_constant(field: Any, value: Any) -> bool:
     """Whether the value is the default that the class writes down, or the field a variable of the class."""
     if getattr(getattr(field, "_field_type", None), "name", "_FIELD") != "_FIELD":
         return True
+    if has_factory(field):
+        # Such as `default_factory=Options`.
+        return field.default_factory is type(value) and fields_of(type(value)) is not None and not makes_defaults(value)
     with suppress(Exception):
         return is_default(field, value)
     return False
@@ -106,13 +109,28 @@ def with_fields(given: Any, made: Sequence[Sequence[Any]], *, only_missing: bool
 
 def differs_at(built: Any, again: Any) -> str:
     """The name of an attribute in which two values differ, also by its type; '' where they do not."""
+    for one, other, name, is_leaf in _side_by_side(built, again):
+        if is_leaf and (type(one) is not type(other) or not same(one, other)):
+            return name
+    return ""
+
+
+def leave_unset(built: Any, rebuilt: Any) -> None:
+    """Let the models in ``rebuilt`` count as given only those fields that those in ``built`` do."""
+    for one, other, _, is_leaf in _side_by_side(built, rebuilt):
+        if not is_leaf and hasattr(type(one), "model_fields_set"):
+            object.__setattr__(other, "__pydantic_fields_set__", {*one.model_fields_set})
+
+
+def _side_by_side(built: Any, again: Any) -> Iterator[tuple[Any, Any, str, bool]]:
+    """The parts of two values in pairs, with the name of their attribute, and whether no parts of them follow."""
     pending, seen = [(built, again, type(built).__name__)], set[int]()
     while pending:
         one, other, name = pending.pop()
-        kind = type(one)
+        kind, is_leaf = type(one), False
         if type(other) is not kind:
-            return name
-        if (fields := fields_of(kind)) is not None:
+            is_leaf = True
+        elif (fields := fields_of(kind)) is not None:
             if id(one) not in seen:
                 seen.add(id(one))
                 names = {*fields, *getattr(one, "__dict__", ()), *getattr(kind, "__private_attributes__", ())}
@@ -121,6 +139,6 @@ def differs_at(built: Any, again: Any) -> str:
             pending += [(item, other[key], name) for key, item in one.items()]
         elif isinstance(one, ARRAYS) and len(one) == len(other):
             pending += [(*items, name) for items in zip(one, other, strict=True)]
-        elif not same(one, other):
-            return name
-    return ""
+        else:
+            is_leaf = True
+        yield one, other, name, is_leaf

@@ -16,6 +16,7 @@ class Journaled(Protocol):
     """The execution that asks."""
 
     known: dict[str, dict[str, Any]]
+    ended_after: int
 
     @property
     def behind(self) -> bool: ...
@@ -30,7 +31,8 @@ class Patches:
 
     def applies(self, execution: Journaled, id: str, passed: bool) -> bool:
         """Whether the patch ``id`` applies: it is recorded, or no earlier execution has come here (then it is recorded
-        now). One has where the journal has more commands, or where it has ``passed`` this place without any."""
+        now). One has where the journal has more commands or an end, or where it has ``passed`` this place without
+        any."""
         if id not in self._answers:
             self._answers[id] = _decide(execution, id, passed)
         return self._answers[id]
@@ -42,7 +44,7 @@ def _decide(execution: Journaled, id: str, passed: bool) -> bool:
     recorded = (one for one in (f"patched.{id}", new, old) if execution.known.get(one, {}).get("what") == "patched")
     path = next(recorded, None)
     if path is None:
-        if execution.behind:
+        if execution.behind or execution.ended_after >= 0:
             return False
         path = old if passed else new
     execution.command("patched", id, {}, None, path)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, NamedTuple
 
+from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.effects import ContinueAsNew, Effect
 from streammesh.wire import codec
 
@@ -22,8 +23,8 @@ TOLD = 100
 class _Reader(NamedTuple):
     name: str
     future: asyncio.Future[Any]
-    #: The id of its task: a parked run is freed at once only where nothing refers to its tasks.
-    task: int
+    #: Whether it may read while signals are kept for the next life.
+    leaves: bool
 
 
 class Signals:
@@ -35,17 +36,18 @@ class Signals:
         self._readers: list[_Reader] = []
         #: Whether others are unread than the head of the run tells.
         self._changed = False
-        #: The id of the task that has asked to go on as new, and is leaving its blocks: only it may read.
-        self.kept_for: int | None = None
+        #: While the workflow leaves its blocks to go on as new: the number of the last task from before, and the paths
+        #: of the commands that it and the later tasks have given since.
+        self._before: int | None = None
+        self._cleanup: set[str] = set()
         self._released: list[asyncio.Future[None]] = []
 
     async def next(self, name: str) -> Any:
         """The payload of the next signal ``name``: of one that came before, or the next to come."""
-        self.check_kept()
-        task = id(asyncio.current_task())
-        if name in self._unread and self.kept_for in (None, task):
+        leaves = self.kept and self._leaves()
+        if name in self._unread and (leaves or not self.kept):
             return self._take(name)
-        reader = _Reader(name, self._loop.create_future(), task)
+        reader = _Reader(name, self._loop.create_future(), leaves)
         self._readers.append(reader)
         try:
             return await reader.future
@@ -62,7 +64,7 @@ class Signals:
 
     def _reader(self, name: str) -> _Reader | None:
         for one in self._readers:
-            if one.name == name and not one.future.done() and self.kept_for in (None, one.task):
+            if one.name == name and not one.future.done() and (one.leaves or not self.kept):
                 return one
         return None
 
@@ -79,32 +81,58 @@ class Signals:
         self._changed = True
         self._unread.setdefault(name, deque()).append(payload)
 
-    def keep(self) -> None:
-        """The current task goes on as new, with an input that is fixed: what others read from now on would be lost."""
-        self.kept_for = id(asyncio.current_task())
+    # -- between `continue_as_new` and the end of the workflow
 
-    def check_kept(self) -> None:
-        """Where that task does not go on as new after all, as when it has caught an error of its `finally`, the others
-        read again."""
-        if self.kept_for is None or self.kept_for != id(asyncio.current_task()):
-            return
+    @property
+    def kept(self) -> bool:
+        """Whether signals are kept for the next life."""
+        return self._before is not None
+
+    def keep(self, last: int) -> None:
+        """The workflow goes on as new, with an input that is fixed: what its other tasks, those up to the number
+        ``last``, read from now on would be lost."""
+        self._before, self._cleanup = last, set()
+
+    def gives(self, path: str) -> None:
+        """The current task gives a command while signals are kept."""
+        if self._leaves():
+            self._cleanup.add(path)
+
+    def _leaves(self) -> bool:
+        """Whether the current task is at work for the blocks that the workflow leaves. Where that does not go on as new
+        after all, as when it has caught an error of its `finally`, the others read again."""
+        task = asyncio.current_task()
+        if not isinstance(task, RunTask) or task.scope.path:
+            return isinstance(task, RunTask) and hash(task) > (self._before or 0)
         error = sys.exception()
         while error is not None and not isinstance(error, ContinueAsNew):
             error = error.__context__
         if error is None:
-            self.kept_for = None
-            for reader in [*self._readers]:
-                if reader.name in self._unread and not reader.future.done():
-                    self.deliver(reader.name, self._take(reader.name))
-            while self._released:
-                if not (future := self._released.pop(0)).done():
-                    future.set_result(None)
+            self.release()
+        return error is not None
+
+    def is_left_alone(self, open: Iterable[str]) -> bool:
+        """Whether the blocks wait for a signal or for one of the ``open`` commands themselves, and so not, or not yet,
+        for one of the other tasks."""
+        return any(reader.leaves for reader in self._readers) or not self._cleanup.isdisjoint(open)
+
+    def release(self) -> None:
+        """Let all tasks read again."""
+        self._before = None
+        for reader in [*self._readers]:
+            if reader.name in self._unread and not reader.future.done():
+                self.deliver(reader.name, self._take(reader.name))
+        while self._released:
+            if not (future := self._released.pop(0)).done():
+                future.set_result(None)
 
     async def released(self) -> None:
         """Wait while signals are kept for the next life."""
-        if self.kept_for is not None:
+        if self.kept:
             self._released.append(future := self._loop.create_future())
             await future
+
+    # -- for the head of the run
 
     def wanted(self) -> list[str]:
         """The names that readers wait for."""
@@ -131,4 +159,3 @@ class Signals:
         self._readers.clear()
         self._unread.clear()
         self._released.clear()
-        self.kept_for = None

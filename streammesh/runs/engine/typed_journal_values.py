@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from streammesh.errors import PayloadError
 from streammesh.functions.value_errors import Misfit
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.made_fields import differs_at, made_fields, with_fields
+from streammesh.runs.engine.made_fields import differs_at, leave_unset, made_fields, with_fields
 from streammesh.wire.printable import logger
 from streammesh.wire.pydantic_models import makes_defaults
 
@@ -71,10 +71,12 @@ def with_defaults(execution: Execution, build: Callable[[Any], T], value: Any, *
         else:
             # Earlier journals have the whole value.
             whole = value if replaced else kept
-    built = build(whole)
-    if varying := differs_at(built, build(whole)):
+    rebuilt = build(whole)
+    if varying := differs_at(rebuilt, build(whole)):
         _warn(varying)
-    return built
+    if record["name"] == "made":
+        leave_unset(built, rebuilt)
+    return rebuilt
 
 
 @lru_cache(256)
