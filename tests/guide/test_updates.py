@@ -347,3 +347,19 @@ async def test_an_id_belongs_to_one_update(mesh: Mesh, serve: Serve) -> None:
         with pytest.raises(PayloadConflict, match="web-1"):
             await run.update(name, given, id="web-1", timeout=10)
     assert await run.update("pay", timeout=10) == ["lamp", "pen"]
+
+
+async def test_updates_are_no_steps_of_a_journal(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("streammesh.agent.processing.run_activation.LONGEST", 3)
+    agent = Agent("shop")
+
+    @agent.workflow("order")
+    async def order(run: Run) -> None:
+        run.update("state")(lambda: "open")
+        await run.signal("paid")
+
+    await serve(agent)
+    run = await mesh.start("order")
+    assert [await run.update("state", timeout=10) for _ in range(6)] == ["open"] * 6
+    await run.signal("paid")
+    await run.result(10)

@@ -150,7 +150,11 @@ def test_a_folder_is_digested_while_a_primary_is_killed(project: Project, profil
     said = json.loads(project.streammesh("run", "wait", "parts", "--timeout", "5m", "--json", good=(0, 1, 5)))
     assert (said["state"], said["result"]["documents"]) == ("succeeded", DOCUMENTS), said
     docker("start", f"{project.name}-{primary}-1")
-    ask = "REDISCLI_AUTH=$(cat /run/streammesh/password) valkey-cli --user streammesh role | head -1"
-    eventually_sync(lambda: docker("exec", f"{project.name}-{primary}-1", "sh", "-c", ask) == "slave", timeout=60)
+    # Until it has all data, it confirms no write.
+    ask = "REDISCLI_AUTH=$(cat /run/streammesh/password) valkey-cli --user streammesh role"
+    eventually_sync(
+        lambda: docker("exec", f"{project.name}-{primary}-1", "sh", "-c", ask).split()[:4:3] == ["slave", "connected"],
+        timeout=60,
+    )
     assert project.streammesh("call", "count-terms", "text=one two", "--timeout", "30s")
     project("stop", "--timeout", "60")

@@ -524,8 +524,9 @@ class Execution:
 
     @property
     def asked(self) -> int:
-        """How many commands the workflow has given, of which a journal holds a bounded number."""
-        return len(self._given)
+        """How many commands the workflow has given, of which a journal holds a bounded number. Marks do not count:
+        each update has one, and signals are bounded where they are sent."""
+        return len(self._given) - len(self._patches)
 
     @property
     def done(self) -> bool:

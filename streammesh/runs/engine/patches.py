@@ -29,6 +29,9 @@ class Patches:
     def __init__(self) -> None:
         self._answers: dict[str, bool] = {}
 
+    def __len__(self) -> int:
+        return len(self._answers)
+
     def applies(self, execution: Journaled, id: str, passed: bool) -> bool:
         """Whether the patch ``id`` applies: it is recorded, or no earlier execution has come here (then it is recorded
         now). One has where the journal has more commands or an end, or where it has ``passed`` this place without
