@@ -60,7 +60,7 @@ def refusal(word: str, what: str, line: Lineage | None) -> Exception:
         case "deadline":
             return DeadlinePassed(
                 f"{what} was not sent: the deadline of {flow} has passed{path}; work that outlives its task belongs "
-                "into `with streammesh.new_flow():`"
+                "inside `with streammesh.new_flow():`"
             )
         case "fan_out":
             return BudgetExceeded(

@@ -96,4 +96,5 @@ def test_a_fork_that_comes_back_from_a_handler_ends_as_a_program_does(
     _, _, err = ended(program)
     assert "ValueError: said by the fork" in err
     # Python 3.14 itself refuses to go on with a task in a fork, and logs that.
-    assert not [line for line in err.splitlines() if "ERROR" in line and "TaskStepMethWrapper" not in line]
+    errors = [line for line in err.splitlines() if "ERROR" in line]
+    assert all(sys.version_info >= (3, 14) and "TaskStepMethWrapper" in line for line in errors), errors

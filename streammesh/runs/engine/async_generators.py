@@ -57,13 +57,17 @@ class AsyncGenerators:
     def give_up(self) -> None:
         """Let the run end without the tasks that close generators: they wait for something that cannot come."""
         while self.closing:
-            said = "the `finally` of an async generator waits for what nothing can bring, and the run ends without it"
+            said = (
+                "the `finally` of an async generator waits for what nothing can bring, and the run ends without it; "
+                "close the generator while the workflow's tasks still run: `async with contextlib.aclosing(...)`"
+            )
             self.closing.pop().get_loop().call_exception_handler({"message": said})
 
     def left(self, *, by_all: bool) -> list[Generator]:
         """Those that have not ended and that nobody goes on with just now, the newest first. Unless ``by_all``, only
         those whose task has ended: in another one it may be a context manager that is still to be left."""
-        idle = [one for one in self.all() if one.ag_frame is not None and not one.ag_running]  # type: ignore[attr-defined]
+        begun: list[Any] = self.all()
+        idle = [one for one in begun if one.ag_frame is not None and not one.ag_running]
         idle.sort(key=lambda one: self._origins[id(one)][0], reverse=True)
         return idle if by_all else [one for one in idle if not self._is_in_use(one)]
 
