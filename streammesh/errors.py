@@ -75,6 +75,8 @@ Retry, Reject, Refuse, Defer, Throttled  raised by handlers, caught by the agent
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Any
 
 __all__ = [
@@ -171,7 +173,9 @@ class ConfigError(MeshError):
 
 
 class InvalidName(ConfigError):
-    """A name or id outside its alphabet."""
+    """A name or id outside its alphabet; ``refused`` as in PayloadError."""
+
+    refused: Mapping[int, MeshError] = MappingProxyType({})
 
 
 class InvalidURL(ConfigError):
@@ -222,7 +226,10 @@ class ServerFull(StoreUnavailable):
 
 
 class PayloadError(MeshError):
-    """A payload, result or message that cannot be carried."""
+    """A payload, result or message that cannot be carried. Of `Mesh.enqueue_many`, ``refused`` has the number and the
+    error of each item that is not enqueued."""
+
+    refused: Mapping[int, MeshError] = MappingProxyType({})
 
 
 class InvalidPayload(PayloadError):

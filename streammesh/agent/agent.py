@@ -26,20 +26,16 @@ from streammesh.agent.declared_topic import DeclaredTopic
 from streammesh.agent.process import AgentProcess, check_start
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError
-from streammesh.functions import forced_exit
 from streammesh.functions.annotations import name_of
 from streammesh.functions.declaration_checks import check_decorator, check_takes
 from streammesh.functions.declared import Declaration, declare
 from streammesh.functions.protected_tasks import in_full
 from streammesh.gates.limit import Limit
 from streammesh.handlers.around import Around, Work
-from streammesh.handlers.batch import Batch, BatchDecorator, one_task
 from streammesh.handlers.handler import BatchOptions, Handler, Isolation, Options, TaskDecorator
 from streammesh.handlers.lifespan import Lifespan
 from streammesh.messaging.messages import check_type
 from streammesh.registry.membership_events import Membership
-from streammesh.rq.task_as_job import Bridge, bridged
-from streammesh.runs.workflow import Workflow, WorkflowDecorator
 from streammesh.scheduling.schedules import ScheduleOptions
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_id, check_name
@@ -50,11 +46,11 @@ if TYPE_CHECKING:
     from streammesh.agent.collaboration.gossip import GossipLoop
     from streammesh.agent.offered_capabilities import OfferedCapabilities
     from streammesh.agent.runtime import AgentRuntime
+    from streammesh.handlers.batch import BatchDecorator
+    from streammesh.rq.task_as_job import Bridge
+    from streammesh.runs.workflow import Workflow, WorkflowDecorator
 
-__all__ = [
-    "Agent",
-]
-
+__all__ = ["Agent"]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _Span = TypeVar("_Span", bound=Callable[..., AsyncIterator[Any]])
@@ -80,10 +76,8 @@ class Agent:
         gossip: bool | None = None,
     ) -> None:
         self.name = check_name(name, "agent name")
-        slots = option_checks.whole(slots, "slots", least=1)
-        lease = option_checks.seconds(lease, "lease", least=0.2, most=3600)
-        self.slots = slots
-        self.lease = lease
+        self.slots = option_checks.whole(slots, "slots", least=1)
+        self.lease = option_checks.seconds(lease, "lease", least=0.2, most=3600)
         self.grace = option_checks.seconds(grace, "grace")
         self.gossiping = None if gossip is None else option_checks.switch(gossip, "gossip")
         self.handlers: dict[str, Handler] = {}
@@ -180,6 +174,8 @@ class Agent:
         all tasks of a call have the same key. ``timeout`` is for one call; a parameter ``list[TaskContext]`` gets the
         contexts; other options as for `capability`. Raises ConfigError.
         """
+        from streammesh.handlers.batch import Batch, one_task
+
         check_decorator("batch", name)
         option_checks.known_only(given, BatchOptions.__annotations__, "agent.batch")
         name = check_name(name, "capability")
@@ -190,9 +186,8 @@ class Agent:
             batch = Batch(name, function, size=size, wait=wait, at_once=at_once, by=by, timeout=timeout)
             handler = Handler.make(name, task := one_task(batch, gives), gives=gives, **given)
             self.handlers[name] = replace(handler, slots=batch.slots)
-            return declare(
-                function, Declaration("capability", name, handler.skill.version, task, handler.takes, whole=True)
-            )
+            said = Declaration("capability", name, handler.skill.version, task, handler.takes, whole=batch.as_another)
+            return declare(function, said)
 
         return declared
 
@@ -304,6 +299,8 @@ class Agent:
         limits are those of the mesh, each retry a job of its own. RQ's workers run any function for anybody who may
         write to their server. Raises ConfigError.
         """
+        from streammesh.rq.task_as_job import Bridge, bridged
+
         timeout = option_checks.seconds(timeout, f"rq {function!r}: timeout", least=0.001)
         bridge = self.bridges.setdefault(url or "", Bridge(url))
         work = bridged(bridge, function, queue, timeout, callbacks=callbacks)
@@ -318,6 +315,8 @@ class Agent:
         ``retention`` is seconds that a run is kept after its end, with its journal and its id; a week unless given.
         `Mesh.start` may say otherwise for one run. Raises ConfigError.
         """
+        from streammesh.runs.workflow import Workflow
+
         check_decorator("workflow", name)
 
         def declared(function: Any) -> Any:
@@ -519,7 +518,6 @@ class Agent:
         serving = self._serving = AgentRuntime(mesh, declared)
         if self._halted:
             serving.stop()
-        forced_exit.keep_threads(asyncio.get_running_loop())
         try:
             await serving.serve(burst=burst)
         finally:
@@ -587,10 +585,7 @@ class Agent:
             async with Mesh.connect(url, namespace=namespace, patience=None, name=name, unsafe=unsafe) as mesh:
                 await self.serve(mesh, burst=burst, ready_file=ready_file)
 
-        def serving() -> bool:
-            return self._serving is not None
-
-        process = AgentProcess(self.name, self.grace, self.lease, connected, serving, self.stop)
+        process = AgentProcess(self.name, self.grace, self.lease, connected, lambda: bool(self._serving), self.stop)
         if not _log.hasHandlers():
             to_stderr("INFO")
         return process.run()

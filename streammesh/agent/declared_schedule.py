@@ -48,6 +48,7 @@ class DeclaredSchedule:
         try:
             fields = codec.encode(codec.fields_of(options.get("input") or {}), what="input")
             target.takes.bind(codec.decode(fields, what="input"), "input", target.name)
+            target.takes.check_classes(options.get("input") or {}, target.name)
         except PayloadError as error:
             raise ConfigError(
                 f"@agent.{decorator} over {target.name}: {error}; give the schedule what the function takes, as in "

@@ -225,6 +225,9 @@ def _loop(name: str) -> asyncio.AbstractEventLoop:
         Kind = asyncio.SelectorEventLoop  # type: ignore[misc, assignment]
 
     class Loop(Kind):  # type: ignore[misc, valid-type, unused-ignore]
+        #: By `forced_exit.through`: it needs nothing of `host_loop`.
+        outlives_exits = True
+
         def add_signal_handler(  # type: ignore[override, unused-ignore]
             self, sig: int, callback: Any, *args: Any
         ) -> None:

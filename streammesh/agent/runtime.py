@@ -25,6 +25,7 @@ from streammesh.agent.supervisor import run_supervised
 from streammesh.client.mesh import Mesh
 from streammesh.client.services import create_mesh
 from streammesh.errors import ConfigError, MeshError
+from streammesh.functions import forced_exit, host_loop
 from streammesh.functions.guarded_call import UNWINDS
 from streammesh.functions.protected_tasks import agent_loop, in_full, listed, unlisted
 from streammesh.handlers.lifespan import StoppedOpening, opened
@@ -73,6 +74,9 @@ class AgentRuntime:
     async def serve(self, *, burst: bool) -> None:
         """Join, work until `stop` (with ``burst``: until nothing waits), drain, leave. A cancellation is a `stop` too,
         and raised when the agent has left."""
+        host_loop.protect(self._loop)
+        forced_exit.keep_threads(self._loop)
+        self._mesh._make_services()
         # In a task of its own: anyio cancels the caller again and again, and the agent would end in the middle of that.
         work = unlisted(self._join_and_serve(burst=burst))
         self._mesh.at_work.add(self)

@@ -17,7 +17,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
-from streammesh.auctions.bid import LONGEST_ID, Bid, BidderAnswer, Refusal, Scorer, terms_of
+from streammesh.auctions.bid import LONGEST_ID, OPTIONS, Bid, BidderAnswer, Refusal, Scorer, terms_of
 from streammesh.auctions.record import AuctionRecord, bidder_of
 from streammesh.errors import (
     AuctionError,
@@ -91,6 +91,9 @@ class Auction:
 
 class Auctions:
     """The auctions of one mesh."""
+
+    #: The keywords of `open`.
+    options = OPTIONS
 
     def __init__(self, store: Store, keys: Keys, replies: Replies, tasks: Tasks, registry: Registry) -> None:
         self._store = store

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 from streammesh.errors import ConfigError
@@ -48,6 +49,11 @@ class Bid:
     eta: float | None = None
     cost: float | None = None
     quality: float | None = None
+
+    def __post_init__(self) -> None:
+        eta: object = self.eta
+        if isinstance(eta, timedelta):
+            object.__setattr__(self, "eta", eta.total_seconds())
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,7 +88,7 @@ def read_text(source: str, what: str) -> str:
         return sys.stdin.read().removeprefix("\ufeff")
     path = source.removeprefix("@")
     try:
-        return Path(path).expanduser().read_text(encoding="utf-8-sig")
+        return Path(path).expanduser().read_bytes().decode("utf-8-sig")
     except OSError as error:
         raise click.UsageError(f"the {what} cannot be read from {path}: {error.strerror}") from None
     except UnicodeDecodeError:

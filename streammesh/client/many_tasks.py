@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import datetime, timedelta
-from typing import Any, NoReturn, TypedDict
+from typing import Any, TypedDict
 
-from streammesh.errors import ConfigError, InvalidPayload, MeshError, PayloadConflict, RunError, TaskError
+from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshError, PayloadError, RunError, TaskError
 from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.protected_tasks import behind
 from streammesh.wire.option_checks import Priority, several
 
-__all__ = ["ManyOptions", "MapOptions", "Payloads", "made_or_refused", "results_of", "with_ids"]
+__all__ = [
+    "ManyOptions",
+    "MapOptions",
+    "Payloads",
+    "all_sent",
+    "built_or_error",
+    "made_or_refused",
+    "results_of",
+    "with_ids",
+]
 
 Payloads = Iterable[Mapping[str, Any]]
 
@@ -66,26 +75,48 @@ async def results_of(tasks: Iterable[Any], timeout: float | timedelta | None, *,
     """The results of tasks and runs, as `Mesh.results` gives them."""
     handles = list(tasks)
     for one in handles:
-        if not hasattr(one, "result") and not isinstance(one, PayloadConflict):
+        if not hasattr(one, "result") and not isinstance(one, MeshError):
             raise ConfigError(
                 f"results takes the handles of tasks and runs, and got {one!r:.80}; "
                 + ("write await before the call" if hasattr(one, "__await__") else "for an id there is mesh.task(id)")
             )
-    waiting = [behind(_refused(one) if isinstance(one, PayloadConflict) else one.result(timeout)) for one in handles]
+    waiting = [behind(_outcome(one, timeout)) for one in handles]
     found: list[Any] = []
     try:
         for one in waiting:
-            try:
-                found.append(await one)
-            except (TaskError, RunError, PayloadConflict) as error:
-                if raising:
-                    raise
-                found.append(error)
+            found.append(await one)
+            if raising and isinstance(found[-1], MeshError):
+                raise found[-1]
     finally:
         for one in waiting:
             one.cancel()
     return found
 
 
-async def _refused(error: PayloadConflict) -> NoReturn:
+async def _outcome(handle: Any, timeout: float | timedelta | None) -> Any:
+    try:
+        return handle if isinstance(handle, MeshError) else await handle.result(timeout)
+    except (TaskError, RunError, InvalidPayload) as error:
+        return error
+
+
+def built_or_error(built: Callable[[Any], Any] | None, result: Any) -> Any:
+    """The result as its function declares it, or the error of this one result."""
+    try:
+        return result if built is None or isinstance(result, MeshError) else built(result)
+    except InvalidPayload as error:
+        return error
+
+
+def all_sent(verdicts: list[Any]) -> list[Any]:
+    """The verdicts of `Tasks.enqueue_many`. Raises the error of the first bad payload or id among them: few scripts
+    look at each verdict."""
+    refused = {at: one for at, one in enumerate(verdicts) if isinstance(one, PayloadError | InvalidName)}
+    if not refused:
+        return verdicts
+    at, first = next(iter(refused.items()))
+    more = f"it and {len(refused) - 1} more (see .refused) are" if len(refused) > 1 else "it is"
+    others = len(verdicts) - len(refused)
+    error = type(first)(f"payload {at} (counted from 0): {first}; {more} not enqueued, the {others} others are")
+    error.refused = refused
     raise error

@@ -7,41 +7,41 @@ async with Mesh.connect("redis://localhost:6379") as mesh:
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast, overload
 
-from streammesh.auctions.auctions import Auction
-from streammesh.auctions.bid import OPTIONS
-from streammesh.client.many_tasks import ManyOptions, MapOptions, Payloads, made_or_refused, results_of, with_ids
+from streammesh.client import many_tasks
+from streammesh.client.many_tasks import ManyOptions, MapOptions, Payloads
 from streammesh.client.services import Services
-from streammesh.errors import InvalidPayload, InvalidSchedule, MeshError, PayloadConflict, RunError, TaskError
+from streammesh.errors import InvalidPayload, MeshError, PayloadConflict
+from streammesh.functions import declared
 from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.callers_thread import draw
-from streammesh.functions.declared import Callee, RemoteFunction, given, given_many, name_of, options_or_fields
+from streammesh.functions.declared import Callee, Given, RemoteFunction, given, given_many, name_of, options_or_fields
 from streammesh.inspection.list_filters import states_of
-from streammesh.inspection.task_listing import TaskListing
-from streammesh.messaging.topics import Subscription
-from streammesh.registry.agent_info import AgentInfo
-from streammesh.registry.membership_events import Membership
 from streammesh.runs.handle import RunHandle
 from streammesh.runs.record import RunRecord, RunState
-from streammesh.scheduling.schedules import Schedule, ScheduleTerms
 from streammesh.tasks.chosen_agent import Chosen
 from streammesh.tasks.queue import Task, Tasks, unconfirmed
 from streammesh.tasks.record import TaskRecord, TaskState
-from streammesh.voting.decision import Decision
-from streammesh.voting.motion import VoteOptions, Voters
-from streammesh.voting.scatter_gather import Collected, CollectOptions
 from streammesh.wire import codec
 from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.names import check_id, check_name, known_id, new_id
-from streammesh.wire.option_checks import OnConflict, Priority, addressee, header_fields, known_only, seconds, whole
+from streammesh.wire.option_checks import OnConflict, Priority, addressee, header_fields, seconds, whole
 from streammesh.wire.times import moment, when
 
-__all__ = [
-    "Mesh",
-]
+if TYPE_CHECKING:
+    from streammesh.auctions.auctions import Auction
+    from streammesh.messaging.topics import Subscription
+    from streammesh.registry.agent_info import AgentInfo
+    from streammesh.registry.membership_events import Membership
+    from streammesh.scheduling.schedules import Schedule, ScheduleTerms
+    from streammesh.voting.decision import Decision
+    from streammesh.voting.motion import VoteOptions, Voters
+    from streammesh.voting.scatter_gather import Collected, CollectOptions
+
+__all__ = ["Mesh"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -105,8 +105,7 @@ class Mesh(Services):
         if isinstance(capability, str):
             return await self._enqueue(capability, *args, **fields)
         call = given("capability", capability, args, fields, self._enqueue, self.queue.enqueue)
-        task = await self._enqueue(call.name, call.payload, **call.options)
-        return task._built_by(call.built)
+        return (await self._enqueue(call.name, call.payload, **call.options))._built_by(call.built)
 
     async def _enqueue(
         self,
@@ -125,6 +124,8 @@ class Mesh(Services):
 
     async def _chosen(self, capability: str, to: str | None, strategy: str, affinity: str | None) -> str | None:
         """The agent that a task is for; None for any."""
+        if to is None and affinity is None and strategy == "pull":
+            return None
         return await (self._addressee(to) if to is not None else self.asking.for_task(capability, strategy, affinity))
 
     @overload
@@ -140,13 +141,14 @@ class Mesh(Services):
     ) -> list[Task[Any] | PayloadConflict]:
         """Enqueue many tasks, 1,000 in a round trip; a Task or a PayloadConflict for each, in order.
 
-        Options as for `enqueue`, and ``ids``: an id for each payload.
+        Options as for `enqueue`, and ``ids``: an id for each payload. A bad payload or id fails alone: its error is
+        raised when all others are enqueued, and its ``refused`` has the number and the error of each bad one.
         """
         name, payloads, built, own = given_many(capability, payloads, ManyOptions.__annotations__)
         options = own | options
         if options.get("to") is not None:
             options["to"] = await self._addressee(options["to"])
-        made = await self.queue.enqueue_many(name, payloads, **options)
+        made = many_tasks.all_sent(await self.queue.enqueue_many(name, payloads, **options))
         return made if built is None else [one._built_by(built) if isinstance(one, Task) else one for one in made]
 
     async def _addressee(self, to: str) -> str:
@@ -196,7 +198,7 @@ class Mesh(Services):
     @overload
     def map(
         self, capability: Callee[..., R], payloads: Payloads, /, *, raising: bool, **options: Unpack[MapOptions]
-    ) -> AsyncIterator[R | TaskError]: ...
+    ) -> AsyncIterator[R | MeshError]: ...
     @overload
     def map(
         self, capability: str, payloads: Payloads, /, *, raising: bool = True, **options: Unpack[MapOptions]
@@ -215,39 +217,39 @@ class Mesh(Services):
     ) -> AsyncIterator[Any]:
         """Run ``payloads`` with at most ``limit`` unfinished at once; yield results in order, or as they complete.
 
-        A failed task raises its TaskError, or is yielded as that with ``raising=False``. ``ids`` has one for each
-        payload; ``deadline``, ``priority``, ``headers``, ``key`` and ``cost`` are as in `enqueue`.
+        A failed task or bad payload raises its error in its turn, or is yielded as that with ``raising=False``. ``ids``
+        has one for each; ``deadline``, ``priority``, ``headers``, ``key`` and ``cost`` are as in `enqueue`.
         """
         whole(limit, "limit", least=1, error=InvalidPayload)
         name, payloads, built, own = given_many(capability, payloads, MapOptions.__annotations__)
-        options = own | options
-        payloads = as_drawn(payloads)
+        options, payloads = own | options, as_drawn(payloads)
         async for _, result in self.queue.map(name, payloads, limit=limit, ordered=ordered, ids=ids, **options):
-            if raising and isinstance(result, TaskError):
+            result = many_tasks.built_or_error(built, result)
+            if raising and isinstance(result, MeshError):
                 raise result
-            yield result if built is None or isinstance(result, TaskError) else built(result)
+            yield result
 
     @overload
     async def results(
-        self, tasks: Iterable[Task[R] | RunHandle[R] | PayloadConflict], *, timeout: float | timedelta | None = None
+        self, tasks: Iterable[Task[R] | RunHandle[R] | MeshError], *, timeout: float | timedelta | None = None
     ) -> list[R]: ...
     @overload
     async def results(
         self,
-        tasks: Iterable[Task[R] | RunHandle[R] | PayloadConflict],
+        tasks: Iterable[Task[R] | RunHandle[R] | MeshError],
         *,
         timeout: float | timedelta | None = None,
         raising: bool,
-    ) -> list[R | TaskError | RunError | PayloadConflict]: ...
+    ) -> list[R | MeshError]: ...
     async def results(
         self, tasks: Iterable[Any], *, timeout: float | timedelta | None = None, raising: bool = True
     ) -> list[Any]:
         """The results of many tasks and runs, in their order, in one wait of ``timeout`` seconds at most.
 
-        The error of the first one that has failed is raised; with ``raising=False`` errors stand in the list. A
-        PayloadConflict that `enqueue_many` gave is such an error.
+        The error of the first one that has failed is raised; with ``raising=False`` errors stand in the list,
+        also those that `enqueue_many` and `start_many` gave.
         """
-        return await results_of(tasks, timeout, raising=raising)
+        return await many_tasks.results_of(tasks, timeout, raising=raising)
 
     def task(self, id: str) -> Task[Any]:
         """A handle on a task by its id, also after a restart."""
@@ -268,10 +270,8 @@ class Mesh(Services):
         have, such as {"user": "ada"}; ``since`` (with a time zone) leaves out tasks that were enqueued before.
         """
         name = name_of("capability", capability) if capability is not None else None
-        listing = TaskListing(self.store, self.keys)
-        return list(
-            (await listing.tasks(states_of(state, TaskState), name, limit, headers=header, since=since)).records
-        )
+        listed = await self.tasklist.tasks(states_of(state, TaskState), name, limit, headers=header, since=since)
+        return list(listed.records)
 
     # -- runs
 
@@ -311,17 +311,17 @@ class Mesh(Services):
         `runs` finds it again; ``retention`` is seconds that it is kept after its end. Atomic.
         """
         if isinstance(workflow, str):
-            return await self._start(workflow, *args, **fields)
+            return await self._start(None, workflow, *args, **fields)
         call = given("workflow", workflow, args, fields, self._start)
-        return await self._start(call.name, call.payload, version=call.version, built=call.built, **call.options)
+        return await self._start(call, call.name, call.payload, version=call.version, **call.options)
 
     async def _start(
         self,
+        call: Given | None,
         workflow: str,
         input: Mapping[str, Any] | None = None,
         /,
         *,
-        built: Callable[[Any], Any] | None = None,
         id: str | None = None,
         version: int = 1,
         on_conflict: OnConflict = "attach",
@@ -334,7 +334,6 @@ class Mesh(Services):
         durability: str | None = None,
         **fields: Any,
     ) -> RunHandle[Any]:
-        named = id is not None
         options = {"id": id, "delay": delay, "at": at, "deadline": deadline, "headers": headers, "retention": retention}
         with options_or_fields(options, input):
             pairs = header_fields(headers) | ({"begins": begins} if (begins := when(delay, at)) else {})
@@ -350,11 +349,11 @@ class Mesh(Services):
                 version=version,
                 on_conflict=on_conflict,
                 signals=signals,
-                named=named,
+                named=options["id"] is not None,
                 pairs=pairs,
                 durability=durability,
             )
-        handle = RunHandle[Any](self.journal, self.queue, id, created, built)
+        handle = RunHandle[Any](self.journal, self.queue, id, created, call)
         if not confirmed:
             raise unconfirmed(handle, f"run {id}")
         return handle
@@ -375,11 +374,13 @@ class Mesh(Services):
 
         async def start(input: Mapping[str, Any], id: str | None) -> RunHandle[Any]:
             if isinstance(workflow, str):
-                return await self._start(workflow, codec.fields_of(input), version=version, id=id)
+                return await self._start(None, workflow, codec.fields_of(input), version=version, id=id)
             call = given("workflow", workflow, (), dict(codec.fields_of(input)))
-            return await self._start(call.name, call.payload, version=call.version, built=call.built, id=id)
+            return await self._start(call, call.name, call.payload, version=call.version, id=id)
 
-        return await made_or_refused(start(input, id) for input, id in await draw(lambda: with_ids(inputs, ids)))
+        return await many_tasks.made_or_refused(
+            start(input, id) for input, id in await draw(lambda: many_tasks.with_ids(inputs, ids))
+        )
 
     def run(self, id: str) -> RunHandle[Any]:
         """A handle on a run by its id, also after a restart."""
@@ -419,7 +420,7 @@ class Mesh(Services):
         The same name again changes the schedule: ``verdict`` of the handle is created, changed or unchanged. Atomic;
         safe to repeat. Raises InvalidSchedule.
         """
-        known_only(terms, ScheduleTerms.__annotations__, "schedule", error=InvalidSchedule)
+        self.schedules.check_terms(terms)
         return await self.schedules.put(name, **terms)
 
     # -- auctions
@@ -431,8 +432,9 @@ class Mesh(Services):
 
         Options (bidders, window, confirm, score, min_score, fallback, id, deadline) and errors as in `Auctions.open`.
         """
-        known = {name: options.pop(name) for name in OPTIONS if name in options}
-        return await self.auctions.open(check_name(capability, "capability"), codec.either(payload, options), **known)
+        known = {name: options.pop(name) for name in self.auctions.options if name in options}
+        fields = declared.checked_payload("capability", capability, codec.either(payload, options))
+        return await self.auctions.open(check_name(capability, "capability"), fields, **known)
 
     # -- messages
 
@@ -558,9 +560,7 @@ class Mesh(Services):
         return await self.registry.agents()
 
     async def peers(self, capability: str | Callee[..., Any] | None = None, *, fresh: bool = False) -> list[AgentInfo]:
-        """The live agents (that offer ``capability``) from memory, without a read; ``fresh`` reads them anew. See
-        `Roster`.
-        """
+        """The live agents (that offer ``capability``) from memory (`Roster`); ``fresh`` reads them anew."""
         name = None if capability is None else name_of("capability", capability)
         return await self.roster.peers(name, fresh=fresh)
 

@@ -6,44 +6,47 @@
 from __future__ import annotations
 
 import asyncio
+from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
-from streammesh.auctions.auctions import Auctions
 from streammesh.client.settings import from_env
 from streammesh.client.tracing import Spans, TracedJournal, TracedTasks
 from streammesh.errors import ConfigError, MeshMismatch
-from streammesh.functions.protected_tasks import agent_loop
-from streammesh.gates.limits import Limits
-from streammesh.inspection.overview import MeshOverview
-from streammesh.inspection.run_listing import RunListing
-from streammesh.messaging.messages import Messages
-from streammesh.messaging.topics import Topics
+from streammesh.functions.protected_tasks import agent_loop, in_workflow
 from streammesh.registry.registry import Registry
 from streammesh.registry.roster import Roster
-from streammesh.routing.peer_stats import PeerStats
-from streammesh.routing.router import Router
-from streammesh.runs.engine.event_loop import RunLoop
-from streammesh.runs.inbox import Inbox
 from streammesh.runs.run_store import Journal
-from streammesh.scheduling.schedules import Schedules
-from streammesh.scheduling.timers import Timers
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.embedded import Embedded
 from streammesh.store.lenient_replies import whole
 from streammesh.store.process_guard import uncopied
 from streammesh.store.reply_listener import Replies
 from streammesh.store.store import Store
-from streammesh.tasks.bulk_acts import BulkActs
-from streammesh.tasks.dead_letters import DeadLetters
 from streammesh.tasks.queue import Tasks
-from streammesh.voting.votes import Votes
 from streammesh.wire.hash_slots import shard_tags
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import seconds
 from streammesh.wire.printable import logger
 from streammesh.wire.runaway_limits import FlowLimits
+
+if TYPE_CHECKING:
+    from streammesh.auctions.auctions import Auctions
+    from streammesh.gates.limits import Limits
+    from streammesh.inspection.overview import MeshOverview
+    from streammesh.inspection.run_listing import RunListing
+    from streammesh.inspection.task_listing import TaskListing
+    from streammesh.messaging.messages import Messages
+    from streammesh.messaging.topics import Topics
+    from streammesh.routing.peer_stats import PeerStats
+    from streammesh.routing.router import Router
+    from streammesh.runs.inbox import Inbox
+    from streammesh.scheduling.schedules import Schedules
+    from streammesh.scheduling.timers import Timers
+    from streammesh.tasks.bulk_acts import BulkActs
+    from streammesh.tasks.dead_letters import DeadLetters
+    from streammesh.voting.votes import Votes
 
 __all__ = [
     "LAYOUT",
@@ -55,29 +58,7 @@ __all__ = [
 _log = logger("streammesh.mesh")
 
 #: The services that `Services.open` makes.
-_ROOMS = frozenset(
-    (
-        "keys",
-        "replies",
-        "queue",
-        "timers",
-        "dead",
-        "bulk",
-        "registry",
-        "roster",
-        "messages",
-        "auctions",
-        "votes",
-        "asking",
-        "status",
-        "journal",
-        "inbox",
-        "runlist",
-        "schedules",
-        "topics",
-        "limits",
-    )
-)
+_ROOMS = frozenset(("keys", "replies", "queue", "registry", "roster", "journal"))
 
 #: The version of the key layout that this code uses.
 LAYOUT = 2
@@ -201,7 +182,7 @@ class Services:
         count); then nothing is left open. Raises ConfigError if it is open already, unless it was opened in an event
         loop that has ended, or before a fork: then it is opened here.
         """
-        if isinstance(asyncio.get_running_loop(), RunLoop):
+        if in_workflow():
             raise ConfigError(
                 "a workflow cannot use a client of its own: it would do so again in each replay; use run.call(…) and "
                 "the other verbs of run, or do it in run.step(…)"
@@ -240,25 +221,127 @@ class Services:
         self.boundaries = FlowLimits()
         spans, sent = self.spans, (self.store, self.keys, self.replies, self.boundaries)
         self.queue = TracedTasks(spans, *sent) if spans else Tasks(*sent)
-        self.timers = Timers(self.store, self.keys)
-        self.dead = DeadLetters(self.store, self.keys)
-        self.bulk = BulkActs(self.store, self.keys)
         self.registry = Registry(self.store, self.keys)
         self.roster = Roster(self.store, self.keys)
-        self.messages = Messages(self.store, self.keys, self.replies, self.boundaries)
-        self.topics = Topics(self.store, self.keys, self.messages)
-        self.auctions = Auctions(self.store, self.keys, self.replies, self.queue, self.registry)
-        self.votes = Votes(self.store, self.keys, self.replies, self.registry)
-        self.edges = PeerStats()
-        self.asking = Router(self.roster, self.messages, self.edges)
-        self.status = MeshOverview(self.store, self.keys)
         runs = (self.store, self.keys, self.boundaries)
         self.journal = TracedJournal(spans, *runs) if spans else Journal(*runs)
-        self.inbox = Inbox(self.store, self.keys, self.journal)
-        self.runlist = RunListing(self.store, self.keys)
-        self.schedules = Schedules(self.store, self.keys)
-        self.limits = Limits(self.store, self.keys)
+        for name in _made_later():
+            vars(self).pop(name, None)
         return self
+
+    # -- services that are made, and imported, at their first use: most scripts use none of them
+
+    @cached_property
+    def timers(self) -> Timers:
+        """Delayed tasks, retries and other timers."""
+        from streammesh.scheduling.timers import Timers
+
+        return Timers(self.store, self.keys)
+
+    @cached_property
+    def dead(self) -> DeadLetters:
+        """The dead letters."""
+        from streammesh.tasks.dead_letters import DeadLetters
+
+        return DeadLetters(self.store, self.keys)
+
+    @cached_property
+    def bulk(self) -> BulkActs:
+        """Acts on many tasks at once."""
+        from streammesh.tasks.bulk_acts import BulkActs
+
+        return BulkActs(self.store, self.keys)
+
+    @cached_property
+    def messages(self) -> Messages:
+        """Messages and requests to agents."""
+        from streammesh.messaging.messages import Messages
+
+        return Messages(self.store, self.keys, self.replies, self.boundaries)
+
+    @cached_property
+    def topics(self) -> Topics:
+        """Topics and their subscribers."""
+        from streammesh.messaging.topics import Topics
+
+        return Topics(self.store, self.keys, self.messages)
+
+    @cached_property
+    def auctions(self) -> Auctions:
+        """The auctions."""
+        from streammesh.auctions.auctions import Auctions
+
+        return Auctions(self.store, self.keys, self.replies, self.queue, self.registry)
+
+    @cached_property
+    def votes(self) -> Votes:
+        """The votes."""
+        from streammesh.voting.votes import Votes
+
+        return Votes(self.store, self.keys, self.replies, self.registry)
+
+    @cached_property
+    def edges(self) -> PeerStats:
+        """How fast and how often each agent has answered this client."""
+        from streammesh.routing.peer_stats import PeerStats
+
+        return PeerStats()
+
+    @cached_property
+    def asking(self) -> Router:
+        """Chooses the agent for a request or a task."""
+        from streammesh.routing.router import Router
+
+        return Router(self.roster, self.messages, self.edges)
+
+    @cached_property
+    def status(self) -> MeshOverview:
+        """The numbers of the mesh."""
+        from streammesh.inspection.overview import MeshOverview
+
+        return MeshOverview(self.store, self.keys)
+
+    @cached_property
+    def inbox(self) -> Inbox:
+        """Questions that wait for people."""
+        from streammesh.runs.inbox import Inbox
+
+        return Inbox(self.store, self.keys, self.journal)
+
+    @cached_property
+    def tasklist(self) -> TaskListing:
+        """Lists of tasks."""
+        from streammesh.inspection.task_listing import TaskListing
+
+        return TaskListing(self.store, self.keys)
+
+    @cached_property
+    def runlist(self) -> RunListing:
+        """Lists of runs."""
+        from streammesh.inspection.run_listing import RunListing
+
+        return RunListing(self.store, self.keys)
+
+    @cached_property
+    def schedules(self) -> Schedules:
+        """The schedules."""
+        from streammesh.scheduling.schedules import Schedules
+
+        return Schedules(self.store, self.keys)
+
+    @cached_property
+    def limits(self) -> Limits:
+        """The limits."""
+        from streammesh.gates.limits import Limits
+
+        return Limits(self.store, self.keys)
+
+    def _make_services(self) -> None:
+        """Make all of them now, as an agent does: it has to drain also after an upgrade of the package on the disk."""
+        for name in _made_later():
+            getattr(self, name)
+
+    # -- opening and closing
 
     async def _find_mesh(self) -> tuple[Keys, bool]:
         """Create the mesh if it is new; returns its keys, and whether its clock may be moved. Raises MeshMismatch."""
@@ -362,3 +445,7 @@ class Services:
 
     def __repr__(self) -> str:
         return f"Mesh({self.namespace!r} at {self.store.where})"
+
+
+def _made_later() -> list[str]:
+    return [name for name, member in vars(Services).items() if isinstance(member, cached_property)]

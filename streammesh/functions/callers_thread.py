@@ -9,16 +9,22 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import CancelledError
+from contextlib import suppress
 from contextvars import ContextVar
 from itertools import islice
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 __all__ = ["draw", "draw_some", "wait_here"]
 
 _Drawn = TypeVar("_Drawn")
 _Result = TypeVar("_Result")
+#: A step that the caller's thread is asked to do, and the future of its result.
+_Draw = tuple[Callable[[], Any], asyncio.Future[Any]]
+
+#: Seconds between two looks whether the loop is closed: it may close just before it begins the work.
+LOOK = 1.0
 
 #: In a task that works for another thread: draws there.
 _elsewhere: ContextVar[Callable[[Callable[[], Any]], Awaitable[Any]] | None] = ContextVar("_elsewhere", default=None)
@@ -35,33 +41,76 @@ async def draw_some(source: Iterator[_Drawn], most: int) -> list[_Drawn]:
     return await draw(lambda: list(islice(source, most))) if most else []
 
 
-def wait_here(begin: Callable[[Callable[[], object]], Future[_Result]], timeout: float | None = None) -> _Result:
-    """Wait for work on a loop of another thread, and draw here meanwhile. ``begin`` begins the work, which first calls
-    what ``begin`` is given. Where a draw fails, or the time is over (TimeoutError), the work is cancelled."""
-    draws: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
+def wait_here(
+    loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[_Result]], timeout: float | None = None
+) -> _Result:
+    """Do ``work`` on the ``loop`` of another thread, wait for it, and draw here meanwhile. Where a draw fails, or the
+    time is over (TimeoutError), the work is cancelled. Raises the CancelledError of `concurrent.futures` where somebody
+    else cancels it, or the loop is closed.
+
+    It takes no lock, as a future of `concurrent.futures` would: a signal handler may interrupt this thread anywhere,
+    and raise or make a call of its own. The loop would wait for that lock for ever.
+    """
+    events: SimpleQueue[_Draw | asyncio.Task[Any]] = SimpleQueue()
+    tasks: list[asyncio.Task[Any]] = []
 
     async def here(step: Callable[[], Any]) -> Any:
-        drawn: Future[Any] = Future()
-        draws.put((step, drawn))
-        return await asyncio.wrap_future(drawn)
+        drawn = loop.create_future()
+        events.put((step, drawn))
+        return await drawn
+
+    async def outcome() -> tuple[Any, BaseException | None]:
+        _elsewhere.set(here)
+        try:
+            return await work(), None
+        except (SystemExit, KeyboardInterrupt) as error:
+            # They would end the loop.
+            return None, error
+
+    def begin() -> None:
+        tasks.append(asyncio.Task(outcome(), loop=loop))
+        tasks[0].add_done_callback(events.put)
 
     ends = None if timeout is None else time.monotonic() + timeout
-    work = begin(lambda: _elsewhere.set(here))
-    work.add_done_callback(lambda _: draws.put(None))
     try:
-        while wanted := _next(draws, ends):
-            step, drawn = wanted
-            found = step()
-            if drawn.set_running_or_notify_cancel():
-                drawn.set_result(found)
+        _call_on(loop, begin)
+        while isinstance(event := _next(events, ends, loop), tuple):
+            step, drawn = event
+            _call_on(loop, _hand_over, drawn, step())
     except BaseException:
-        work.cancel()
+        _call_on(loop, _give_up, tasks)
         raise
-    return work.result()
+    if event.cancelled():
+        raise CancelledError
+    result, error = event.result()
+    if error is not None:
+        raise error
+    return cast(_Result, result)
 
 
-def _next(draws: SimpleQueue[_Drawn], ends: float | None) -> _Drawn:
-    try:
-        return draws.get(timeout=None if ends is None else max(0.0, ends - time.monotonic()))
-    except Empty:
-        raise TimeoutError("the work on the loop took longer than its timeout, and is cancelled") from None
+def _call_on(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *args: Any) -> None:
+    # `_next` sees that the loop is closed.
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(function, *args)
+
+
+def _hand_over(drawn: asyncio.Future[Any], found: Any) -> None:
+    if not drawn.done():
+        drawn.set_result(found)
+
+
+def _give_up(tasks: list[asyncio.Task[Any]]) -> None:
+    for task in tasks:
+        task.cancel()
+        task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+
+
+def _next(events: SimpleQueue[_Drawn], ends: float | None, loop: asyncio.AbstractEventLoop) -> _Drawn:
+    while not (loop.is_closed() and events.empty()):
+        left = LOOK if ends is None else max(0.0, ends - time.monotonic())
+        try:
+            return events.get(timeout=min(left, LOOK))
+        except Empty:
+            if left < LOOK:
+                raise TimeoutError("the work on the loop took longer than its timeout, and is cancelled") from None
+    raise CancelledError

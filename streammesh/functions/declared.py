@@ -19,7 +19,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import count
 from typing import Any, Literal, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast
 
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, UnknownAgent
@@ -39,6 +38,7 @@ __all__ = [
     "Given",
     "Options",
     "RemoteFunction",
+    "checked_payload",
     "declare",
     "given",
     "given_many",
@@ -100,7 +100,8 @@ class DeclaredFunction(RemoteFunction[P, R_co], Protocol[F, P, R_co]):
 @dataclass(frozen=True, slots=True)
 class Declaration:
     """How a function was declared: ``kind`` is 'capability' or 'workflow', ``takes`` its parameters without those
-    that callers do not give; the first ``skipped`` are such. ``whole``: a positional argument is the payload itself.
+    that callers do not give; the first ``skipped`` are such. With ``whole`` a positional argument is the payload
+    itself; it says how one would arrive as another, given its fields.
     ``makes`` is the function that makes the result of all that it yielded."""
 
     kind: str
@@ -109,13 +110,15 @@ class Declaration:
     function: Callable[..., Any]
     takes: Arguments
     skipped: int = 0
-    whole: bool = False
+    whole: Callable[[Any, dict[str, Any]], str] | None = None
     makes: Callable[..., Any] | None = None
 
     def payload(self, args: tuple[Any, ...], fields: dict[str, Any]) -> dict[str, Any]:
         """The payload of a call with these arguments. Raises InvalidPayload, as the agent would later."""
-        if self.whole and len(args) == 1 and not fields:
+        if self.whole is not None and len(args) == 1 and not fields:
             fields = codec.decode_object(codec.encode(args[0]))
+            if said := self.whole(args[0], fields):
+                raise InvalidPayload(f"the payload of {self.name}: {said}")
         elif args:
             names = [*signature_of(self.function).parameters][self.skipped :]
             names = [name for name in names if name != self.takes.context]
@@ -169,11 +172,20 @@ class WithOptions:
 class Given:
     """One call by a declared function, in the words of a call by name."""
 
-    name: str
-    version: int
+    declaration: Declaration
     payload: dict[str, Any]
     options: dict[str, Any] = field(default_factory=dict)
     shape: Shape | None = None
+
+    @property
+    def name(self) -> str:
+        """Of the capability or workflow."""
+        return self.declaration.name
+
+    @property
+    def version(self) -> int:
+        """Of the workflow."""
+        return self.declaration.version
 
     def built(self, result: Any) -> Any:
         """The result, as the annotation of the function says. Raises InvalidPayload where it is something else."""
@@ -231,34 +243,45 @@ def name_of(kind: str, callee: str | Callee[..., Any]) -> str:
     return check_name(callee, kind) if isinstance(callee, str) else _declared(kind, callee).name
 
 
+def checked_payload(kind: str, callee: Any, payload: Mapping[str, Any] | None) -> dict[str, Any]:
+    """The fields of a payload for a capability or workflow (``kind``); checked as those of a call, where ``callee`` is
+    its declared function. Raises InvalidPayload."""
+    fields = codec.fields_of(payload) if payload is not None else {}
+    check_name(callee, kind)
+    return fields if isinstance(callee, str) else _declared(kind, callee).payload((), dict(fields))
+
+
 def given(kind: str, callee: Any, args: tuple[Any, ...], fields: dict[str, Any], *verbs: Callable[..., Any]) -> Given:
     """A call of the declared function ``callee`` with these arguments; its options are those of ``verbs``. Raises
     ConfigError, InvalidPayload."""
     options = _options_of(callee, {name for verb in verbs for name in cast(Any, verb).__kwdefaults__})
     one = _declared(kind, callee)
-    return Given(one.name, one.version, one.payload(args, fields), options, one.shape())
+    return Given(one, one.payload(args, fields), options, one.shape())
 
 
 def given_many(
     capability: Any, payloads: Iterable[Any], taken: Iterable[str]
 ) -> tuple[str, Iterable[Any], Callable[[Any], Any] | None, dict[str, Any]]:
     """For one call with many ``payloads``, which knows the options ``taken``: the name of the ``capability``; the
-    payloads, which raise InvalidPayload as in `Arguments.check_classes`; the function that makes the results of a
-    declared function of their JSON; the options that it has. Raises InvalidName, ConfigError."""
+    payloads, with an InvalidPayload in place of each that `Arguments.check_classes` refuses; the function that makes
+    the results of a declared function of their JSON; the options that it has. Raises InvalidName, ConfigError."""
     if isinstance(capability, str):
         return check_name(capability, "capability"), payloads, None, {}
     options = _options_of(capability, taken)
     one = _declared("capability", capability)
 
-    def checked(number: int, payload: Any) -> Any:
-        if isinstance(payload, Mapping):
-            one.takes.check_classes(payload, f"payload {number} (counted from 0) for {one.name}")
+    def checked(payload: Any) -> Any:
+        try:
+            if isinstance(payload, Mapping):
+                one.takes.check_classes(payload, one.name)
+        except InvalidPayload as error:
+            return error.with_traceback(None)
         return payload
 
     if not all(shape.plain for _, shape in one.takes.shapes):
-        each = map(checked, count(), several(payloads, "payloads", error=InvalidPayload))
+        each = map(checked, several(payloads, "payloads", error=InvalidPayload))
         payloads = list(each) if isinstance(payloads, list | tuple) else each
-    return one.name, payloads, Given(one.name, one.version, {}, shape=one.shape()).built, options
+    return one.name, payloads, Given(one, {}, shape=one.shape()).built, options
 
 
 def _options_of(callee: Any, taken: Iterable[str]) -> dict[str, Any]:

@@ -15,9 +15,11 @@ import decimal
 import inspect
 import os
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor, Future
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from streammesh.functions.protected_tasks import listed, unlisted
@@ -28,6 +30,8 @@ from streammesh.wire.text_checks import truncated
 __all__ = [
     "UNWINDS",
     "Raised",
+    "ThreadCall",
+    "abandoned",
     "call_function",
     "end_a_fork",
     "in_own_task",
@@ -87,6 +91,36 @@ def _shorten(error: BaseException) -> None:
 
 
 # -- calling
+
+
+class ThreadCall:
+    """``work`` for a pool of threads; ``thread`` is the one that does it now."""
+
+    __slots__ = ("_given_up", "_work", "thread")
+
+    def __init__(self, work: Callable[[], Any]) -> None:
+        self._work = work
+        self._given_up = False
+        self.thread: threading.Thread | None = None
+
+    def __call__(self) -> Any:
+        self.thread = threading.current_thread()
+        try:
+            return None if self._given_up else self._work()
+        finally:
+            self.thread = None
+            abandoned.discard(self)
+
+    def abandon(self) -> None:
+        """Nobody waits for it any more: it does not begin, or is in `abandoned` until it ends."""
+        self._given_up = True
+        abandoned.add(self)
+        if self.thread is None:
+            abandoned.discard(self)
+
+
+#: Calls that run though nobody waits for them. Threads belong to the process, and so does this set.
+abandoned: set[ThreadCall] = set()
 
 
 def own_decimals() -> None:
@@ -180,18 +214,14 @@ async def in_thread(
     loop = asyncio.get_running_loop()
     if threads is None:
         return await loop.run_in_executor(None, here.run, _caught, work)
-    given_up = False
-
-    def call() -> Any:
-        return None if given_up else _caught(work)
-
+    call = ThreadCall(partial(_caught, work))
     try:
         future = threads.submit(here.run, call)
     except RuntimeError as error:
         if "new thread" not in str(error):
             raise
         # The call stays in the queue of the threads that are there, and is not to begin.
-        given_up = True
+        call.abandon()
         raise Raised(Refuse(f"{error}, as this process or machine has too many", retry_after=FULL)) from None
     try:
         answer = asyncio.wrap_future(future)
@@ -201,6 +231,7 @@ async def in_thread(
             await asyncio.sleep(0)
         return await answer
     except asyncio.CancelledError:
+        call.abandon()
         if left is not None and not future.done() and not future.cancel() and left():
             await _end_of(future, loop)
         raise

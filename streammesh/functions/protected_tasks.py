@@ -5,15 +5,16 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import tasks
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Generator
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 __all__ = [
     "agent_loop",
     "behind",
     "in_full",
+    "in_workflow",
     "listed",
     "unlist",
     "unlisted",
@@ -26,12 +27,42 @@ _Result = TypeVar("_Result")
 agent_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("streammesh_agent_loop", default=None)
 
 
+class _Unclosed:
+    """A coroutine for a task that may await a future of users' code. Where such a future has a GeneratorExit, asyncio
+    throws it into the task, and Python closes every coroutine there: none of them could settle its work. Here it
+    arrives in a group, as any other error does."""
+
+    __slots__ = ("_work", "close", "send")
+
+    def __init__(self, work: Coroutine[Any, Any, Any]) -> None:
+        self._work = work
+        # No Python runs for a step of the task.
+        self.send, self.close = work.send, work.close
+
+    def throw(self, error: Any, *rest: Any) -> Any:
+        if issubclass(type(error), GeneratorExit):
+            error = BaseExceptionGroup("a future has failed", [error])
+        return self._work.throw(error, *rest)
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._work.__await__()
+
+    def __getattr__(self, name: str) -> Any:
+        """Its name and frame, for `repr` and anyio."""
+        return getattr(self._work, name)
+
+
+def in_workflow() -> bool:
+    """Whether the current code runs on the loop of a run. A client asks that without importing the engine of runs."""
+    return getattr(asyncio._get_running_loop(), "of_a_run", False)
+
+
 def unlisted(work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
     """Begin a task that `asyncio.all_tasks()` does not list. The caller has to end it: no teardown of the loop does.
 
     Not by the loop's factory of tasks, which the application may set: it may raise, or begin the work at once.
     """
-    task = asyncio.Task(work, loop=asyncio.get_running_loop())
+    task = asyncio.Task(cast("Coroutine[Any, Any, _Result]", _Unclosed(work)), loop=asyncio.get_running_loop())
     unlist(task)
     return task
 

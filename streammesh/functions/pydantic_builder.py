@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
+from functools import lru_cache, partial
 from typing import Any
 
 from streammesh.errors import InvalidPayload
@@ -11,12 +13,15 @@ from streammesh.functions.annotations import name_of
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, message_of
+from streammesh.wire.pydantic_models import holds_no_number, is_table
 
-__all__ = ["by_pydantic", "has_serializer", "is_pydantic", "lapsing_check", "schema_by_pydantic"]
+__all__ = ["by_pydantic", "has_serializer", "is_pydantic", "lapsing_check", "schema_by_pydantic", "serialized"]
 
 #: How such checks look in the text of a core schema.
 _LAPSING = {"'now_op': 'future'": "FutureDatetime or FutureDate", "PathType.validate_new": "NewPath"}
 _SERIALIZERS = ("PlainSerializer", "WrapSerializer", "EncodedStr")
+#: A text of which pydantic makes a float that is NaN or an infinity.
+_NO_NUMBER = re.compile(rb'"\s*[+-]?(?:nan|inf|infinity|[0-9._]+e\+?[0-9]{3,})\s*"', re.IGNORECASE)
 
 
 def is_pydantic(kind: Any) -> bool:
@@ -40,10 +45,20 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
         raise Unbuildable(
             f"pydantic cannot build {name_of(annotation)}: {message_of(error).partition(chr(10))[0]}"
         ) from None
+    table = is_table(annotation)
+    if not table and (inner := _table_in(adapter.core_schema)):
+        raise Unbuildable(
+            f"pydantic would leave the fields of the table {inner.__name__} in {name_of(annotation)} unchecked JSON; "
+            "use a model without table=True there"
+        )
 
     def build(value: Any) -> Any:
+        text = codec.encode_record(value)
         try:
-            return adapter.validate_json(codec.encode_record(value), by_alias=True, by_name=True)
+            if table:
+                built = annotation.model_validate(value)
+            else:
+                built = adapter.validate_json(text, by_alias=True, by_name=True)
         except ValidationError as error:
             raise _of_pydantic(error.errors(include_url=False, include_context=False, include_input=False)) from None
         except InvalidPayload:
@@ -51,8 +66,41 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
         except BaseException as error:
             # A validator of the model raised an error that pydantic does not turn into a validation error.
             raise Misfit(error_text(error)) from None
+        if _NO_NUMBER.search(text) and _made_no_number(adapter, built):
+            raise Misfit("a text in it stands for NaN or an infinity, which no float may be; use null")
+        return built
 
     return build
+
+
+def _table_in(schema: Any) -> Any:
+    """A table of SQLModel in a core schema of pydantic; None where there is none."""
+    if type(schema) is dict:
+        return schema["cls"] if is_table(schema.get("cls")) else _table_in([*schema.values()])
+    return next(filter(None, map(_table_in, schema)), None) if type(schema) in (list, tuple) else None
+
+
+def _made_no_number(adapter: Any, built: Any) -> bool:
+    """Whether pydantic has made NaN or an infinity of a text, unless the model itself writes them as texts."""
+    if "'ser_json_inf_nan': 'strings'" not in str(adapter.core_schema):
+        with suppress(Exception):
+            return holds_no_number(adapter.dump_python(built, exclude_unset=True, warnings=False))
+    return False
+
+
+def serialized(annotation: Any, value: Any) -> Any:
+    """``value`` as pydantic writes it for ``annotation``; as it is where pydantic cannot, or would hide a NaN."""
+    with suppress(Exception):
+        write = partial(_adapter(annotation).dump_python, value, by_alias=True, warnings="error")
+        return value if holds_no_number(write()) else write(mode="json")
+    return value
+
+
+@lru_cache(256)
+def _adapter(annotation: Any) -> Any:
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(annotation)
 
 
 def schema_by_pydantic(annotation: Any) -> dict[str, Any]:

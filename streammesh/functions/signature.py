@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import functools
 import inspect
+import sys
 import typing
 from collections.abc import Callable, Collection, KeysView, Mapping, MutableMapping
 from contextlib import suppress
@@ -21,12 +22,12 @@ from weakref import WeakKeyDictionary
 from streammesh.errors import ConfigError, InvalidPayload, PayloadError
 from streammesh.functions.annotations import name_of, resolved, with_self
 from streammesh.functions.declaration_checks import signature_of
-from streammesh.functions.pydantic_builder import has_serializer
+from streammesh.functions.pydantic_builder import has_serializer, serialized
 from streammesh.functions.value_builders import Shape, shape_of
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.printable import logger
-from streammesh.wire.pydantic_models import as_another, holds_classes
+from streammesh.wire.pydantic_models import as_another, as_shown, holds_classes
 
 __all__ = [
     "Arguments",
@@ -225,17 +226,26 @@ def returned(function: Callable[..., Any]) -> Shape | None:
 def written(function: Callable[..., Any], result: Any, what: str = "result", *, strict: bool = False) -> bytes:
     """A result of ``function`` as JSON. Raises PayloadError where it is none.
 
-    One that would arrive at callers by function as an object of another class, without its own fields, is refused where
-    the check is ``strict``. Else the work is done, callers by name get it whole, and the log says so.
+    One that would arrive at callers by function changed, or as an object of another class, is refused where the check
+    is ``strict``. Else the work is done, callers by name get it whole, and the log says so.
     """
-    body = codec.encode(_as_declared(function, result), what=what)
-    classes = holds_classes(result)
-    if classes or (strict and not _bare(function)):
+    own_form = _has_own_form(function)
+    try:
+        body = codec.encode(_serialized(function, result) if own_form else _as_declared(function, result), what=what)
+    except InvalidPayload as error:
+        if strict:
+            raise
+        try:
+            body = codec.encode(as_shown(result), what=what)
+        except Exception:
+            raise error from None
+        said = str(error).replace(" is not JSON", " is recorded as pydantic shows it", 1)
+        _tell_once(f"{getattr(function, '__name__', 'a function')}: {said}")
+        return body
+    if own_form or holds_classes(result):
         with suppress(Misfit, Unbuildable):
             # Who sent the task or run is told of a misfit.
-            shape = returned(function)
-            own_form = shape is not None and any(map(has_serializer, shape.pydantic))
-            if shape is None or not (own_form or classes):
+            if (shape := returned(function)) is None:
                 return body
             if said := as_another(result, shape.build(codec.decode(body)), own_form):
                 if strict:
@@ -244,6 +254,19 @@ def written(function: Callable[..., Any], result: Any, what: str = "result", *, 
                     f"{getattr(function, '__name__', 'a function')} returns another class than it declares: {said}"
                 )
     return body
+
+
+def _has_own_form(function: Callable[..., Any]) -> bool:
+    """Whether its return annotation has a serializer of pydantic's."""
+    try:
+        shape = returned(function) if "pydantic" in sys.modules else None
+    except Unbuildable:
+        return False
+    return shape is not None and any(map(has_serializer, shape.pydantic))
+
+
+def _serialized(function: Callable[..., Any], result: Any) -> Any:
+    return serialized(annotation_of(function, _return_annotation(function)), result)
 
 
 @functools.lru_cache(REMEMBERED)
@@ -328,7 +351,7 @@ def _returned(function: Callable[..., Any]) -> Shape | None:
         return None
     annotation, unresolved = _annotation(function, written)
     if unresolved:
-        _warn(f"step {getattr(function, '__name__', 'step')!r}", "return", unresolved)
+        _warn(f"function {getattr(function, '__name__', '?')!r}", "return", unresolved)
     if unresolved or annotation is inspect.Signature.empty:
         return None
     kind = getattr(typing.get_origin(annotation), "__name__", "")
@@ -409,7 +432,7 @@ def _names(text: str) -> set[str]:
 def _warn(where: str, name: str, annotation: str) -> None:
     _log.warning(
         "%s: the annotation %s of %r names something that cannot be found at run time (is it imported for type "
-        "checkers alone?); it gets JSON as it is, and nothing is built of it",
+        "checkers alone, or defined further down?); it gets JSON as it is, and nothing is built of it",
         where,
         annotation,
         name,

@@ -35,6 +35,7 @@ from streammesh.handlers.context import TaskContext
 from streammesh.handlers.process_pool import Unfit
 from streammesh.wire import option_checks
 from streammesh.wire.lineage import lineage
+from streammesh.wire.pydantic_models import as_another
 
 __all__ = ["Batch", "BatchDecorator", "one_task"]
 
@@ -104,6 +105,7 @@ class _Group:
     items: list[_Item] = dataclasses.field(default_factory=list)
     timer: asyncio.TimerHandle | None = None
     work: asyncio.Task[None] | None = None
+    call: _Call | None = None
 
     @property
     def open(self) -> list[_Item]:
@@ -144,6 +146,12 @@ class Batch:
     def slots(self) -> int:
         """How many tasks an agent holds for it."""
         return self.size * self.at_once
+
+    def as_another(self, payload: Any, fields: dict[str, Any]) -> str:
+        """How a caller's ``payload``, which has these ``fields``, would arrive as another class; else ''."""
+        with suppress(Misfit):
+            return as_another(payload, self.build(fields))
+        return ""
 
     async def add(self, fields: dict[str, Any], context: TaskContext, given: Mapping[str, Any]) -> Any:
         """Put a task into a call, and wait for its result. Raises Raised."""
@@ -214,7 +222,7 @@ class _Gatherer:
             self._inside -= 1
             if group.work is not None and not group.open:
                 # All of them were stopped.
-                self._give_up(group.work)
+                self._give_up(group, group.work)
 
     def _let(self, group: _Group) -> None:
         """The group may begin, when it is its turn. Until then others may join it, as long as there is room."""
@@ -243,7 +251,7 @@ class _Gatherer:
         lineage.set(None)
         batch, items = self._batch, group.open
         timer = self.loop.call_later(batch.timeout, self._late, group) if batch.timeout is not None else None
-        call = _Call(batch, items, group.given)
+        call = group.call = _Call(batch, items, group.given)
         # To build payloads may run the user's code: where the function does.
         work: Callable[[], Any] = call.on_loop if is_async(batch.function) else call.in_thread
         try:
@@ -268,33 +276,41 @@ class _Gatherer:
         if len(self._behind) < LEFT:
             self._behind.append(call)
             return False
-        call.held = True
-        self._held += 1
+        self._hold(call)
+        return True
+
+    def _hold(self, call: _Call) -> None:
+        """A call that was given up keeps its turn. Where all do, no task waits for one: they go back to the queue."""
+        if not call.held:
+            call.held = True
+            self._held += 1
         if self._held >= self._batch.at_once:
             for group in [*self._due, *self._gathering.values()]:
                 _fail(group.open, Raised(self._deaf()))
-        return True
 
     def _deaf(self) -> Refuse:
-        said = f"all threads of {self._batch.capability} are held by calls that go on after their time"
+        said = f"all turns of {self._batch.capability} are held by calls that go on after their time"
         return Refuse(said, retry_after=DEAF)
 
     def _late(self, group: _Group) -> None:
         batch = self._batch
         said = f"{batch.capability} took longer than {batch.timeout:.3g} s for {len(group.items)} tasks"
+        if not is_async(batch.function):
+            said += "; its thread cannot be stopped, and goes on"
         _fail(group.items, Raised(TimeoutError(said)))
         for item in group.items:
             item.context.cancel_requested = True
         if group.work is not None:
-            self._give_up(group.work)
+            self._give_up(group, group.work)
 
-    def _give_up(self, work: asyncio.Task[None]) -> None:
+    def _give_up(self, group: _Group, work: asyncio.Task[None]) -> None:
         """Cancel a call for which nobody waits. It may swallow that: then the end of the loop has to find it."""
 
         def look() -> None:
-            if not work.done():
-                said = "a call of %s goes on though it was cancelled: the next tasks wait until it ends"
+            if not work.done() and group.call is not None:
+                said = "a call of %s goes on though it was cancelled: it keeps its turn until it ends"
                 _log.warning(said, self._batch.capability)
+                self._hold(group.call)
 
         if not work.cancelling():
             self.loop.call_later(UNWINDS, look)

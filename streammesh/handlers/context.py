@@ -204,8 +204,7 @@ class TaskContext:
             raise
         line = self.line
 
-        async def inherit(first: Callable[[], object]) -> _Result:
-            first()
+        async def inherit() -> _Result:
             lineage.set(line)
             task = asyncio.current_task()
             assert task is not None
@@ -219,4 +218,4 @@ class TaskContext:
                 self.beside.discard(task)
                 self.waits.discard(task)
 
-        return wait_here(lambda first: asyncio.run_coroutine_threadsafe(inherit(first), self.loop), timeout)
+        return wait_here(self.loop, inherit, timeout)

@@ -30,6 +30,7 @@ from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, 
 from streammesh.handlers.carried_errors import rebuilt
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler, place
+from streammesh.handlers.orphan_killer import OrphanKiller
 from streammesh.handlers.worker_context import described
 from streammesh.handlers.worker_process import FRAME, SIZES, UNHEARD, end_tree, packed, wanted
 from streammesh.handlers.yielded_parts import made_of
@@ -91,6 +92,9 @@ class Workers:
         self._me = me
         self._idle: list[_Worker] = []
         self._all: set[_Worker] = set()
+        #: The beginning of the marks of all its workers.
+        self._mark = f"streammesh-worker-{secrets.token_hex(8)}"
+        self._killer: OrphanKiller | None = None
 
     async def run(
         self,
@@ -186,8 +190,9 @@ class Workers:
 
     def _start(self) -> _Worker:
         """A new worker. Raises Refuse where this machine or process has no room for one: others may."""
+        self._killer = self._killer or OrphanKiller(command_for("streammesh.handlers.orphan_killer", self._mark))
         try:
-            worker = _Worker(self._me)
+            worker = _Worker(self._me, f"{self._mark}-{secrets.token_hex(8)}")
         except OSError as error:
             raise Refuse(f"no process could be started: {error_text(error)}", retry_after=FULL) from None
         self._all.add(worker)
@@ -221,6 +226,8 @@ class Workers:
             await asyncio.wait([worker.ended for worker in workers], timeout=LEAVE)
             # A process that cannot be killed (it waits for a dead disk, say) does not delay the agent.
             await asyncio.wait([unlisted(worker.end()) for worker in workers], timeout=LEAVE)
+        if self._killer is not None:
+            self._killer.close()
 
 
 class _Gone(Exception):
@@ -232,9 +239,9 @@ class _Gone(Exception):
 
 
 class _Worker:
-    """One worker process."""
+    """One worker process; it and its child programs are found by ``mark``."""
 
-    def __init__(self, me: str) -> None:
+    def __init__(self, me: str, mark: str) -> None:
         self.loaded: set[str] = set()
         #: Idle since then, by the loop's clock.
         self.rests = 0.0
@@ -243,7 +250,7 @@ class _Worker:
         self.shared = False
         self._me = me
         self._loop = asyncio.get_running_loop()
-        self._mark = f"streammesh-worker-{secrets.token_hex(8)}"
+        self._mark = mark
         self._lock = threading.Lock()
         self._reaped = False
         self._reader: asyncio.StreamReader | None = None

@@ -28,7 +28,7 @@ from collections.abc import Awaitable, Mapping
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from types import FrameType, ModuleType
+from types import FrameType, FunctionType, ModuleType
 from typing import Any, BinaryIO
 
 from streammesh.errors import ConfigError, PayloadError
@@ -44,6 +44,7 @@ from streammesh.handlers.process_state import STANDING, Surroundings, busy_threa
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.worker_context import Outlet, rebuilt
 from streammesh.handlers.worker_event_loop import run_on_loop
+from streammesh.handlers.worker_output import flush_output, write_lines
 from streammesh.handlers.yielded_parts import collect, collect_async
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, reason_text, traceback_text
@@ -66,7 +67,6 @@ __all__ = [
     "settle_in",
     "stay",
     "wanted",
-    "write_lines",
 ]
 
 
@@ -131,7 +131,7 @@ def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handl
     try:
         found: Any = _main(main or {}) if module in ("__main__", "__mp_main__") else import_module(module)
         for handler in reversed(declared):
-            if handler.capability == capability and place(handler.function) == place_here(where):
+            if handler.capability == capability and _as_main(place(handler.function)) == _as_main(where):
                 return handler, True
         # An agent from before an upgrade of the package does not say it.
         if order.get("shadowed"):
@@ -145,9 +145,8 @@ def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handl
         declaring.reset(token)
 
 
-def place_here(where: str) -> str:
-    """The name of ``where`` in a process whose main module is this one."""
-    return f"__mp_main__:{where.partition(':')[2]}" if where.startswith("__main__:") else where
+def _as_main(where: str) -> str:
+    return where.replace("__mp_main__:", "__main__:")
 
 
 def _main(main: Head) -> ModuleType:
@@ -164,6 +163,11 @@ def _main(main: Head) -> ModuleType:
         content = runpy.run_path(main["path"], run_name="__mp_main__")
     module = ModuleType("__mp_main__")
     vars(module).update(content)
+    for one in content.values():
+        # As in the agent. Else joblib sends only their names to its processes, which never load the script.
+        with contextlib.suppress(Exception):
+            if issubclass(type(one), (type, FunctionType)) and one.__module__ == "__mp_main__":
+                one.__module__ = "__main__"
     sys.modules["__main__"] = sys.modules["__mp_main__"] = module
     return module
 
@@ -360,14 +364,6 @@ def _folder() -> str:
         return "/"
 
 
-def write_lines() -> None:
-    """Print whole lines, so that those of several workers do not mix, and escape characters that the agent's encoding
-    does not have."""
-    stream: Any
-    for stream in (sys.stdout, sys.stderr):
-        stream.reconfigure(line_buffering=True, write_through=False, errors="backslashreplace")
-
-
 def settle_in(head: Head) -> None:
     """Use the agent's import path and arguments, and its level of logging."""
     sys.path[:] = head["path"]
@@ -511,9 +507,7 @@ class _Desk:
         os.umask(self.mask)
         self.surroundings.put_back()
         sys.stdin, sys.stdout, sys.stderr = self.streams
-        for stream in self.streams[1:]:
-            with contextlib.suppress(Exception):
-                stream.flush()
+        flush_output()
         self.astray = not all(self.put_back(number) for number in range(3))
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, stay)
@@ -560,7 +554,5 @@ def main() -> None:
         end_marked(mark)
     if desk.held:
         # Without a wait for its threads: they would go on beside the tasks of others.
-        for stream in desk.streams[1:]:
-            with contextlib.suppress(Exception):
-                stream.flush()
+        flush_output()
         os._exit(0)

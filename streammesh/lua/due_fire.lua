@@ -41,7 +41,7 @@ local function expire(id, member)
     return false
   end
   local why = 'its deadline passed before ' .. (r.state == 'running' and 'anybody took it over from ' ..
-    (r.agent or '') or 'it could start')
+    (r.agent or '') or (tonumber(r.attempt) or 0) > 0 and 'its next attempt' or 'it could start')
   left_running(id, r, true, now)
   redis.call('HDEL', key, 'due')
   redis.call('HSET', key, 'state', 'expired', 'error', why, 'finished_at', iso(now))
@@ -86,7 +86,7 @@ local function fire(member)
     -- The deadline of a run, unless it has been started anew since.
     if not finite(soft('HGET', TAG .. 'run:' .. name, 'deadline')) then return false end
     redis.call('HDEL', TAG .. 'run:' .. name, 'deadline')
-    cancel_run(name, 'its deadline', now)
+    cancel_run(name, 'its deadline', now, true)
     return true
   end
   if kind == 'wake' then

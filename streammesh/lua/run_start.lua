@@ -9,7 +9,7 @@
 --        belongs to: correlation causation hops via traceparent by bounds)
 -- Returns one line for each: 'ok' | 'attached <state>' | 'late <state>' (it has ended, and the signals reach nobody) |
 --      'conflict <state>' | 'other workflow <name>', 'other version <number>' and 'other input <state>' (the id is
---      known as that) | 'refused <guard> <limit>' |
+--      known as that) | 'refused <guard> <limit>' | 'refused due <ms>' (it would begin so long after its deadline) |
 --      'unusable <key>' (that holds another type; nothing changed)
 -- Called by runs.run_store.Journal.start
 local now = clock()
@@ -22,6 +22,10 @@ for n = 1, tonumber(ARGV[1]) do
   for j = extra + 1, extra + 2 * tonumber(ARGV[extra]), 2 do head[ARGV[j]] = ARGV[j + 1] end
   local known = head.bounds and redis.call('EXISTS', TAG .. 'run:' .. ARGV[i]) == 1
   local refused = not known and bounded(head, 'task ' .. ARGV[i + 1], now)
+  if head.begins and head.deadline and not refused then
+    local late = tonumber(earliest(head.begins, now)) - tonumber(earliest(head.deadline, now))
+    refused = late > 0 and 'refused due ' .. text(late)
+  end
   verdicts[n] = refused or start_run(ARGV[i], ARGV[i + 1], ARGV[i + 2], ARGV[i + 3], ARGV[i + 4], i + 6, records, extra,
     now, head.input)
   if head.bounds and verdicts[n] == 'ok' then

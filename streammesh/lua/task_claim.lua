@@ -72,7 +72,7 @@ end
 local function take_run(s, entry, id, f, dead, client, workflow)
   local key = TAG .. 'run:' .. id
   local r = redis.pcall('HMGET', key, 'state', 'entry', 'attempt', 'deaths', 'agent', 'hops', 'traceparent', 'wedged',
-    'wedged_at', 'tried', 'committed_at', 'paused', 'rested')
+    'wedged_at', 'tried', 'committed_at', 'paused', 'rested', 'deadline')
   if r.err then return drop(s, entry) end
   if not r[1] and f.payload then
     -- Started by a bare XADD. Anything left under its name is nobody's.
@@ -119,6 +119,12 @@ local function take_run(s, entry, id, f, dead, client, workflow)
     -- It was paused while its agent was at work on it.
     redis.call('HSET', key, 'state', 'paused')
     count_run(id, KEYS[s], r[1], 'paused', now)
+    return drop(s, entry)
+  end
+  if not r[5] and (finite(r[14]) or now + 1) <= now then
+    -- Its deadline has passed, and no line of it has run: none shall. The timer of the deadline ends it.
+    redis.call('HSET', key, 'state', 'parked')
+    count_run(id, KEYS[s], r[1], 'parked', now)
     return drop(s, entry)
   end
   local attempt = (finite(r[3]) or 0) + 1
@@ -247,7 +253,8 @@ local function take(s, entry, flat, dead)
   end
   -- A deadline that is no number is the agent's to judge: it makes a dead letter of it.
   if f.deadline and (tonumber(f.deadline) or now + 1) <= now then
-    finish(id, 'expired', 'its deadline passed before it could start', told)
+    finish(id, 'expired', 'its deadline passed before ' .. (attempt > 1 and 'its next attempt' or
+      'it could start'), told)
     return drop(s, entry)
   end
   redis.call('HSET', key, 'state', 'running', 'agent', me, 'attempt', attempt, 'started_at', at)

@@ -64,11 +64,8 @@ class Router:
 
     # -- choosing
 
-    async def for_task(self, capability: str, strategy: str, affinity: str | None) -> str | None:
-        """The id of the agent that gets a task, None for the queue of the capability (`pull`).
-        Raises NoCapableAgent."""
-        if affinity is None and strategy == "pull":
-            return None
+    async def for_task(self, capability: str, strategy: str, affinity: str | None) -> str:
+        """The id of the agent that gets a task. Raises NoCapableAgent."""
         offers = f"no live agent can be given tasks of {capability!r}"
         return Chosen((await self._choose(lambda peer: capability in peer.capabilities, offers, strategy, affinity)).id)
 

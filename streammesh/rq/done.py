@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-__all__ = ["RAISED", "began", "failed", "stopped", "succeeded"]
+__all__ = ["RAISED", "began", "failed", "returned", "stopped", "succeeded"]
 
 #: The key of a job's meta that holds the exception of its function.
 RAISED = "streammesh_raised"
@@ -20,6 +20,11 @@ ENDED_LENGTH = 10_000
 def began(job: Any, connection: Any) -> None:
     """An agent's own workers call it: the job's time begins."""
     _tell(job, connection, "began")
+
+
+def returned(job: Any, connection: Any) -> None:
+    """An agent's own workers call it: the job's time is over, and its work-horse ends."""
+    _tell(job, connection, "returned")
 
 
 def succeeded(job: Any, connection: Any, result: Any, *_: Any) -> None:

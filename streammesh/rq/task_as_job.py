@@ -12,7 +12,7 @@ import contextlib
 import logging
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha1
@@ -76,7 +76,7 @@ class Bridge:
         self._client: Any = None
         self._stream = ""
         self._waiting: dict[str, tuple[Job, asyncio.Future[Any]]] = {}
-        self._begun: dict[str, Callable[[], None]] = {}
+        self._told: dict[str, dict[str, Callable[[], None]]] = {}
         self._loops: list[asyncio.Task[None]] = []
         self._look = asyncio.Event()
         self._opening = asyncio.Lock()
@@ -89,19 +89,19 @@ class Bridge:
         *,
         ends: Callable[[asyncio.CancelledError], bool],
         callbacks: bool = True,
-        begun: Callable[[], None] | None = None,
+        told: Mapping[str, Callable[[], None]] | None = None,
     ) -> Any:
         """Dispatch the job unless it is there already, wait for its end, and return its result (any JSON).
 
         Raises the exception of its function (a class of the same name and kind), and RqJobFailed when it died, was
         stopped or is gone. When the wait is cancelled and ``ends(cancellation)``, the job is cancelled too, or stopped;
-        else it goes on, for the agent that takes over the task. ``begun`` is called when an agent's own worker begins
-        the job.
+        else it goes on, for the agent that takes over the task. ``told`` has the functions to call, once each, when an
+        agent's own worker says that the job's function ``began``, and that it has ``returned``.
         """
         await self._open(mesh)
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        if begun is not None:
-            self._begun[job.id] = begun
+        if told is not None:
+            self._told[job.id] = dict(told)
         try:
             job = await in_own_thread(partial(self._dispatch, job, payload, callbacks))
             # Only now: a look for it before finds no job. It may have ended long ago, while another agent had the task.
@@ -114,7 +114,7 @@ class Bridge:
             raise
         finally:
             self._waiting.pop(job.id, None)
-            self._begun.pop(job.id, None)
+            self._told.pop(job.id, None)
 
     async def _open(self, mesh: Mesh) -> None:
         async with self._opening:
@@ -164,8 +164,8 @@ class Bridge:
             for stream, entry, flat in await tail.next(1000):
                 tail.cursors[stream] = entry
                 said = dict(zip(flat[::2], flat[1::2], strict=True))
-                if said.get("state") == "began":
-                    self._begun.pop(said.get("job", ""), _nothing)()
+                if said.get("state") in ("began", "returned"):
+                    self._told.get(said.get("job", ""), {}).pop(said["state"], _nothing)()
                 elif said.get("job") in self._waiting:
                     self._look.set()
 

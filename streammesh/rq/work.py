@@ -21,15 +21,17 @@ import signal
 import sys
 import threading
 from collections.abc import Mapping
+from multiprocessing import active_children
 from typing import Any, ClassVar
 
 from rq import Queue, Worker
 from rq.job import Job
 
 from streammesh.errors import ConfigError, RqJobFailed
-from streammesh.functions.forced_exit import flush_files
+from streammesh.functions.forced_exit import LAST, flush_files
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.process_pool import START
+from streammesh.handlers.worker_output import flush_output, write_lines
 from streammesh.handlers.worker_process import (
     MARK,
     end_tree,
@@ -38,7 +40,6 @@ from streammesh.handlers.worker_process import (
     perform,
     settle_in,
     stay,
-    write_lines,
 )
 from streammesh.rq import done
 from streammesh.rq.job_authentication import proof_of
@@ -77,14 +78,10 @@ class Order(Job):
             return {"head": {"end": "lost", "said": str(error)}, "body": ""}
         done.began(self, self.connection)
         head, body = perform(handler, given["payload"], given["failures"], given["elapsed"])
+        done.returned(self, self.connection)
         if not declared:
             head.pop("wait", None)
-        # RQ ends a work-horse by `os._exit`, which does none of this.
-        atexit._run_exitfuncs()
-        flush_files()
-        for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(Exception):
-                stream.flush()
+        _end_in_order()
         return {"head": head, "body": body.decode()}
 
     def _loaded(self, given: Mapping[str, Any]) -> tuple[Handler, bool]:
@@ -154,6 +151,28 @@ class Horses(Worker):
             if job.get_status() in ("started", "queued"):
                 said = "Work-horse terminated unexpectedly; waitpid returned 0; "
                 self.handle_job_failure(job, queue=queue, exc_string=said, execution=execution)
+
+
+def _end_in_order() -> None:
+    """RQ ends a work-horse by `os._exit`: call the functions of `atexit`, each for LAST seconds, and write what files
+    hold back."""
+
+    def late(*_: object) -> None:
+        raise TimeoutError(f"it took longer than {LAST:g} s, and the work-horse ends without it")
+
+    # They end with the work-horse anyway, and the function of `multiprocessing` would wait for them.
+    for child in active_children():
+        child.kill()
+    former = signal.signal(signal.SIGALRM, late)
+    with contextlib.suppress(TimeoutError):
+        try:
+            signal.setitimer(signal.ITIMER_REAL, LAST, LAST)
+            atexit._run_exitfuncs()
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+    signal.signal(signal.SIGALRM, former)
+    flush_files()
+    flush_output()
 
 
 def _end_with_agent(pipe: int, mark: str) -> None:

@@ -22,7 +22,15 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import RqJobFailed, WorkerDied
 from streammesh.functions.protected_tasks import unlisted
 from streammesh.handlers.handler import Handler
-from streammesh.handlers.process_pool import STARTS, command_for, how_it_ended, log_of_the_agent, surroundings, unpacked
+from streammesh.handlers.process_pool import (
+    START,
+    STARTS,
+    command_for,
+    how_it_ended,
+    log_of_the_agent,
+    surroundings,
+    unpacked,
+)
 from streammesh.handlers.worker_process import end_marked, wanted
 from streammesh.rq.job_authentication import proof_of
 from streammesh.rq.task_as_job import LOOK, Bridge, Job, job_id
@@ -66,23 +74,17 @@ class RqWorkers:
         payload: str,
         failures: int,
         elapsed: float,
-        begun: Callable[[], None],
+        begun: Callable[[float], None],
     ) -> bytes:
         """Run a handler's function in a work-horse and return its result as JSON; ``begun`` is called when it is about
-        to run.
+        to run, and again when it has returned, with the seconds that the end of the work-horse may take.
 
         Raises the handler's exception (a class of the same name and kind), Unfit, ConfigError when the function cannot
         be loaded there, WorkerDied, RqJobFailed.
         """
         # Another agent never continues an attempt here: the queue ends with this agent.
         id = f"{job_id(task, 0)}-a{attempt}"
-        order = {
-            **wanted(handler),
-            "task": task,
-            "payload": payload,
-            "failures": failures,
-            "elapsed": elapsed,
-        }
+        order = {**wanted(handler), "task": task, "payload": payload, "failures": failures, "elapsed": elapsed}
         text = codec.encode(order, limit=4 * codec.MAX_BYTES).decode()
         # RQ's own limit only matters if nobody stops the job: the handler's time counts from its beginning.
         job = Job(id, "streammesh.rq.work.Order", self._queue, LONGEST)
@@ -92,10 +94,11 @@ class RqWorkers:
 
         def began() -> None:
             self._ended_before = self._ended
-            begun()
+            begun(0.0)
 
+        told = {"began": began, "returned": lambda: begun(START)}
         try:
-            work = unlisted(self._bridge.run(self._mesh, job, sent, ends=lambda _: True, callbacks=False, begun=began))
+            work = unlisted(self._bridge.run(self._mesh, job, sent, ends=lambda _: True, callbacks=False, told=told))
             try:
                 while not work.done():
                     self._staff()

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from datetime import timedelta
 from typing import Any, Generic, TypeVar
 
 from streammesh.errors import UpdateFailed
+from streammesh.functions.declared import Given
+from streammesh.runs.engine.journal_records import update_signal
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
-from streammesh.runs.updates import signal_of
 from streammesh.tasks.chunks import Chunk, Restarted
 from streammesh.tasks.queue import Tasks
 from streammesh.wire import codec
@@ -25,7 +26,7 @@ R = TypeVar("R")
 class RunHandle(Generic[R]):
     """A handle on one run; ``created`` is False when a run of that id was there already."""
 
-    __slots__ = ("_built", "_journal", "_tasks", "created", "id")
+    __slots__ = ("_call", "_journal", "_tasks", "created", "id")
 
     def __init__(
         self,
@@ -33,20 +34,20 @@ class RunHandle(Generic[R]):
         tasks: Tasks,
         id: str,
         created: bool,
-        built: Callable[[Any], Any] | None = None,
+        call: Given | None = None,
     ) -> None:
         self._journal = journal
         self._tasks = tasks
         self.id = id
         self.created = created
-        self._built = built
+        self._call = call
 
     async def result(self, timeout: float | timedelta | None = None) -> R:
         """Wait for the end and return the result; nothing is polled. Of a run that was started by its function, it is
         what the function's annotation says. Raises RunFailed, RunCancelled, RunNotFound, ResultTimeout.
         """
         result: R = await self._tasks.results.result(f"run {self.id}", timeout)
-        return result if self._built is None else self._built(result)
+        return result if self._call is None else self._call.built(result)
 
     def stream(self, after: str = "") -> AsyncIterator[Chunk | Restarted]:
         """The chunks that the workflow gives out by `Run.emit`, and those of its steps with ``emit_to="run"``, until
@@ -93,7 +94,10 @@ class RunHandle(Generic[R]):
         # An id that the caller has made may come again.
         asked, id = id is not None, check_id(id, "update id") if id is not None else new_id()
         body = {"id": id, "given": codec.fields_of(codec.either(payload, fields))}
-        if await self._journal.deliver(self.id, "signal", signal_of(name), body, update=id, again=asked) == "closed":
+        if (
+            await self._journal.deliver(self.id, "signal", update_signal(name), body, update=id, again=asked)
+            == "closed"
+        ):
             raise UpdateFailed(f"run {self.id} has ended, and takes no updates any more", id=self.id)
         return await self._tasks.results.result(f"update {self.id}/{id}", timeout)
 
@@ -124,8 +128,10 @@ class RunHandle(Generic[R]):
         is. `Run.id` has another value in the fork. Raises StepNotFound (it lists the paths), RunNotFound, RunConflict.
         """
         id = new_id() if id is None else check_run_id(id)
+        if input is not None and self._call is not None:
+            self._call.declaration.payload((), dict(codec.fields_of(input)))
         created = await self._journal.fork(self.id, from_step, id=id, input=input)
-        return RunHandle(self._journal, self._tasks, id, created, self._built)
+        return RunHandle(self._journal, self._tasks, id, created, self._call)
 
     async def skip(self, path: str, result: Any = None, *, by: str = "operator") -> str:
         """Answer the open step at ``path`` with a result, in place of the agent that works on it, whose work is

@@ -27,7 +27,7 @@ async def next_signal(execution: Execution, name: str, timeout: float | timedelt
         while True:
             payload = await execution.signal(name)
             try:
-                return payload if shape is None else fitted(execution, shape.build, payload, InvalidPayload)
+                return payload if shape is None else fitted(execution, name, shape.build, payload, InvalidPayload)
             except InvalidPayload as error:
                 if not execution.typed:
                     # An agent of before may have raised it, and the code gone on from there.

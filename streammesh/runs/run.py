@@ -25,7 +25,7 @@ from streammesh.auctions.bid import LONGEST_ID, terms_of
 from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, StepFailed
 from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.declaration_checks import check_options, check_uncalled
-from streammesh.functions.declared import Callee, given, given_many
+from streammesh.functions.declared import Callee, checked_payload, given, given_many
 from streammesh.functions.signature import Arguments, returned
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.runs.ask import ask
@@ -123,7 +123,8 @@ class Run:
         if isinstance(capability, str):
             return await self._call(capability, *args, **fields)
         call = given("capability", capability, args, fields, self._call)
-        return fitted(self._execution, call.built, await self._call(call.name, call.payload, **call.options))
+        result = await self._call(call.name, call.payload, **call.options)
+        return fitted(self._execution, call.name, call.built, result)
 
     async def _call(
         self,
@@ -195,12 +196,14 @@ class Run:
                 "others by run.continue_as_new(…)"
             )
         name, checked, built, options = given_many(capability, listed, cast(Any, self._call).__kwdefaults__)
+        if refused := next((item for item in checked if isinstance(item, InvalidPayload)), None):
+            raise refused
         gate = asyncio.Semaphore(limit) if option_checks.whole(limit, "limit", error=InvalidPayload) else None
 
         async def one(item: Mapping[str, Any]) -> Any:
             async with gate or nullcontext():
                 result = await self._call(name, item, **options)
-                return result if built is None else fitted(self._execution, built, result)
+                return result if built is None else fitted(self._execution, name, built, result)
 
         tasks = [asyncio.ensure_future(one(item)) for item in checked]
         try:
@@ -212,7 +215,7 @@ class Run:
 
     async def auction(
         self,
-        capability: str,
+        capability: str | Callee[..., Any],
         payload: Mapping[str, Any] | None = None,
         /,
         *,
@@ -235,7 +238,8 @@ class Run:
             raise ConfigError(
                 "score= is a function: in a workflow give weights, such as {'eta': 1}; any agent must be able to decide"
             )
-        body = codec.fields_of(codec.either(payload, fields))
+        callee, capability = capability, check_name(capability, "capability")
+        body = checked_payload("capability", callee, codec.either(payload, fields))
         terms = terms_of(
             capability,
             body,
@@ -248,7 +252,7 @@ class Run:
         )
         execution = self._execution
         asked = execution.path(f"{capability}.bidders")
-        who = list(bidders) if bidders is not None else None
+        who = list(option_checks.several(bidders, "bidders")) if bidders is not None else None
         execution.local(asked, "bidders", self._asked, (capability, who), {}, False, 3)
         found = await execution.outcome(asked)
         path = execution.path(capability)
@@ -324,7 +328,7 @@ class Run:
             said = f"what the step {name!r} returned is not what its annotation says: {misfit}"
             return StepFailed(said, path=path)
 
-        return result if shape is None else fitted(execution, shape.build, result, refused)
+        return result if shape is None else fitted(execution, name, shape.build, result, refused)
 
     # -- time, random numbers, waiting
 
@@ -480,7 +484,7 @@ class Run:
             return await self._child(workflow, *args, **input)
         call = given("workflow", workflow, args, input, self._child)
         result = await self._child(call.name, call.payload, version=call.version, **call.options)
-        return fitted(self._execution, call.built, result)
+        return fitted(self._execution, call.name, call.built, result)
 
     async def _child(
         self,

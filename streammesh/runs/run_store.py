@@ -438,6 +438,11 @@ def _check_started(word: str, id: str, workflow: str, line: Lineage | None) -> N
             f"WRONGTYPE: the key {word.partition(' ')[2]} holds another type than it should, so run {id} was not "
             "started"
         )
+    if word.startswith("refused due "):
+        raise InvalidPayload(
+            f"run {id} would begin {int(word.split(' ')[2]) / 1000:.1f} s after its deadline, and so not at all; "
+            "give it less delay, or a later deadline"
+        )
     if word.startswith("refused"):
         raise refusal(word, f"run {id} of {workflow!r}", line)
 

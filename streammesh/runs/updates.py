@@ -17,19 +17,15 @@ from streammesh.functions.guarded_call import Raised, on_loop, single_error
 from streammesh.functions.signature import Arguments
 from streammesh.functions.task_control_exceptions import Reject
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.journal_records import update_signal
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, reason_text
 from streammesh.wire.text_checks import check_text
 
-__all__ = ["answered_by", "signal_of", "unread_updates"]
+__all__ = ["answered_by", "unread_updates"]
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-
-def signal_of(name: str) -> str:
-    """The name of the signals that bring updates called ``name``."""
-    return f"update {check_text(name, 'the name of an update')}"
 
 
 def unread_updates(execution: Execution) -> dict[str, str]:
@@ -46,7 +42,7 @@ def answered_by(execution: Execution, name: str) -> Callable[[F], F]:
     declared for them; see `Run.update`."""
     execution.check_inside()
     name = check_text(name, "the name of an update")
-    signal, where = signal_of(name), f"update {name!r}"
+    signal, where = update_signal(name), f"update {name!r}"
 
     def declared(function: F) -> F:
         check_function(where, function)
@@ -104,5 +100,5 @@ async def _answer(execution: Execution, name: str, given: Mapping[str, Any]) -> 
 
 async def _called(execution: Execution, name: str, given: Mapping[str, Any]) -> Any:
     function, takes = execution.updates[name]
-    result = function(**fitted(execution, lambda fields: takes.bind(dict(fields), "update", name), given))
+    result = function(**fitted(execution, name, lambda fields: takes.bind(dict(fields), "update", name), given))
     return await result if inspect.isawaitable(result) else result

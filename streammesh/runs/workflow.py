@@ -21,7 +21,7 @@ from streammesh.functions.guarded_call import own_decimals
 from streammesh.functions.pydantic_builder import lapsing_check
 from streammesh.functions.signature import Arguments, annotation_of, written
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.typed_journal_values import with_defaults
+from streammesh.runs.engine.typed_journal_values import INPUT_DEFAULTS, with_defaults
 from streammesh.runs.run import Run
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
@@ -95,9 +95,10 @@ class Workflow:
         """The coroutine of one execution. Raises InvalidPayload where the input does not fit."""
         own_decimals()
         given = self._bind(input)
-        if makes_defaults(given):
+        if makes_defaults(given) or INPUT_DEFAULTS in execution.known:
             replaced = bool(execution.forked and execution.forked.has_new_input)
-            return _begin(run, self.function, partial(with_defaults, execution, self._bind, input, replaced=replaced))
+            bind = partial(with_defaults, execution, "input", self._bind, input, replaced=replaced)
+            return _begin(run, self.function, bind)
         made: Any = self.function(run, **given)
         return cast("Coroutine[Any, Any, Any]", made)
 

@@ -16,7 +16,7 @@ from typing import Any, Literal, TypedDict
 from zlib import crc32
 
 from streammesh.errors import InvalidSchedule, MeshError, ScheduleNotFound
-from streammesh.functions.declared import RemoteFunction
+from streammesh.functions.declared import RemoteFunction, checked_payload
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.scheduling.record import ScheduleRecord
 from streammesh.scheduling.recurrence import Recurrence, zone_of
@@ -127,6 +127,11 @@ class Schedules:
     def named(self, name: str) -> Schedule:
         """A handle on a schedule by its name; this does not check that the schedule is there."""
         return Schedule(self, check_name(name, "schedule"))
+
+    @staticmethod
+    def check_terms(terms: Mapping[str, object]) -> None:
+        """Raise InvalidSchedule for a name that is not among the `ScheduleTerms`."""
+        option_checks.known_only(terms, ScheduleTerms.__annotations__, "schedule", error=InvalidSchedule)
 
     async def put(
         self,
@@ -389,7 +394,8 @@ def _target(
         # A declared function has a version of its own.
         version = next((one.version for one in getattr(workflow, "__streammesh__", ()) if one.kind == "workflow"), 1)
     version = option_checks.whole(version, "version", least=1, error=InvalidSchedule)
-    fields = codec.fields_of(input) if input is not None else {}
+    kind, callee = ("capability", task) if workflow is None else ("workflow", workflow)
+    fields = checked_payload(kind, callee, input)
     return {
         "workflow": check_name(workflow, "workflow") if workflow is not None else "",
         "version": version if workflow is not None else "",

@@ -6,22 +6,24 @@ from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
-from streammesh.auctions.auctions import Auction as AsyncAuction
-from streammesh.auctions.record import AuctionRecord
-from streammesh.messaging.message import Message
-from streammesh.messaging.topics import Subscription as AsyncSubscription
 from streammesh.runs.handle import RunHandle as AsyncRunHandle
-from streammesh.runs.inbox import Question
 from streammesh.runs.record import RunRecord
-from streammesh.scheduling.record import ScheduleRecord
-from streammesh.scheduling.schedules import Schedule as AsyncSchedule
 from streammesh.sync.portal import Portal
 from streammesh.tasks.chunks import Chunk, Restarted
-from streammesh.tasks.dead_letters import DeadLetter
 from streammesh.tasks.queue import Task as AsyncTask
 from streammesh.tasks.record import TaskRecord
+
+if TYPE_CHECKING:
+    from streammesh.auctions.auctions import Auction as AsyncAuction
+    from streammesh.auctions.record import AuctionRecord
+    from streammesh.messaging.message import Message
+    from streammesh.messaging.topics import Subscription as AsyncSubscription
+    from streammesh.runs.inbox import Question
+    from streammesh.scheduling.record import ScheduleRecord
+    from streammesh.scheduling.schedules import Schedule as AsyncSchedule
+    from streammesh.tasks.dead_letters import DeadLetter
 
 __all__ = ["Auction", "DeadLetters", "Inbox", "RunHandle", "Schedule", "Subscription", "Task"]
 

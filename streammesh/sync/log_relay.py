@@ -13,6 +13,9 @@ from queue import SimpleQueue
 
 __all__ = ["relay_log"]
 
+#: The loggers of modules that a client imports at their first use.
+_LATER = ("streammesh.auctions", "streammesh.topics")
+
 _relayed = threading.local()
 
 
@@ -49,7 +52,7 @@ _relay = _Relay()
 def relay_log() -> None:
     """From now on another thread logs what this package and asyncio log in this one."""
     _relayed.on = True
-    for name in ("asyncio", *logging.root.manager.loggerDict):
+    for name in ("asyncio", *_LATER, *logging.root.manager.loggerDict):
         if name == "asyncio" or name.partition(".")[0] == "streammesh":
             # The first filter: the others are asked by the other thread.
             known = logging.getLogger(name).filters

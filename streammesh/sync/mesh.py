@@ -6,25 +6,27 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, Unpack, overload
 
 from streammesh.client.many_tasks import ManyOptions, MapOptions, Payloads
 from streammesh.client.mesh import Mesh as AsyncMesh
-from streammesh.errors import ConfigError, MeshError, PayloadConflict, RunError, TaskError
+from streammesh.errors import ConfigError, MeshError, PayloadConflict
 from streammesh.functions.declared import Callee, RemoteFunction
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.membership_events import Membership
 from streammesh.runs.record import RunRecord
-from streammesh.scheduling.schedules import ScheduleTerms
 from streammesh.sync.handles import Auction, DeadLetters, Inbox, RunHandle, Schedule, Subscription, Task
 from streammesh.sync.portal import Portal
 from streammesh.tasks.queue import Task as AsyncTask
 from streammesh.tasks.record import TaskRecord
-from streammesh.voting.decision import Decision
-from streammesh.voting.motion import VoteOptions, Voters
-from streammesh.voting.scatter_gather import Collected, CollectOptions
 from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.option_checks import OnConflict, Priority
+
+if TYPE_CHECKING:
+    from streammesh.scheduling.schedules import ScheduleTerms
+    from streammesh.voting.decision import Decision
+    from streammesh.voting.motion import VoteOptions, Voters
+    from streammesh.voting.scatter_gather import Collected, CollectOptions
 
 __all__ = ["Mesh"]
 
@@ -177,7 +179,7 @@ class Mesh:
     @overload
     def map(
         self, capability: Callee[..., R], payloads: Payloads, /, *, raising: bool, **options: Unpack[MapOptions]
-    ) -> Iterator[R | TaskError]: ...
+    ) -> Iterator[R | MeshError]: ...
     @overload
     def map(
         self, capability: str, payloads: Payloads, /, *, raising: bool = True, **options: Unpack[MapOptions]
@@ -204,16 +206,16 @@ class Mesh:
 
     @overload
     def results(
-        self, tasks: Iterable[Task[R] | RunHandle[R] | PayloadConflict], *, timeout: float | timedelta | None = None
+        self, tasks: Iterable[Task[R] | RunHandle[R] | MeshError], *, timeout: float | timedelta | None = None
     ) -> list[R]: ...
     @overload
     def results(
         self,
-        tasks: Iterable[Task[R] | RunHandle[R] | PayloadConflict],
+        tasks: Iterable[Task[R] | RunHandle[R] | MeshError],
         *,
         timeout: float | timedelta | None = None,
         raising: bool,
-    ) -> list[R | TaskError | RunError | PayloadConflict]: ...
+    ) -> list[R | MeshError]: ...
     def results(
         self, tasks: Iterable[Any], *, timeout: float | timedelta | None = None, raising: bool = True
     ) -> list[Any]:
@@ -223,10 +225,7 @@ class Mesh:
             if isinstance(one, Task | RunHandle) and one._portal is not self._portal:
                 verb = "task" if isinstance(one, Task) else "run"
                 raise ConfigError(f"{one.id} was given by another Mesh; this one has it as mesh.{verb}({one.id!r})")
-        own = [
-            one._task if isinstance(one, Task) else one if isinstance(one, PayloadConflict) else one._run
-            for one in tasks
-        ]
+        own = [one._task if isinstance(one, Task) else one if isinstance(one, MeshError) else one._run for one in tasks]
         return self._portal.wait(partial(self._mesh.results, own, timeout=timeout, raising=raising))
 
     def task(self, id: str) -> Task[Any]:

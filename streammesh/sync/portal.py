@@ -5,7 +5,6 @@ from __future__ import annotations
 import _thread
 import asyncio
 import os
-import select
 import selectors
 import sys
 import threading
@@ -22,8 +21,7 @@ from anyio.from_thread import BlockingPortal
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, MeshError
 from streammesh.functions.callers_thread import wait_here
-from streammesh.functions.protected_tasks import agent_loop
-from streammesh.runs.engine.event_loop import RunLoop
+from streammesh.functions.protected_tasks import agent_loop, in_workflow
 from streammesh.sync.log_relay import relay_log
 
 __all__ = ["Portal"]
@@ -64,21 +62,39 @@ def _allow_beginnings() -> None:
 os.register_at_fork(before=_hold_beginnings, after_in_parent=_allow_beginnings, after_in_child=_begin_anew)
 
 
+class _Selector(selectors.DefaultSelector):
+    """A fork shares the kernel's selector with its parent, or has given its number to another file: connections that
+    are collected there must not touch it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._process = os.getpid()
+
+    def unregister(self, fileobj: Any) -> selectors.SelectorKey:
+        return super().unregister(fileobj) if os.getpid() == self._process else self.get_key(fileobj)
+
+    def modify(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
+        return super().modify(fileobj, events, data) if os.getpid() == self._process else self.get_key(fileobj)
+
+
 class _Loop:
     """An event loop in a daemon thread of its own; ``process`` is the id of its process, ``opening`` ends when its
     client is connected."""
 
     opening: Future[Any]
+    loop: asyncio.AbstractEventLoop
 
     def __init__(self, portal: Portal) -> None:
         self._owner = id(portal)
         self.process = os.getpid()
         #: Whether its client was closed at the end of the interpreter, or when it was collected.
         self.left = False
-        self._selector = selectors.DefaultSelector()
+        #: Whether ``opening`` has succeeded: to ask that future takes its lock, see `wait_here`.
+        self.open = False
         started: Future[BlockingPortal] = Future()
 
         async def serve() -> None:
+            self.loop = asyncio.get_running_loop()
             async with BlockingPortal() as portal:
                 started.set_result(portal)
                 await portal.sleep_until_stopped()
@@ -93,18 +109,11 @@ class _Loop:
         _own.portal = self._owner
         relay_log()
         try:
-            anyio.run(serve, backend_options={"loop_factory": lambda: asyncio.SelectorEventLoop(self._selector)})
+            anyio.run(serve, backend_options={"loop_factory": lambda: asyncio.SelectorEventLoop(_Selector())})
         except BaseException as error:
             if started.done():
                 raise
             started.set_exception(error)
-
-    def forget(self) -> None:
-        """In a fork: connections that are collected here from now on are not removed from the parent's selector, which
-        is shared."""
-        if hasattr(select, "epoll"):
-            with select.epoll() as own, suppress(OSError, ValueError, TypeError):
-                os.dup2(own.fileno(), self._selector.fileno())
 
     def stop(self) -> None:
         """Cancel all calls on the loop, and end the thread."""
@@ -120,10 +129,7 @@ def _over(loop: _Loop) -> bool:
 def _end(loop: _Loop, mesh: Mesh) -> None:
     """Closes a client that nobody closed, when it is collected or the interpreter ends. Bounded; not in a fork."""
     loop.left = True
-    if loop.process != os.getpid():
-        loop.forget()
-        return
-    if not loop.thread.is_alive():
+    if loop.process != os.getpid() or not loop.thread.is_alive():
         return
     with suppress(Exception):
         closing = loop.portal.start_task_soon(mesh.close)
@@ -163,7 +169,9 @@ class Portal:
         connections belong to the parent. Raises ConfigError once it is closed, and as `open`."""
         loop = self._here() or self._begin()
         try:
-            loop.opening.result()
+            if not loop.open:
+                loop.opening.result()
+                loop.open = True
         except CancelledError:
             raise MeshError(_CLOSED) from None
         except BaseException:
@@ -213,10 +221,8 @@ class Portal:
         self._loop = None
         if self._goodbye is not None:
             self._goodbye.detach()
-        if loop.process != os.getpid():
-            loop.forget()
-        elif not _over(loop):
-            # Else it was closed when the interpreter began to end, and its thread stands still.
+        if loop.process == os.getpid() and not _over(loop):
+            # Else it is the parent's; or it was closed when the interpreter began to end, and its thread stands still.
             loop.opening.cancel()
             try:
                 loop.portal.start_task_soon(self._mesh.close).result()
@@ -245,20 +251,14 @@ class Portal:
                 "of the async client that it gives"
             )
         running = asyncio._get_running_loop()
-        if running is not None and (running is agent_loop.get() or isinstance(running, RunLoop)):
+        if running is not None and (running is agent_loop.get() or in_workflow()):
             raise ConfigError(
                 "a call of streammesh.sync waits, and would stop the agent's own loop; in an async handler, a step or "
                 "a workflow use the async client (`await ctx.mesh.enqueue(…)`, or run.call), or write the handler as a "
                 "plain def, which has a thread"
             )
-        portal = self.opened().portal
-
-        async def work(first: Callable[[], object]) -> _Result:
-            first()
-            return await function(*args)
-
         try:
-            return wait_here(lambda first: portal.start_task_soon(work, first))
+            return wait_here(self.opened().loop, lambda: function(*args))
         except CancelledError:
             raise MeshError(_CLOSED) from None
 

@@ -390,10 +390,10 @@ class Tasks:
         wait: bool = False,
         durability: str | None = None,
         **unknown: object,
-    ) -> list[Task[Any] | PayloadConflict]:
+    ) -> list[Task[Any] | MeshError]:
         """Enqueue many tasks, 1,000 in a round trip; a verdict for each, in order.
 
-        A verdict is a Task (``created`` False: the id was known), or the PayloadConflict that it would have raised.
+        A verdict is a Task (``created`` False: the id was known), or the error of that id or payload alone.
         The payloads may come lazily. When the server goes away, the tasks before are enqueued all the same.
         """
         options = "ids delay at deadline priority to headers key cost durability"
@@ -403,29 +403,27 @@ class Tasks:
         due = when(delay, at)
         level = Durability.named(durability) if durability is not None else None
         unsure = 0
-        out: list[Task[Any] | PayloadConflict] = []
-        source = batches(payloads, ids, out, await self._maker(capability))
+        out: list[Any] = []
+        source = batches(payloads, ids, await self._maker(capability))
         while batch := await draw(lambda: next(source, None)):
             items: list[list[_Out]] = [[] for _ in range(self._keys.shards)]
-            order: list[tuple[str, bytes, int, asyncio.Future[Answer] | None]] = []
-            for id, body in batch:
-                shard, item = self._prepare(capability, id, body, due, priority, to, extra)
-                items[shard].append(item)
-                order.append((id, body, shard, self._replies.expect(id) if wait else None))
-            verdicts = await asyncio.gather(
-                *(
-                    behind(self._send(shard, some, durability=level) if some else _nothing())
-                    for shard, some in enumerate(items)
-                )
-            )
+            order: list[tuple[int, str, bytes, int, asyncio.Future[Answer] | None]] = []
+            for one in batch:
+                if not isinstance(one, MeshError):
+                    shard, item = self._prepare(capability, *one, due, priority, to, extra)
+                    items[shard].append(item)
+                    order.append((len(out), *one, shard, self._replies.expect(one[0]) if wait else None))
+                out.append(one)
+            sends = (self._send(shard, some, level) if some else _nothing() for shard, some in enumerate(items))
+            verdicts = await asyncio.gather(*map(behind, sends))
             unsure += sum(isinstance(verdict, Unsure) for some in verdicts for verdict in some)
             streams = [iter(some) for some in verdicts]
-            for id, body, shard, told in order:
+            for place, id, body, shard, told in order:
                 verdict = await self._compared(id, body, next(streams[shard]))
                 try:
-                    out.append(self._verdict(id, verdict, ids is not None, told))
+                    out[place] = self._verdict(id, verdict, ids is not None, told)
                 except PayloadConflict as conflict:
-                    out.append(conflict)
+                    out[place] = conflict
         for task in out:
             if isinstance(task, Task):
                 task.confirmed = "primary" if unsure else (level or self._store.confirmations.own).name
@@ -466,8 +464,8 @@ class Tasks:
         ids: Iterable[str] | None = None,
         **options: Any,
     ) -> AsyncIterator[tuple[int, Any]]:
-        """Enqueue ``payloads`` with at most ``limit`` unfinished at once; yield (index, result or TaskError). Raises
-        PayloadConflict for an id that is known with another payload."""
+        """Enqueue ``payloads`` with at most ``limit`` unfinished at once; yield (index, result or the error of that
+        one)."""
         source = enumerate(payloads)
         named = iter(several(ids, "ids", error=InvalidPayload)) if ids is not None else None
         running: dict[asyncio.Task[Any], int] = {}
@@ -485,17 +483,12 @@ class Tasks:
                         capability, [payload for _, payload in fresh], ids=some, wait=True, **options
                     )
                     for (index, _), task in zip(fresh, tasks, strict=True):
-                        if isinstance(task, PayloadConflict):
-                            raise task
-                        running[behind(task.result())] = index
+                        running[behind(_outcome(task))] = index
                 if not running and exhausted:
                     return
                 finished, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
                 for waiter in finished:
-                    error = waiter.exception()
-                    if error is not None and not isinstance(error, TaskError):
-                        raise error
-                    done[running.pop(waiter)] = error if error is not None else waiter.result()
+                    done[running.pop(waiter)] = waiter.result()
                 if ordered:
                     while turn in done:
                         yield turn, done.pop(turn)
@@ -594,6 +587,13 @@ def unconfirmed(task: object, what: str) -> Unconfirmed:
         "Repeat the call with the same ids, and see `streammesh doctor` for the replicas",
         task=task,
     )
+
+
+async def _outcome(task: Task[Any] | MeshError) -> Any:
+    try:
+        return task if isinstance(task, MeshError) else await task.result()
+    except TaskError as error:
+        return error
 
 
 async def _nothing() -> list[str]:

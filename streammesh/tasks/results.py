@@ -53,6 +53,7 @@ _OPEN = frozenset(
 
 #: States whose answer is an error, and the fields of the record that say more about it.
 _TOLD = frozenset((TaskState.FAILED, TaskState.DEAD))
+_CUT_OFF = {"cancelled": TaskCancelled, "expired": TaskExpired}
 _ABOUT = ("reason", "attempt", "error_detail")
 #: Reasons of dead letters whose error begins with the class name of what the code raised.
 _RAISED = frozenset(("failed", "attempts", "boundary", "unperformable"))
@@ -159,6 +160,10 @@ class Results:
             self._replies.forget(id, future)
         if answer.state in _TOLD and not id.startswith(("auction ", "update ")):
             raise _failure(answer, await self._more(id))
+        if answer.state in _CUT_OFF and " " not in id:
+            more = await self._more(id)
+            attempts, detail = whole(more.get("attempt")), more.get("error_detail", "")
+            raise _CUT_OFF[answer.state](answer.value or answer.state, id=id, attempts=attempts, detail=detail)
         return _outcome(answer)
 
     @staticmethod
@@ -267,15 +272,9 @@ def _outcome(answer: Answer) -> Any:
         return _auction_outcome(answer, said)
     if answer.id.startswith("update "):
         return _update_outcome(answer, said)
-    match answer.state:
-        case TaskState.SUCCEEDED:
-            return codec.decode(said, what="result")
-        case TaskState.CANCELLED:
-            raise TaskCancelled(said or "cancelled", id=answer.id)
-        case TaskState.EXPIRED:
-            raise TaskExpired(said, id=answer.id)
-        case _:
-            raise TaskNotFound(
-                f"there is no task {answer.id}: never enqueued in this mesh, or finished longer ago than its retention",
-                id=answer.id,
-            )
+    if answer.state == TaskState.SUCCEEDED:
+        return codec.decode(said, what="result")
+    raise TaskNotFound(
+        f"there is no task {answer.id}: never enqueued in this mesh, or finished longer ago than its retention",
+        id=answer.id,
+    )

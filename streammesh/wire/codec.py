@@ -131,6 +131,13 @@ def _fields_of(kind: Any) -> tuple[str, ...] | None:
     return tuple(field.name for field in dataclasses.fields(kind)) if dataclasses.is_dataclass(kind) else None
 
 
+@cache
+def _runs_own_code(kind: Any) -> bool:
+    """Whether a dataclass may change its fields when it is built. Python compiles its own methods from a string."""
+    codes = (getattr(getattr(kind, name), "__code__", None) for name in ("__init__", "__setattr__"))
+    return hasattr(kind, "__post_init__") or any(code and code.co_filename != "<string>" for code in codes)
+
+
 def _written(value: Any) -> Any:
     """``value`` converted one step towards JSON. Raises TypeError, which says what to use instead."""
     kind: Any = type(value)
@@ -145,7 +152,7 @@ def _written(value: Any) -> Any:
         return _sets_ordered(written, _as_python(value, way)) if _may_hold_sets(kind) else written
     names = _fields_of(kind)
     if names is not None:
-        if hasattr(kind, "__post_init__"):
+        if _runs_own_code(kind):
             _check_stays(value)
         return {name: getattr(value, name) for name in names}
     match value:
@@ -250,11 +257,11 @@ def _check_stays(value: Any) -> None:
         # It needs more than its fields, or cannot be compared: who builds it says so.
         return
     by_identity: Any = object.__eq__
+    code = "__post_init__" if hasattr(value, "__post_init__") else "constructor"
     for name in changed:
         if type(getattr(again, name)).__eq__ is not by_identity:
             raise TypeError(
-                f"its __post_init__ changes {name!r} once more where {type(value).__name__} is built again; compute "
-                "that "
+                f"its {code} changes {name!r} once more where {type(value).__name__} is built again; compute that "
                 "in a property, or in a field with init=False"
             )
 

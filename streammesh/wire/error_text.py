@@ -6,6 +6,7 @@ import re
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from enum import Enum
 from types import TracebackType
 from typing import Any
 
@@ -152,6 +153,7 @@ def reason_text(reason: object, otherwise: str = "no reason was given") -> str:
     if isinstance(reason, BaseException):
         return error_text(reason)
     try:
+        reason = reason.value if isinstance(reason, Enum) and isinstance(reason, str) else reason
         return truncated(otherwise if reason is None else str(reason))
     except BaseException:
         return otherwise

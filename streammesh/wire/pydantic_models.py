@@ -7,13 +7,20 @@ text is read back, and compared.
 
 from __future__ import annotations
 
+import json
+import os
 import re
 from collections import deque
 from collections.abc import Iterator, Mapping
-from dataclasses import MISSING
+from contextlib import suppress
+from dataclasses import MISSING, is_dataclass
+from dataclasses import fields as dataclass_fields
 from datetime import UTC, datetime
+from enum import Enum
+from functools import partial
 from itertools import islice, repeat
 from math import isfinite
+from pathlib import PurePath
 from typing import Any
 
 from streammesh.wire.error_text import error_text
@@ -21,11 +28,14 @@ from streammesh.wire.error_text import error_text
 __all__ = [
     "ARRAYS",
     "as_another",
+    "as_shown",
     "check_secret",
     "fields_of",
     "has_factory",
     "holds_classes",
+    "holds_no_number",
     "is_default",
+    "is_table",
     "makes_defaults",
     "same",
     "way_to_write",
@@ -45,6 +55,8 @@ _COLLECTIONS = (dict, *ARRAYS)
 _SCALARS = frozenset((str, int, float, bool, type(None)))
 #: Items of a collection that tell whether it holds models.
 _LOOKED_AT = 5
+#: The files of the `==` of models and of dataclasses.
+_COMPARING = (os.path.join("pydantic", "main.py"), "<string>")
 _JSON = (str, int, dict, list, float, bool, type(None))
 _EMPTY = (None, MISSING, list, dict, set, tuple, frozenset, deque)
 #: In the text of an annotation: a value of any type, or a type variable.
@@ -61,6 +73,39 @@ def check_secret(value: Any) -> None:
         )
 
 
+def is_table(kind: Any) -> bool:
+    """Whether it is a table of SQLModel: pydantic gives it raw JSON, and only its own `model_validate` builds it."""
+    return isinstance(kind, type) and getattr(kind, "model_config", {}).get("table") is True
+
+
+def as_shown(value: Any) -> Any:
+    """``value`` with each model as pydantic shows it, where that has all of its fields, though it may not be read again
+    as the same. Raises TypeError where a part would be lost."""
+    if hasattr(type(value), "__pydantic_validator__"):
+        write = partial(type(value).__pydantic_serializer__.to_python, value, warnings=False)
+        if holds_no_number(shown := write(by_alias=False)) or _loses(value, shown):
+            raise TypeError("a part of it would be lost")
+        return write(mode="json", by_alias=True)
+    if is_dataclass(value) and not isinstance(value, type) and not hasattr(value, "__post_init__"):
+        return {one.name: as_shown(getattr(value, one.name)) for one in dataclass_fields(value)}
+    if type(value) is dict:
+        return {key: as_shown(one) for key, one in value.items()}
+    return [as_shown(one) for one in value] if type(value) in (list, tuple) else value
+
+
+def _loses(value: Any, shown: Any) -> bool:
+    """Whether ``value`` holds a secret, an iterator, or a field that is not in ``shown``."""
+    if getattr(type(value), "__pydantic_root_model__", False):
+        return _loses(value.root, shown)
+    if (names := fields_of(type(value))) is not None:
+        value = {name: getattr(value, name, None) for name in names}
+    if isinstance(value, dict) and isinstance(shown, dict):
+        return any(key not in shown or _loses(one, shown[key]) for key, one in value.items())
+    if isinstance(value, ARRAYS) and isinstance(shown, ARRAYS):
+        return any(map(_loses, value, shown))
+    return isinstance(value, Iterator) or hasattr(type(value), "get_secret_value")
+
+
 def way_to_write(value: Any) -> Mapping[str, bool]:
     """The options of the serializer with which a model, or a dataclass of pydantic, is read back unchanged.
 
@@ -71,18 +116,23 @@ def way_to_write(value: Any) -> Mapping[str, bool]:
     for way in _WAYS:
         try:
             text = kind.__pydantic_serializer__.to_json(value, warnings=False, **way)
-            again = kind.__pydantic_validator__.validate_json(text, by_alias=True, by_name=True)
-            if value == again:
-                # The usual case; pydantic compares the types, too.
-                return way
+            if is_table(kind):
+                again = kind.model_validate(json.loads(text))
+            else:
+                again = kind.__pydantic_validator__.validate_json(text, by_alias=True, by_name=True)
         except Exception as error:
             lost = lost or f"it could not be read again ({_why(error)}); mend the model, {_AS_SHOWN}"
             continue
+        # A field may be an array of numpy, whose comparison has no truth value; an own `==` may look at ids alone.
+        with suppress(Exception):
+            if kind.__eq__.__code__.co_filename.endswith(_COMPARING) and value == again:
+                # The usual case; pydantic compares the types, too.
+                return way
         changed = _changed(value, again, "")
         if not changed:
             return way
         lost = changed
-    if _holds_no_number(kind.__pydantic_serializer__.to_python(value, mode="json", warnings=False)):
+    if holds_no_number(kind.__pydantic_serializer__.to_python(value, mode="json", warnings=False)):
         # The caller itself refuses a NaN or an infinity, and says where it is.
         return _WAYS[0]
     raise TypeError(lost)
@@ -184,10 +234,10 @@ def _why(error: Any) -> str:
         return error_text(error).partition("\n")[0][:200]
 
 
-def _holds_no_number(written: Any) -> bool:
+def holds_no_number(written: Any) -> bool:
     """Whether there is NaN or an infinity in what pydantic wrote."""
-    if isinstance(written, dict | list):
-        return any(map(_holds_no_number, written.values() if isinstance(written, dict) else written))
+    if isinstance(written, (*_COLLECTIONS, set, frozenset)):
+        return any(map(holds_no_number, written.values() if isinstance(written, dict) else written))
     return isinstance(written, float) and not isfinite(written)
 
 
@@ -206,6 +256,9 @@ def _changed(value: Any, again: Any, place: str) -> str:
                 continue
             if getattr(field, "exclude", None):
                 return f"{inner} has exclude=True and would be lost; take that away, {_AS_SHOWN}"
+            if name not in getattr(value, "__pydantic_fields_set__", names) and _is_harmless(one):
+                # pydantic does not validate defaults: this one arrives as the type of its field.
+                continue
             if not _ANYTHING.search(str(getattr(field, "annotation", None) or getattr(field, "type", ""))):
                 return changed
             _check_whole(one)
@@ -229,6 +282,10 @@ def _changed(value: Any, again: Any, place: str) -> str:
             "give the field a @field_serializer that returns .get_secret_value()"
         )
     return f"{place or 'it'} would arrive changed; mend how the model writes it, {_AS_SHOWN}"
+
+
+def _is_harmless(default: Any) -> bool:
+    return isinstance(default, str | int | float | Enum | PurePath) or (type(default) in _EMPTY and not default)
 
 
 def _check_lasts(value: Any, place: str) -> None:

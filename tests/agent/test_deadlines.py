@@ -6,11 +6,12 @@ import asyncio
 from datetime import UTC, datetime
 
 import pytest
+import tenacity
 
 from streammesh import Agent, Mesh, Run, TaskState
 from streammesh.errors import InvalidPayload, TaskExpired
 from streammesh.inspection.task_explain import TaskExplainer
-from streammesh.testing.until_idle import run_until_idle
+from streammesh.testing.until_idle import run_until_idle, working
 from tests.support.eventually import eventually
 
 
@@ -104,3 +105,17 @@ async def test_a_deadline_before_1970_has_passed(mesh: Mesh, point: datetime) ->
     await run_until_idle(mesh, agent)
     await at_once.result(timeout=5)
     assert len(ran) == 1
+
+
+async def test_a_task_that_expires_between_its_attempts_says_that_it_ran(mesh: Mesh) -> None:
+    agent = Agent("ann")
+
+    @agent.capability("flaky", retry=tenacity.Retrying(wait=tenacity.wait_fixed(60)))
+    async def flaky() -> None:
+        raise ConnectionError("no route")
+
+    async with working(mesh, agent):
+        with pytest.raises(TaskExpired, match="before its next attempt") as raised:
+            await mesh.call("flaky", deadline=2, timeout=20)
+    assert raised.value.attempts == 1
+    assert "ConnectionError: no route" in raised.value.detail

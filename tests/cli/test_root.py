@@ -83,6 +83,8 @@ def test_what_must_be_fast_loads_nothing_but_click(arguments: list[str]) -> None
     [
         ("from streammesh.cli import run; run(['--help'])", "streammesh.wire"),
         ("from streammesh import Agent", "streammesh.agent.processing"),
+        ("from streammesh import Agent", "streammesh.runs.engine.execution"),
+        ("from streammesh.sync import Mesh", "streammesh.voting"),
     ],
 )
 def test_the_help_and_a_declaration_load_nothing_that_only_work_needs(code: str, later: str) -> None:

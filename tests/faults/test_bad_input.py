@@ -266,7 +266,7 @@ async def test_the_client_refuses_before_anything_is_sent(url: str, namespace: s
 async def test_a_payload_and_fields_at_once_is_a_slip(mesh: Mesh) -> None:
     with pytest.raises(InvalidPayload, match="a payload and the field 'dealy' are both given"):
         await mesh.enqueue("take", {"n": 1}, dealy=5)
-    with pytest.raises(InvalidPayload, match="fewer ids than payloads"):
+    with pytest.raises(InvalidPayload, match=r"1 ids are given for 2 payloads.*nothing was sent"):
         await mesh.enqueue_many("take", [{"n": 1}, {"n": 2}], ids=["one"])
 
 

@@ -276,7 +276,7 @@ async def test_the_log_names_a_call_that_swallows_its_cancellation(
 ) -> None:
     agent, free = Agent("deaf"), asyncio.Event()
 
-    @agent.batch("embed", wait=0, timeout=0.01)
+    @agent.batch("embed", wait=0, timeout=0.01, at_once=1)
     async def embed(texts: list[dict[str, Any]]) -> None:
         try:
             await free.wait()
@@ -286,4 +286,13 @@ async def test_the_log_names_a_call_that_swallows_its_cancellation(
     await serve(agent)
     await mesh.enqueue("embed")
     await eventually(lambda: "a call of embed goes on though it was cancelled" in caplog.text)
+    # The next task does not wait here for a turn that may never come.
+    task = await mesh.enqueue("embed")
+
+    async def handed_back() -> bool:
+        record = await task.record()
+        return record.attempt > 0 and record.state in ("queued", "delayed")
+
+    await eventually(handed_back)
+    await task.cancel()
     free.set()

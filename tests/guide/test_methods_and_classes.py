@@ -142,26 +142,28 @@ German = Annotated[
 ]
 
 
-async def test_a_value_that_its_own_serializer_has_to_write_is_refused(mesh: Mesh) -> None:
+async def test_an_own_serializer_writes_a_result_and_refuses_an_argument(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("pay")
     async def pay(amounts: list[German]) -> str:
         return str(sum(amounts))
 
-    def price() -> German:
-        return Decimal("12.50")
+    @agent.capability("prices")
+    def prices() -> list[German]:
+        return [Decimal("12.50")]
 
     @agent.workflow("ask")
-    async def ask(run: Run) -> None:
-        await run.step(price)
+    async def ask(run: Run) -> German:
+        return (await run.step(prices))[0] + (await run.call(prices))[0]
 
     async with working(mesh, agent):
         assert await mesh.call("pay", amounts=["12,50"], timeout=10) == "12.50"
         with pytest.raises(InvalidPayload, match="a Decimal would arrive changed"):
             await mesh.call(pay, [Decimal("12.50")])
-        with pytest.raises(RunFailed, match="a Decimal would arrive changed"):
-            await (await mesh.start("ask")).result(10)
+        assert await mesh.call("prices", timeout=10) == ["12,50"]
+        assert await mesh.call(prices) == [Decimal("12.50")]
+        assert await (await mesh.start(ask)).result(10) == Decimal("25.00")
 
 
 async def test_such_an_object_is_refused_among_many_and_in_the_next_input(mesh: Mesh) -> None:
@@ -185,10 +187,10 @@ async def test_such_an_object_is_refused_among_many_and_in_the_next_input(mesh: 
     async with working(mesh, agent):
         assert [one async for one in mesh.map(draw, iter([good, good]))] == [1, 1]
         for payloads in (list, iter):
-            with pytest.raises(InvalidPayload, match=r"payload 1 \(counted from 0\).*a Circle would arrive as Shape"):
-                await mesh.enqueue_many(draw, payloads([good, bad]))
+            with pytest.raises(InvalidPayload, match=r"payload 0 \(counted from 0\).*a Circle would arrive as Shape"):
+                await mesh.enqueue_many(draw, payloads([bad]))
             with pytest.raises(InvalidPayload, match="a Circle would arrive as Shape"):
-                await anext(mesh.map(draw, payloads([good, bad])))
+                await anext(mesh.map(draw, payloads([bad])))
         for name in ("many", "again"):
             with pytest.raises(RunFailed, match="a Circle would arrive as Shape"):
                 await (await mesh.start(name)).result(10)

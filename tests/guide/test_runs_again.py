@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.errors import RunCancelled, RunConflict, RunFailed, RunNotFound, StepNotFound
+from streammesh.errors import InvalidPayload, RunCancelled, RunConflict, RunFailed, RunNotFound, StepNotFound
 from streammesh.inspection.run_explain import RunExplainer
 from streammesh.testing.replay import assert_replays
 from streammesh.testing.until_idle import run_until_idle
@@ -299,23 +299,28 @@ async def test_a_run_is_cancelled_at_its_deadline(mesh: Mesh, serve: Serve) -> N
             undone.append(run.id)
 
     await serve(agent)
-    late = await mesh.start("wait", id="late", deadline=0.3)
+    late = await mesh.start("wait", id="late", deadline=1.0)
     again = await mesh.start("wait", id="again", deadline=0.4)
     again = await mesh.start("wait", id="again", on_conflict="replace")
     soon = await mesh.start("wait", id="soon", deadline=timedelta(hours=1))
-    never = await mesh.start("wait", id="never", deadline=0.2, delay=3600)
+    never = await mesh.start("wait", id="never", deadline=datetime.now(UTC) - timedelta(hours=1))
+    nobody = await mesh.start("nobody-has-it", deadline=0.2)
+    with pytest.raises(InvalidPayload, match=r"would begin 3599\.8 s after its deadline"):
+        await mesh.start("wait", deadline=0.2, delay=3600)
     await soon.signal("text", "tea")
     assert await soon.result(10) == "tea"
     with pytest.raises(RunCancelled, match="cancelled by its deadline"):
         await late.result(10)
-    with pytest.raises(RunCancelled, match="by its deadline before it began"):
-        await never.result(10)
+    for unbegun in (never, nobody):
+        with pytest.raises(RunCancelled, match="by its deadline before it began"):
+            await unbegun.result(10)
     # Started anew, without a deadline; and nothing is kept of a run that has ended.
     await eventually(lambda: _due(mesh, []))
     assert (await again.head()).state in ("queued", "running", "parked")
     await again.signal("text", "milk")
     assert await again.result(10) == "milk"
     assert {"late", "soon"} <= set(undone)
+    assert "never" not in undone
 
 
 async def _due(mesh: Mesh, expected: list[str]) -> bool:

@@ -97,7 +97,7 @@ def read(kind: Any, given: Any, journal: list[dict[str, Any]]) -> Any:
     assert shape is not None
 
     async def workflow(run: Run) -> None:
-        found.append(with_defaults(run._execution, shape.build, json.loads(json.dumps(given))))
+        found.append(with_defaults(run._execution, "it", shape.build, json.loads(json.dumps(given))))
         await run.signal("never")
 
     execution = execute(workflow, journal)
@@ -159,6 +159,49 @@ def test_an_earlier_journal_has_the_whole_value() -> None:
 def test_the_log_names_what_cannot_be_kept(kind: Any, given: Any, name: str, caplog: pytest.LogCaptureFixture) -> None:
     read(kind, given, [START])
     assert f"{name} is another one each time" in caplog.text
+
+
+@dataclass
+class Plain:
+    pass
+
+
+@dataclass
+class Marked:
+    id: UUID = field(default_factory=uuid4)
+
+
+@pytest.mark.parametrize(("before", "after"), [(Plain, Marked), (Marked, Plain)])
+def test_a_release_may_give_a_class_such_a_field_or_take_it(before: type, after: type) -> None:
+    signals: list[dict[str, Any]] = [{"what": "signal", "name": name, "payload": {}} for name in ("address", "paid")]
+    journal: list[dict[str, Any]] = [START, *signals]
+    payments = []
+    for kind in (before, after):
+
+        async def workflow(run: Run, kind: type = kind) -> None:
+            await run.signal("address", as_type=kind)
+            payments.append(await run.signal("paid", as_type=Marked))
+            await run.signal("never")
+
+        execution = execute(workflow, journal)
+        journal += execution.records
+        execution.close()
+    assert payments[0] == payments[1]
+
+
+def test_a_signal_that_was_left_out_stays_out_when_its_type_is_widened() -> None:
+    signals: list[dict[str, Any]] = [{"what": "signal", "name": "count", "payload": one} for one in ("many", 3)]
+    journal, counts = [START, *signals], []
+    for kind in (int, int | str):
+
+        async def workflow(run: Run, kind: Any = kind) -> None:
+            counts.append(await run.signal("count", as_type=kind))
+            await run.signal("never")
+
+        execution = execute(workflow, journal)
+        journal += execution.records
+        execution.close()
+    assert counts == [3, 3]
 
 
 class Options(BaseModel):

@@ -7,6 +7,7 @@ from __future__ import annotations
 import functools
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -264,6 +265,32 @@ def test_programs_of_former_tasks_end_with_a_killed_agent(url: str, tmp_path: Pa
         assert program.read_bytes()
         agent.process.kill()
         eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=20)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="workers are found by /proc")
+def test_a_worker_in_c_code_ends_with_a_killed_agent(url: str, tmp_path: Path) -> None:
+    (tmp_path / "library.py").write_text(
+        dedent("""
+        import ctypes, os, pathlib, subprocess
+        from streammesh import Agent
+        agent = Agent("stubborn", lease=2.0, grace=2.0)
+
+        @agent.capability("hold", isolation="process")
+        def hold() -> None:
+            child = subprocess.Popen(["sleep", "60"], start_new_session=True)
+            pathlib.Path("pids").write_text(f"{os.getpid()} {child.pid} ")
+            ctypes.PyDLL(None).sleep(60)
+
+        if __name__ == "__main__":
+            agent.run()
+        """)
+    )
+    with at_work(url, tmp_path, "library.py") as agent:
+        agent.mesh.enqueue("hold")
+        pids = eventually_sync(lambda: (tmp_path / "pids").exists() and (tmp_path / "pids").read_text())
+        agent.process.kill()
+        programs = [Path("/proc", pid, "cmdline") for pid in str(pids).split()]
+        eventually_sync(lambda: not any(one.exists() and one.read_bytes() for one in programs), timeout=30)
 
 
 async def test_a_worker_stays_warm(mesh: Mesh) -> None:

@@ -33,7 +33,8 @@ def test_a_task_that_nobody_takes_ends_at_its_deadline(shard: Shard) -> None:
     assert shard.state(only.id) == "delayed"
     assert shard.fire(ahead=3000) == (4, "")
     for id in "abcd":
-        assert (shard.state(id), shard.record(id)["error"]) == ("expired", "its deadline passed before it could start")
+        before = "its next attempt" if id == only.id else "it could start"
+        assert (shard.state(id), shard.record(id)["error"]) == ("expired", f"its deadline passed before {before}")
         assert shard.ttl(f"task:{id}") > 0
     assert [shard.entries(stream) for stream in ("tasks:nobody", "inbox:ann.1", "tasks:x")] == [{}, {}, {}]
     assert sorted(one["id"] for one in shard.replies("client") if one["state"] == "expired") == [*"abcd"]

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import importlib.util
 import subprocess
 import sys
+from datetime import timedelta
 from pathlib import Path
 from types import ModuleType
+from typing import Generic, TypeVar
 
-from streammesh import Mesh
+import pydantic
+
+from streammesh import Agent, Mesh
+from streammesh.cli.views.stubs import Offered, module_text
 from streammesh.testing import working
 from tests.typing.shop import agent
 
 ROOT = Path(__file__).resolve().parents[2]
+T = TypeVar("T")
 
 
 def _stubs(*options: str) -> str:
@@ -47,3 +54,33 @@ async def test_calls_by_stubs_reach_the_agent_and_build_its_results(url: str, na
         untyped = _module(live, tmp_path / "untyped.py")
         assert await mesh.call(untyped.echo, x=2) == [2, {}]
         assert (await (await mesh.start(untyped.order_v2, lines=[{"item": "cup"}])).result(20))["only"][1] == "sea red"
+
+
+class Status(enum.StrEnum):
+    PAID = "paid"
+
+
+class Right(enum.Flag):
+    READ = 1
+    WRITE = 2
+
+
+class Page(pydantic.BaseModel, Generic[T]):
+    items: list[T]
+    status: Status
+    took: timedelta
+
+
+async def test_stubs_keep_the_kinds_of_enums_and_read_generic_models(mesh: Mesh, tmp_path: Path) -> None:
+    pages = Agent("pages")
+
+    @pages.capability("page")
+    async def page() -> tuple[Page[int], Right]:
+        return Page[int](items=[1], status=Status.PAID, took=timedelta(seconds=90)), Right.READ | Right.WRITE
+
+    offered = Offered("capability", "page", function=page, takes=pages.handlers["page"].takes)
+    stubs = _module(module_text("pages", [offered]), tmp_path / "pages.py")
+    async with working(mesh, pages):
+        found, rights = await mesh.call(stubs.page)
+    assert (found.items, found.status, found.took) == ([1], "paid", "PT1M30S")
+    assert rights == stubs.Right.READ | stubs.Right.WRITE

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, assert_type
 
 from streammesh import Agent, Chunk, Mesh, Reject, Restarted, Run, RunHandle, Task, TaskContext
-from streammesh.errors import PayloadConflict, TaskError
+from streammesh.errors import MeshError, PayloadConflict
 from streammesh.sync import Mesh as SyncMesh
 
 
@@ -101,7 +101,7 @@ async def client(mesh: Mesh) -> None:
     async for one in mesh.map(summarize, [{"text": "…"}], limit=10):
         assert_type(one, Digest)
     async for found in mesh.map(summarize, [{"text": "…"}], raising=False):
-        assert_type(found, Digest | TaskError)
+        assert_type(found, Digest | MeshError)
     await mesh.enqueue(summarize.with_options(key="acme", cost=2), text="…")
     assert_type(await mesh.call(tell, words=["a"]), Any)
     async for part in (await mesh.enqueue(tell, words=["a"])).stream():

@@ -205,14 +205,41 @@ async def test_one_bad_item_of_a_batch_fails_alone(mesh: Mesh) -> None:
 
 
 @pytest.mark.anyio
-async def test_enqueue_many_says_which_payload_is_bad_and_what_is_enqueued(mesh: Mesh) -> None:
-    payloads: list[Any] = [{"n": n} for n in range(2000)]
-    payloads[1500] = {"n": object()}
-    with pytest.raises(InvalidPayload, match=r"payload 1500 .*not JSON.*1000 before it are enqueued"):
-        await mesh.enqueue_many("x", payloads)
-    assert await mesh.store.command("XLEN", mesh.keys.tasks("x")) == 1000
-    with pytest.raises(errors.InvalidName, match=r"task id 'a b' .*id 1"):
-        await mesh.enqueue_many("y", [{}, {}], ids=["a", "a b"])
+@pytest.mark.parametrize("bad", [{"n": object()}, {"n": float("nan")}, {"n": "\ud800"}, {"n": "x" * 2**20}, 5])
+async def test_a_bad_payload_among_many_fails_alone(mesh: Mesh, bad: Any) -> None:
+    payloads = [bad if n == 1500 else {"n": n} for n in range(2000)]
+    ids = ("a b" if n == 1700 else f"t{n}" for n in range(2000))
+    with pytest.raises(errors.PayloadError, match=r"payload 1500 .*1 more .* not enqueued, the 1998 others") as raised:
+        await mesh.enqueue_many("x", iter(payloads), ids=ids)
+    assert [*raised.value.refused] == [1500, 1700]
+    assert await mesh.store.command("XLEN", mesh.keys.tasks("x")) == 1998
+    assert (await mesh.task("t1999").record()).payload == {"n": 1999}
+
+
+@pytest.mark.anyio
+async def test_a_bad_item_has_its_error_in_its_place_among_the_results(mesh: Mesh) -> None:
+    agent = Agent("many")
+
+    @agent.capability("echo")
+    async def echo(n: float) -> float:
+        return n
+
+    @agent.workflow("repeat")
+    async def repeat(run: Run, n: float) -> float:
+        return n
+
+    payloads: list[dict[str, float]] = [{"n": 0}, {"n": float("nan")}, {"n": 2}, {"n": 3}]
+    wanted = [int, InvalidPayload, errors.InvalidName, int]
+    async with working(mesh, agent):
+        verdicts = await mesh.start_many(repeat, payloads, ids=["a", "b", "c c", "d"])
+        assert [type(one) for one in await mesh.results(verdicts, timeout=10, raising=False)] == wanted
+        assert [
+            type(one) async for one in mesh.map(echo, payloads, ids=["e", "f", "g g", "h"], raising=False)
+        ] == wanted
+        results = mesh.map(echo, payloads)
+        assert await anext(results) == 0
+        with pytest.raises(InvalidPayload, match="NaN"):
+            await anext(results)
 
 
 @pytest.mark.anyio

@@ -6,14 +6,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from dataclasses import dataclass
 from datetime import date
-from typing import Any
+from enum import Enum
+from typing import Annotated, Any
 
 import pydantic
 import pytest
 
 from streammesh.errors import InvalidPayload
+from streammesh.functions.signature import written
 from streammesh.functions.value_builders import shape_of
+from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 
 
@@ -177,3 +181,112 @@ def test_a_field_that_gives_its_items_once_is_refused() -> None:
 
     with pytest.raises(InvalidPayload, match="to is an iterator, and would arrive empty"):
         codec.encode(Mail(to=["ada"]))
+
+
+class Reading(pydantic.BaseModel):
+    value: float
+    name: str = ""
+    most: float = float("inf")
+
+
+@pytest.mark.parametrize("text", ["NaN", "nan", "-inf", "+Infinity", " inf ", "1e999"])
+def test_no_text_becomes_a_float_that_is_no_number(text: str) -> None:
+    shape = shape_of(Reading)
+    assert shape is not None
+    with pytest.raises(Misfit, match="NaN or an infinity"):
+        shape.build({"value": text})
+    assert shape.build({"value": "1.5", "name": text}) == Reading(value=1.5, name=text)
+
+
+class Table(pydantic.BaseModel):
+    """As a table of SQLModel: its constructor checks nothing, and pydantic calls that."""
+
+    model_config = pydantic.ConfigDict(table=True)  # type: ignore[typeddict-unknown-key]
+    due: date
+
+    def __init__(self, **fields: Any) -> None:
+        made = self.model_construct(**fields)
+        for name in ("__dict__", "__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__"):
+            object.__setattr__(self, name, getattr(made, name))
+
+    @classmethod
+    def model_validate(cls, obj: Any, **_: Any) -> Table:
+        return cls(due=pydantic.TypeAdapter(date).validate_python(obj.get("due")))
+
+
+def test_a_table_of_sqlmodel_is_built_and_checked_or_refused() -> None:
+    shape, tables = shape_of(list[Table]), [Table(due=date(2027, 1, 1))]
+    assert shape is not None
+    assert shape.build(codec.decode(codec.encode(tables))) == tables
+    with pytest.raises(Misfit):
+        shape.build([{"due": "soon"}])
+    with pytest.raises(Unbuildable, match="the table Table"):
+        shape_of(pydantic.create_model("Order", table=(Table, ...)))
+
+
+class Entity(pydantic.BaseModel):
+    id: int
+    balance: int = pydantic.Field(0, exclude=True)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Entity) and other.id == self.id
+
+    def __hash__(self) -> int:
+        return self.id
+
+
+class Node(pydantic.BaseModel):
+    _parent: Any = None
+
+
+@dataclass
+class Cents:
+    amount: int
+
+    def __init__(self, amount: int) -> None:
+        self.amount = amount * 100
+
+
+def test_the_check_of_a_value_does_not_depend_on_its_own_methods() -> None:
+    with pytest.raises(InvalidPayload, match="balance has exclude=True"):
+        codec.encode(Entity(id=1, balance=5))
+    with pytest.raises(InvalidPayload, match="its constructor changes 'amount' once more"):
+        codec.encode(Cents(1))
+    node = Node()
+    node._parent = node
+    assert codec.encode(node) == b"{}"
+
+
+class Colour(Enum):
+    RED = "red"
+
+
+class Unvalidated(pydantic.BaseModel):
+    model_config = pydantic.ConfigDict(use_enum_values=True)
+    colour: Colour = Colour.RED
+    url: pydantic.HttpUrl = "https://example.org/"  # type: ignore[assignment]
+    tags: set[str] = []  # type: ignore[assignment]
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+def test_a_default_of_another_type_is_written() -> None:
+    assert codec.encode(Unvalidated()) == b'{"colour":"red","url":"https://example.org/","tags":[]}'
+
+
+class Quote(pydantic.BaseModel):
+    price: Annotated[float, pydantic.PlainSerializer(lambda price: round(price))]
+    more: Any = None
+
+
+def test_a_result_that_would_arrive_changed_is_recorded_and_named_unless_a_part_is_lost(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def quote() -> Any: ...
+
+    assert written(quote, [Quote(price=1.2)]) == b'[{"price":1,"more":null}]'
+    assert "quote: the result is recorded as pydantic shows it: [0] is of type Quote: price would" in caplog.text
+    with pytest.raises(InvalidPayload, match="price would arrive changed"):
+        written(quote, Quote(price=1.2), strict=True)
+    for lost in (pydantic.SecretStr("s"), [float("nan")], iter([1])):
+        with pytest.raises(InvalidPayload):
+            written(quote, Quote(price=1.2, more=lost))

@@ -233,7 +233,8 @@ class Attempt:
         if claim.deadline is not None:
             left = (claim.deadline - self._shared.clock.now()) / 1000
             if left <= 0:
-                return Expire("its deadline passed before it could start", _keep(handler))
+                before = "its next attempt" if claim.attempt > 1 else "it could start"
+                return Expire(f"its deadline passed before {before}", _keep(handler))
             timers.append(self._shared.loop.call_later(left, self._slots.stop, claim, "deadline"))
         lineage.set(claim.lineage)
         given: dict[str, Any] = {}
@@ -245,10 +246,13 @@ class Attempt:
         if handler.takes.injected:
             given |= self._shared.resources.arguments(handler)
 
-        def begun() -> None:
-            """The handler's time begins."""
+        def begun(longer: float = 0.0) -> None:
+            """The handler's time begins; or begins again, and is ``longer``, for what is left when it has returned."""
             if handler.timeout is not None:
-                timers.append(self._shared.loop.call_later(handler.timeout, self._slots.stop, claim, "timeout"))
+                if longer:
+                    timers.pop().cancel()
+                seconds = handler.timeout + longer
+                timers.append(self._shared.loop.call_later(seconds, self._slots.stop, claim, "timeout"))
 
         def call() -> Awaitable[bytes]:
             if handler.apart and handler.timeout is not None:
@@ -307,7 +311,7 @@ class Attempt:
         return await self._shared.refused.misfit(self._claim, why) or self._dead(why, "invalid_payload")
 
     async def _call(
-        self, handler: Handler, arguments: dict[str, Any], given: dict[str, Any], begun: Callable[[], None]
+        self, handler: Handler, arguments: dict[str, Any], given: dict[str, Any], begun: Callable[..., None]
     ) -> bytes:
         result = await self._answer(handler, arguments, given, begun)
         if self._claim.stopping:
@@ -317,7 +321,7 @@ class Attempt:
         return result
 
     async def _answer(
-        self, handler: Handler, arguments: dict[str, Any], given: dict[str, Any], begun: Callable[[], None]
+        self, handler: Handler, arguments: dict[str, Any], given: dict[str, Any], begun: Callable[..., None]
     ) -> bytes:
         """The result of the handler's function as JSON, wherever it runs. ``given`` has the arguments that are no part
         of the payload."""
@@ -340,7 +344,7 @@ class Attempt:
         except BaseException as error:
             raise Raised(error) from None
 
-    async def _elsewhere(self, handler: Handler, begun: Callable[[], None]) -> Any:
+    async def _elsewhere(self, handler: Handler, begun: Callable[..., None]) -> Any:
         claim, age = self._claim, self._age()
         text = claim.fields.get("payload", "")
         if handler.isolation == "rq":

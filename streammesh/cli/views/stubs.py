@@ -15,7 +15,7 @@ import re
 import typing
 import uuid
 from collections.abc import Callable, Iterable, Mapping
-from enum import Enum
+from enum import Enum, Flag, IntEnum, IntFlag, StrEnum
 from types import NoneType, UnionType
 from typing import Any
 
@@ -202,7 +202,7 @@ class _Types:
         """A default as code; '' where it has no short form."""
         if isinstance(value, Enum):
             name = self.text(type(value))
-            return "" if name == "Any" else f"{name}.{value.name}"
+            return f"{name}.{value.name}" if name != "Any" and value.name in type(value).__members__ else ""
         return _literal(value)
 
     def text(self, annotation: Any) -> str:
@@ -245,7 +245,7 @@ class _Types:
             write = self._model
         else:
             return OBJECT if hasattr(kind, "model_fields") or hasattr(kind, "__pydantic_fields__") else "Any"
-        name = self._names[kind] = _unused(kind.__name__, "type", self.taken)
+        name = self._names[kind] = _unused(_identifier(kind.__name__.rstrip("]")), "type", self.taken)
         lines = write(kind, name)
         if not lines:
             self._names[kind] = "Any"
@@ -257,10 +257,11 @@ class _Types:
         return {name: self.text(hint) for name, hint in _hints(kind).items()}
 
     def _enum(self, kind: Any, name: str) -> list[str]:
-        members = {one.name: _literal(one.value) for one in kind}
-        return [f"class {name}(enum.Enum):", *(f"    {one} = {value}" for one, value in members.items())] * all(
-            members.values()
-        )
+        members = {name: _literal(one.value) for name, one in kind.__members__.items()}
+        mixed = "".join(f"{one.__name__}, " for one in (str, int, float) if issubclass(kind, one))
+        known = (f"enum.{one.__name__}" for one in (IntFlag, Flag, IntEnum, StrEnum) if issubclass(kind, one))
+        lines = [f"class {name}({next(known, f'{mixed}enum.Enum')}):"]
+        return [*lines, *(f"    {one} = {value}" for one, value in members.items())] * all(members.values())
 
     def _typed_dict(self, kind: Any, name: str) -> list[str]:
         fields = []
@@ -287,13 +288,15 @@ class _Types:
 
     def _model(self, kind: Any, name: str) -> list[str]:
         """A pydantic model as a dataclass: who calls needs no pydantic."""
-        types, fields = self._fields(kind), []
+        fields = []
         for one, field in kind.model_fields.items():
+            # pydantic writes a span as ISO 8601, which only pydantic reads.
+            text = self.text(field.annotation).replace("datetime.timedelta", "datetime.timedelta | str")
             factory = field.default_factory
             default = self.default(field.default) if factory is None and not field.is_required() else ""
             if factory in (list, dict, set, frozenset):
                 default = f"field(default_factory={factory.__name__})"
-            fields.append(f"    {one}: {types.get(one, 'Any')}{f' = {default}' if default else ''}")
+            fields.append(f"    {one}: {text}{f' = {default}' if default else ''}")
         return ["@dataclass(kw_only=True)", f"class {name}:", *(fields or ["    pass"])]
 
     def _dataclass(self, kind: Any, name: str) -> list[str]:

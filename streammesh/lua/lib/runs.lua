@@ -242,10 +242,14 @@ finish_run = function(id, state, value, keep, now)
   redis.call('PEXPIRE', TAG .. 'large:' .. id, keep)
 end
 
--- Asks the run `id` to end; one that was started for later ends at once, since no line of it has run.
-local function cancel_run(id, by, now)
+-- Asks the run `id` to end. One that was started for later ends at once, since no line of it has run; so does one that
+-- is `late`, and that no agent has claimed.
+local function cancel_run(id, by, now, late)
   local record = '{"what":"cancel","by":' .. cjson.encode(by) .. ',"at":"' .. iso(now) .. '"}'
-  if (finite(redis.call('HGET', TAG .. 'run:' .. id, 'begins')) or 0) > now then
+  local r = redis.call('HMGET', TAG .. 'run:' .. id, 'begins', 'agent', 'state', 'capability', 'version', 'entry')
+  local unclaimed = late and not r[2] and (r[3] == 'queued' or r[3] == 'parked')
+  if unclaimed or (finite(r[1]) or 0) > now then
+    if r[3] == 'queued' then ack_and_delete(runs_of(r[4], r[5]), {r[6] or nil}) end
     append_journal(id, record)
     finish_run(id, 'cancelled', 'cancelled by ' .. by .. ' before it began', '604800000', now)
   else

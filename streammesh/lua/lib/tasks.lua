@@ -38,7 +38,9 @@ local function bury_task(id, r, reason, why, now, detail)
   local key = TAG .. 'task:' .. id
   redis.call('HSET', key, 'state', 'dead', 'capability', r.capability, 'reason', reason, 'error', why, 'letter', place,
     'finished_at', at)
-  if detail and detail ~= '' then redis.call('HSET', key, 'error_detail', detail) end
+  -- The traceback of an earlier attempt is not that of this error.
+  if detail and detail ~= '' then redis.call('HSET', key, 'error_detail', detail)
+  else redis.call('HDEL', key, 'error_detail') end
   redis.call('PEXPIRE', key, 604800000)
   note_ended('dead:' .. r.capability, {id})
   unwatch_deadline(id, r.deadline)

@@ -81,6 +81,9 @@ class RunLoop(asyncio.AbstractEventLoop):
     """The loop of one execution of the run ``run``. ``timers`` are durable; ``tell`` gets the errors that nobody waits
     for, as `loop.call_exception_handler` does."""
 
+    #: For `in_workflow`.
+    of_a_run = True
+
     def __init__(
         self,
         run: str,

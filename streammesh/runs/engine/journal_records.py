@@ -22,7 +22,7 @@ from streammesh.errors import (
 )
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_type_of
-from streammesh.wire.text_checks import is_text
+from streammesh.wire.text_checks import check_text, is_text
 
 __all__ = [
     "COMMANDS",
@@ -34,6 +34,7 @@ __all__ = [
     "is_told",
     "named",
     "read_record",
+    "update_signal",
     "with_type",
 ]
 
@@ -118,3 +119,8 @@ def read_record(text: str) -> dict[str, Any]:
             if record["what"] == "done":
                 record |= {"what": "failed", "state": "failed"}
     return record
+
+
+def update_signal(name: str) -> str:
+    """The name of the signals that bring updates called ``name``."""
+    return f"update {check_text(name, 'the name of an update')}"

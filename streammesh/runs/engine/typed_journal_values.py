@@ -11,47 +11,67 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, TypeVar
 
-from streammesh.errors import PayloadError
+from streammesh.errors import InvalidPayload, PayloadError
 from streammesh.functions.value_errors import Misfit
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.made_fields import differs_at, leave_unset, made_fields, with_fields
 from streammesh.wire.printable import logger
 from streammesh.wire.pydantic_models import makes_defaults
+from streammesh.wire.text_checks import truncated
 
-__all__ = ["fitted", "with_defaults"]
+__all__ = ["INPUT_DEFAULTS", "fitted", "with_defaults"]
 
 T = TypeVar("T")
+
+#: The path of the record for the source "input".
+INPUT_DEFAULTS = "defaults-input.0"
 
 _log = logger("streammesh.agent")
 
 
 def fitted(
-    execution: Execution, build: Callable[[Any], T], value: Any, refused: Callable[[Misfit], Exception] | None = None
+    execution: Execution,
+    source: str,
+    build: Callable[[Any], T],
+    value: Any,
+    refused: Callable[[Misfit], Exception] | None = None,
 ) -> T:
-    """The value as ``build`` makes it. Raises its PayloadError, or the error that ``refused`` makes of its Misfit,
+    """The value as in `with_defaults`. Raises its PayloadError, or the error that ``refused`` makes of its Misfit,
     where the value has never fitted; NonDeterminism where it did."""
+    path = execution.loop.scope.next_path(f"unfit-{source:.64}")
+    known = execution.known.get(path)
     try:
-        return with_defaults(execution, build, value)
+        if known is not None:
+            # Also where a release has widened the type: the run has gone on without the value.
+            raise (Misfit if refused else InvalidPayload)(known["payload"])
+        return with_defaults(execution, source, build, value)
     except (Misfit, PayloadError) as misfit:
         error = refused(misfit) if refused and isinstance(misfit, Misfit) else misfit
         if execution.typed:
-            path = execution.path("unfit")
+            # Earlier journals count all values that did not fit.
+            path = earlier if (earlier := execution.path("unfit")) in execution.known else path
             execution.check_past(path, str(error))
-            # A kind of record that earlier agents know: where the value fits their code, they leave the run to others.
-            execution.command("patched", "unfit", {}, None, path)
+            execution.command("patched", "unfit", {"payload": truncated(str(misfit))}, None, path)
         raise error from None
 
 
-def with_defaults(execution: Execution, build: Callable[[Any], T], value: Any, *, replaced: bool = False) -> T:
+def with_defaults(
+    execution: Execution, source: str, build: Callable[[Any], T], value: Any, *, replaced: bool = False
+) -> T:
     """``build(value)``, the same in each replay: a field that its class fills, as by ``field(default_factory=uuid4)``,
     is written into the journal when it is first used. The log names one for which that is of no use.
 
-    Where a fork has ``replaced`` the value, it gets those fields of the journal that it does not have.
+    ``source`` names the step, signal or input that gave the value. Its record is found by that, and not by the
+    order of all such records: a release may give one class such a field, and take it from another. Where a fork has
+    ``replaced`` the value, it gets those fields of the journal that it does not have.
     """
     built = build(value)
-    if not makes_defaults(built):
+    path = execution.loop.scope.next_path(f"defaults-{source:.64}")
+    if makes_defaults(built):
+        # Earlier journals count all values that make defaults.
+        path = earlier if (earlier := execution.path("defaults")) in execution.known else path
+    elif path not in execution.known:
         return built
-    path = execution.path("defaults")
     record = execution.known.get(path)
     if record is None:
         made, varying = made_fields(build, value, built)
@@ -67,7 +87,7 @@ def with_defaults(execution: Execution, build: Callable[[Any], T], value: Any, *
     else:
         execution.command("patched", record["name"], {"payload": kept}, None, path)
         if record["name"] == "made":
-            whole = with_fields(value, kept, only_missing=replaced)
+            whole = _with_known(build, value, kept, only_missing=replaced)
         else:
             # Earlier journals have the whole value.
             whole = value if replaced else kept
@@ -77,6 +97,19 @@ def with_defaults(execution: Execution, build: Callable[[Any], T], value: Any, *
     if record["name"] == "made":
         leave_unset(built, rebuilt)
     return rebuilt
+
+
+def _with_known(build: Callable[[Any], Any], value: Any, kept: list[Any], *, only_missing: bool) -> Any:
+    """As `with_fields`, without the fields that a release has taken from their class."""
+
+    def fits(fields: list[Any]) -> bool:
+        try:
+            build(with_fields(value, fields, only_missing=only_missing))
+        except (Misfit, PayloadError):
+            return False
+        return True
+
+    return with_fields(value, kept if fits(kept) else [one for one in kept if fits([one])], only_missing=only_missing)
 
 
 @lru_cache(256)

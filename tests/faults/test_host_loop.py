@@ -1,0 +1,76 @@
+"""An application that serves an agent on its own loop outlives exits in handlers, and ends despite their threads."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+
+import pytest
+
+from tests.conftest import ended
+
+SCRIPT = """
+import asyncio, sys, time, uvloop
+from streammesh import Agent, Mesh
+from streammesh.errors import TaskDead
+agent = Agent("a", grace=0.2)
+
+async def leave(): {leave}
+
+async def in_a_group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(leave())
+
+@agent.capability("it", timeout=0.3)
+{handler}
+
+async def main():
+    async with Mesh.connect({url!r}, namespace={namespace!r}) as mesh:
+        serving = asyncio.create_task(agent.serve(mesh))
+        try:
+            await mesh.call("it", timeout=20)
+        except TaskDead as error:
+            print(error)
+        agent.stop()
+        await serving
+
+{runner}.run(main())
+sys.exit(7)
+"""
+EXITS = {
+    "gather": "asyncio.gather(leave())",
+    "wait_for": "asyncio.wait_for(leave(), 5)",
+    "task": "asyncio.create_task(leave())",
+    "group": "in_a_group()",
+}
+HANGS = {"def": "def it(): time.sleep(600)", "to_thread": "async def it(): await asyncio.to_thread(time.sleep, 600)"}
+Script = Callable[..., subprocess.Popen[str]]
+
+
+def run(script: Script, url: str, namespace: str, **parts: str) -> tuple[int, str, str]:
+    code = SCRIPT.format(url=url, namespace=namespace, **parts)
+    # An interpreter of its own: a fork of a prepared one ends in another way.
+    return ended(script(f"import os, sys\nos.execv(sys.executable, [sys.executable, '-c', {code!r}])"))
+
+
+@pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
+@pytest.mark.parametrize("error", ["SystemExit(2)", "KeyboardInterrupt(2)"])
+@pytest.mark.parametrize("way", EXITS)
+def test_an_exit_in_a_task_of_a_handler_fails_that_handler(
+    script: Script, url: str, namespace: str, runner: str, error: str, way: str
+) -> None:
+    handler = f"async def it(): await {EXITS[way]}"
+    code, out, err = run(script, url, namespace, leave=f"raise {error}", handler=handler, runner=runner)
+    assert code == 7, err
+    assert error.replace("(2)", ": 2") in out
+
+
+@pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
+@pytest.mark.parametrize("way", HANGS)
+def test_a_thread_that_is_left_behind_does_not_keep_the_application(
+    script: Script, url: str, namespace: str, runner: str, way: str
+) -> None:
+    code, out, err = run(script, url, namespace, leave="pass", handler=HANGS[way], runner=runner)
+    assert code == 7, err
+    assert "took longer than" in out
+    assert "still at work, and ended with the process" in err

@@ -1,0 +1,57 @@
+"""Handlers in other processes use pools of processes, and code in C that prints."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.isolation.conftest import at_work
+
+SCRIPT = """
+import atexit, concurrent.futures, ctypes, multiprocessing, time
+from streammesh import Agent
+agent = Agent("script", lease=2.0, grace=2.0)
+POOL = concurrent.futures.ProcessPoolExecutor(1)
+
+def square(n): return n * n
+
+@agent.capability("pool", isolation=ISOLATION)
+def pool(): return POOL.submit(square, 3).result()
+
+@agent.capability("queue", isolation=ISOLATION)
+def queue():
+    global unread
+    unread = multiprocessing.Queue()
+    unread.put("x" * 1_000_000)
+
+@agent.capability("home", isolation=ISOLATION)
+def home(): return square.__module__
+
+@agent.capability("goodbyes", isolation=ISOLATION, timeout=1)
+def goodbyes():
+    for _ in range(3):
+        atexit.register(time.sleep, 0.5)
+
+@agent.capability("prints", isolation=ISOLATION)
+def prints(): ctypes.CDLL(None).printf(b"a line of C\\nand half of one")
+
+if __name__ == "__main__":
+    agent.run()
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_they_work_as_in_the_agent(url: str, tmp_path: Path, isolation: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
+    with at_work(url, tmp_path, "library.py") as agent:
+        assert agent.mesh.call("pool", timeout=30) == 9
+        agent.mesh.call("queue", timeout=30)
+        # By this name cloudpickle, and so joblib, knows that it has to send the code of the function.
+        assert agent.mesh.call("home", timeout=30) == "__main__"
+        # The end of a process is not the time of its task.
+        agent.mesh.call("goodbyes", timeout=30)
+        agent.mesh.call("prints", timeout=30)
+        assert "a line of C\nand half of one" in agent.log

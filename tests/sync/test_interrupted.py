@@ -1,0 +1,71 @@
+"""A signal handler may interrupt a call of the sync client at any line, and a fork may close all its files."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+
+import pytest
+
+from tests.conftest import ended
+
+Script = Callable[..., subprocess.Popen[str]]
+
+# A trace function stands for the signal handler: it runs before the n-th line or return of the call, for each n.
+EVERY_LINE = """
+import itertools, sys
+from streammesh.sync import Mesh
+
+class Interrupt(BaseException): pass
+
+def interrupt(): raise Interrupt
+
+with Mesh.connect(URL, namespace=SPACE) as mesh:
+    mesh.enqueue("x")
+    for n in itertools.count():
+        events = itertools.count()
+
+        def trace(frame, event, _):
+            if next(events) == n:
+                {handler}
+            return trace
+
+        sys.settrace(trace)
+        try:
+            mesh.enqueue("x")
+        except Interrupt:
+            pass
+        sys.settrace(None)
+        mesh.enqueue("x")
+        if next(events) <= n:
+            break
+print(n > 20)
+"""
+
+
+@pytest.mark.parametrize("handler", ["interrupt()", "mesh.enqueue('y')"])
+def test_the_client_works_after_an_interruption_at_any_line(script: Script, handler: str) -> None:
+    code, out, err = ended(script(EVERY_LINE.format(handler=handler)))
+    assert (code, out) == (0, "True\n"), err
+
+
+DAEMON = """
+import gc, os, tempfile
+from streammesh.sync import Mesh
+
+mesh = Mesh.connect(URL, namespace=SPACE)
+mesh.enqueue("x")
+if not os.fork():
+    os.closerange(3, 200)
+    files = [tempfile.TemporaryFile(buffering=0) for _ in range(50)]
+    mesh.enqueue("x")
+    gc.collect()
+    print(sum(file.write(b"x") for file in files), flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_a_fork_that_has_closed_all_files_keeps_those_that_it_opens(script: Script) -> None:
+    code, out, err = ended(script(DAEMON))
+    assert (code, out) == (0, "50\n"), err
