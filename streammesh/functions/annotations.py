@@ -6,7 +6,7 @@ import inspect
 import sys
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import reduce
 from operator import or_
@@ -17,7 +17,9 @@ __all__ = [
     "is_typed_dict",
     "name_of",
     "resolved",
+    "variables_of",
     "with_self",
+    "with_types",
 ]
 
 
@@ -100,3 +102,28 @@ def name_of(annotation: Any) -> str:
     if isinstance(annotation, type) and not typing.get_args(annotation):
         return annotation.__name__
     return repr(annotation).replace("typing.", "")
+
+
+def variables_of(kind: Any, args: tuple[Any, ...], declares: Callable[[Any], bool]) -> dict[Any, Any]:
+    """The types for which the generic class ``kind`` is used, as type variables of that base which declares a field:
+    ``declares`` says whether a class has the field."""
+    given = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
+    for base in vars(kind).get("__orig_bases__", kind.__bases__):
+        origin = typing.get_origin(base) or base
+        if declares(origin):
+            return variables_of(origin, tuple(with_types(arg, given) for arg in typing.get_args(base)), declares)
+    return given
+
+
+def with_types(annotation: Any, given: Mapping[Any, Any]) -> Any:
+    """An annotation in a generic class, with the types for which the class is used."""
+    if not given:
+        return annotation
+    if isinstance(annotation, typing.TypeVar):
+        return given.get(annotation, Any)
+    open = getattr(annotation, "__parameters__", ())
+    return (
+        annotation[tuple(given.get(one, Any) for one in open)]
+        if open and not isinstance(annotation, type)
+        else annotation
+    )

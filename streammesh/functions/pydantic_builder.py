@@ -15,7 +15,15 @@ from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, message_of
 from streammesh.wire.pydantic_models import holds_no_number, is_table
 
-__all__ = ["by_pydantic", "has_serializer", "is_pydantic", "lapsing_check", "schema_by_pydantic", "serialized"]
+__all__ = [
+    "by_pydantic",
+    "has_serializer",
+    "is_bare_model",
+    "is_pydantic",
+    "lapsing_check",
+    "schema_by_pydantic",
+    "serialized",
+]
 
 #: How such checks look in the text of a core schema.
 _LAPSING = {"'now_op': 'future'": "FutureDatetime or FutureDate", "PathType.validate_new": "NewPath"}
@@ -31,8 +39,15 @@ def is_pydantic(kind: Any) -> bool:
     return kind.__module__.partition(".")[0] in ("pydantic", "annotated_types")
 
 
+def is_bare_model(kind: Any) -> bool:
+    """Whether it is pydantic's BaseModel itself, which stands for any model."""
+    return getattr(kind, "__module__", "") == "pydantic.main" and getattr(kind, "__name__", "") == "BaseModel"
+
+
 def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     """The function that builds values of ``annotation`` from JSON. Raises Unbuildable."""
+    if is_bare_model(annotation):
+        raise Unbuildable("BaseModel does not say which model it is")
     try:
         from pydantic import TypeAdapter, ValidationError
     except ImportError:

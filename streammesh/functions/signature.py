@@ -33,6 +33,7 @@ __all__ = [
     "Arguments",
     "annotation_of",
     "injected",
+    "open_result",
     "returned",
     "written",
 ]
@@ -43,6 +44,9 @@ REMEMBERED = 1000
 
 #: The return annotations of functions that yield: a result is the list of what they yielded.
 _YIELDING = frozenset(("AsyncGenerator", "AsyncIterable", "AsyncIterator", "Generator", "Iterator"))
+
+#: In place of the shape of a result that has type variables.
+_OPEN = Shape(lambda value: value)
 
 _log = logger("streammesh")
 _returns: dict[Any, Shape | None] = {}
@@ -207,8 +211,14 @@ def returned(function: Callable[..., Any]) -> Shape | None:
 
     Raises Unbuildable where the annotation names a type that has no form in JSON.
     """
-    if _bare(function):
-        return None
+    shape = None if _bare(function) else _shape_of_result(function)
+    if shape is _OPEN:
+        shape = shape_of(_result(function))
+        return None if shape is None or shape.plain else shape
+    return shape
+
+
+def _shape_of_result(function: Callable[..., Any]) -> Shape | None:
     key = _known_by(function)
     if key is None:
         if type(function) is not FunctionType:
@@ -245,7 +255,7 @@ def written(function: Callable[..., Any], result: Any, what: str = "result", *, 
     if own_form or holds_classes(result):
         with suppress(Misfit, Unbuildable):
             # Who sent the task or run is told of a misfit.
-            if (shape := returned(function)) is None:
+            if (shape := returned(function)) is None or (strict and open_result(function) is not None):
                 return body
             if said := as_another(result, shape.build(codec.decode(body)), own_form):
                 if strict:
@@ -341,26 +351,42 @@ def _known_by(function: Callable[..., Any]) -> Any:
     return key
 
 
+def open_result(function: Callable[..., Any]) -> Any:
+    """The annotation of its result where that has type variables; else None."""
+    # A shape that is known says so at once, and a replay asks for each step.
+    return _result(function) if not _bare(function) and _shape_of_result(function) is _OPEN else None
+
+
 def _returned(function: Callable[..., Any]) -> Shape | None:
+    annotation = _result(function)
+    if isinstance(annotation, typing.TypeVar) or (
+        typing.get_origin(annotation) and getattr(annotation, "__parameters__", ())
+    ):
+        return _OPEN
+    shape = None if annotation is Any else shape_of(annotation)
+    return None if shape is None or shape.plain else shape
+
+
+def _result(function: Callable[..., Any]) -> Any:
+    """The annotation of what a call of it gives in the end; Any where it has none."""
     if _home(function) is None:
-        return None
+        return Any
     try:
         written = signature_of(function).return_annotation
     except (TypeError, ValueError):
         # Such as a builtin.
-        return None
+        return Any
     annotation, unresolved = _annotation(function, written)
     if unresolved:
         _warn(f"function {getattr(function, '__name__', '?')!r}", "return", unresolved)
     if unresolved or annotation is inspect.Signature.empty:
-        return None
+        return Any
     kind = getattr(typing.get_origin(annotation), "__name__", "")
     if kind in ("Awaitable", "Coroutine"):
         annotation = typing.get_args(annotation)[-1]
     elif kind in _YIELDING:
         annotation = list[typing.get_args(annotation)[0]]  # type: ignore[misc]
-    shape = shape_of(annotation)
-    return None if shape is None or shape.plain else shape
+    return annotation
 
 
 def _bare(function: Callable[..., Any]) -> bool:

@@ -37,8 +37,8 @@ from typing import Any
 from uuid import UUID
 
 from streammesh.errors import ConfigError, PayloadError
-from streammesh.functions.annotations import hints_of, is_typed_dict, name_of
-from streammesh.functions.pydantic_builder import by_pydantic, is_pydantic
+from streammesh.functions.annotations import hints_of, is_typed_dict, name_of, variables_of, with_types
+from streammesh.functions.pydantic_builder import by_pydantic, is_bare_model, is_pydantic
 from streammesh.functions.recursive_unions import memoized
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
@@ -153,7 +153,8 @@ class _Making:
             # For every type, or for those that its declaration allows.
             limits = annotation.__constraints__
             allowed = annotation.__bound__ or (reduce(or_, limits) if limits else None)
-            return None if allowed is None or isinstance(allowed, typing.ForwardRef) else self._shape(allowed)
+            anything = allowed is None or isinstance(allowed, typing.ForwardRef) or is_bare_model(allowed)
+            return None if anything else self._shape(allowed)
         if annotation is typing.Self:
             return self._shape(self._inside[-1]) if self._inside else None
         if annotation is None or annotation is type(None):
@@ -360,8 +361,8 @@ class _Making:
             what = field._field_type
             if what is dataclasses._FIELD_CLASSVAR:  # type: ignore[attr-defined]
                 continue
-            given = _given(kind, args, partial(_has_field, field))
-            known[field.name] = self._field(kind, field.name, _with(hints.get(field.name, Any), given))
+            given = variables_of(kind, args, partial(_has_field, field))
+            known[field.name] = self._field(kind, field.name, with_types(hints.get(field.name, Any), given))
             if not field.init:
                 later.add(field.name)
             elif field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
@@ -393,8 +394,8 @@ class _Making:
         self._unresolved += unresolved
         if args or "__orig_bases__" in vars(kind):
             for name, hint in hints.items():
-                given = _given(kind, args, partial(_has_key, name))
-                hints[name] = _with(hint, given)
+                given = variables_of(kind, args, partial(_has_key, name))
+                hints[name] = with_types(hint, given)
         known = {name: self._field(kind, name, hint) for name, hint in hints.items()}
         # Python itself does not see Required and NotRequired where annotations are text.
         marks = {name: typing.get_origin(hint) for name, hint in hints.items()}
@@ -411,8 +412,8 @@ class _Making:
     def _named_tuple(self, kind: Any, args: tuple[Any, ...]) -> Build:
         hints, unresolved = hints_of(kind)
         self._unresolved += unresolved
-        given = _given(kind, args, lambda base: hasattr(base, "_fields"))
-        shapes = [self._field(kind, name, _with(hints.get(name, Any), given)) for name in kind._fields]
+        given = variables_of(kind, args, lambda base: hasattr(base, "_fields"))
+        shapes = [self._field(kind, name, with_types(hints.get(name, Any), given)) for name in kind._fields]
         least = len(shapes) - len(kind._field_defaults)
 
         def build(value: Any) -> Any:
@@ -569,28 +570,3 @@ def _has_field(field: Any, kind: Any) -> bool:
 
 def _has_key(name: str, kind: Any) -> bool:
     return is_typed_dict(kind) and name in hints_of(kind)[0]
-
-
-def _given(kind: Any, args: tuple[Any, ...], declares: Callable[[Any], bool]) -> dict[Any, Any]:
-    """The types for which the generic class ``kind`` is used, as type variables of that base which declares a field:
-    ``declares`` says whether a class has the field."""
-    given = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
-    for base in vars(kind).get("__orig_bases__", kind.__bases__):
-        origin = typing.get_origin(base) or base
-        if declares(origin):
-            return _given(origin, tuple(_with(arg, given) for arg in typing.get_args(base)), declares)
-    return given
-
-
-def _with(annotation: Any, given: Mapping[Any, Any]) -> Any:
-    """An annotation in a generic class, with the types for which the class is used."""
-    if not given:
-        return annotation
-    if isinstance(annotation, typing.TypeVar):
-        return given.get(annotation, Any)
-    open = getattr(annotation, "__parameters__", ())
-    return (
-        annotation[tuple(given.get(one, Any) for one in open)]
-        if open and not isinstance(annotation, type)
-        else annotation
-    )

@@ -39,6 +39,7 @@ from streammesh.wire.error_text import error_text
 from streammesh.wire.text_checks import truncated
 
 __all__ = [
+    "LEAVE",
     "START",
     "STARTS",
     "Unfit",
@@ -176,6 +177,8 @@ class Workers:
                 if warm or (gone.code in _SENT and starts < STARTS):
                     continue
                 said = how_it_ended(gone.code, handler).replace("did this task", "loaded the handler")
+                if gone.code == 1 and not worker.started:
+                    said = "its process could not start, as during an upgrade; the agent's log has its traceback"
                 raise WorkerDied(said) from None
             except TimeoutError:
                 await worker.end()
@@ -245,7 +248,7 @@ class _Worker:
         self.loaded: set[str] = set()
         #: Idle since then, by the loop's clock.
         self.rests = 0.0
-        self.looked_after = False
+        self.looked_after = self.started = False
         #: Whether threads that its tasks have left run beside the next one.
         self.shared = False
         self._me = me
@@ -282,7 +285,7 @@ class _Worker:
         if self._reader is None:
             self._reader, self._writer = await asyncio.open_unix_connection(sock=self._line)
             await self.receive()
-            self._begun = False
+            self._begun, self.started = False, True
             begin = {"do": "begin", "agent": self._me, **surroundings()}
             await self.send(begin)
         await self.send({"do": "load", **wanted(handler)})

@@ -65,7 +65,7 @@ __all__ = [
     "packed",
     "perform",
     "settle_in",
-    "stay",
+    "stay_at_signals",
     "wanted",
 ]
 
@@ -356,6 +356,12 @@ def stay(number: int, frame: FrameType | None) -> None:
 not_in_forks(stay)
 
 
+def stay_at_signals() -> None:
+    """Set `stay` for the signals that drain the agent; again after a module or task, which may set its own."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, stay)
+
+
 def _folder() -> str:
     try:
         return os.getcwd()
@@ -445,6 +451,7 @@ class _Desk:
         except ConfigError as error:
             send(self.line, {"end": "lost", "said": truncated(str(error))})
         else:
+            stay_at_signals()
             self.standing, self.surroundings = standing(), Surroundings()
             self.threads += threading.active_count() - before
             send(self.line, {"end": "loaded"})
@@ -509,8 +516,7 @@ class _Desk:
         sys.stdin, sys.stdout, sys.stderr = self.streams
         flush_output()
         self.astray = not all(self.put_back(number) for number in range(3))
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, stay)
+        stay_at_signals()
 
     def put_back(self, number: int) -> bool:
         """Restore one of the files 0, 1 and 2, even if the task closed or redirected it; False when its copy is
@@ -539,8 +545,7 @@ def main() -> None:
     os.set_inheritable(number, False)
     os.environ[MARK] = mark
     faulthandler.enable()
-    for signals in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(signals, stay)
+    stay_at_signals()
     # A handler of the agent may have it ignored: then programs have no exit code.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.register_at_fork(after_in_child=partial(_cut, number))

@@ -6,10 +6,10 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 agent  2 limit  3 first word of the inbox's raw ids  4 deaths that make a task poison
 --      5 number of shards  6.. capabilities that live agents offer
--- Returns {'alive' | 'more' | 'ok', number moved, number buried}
+-- Returns {'alive' | 'more' | 'ok', number moved, number buried, LETTERS}
 -- Called by agent.liveness.sweep.Sweep.drain
 local agent = ARGV[1]
-if redis.call('EXISTS', TAG .. 'agent:' .. agent) == 1 then return {'alive', 0, 0} end
+if redis.call('EXISTS', TAG .. 'agent:' .. agent) == 1 then return {'alive', 0, 0, {}} end
 local now = clock()
 local at = iso(now)
 local offered = {}
@@ -99,11 +99,11 @@ for _, word in ipairs({'mail:', 'inbox:'}) do
     end
     ack_and_delete(stream, done)
     seen = seen + #entries
-    if seen >= limit or spent > BUDGET then return {'more', moved, buried} end
+    if seen >= limit or spent > BUDGET then return {'more', moved, buried, LETTERS} end
     if #entries < page then break end
     page = 2 * page
   end
   if kind == 'stream' then redis.call('DEL', stream) end
 end
 soft('ZREM', TAG .. 'inboxes', agent)
-return {'ok', moved, buried}
+return {'ok', moved, buried, LETTERS}

@@ -12,7 +12,8 @@
 --      entries need not have been idle for a lease), consumer
 --      then for each stream from KEYS 2 on: the capability ('' for an inbox, 'mail <agent>' for messages), the first
 --      word of its raw ids; then the number of shards
--- Returns {items, skipped, left over, ms until a limit lets more begin ('' where no time does that)}; an item is
+-- Returns {items, skipped, left over, ms until a limit lets more begin ('' where no time does that), LETTERS}; an
+--      item is
 --      {index into KEYS, entry, id ('' for a message), attempt, failures, deaths, fields}. Of a run ('run <id>') it has
 --      hops and traceparent for failures, and for fields its journal, or, where that is long, how many records it has;
 --      how many records earlier executions may have read, and where one came to rest (see run_commit).
@@ -403,4 +404,4 @@ for s = 2, #KEYS do
 end
 
 for s, entries in pairs(gone) do ack_and_delete(KEYS[s], entries) end
-return {items, skipped, over, opens and text(math.max(0, opens - now)) or ''}
+return {items, skipped, over, opens and text(math.max(0, opens - now)) or '', LETTERS}

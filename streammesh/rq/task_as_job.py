@@ -12,7 +12,7 @@ import contextlib
 import logging
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha1
@@ -35,6 +35,8 @@ __all__ = ["Bridge", "Job", "bridged", "job_id"]
 
 #: Seconds between two checks of the jobs that are waited for, and between two removals of jobs that dead workers left.
 LOOK, CLEAR = 1.0, 15.0
+#: Seconds between two checks of a job that is about to end or to begin, and for how long it is checked so often.
+SOON, CLOSELY = 0.02, 3.0
 #: Seconds that an ended job and its result are kept by RQ.
 RQ_RESULT_TTL = 86_400
 #: The cancellation of an attempt says one of these where its task goes on at another agent.
@@ -77,6 +79,10 @@ class Bridge:
         self._stream = ""
         self._waiting: dict[str, tuple[Job, asyncio.Future[Any]]] = {}
         self._told: dict[str, dict[str, Callable[[], None]]] = {}
+        #: Job -> until when (monotonic) it is checked closely: RQ calls back before it stores the end of a job.
+        self._ending: dict[str, float] = {}
+        #: The same for cancelled jobs: a worker that has just taken one from its queue begins it all the same.
+        self._stopping: dict[Job, float] = {}
         self._loops: list[asyncio.Task[None]] = []
         self._look = asyncio.Event()
         self._opening = asyncio.Lock()
@@ -102,19 +108,28 @@ class Bridge:
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         if told is not None:
             self._told[job.id] = dict(told)
+        dispatch = unlisted(in_own_thread(partial(self._dispatch, job, payload, callbacks)))
         try:
-            job = await in_own_thread(partial(self._dispatch, job, payload, callbacks))
+            job = await asyncio.shield(dispatch)
             # Only now: a look for it before finds no job. It may have ended long ago, while another agent had the task.
             self._waiting[job.id] = job, future
             self._look.set()
             return await future
         except asyncio.CancelledError as cancelled:
             if ends(cancelled):
-                await asyncio.shield(in_own_thread(partial(self._stop, job)))
+                await asyncio.shield(unlisted(self._cancel(dispatch)))
             raise
         finally:
             self._waiting.pop(job.id, None)
             self._told.pop(job.id, None)
+            self._ending.pop(job.id, None)
+
+    async def _cancel(self, dispatch: Awaitable[Job]) -> None:
+        """Cancel or stop a job, once it is in its queue."""
+        job = await dispatch
+        if not await in_own_thread(partial(self._stop, job)):
+            self._stopping[job] = time.monotonic() + CLOSELY
+            self._look.set()
 
     async def _open(self, mesh: Mesh) -> None:
         async with self._opening:
@@ -167,6 +182,7 @@ class Bridge:
                 if said.get("state") in ("began", "returned"):
                     self._told.get(said.get("job", ""), {}).pop(said["state"], _nothing)()
                 elif said.get("job") in self._waiting:
+                    self._ending[said["job"]] = time.monotonic() + CLOSELY
                     self._look.set()
 
     async def _reconcile(self) -> None:
@@ -174,10 +190,14 @@ class Bridge:
         next_clear = 0.0
         clock = asyncio.get_running_loop().time
         while True:
+            soon = self._stopping or max(self._ending.values(), default=0.0) > time.monotonic()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK if self._waiting else None):
+                async with asyncio.timeout(SOON if soon else LOOK if self._waiting else None):
                     await self._look.wait()
             self._look.clear()
+            for job, until in [*self._stopping.items()]:
+                if await in_own_thread(partial(self._stop, job)) or time.monotonic() > until:
+                    del self._stopping[job]
             jobs = [job for job, _ in self._waiting.values()]
             if not jobs:
                 continue
@@ -272,17 +292,22 @@ class Bridge:
             return Unfit(f"the result of {where} cannot be read: {error}", "invalid_result")
         return (value,)
 
-    def _stop(self, job: Job) -> None:
+    def _stop(self, job: Job) -> bool:
+        """False where the job has not begun, so far."""
         from rq.command import send_stop_job_command
         from rq.exceptions import InvalidJobOperation, NoSuchJobError
         from rq.job import Job as RqJob
 
         with contextlib.suppress(NoSuchJobError, InvalidJobOperation):
             known = RqJob.fetch(job.id, connection=self._client, serializer="json")
-            if known.is_started:
+            # Not by its state: `cancel` may have written over that of a job which began at that moment.
+            if known.worker_name and (known.is_started or known.is_canceled):
                 send_stop_job_command(self._client, job.id, serializer="json")
-            elif not (known.is_finished or known.is_failed or known.is_stopped or known.is_canceled):
-                known.cancel()
+            elif not (known.is_finished or known.is_failed or known.is_stopped):
+                if not known.is_canceled:
+                    known.cancel()
+                return False
+        return True
 
 
 def bridged(bridge: Bridge, function: str, queue: str, timeout: float, *, callbacks: bool) -> Callable[..., Any]:

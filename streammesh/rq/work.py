@@ -22,7 +22,7 @@ import sys
 import threading
 from collections.abc import Mapping
 from multiprocessing import active_children
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from rq import Queue, Worker
 from rq.job import Job
@@ -39,7 +39,7 @@ from streammesh.handlers.worker_process import (
     log_as,
     perform,
     settle_in,
-    stay,
+    stay_at_signals,
 )
 from streammesh.rq import done
 from streammesh.rq.job_authentication import proof_of
@@ -76,6 +76,7 @@ class Order(Job):
             handler, declared = self._loaded(given)
         except ConfigError as error:
             return {"head": {"end": "lost", "said": str(error)}, "body": ""}
+        stay_at_signals()
         done.began(self, self.connection)
         head, body = perform(handler, given["payload"], given["failures"], given["elapsed"])
         done.returned(self, self.connection)
@@ -133,8 +134,7 @@ class Horses(Worker):
     mark: ClassVar[str]
 
     def setup_work_horse_signals(self) -> None:
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, stay)
+        stay_at_signals()
 
     def wait_for_horse(self) -> Any:
         horse = self.horse_pid
@@ -162,7 +162,9 @@ def _end_in_order() -> None:
 
     # They end with the work-horse anyway, and the function of `multiprocessing` would wait for them.
     for child in active_children():
-        child.kill()
+        # Not by its own method: the children of joblib have none.
+        with contextlib.suppress(OSError, TypeError, ValueError):
+            os.kill(cast(int, child.pid), signal.SIGKILL)
     former = signal.signal(signal.SIGALRM, late)
     with contextlib.suppress(TimeoutError):
         try:

@@ -14,6 +14,7 @@ import os
 import re
 import secrets
 import subprocess
+import time
 from collections.abc import Callable
 from hmac import compare_digest
 from typing import Any
@@ -23,6 +24,7 @@ from streammesh.errors import RqJobFailed, WorkerDied
 from streammesh.functions.protected_tasks import unlisted
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.process_pool import (
+    LEAVE,
     START,
     STARTS,
     command_for,
@@ -164,9 +166,10 @@ class RqWorkers:
     def _end(self) -> None:
         for worker in self._workers:
             worker.terminate()
+        until = time.monotonic() + LEAVE
         for worker in self._workers:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                worker.wait(timeout=5)
+                worker.wait(timeout=max(0.0, until - time.monotonic()))
         for worker, mark in self._workers.items():
             end_marked(mark)
             _close_pipe(worker)

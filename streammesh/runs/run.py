@@ -26,7 +26,8 @@ from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, StepFail
 from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.declaration_checks import check_options, check_uncalled
 from streammesh.functions.declared import Callee, checked_payload, given, given_many
-from streammesh.functions.signature import Arguments, returned
+from streammesh.functions.generic_results import returned_by_call
+from streammesh.functions.signature import Arguments
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.runs.ask import ask
 from streammesh.runs.child_ids import LONGEST_TASK, child_id, named_child
@@ -313,7 +314,7 @@ class Run:
             retries = option_checks.whole(kwargs.pop("retries", 0), "retries")
         name = truncated(str(getattr(function, "__name__", "step")), 64)
         try:
-            shape = returned(function)
+            shape = returned_by_call(function, args, kwargs)
         except Unbuildable as error:
             raise ConfigError(
                 f"the step {name!r} cannot give back what its annotation says, in a replay its result comes from JSON: "

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 from typing import Any, TypeVar
 
 import anyio
@@ -31,6 +32,12 @@ _Result = TypeVar("_Result")
 #: Seconds to close a client that nobody closed, when the interpreter ends.
 GOODBYE = 2.0
 _CLOSED = "the mesh was closed while this call waited; what it sent may have been done"
+#: gevent and eventlet replace it. If they do so later, the locks and queues that are imported stop all their greenlets.
+_GET_IDENT = _thread.get_ident
+_PATCHED = (
+    "gevent or eventlet has patched the threads after streammesh.sync was imported, as with gunicorn --preload; call "
+    "gevent.monkey.patch_all() in the first line of the application, or leave --preload out"
+)
 _TOO_LATE = (
     "the interpreter ends, and the mesh has said its goodbye: nothing was sent; use it before that, in a `with`, and "
     "not in __del__ or an atexit function"
@@ -62,19 +69,17 @@ def _allow_beginnings() -> None:
 os.register_at_fork(before=_hold_beginnings, after_in_parent=_allow_beginnings, after_in_child=_begin_anew)
 
 
-class _Selector(selectors.DefaultSelector):
+def _selector() -> selectors.BaseSelector:
     """A fork shares the kernel's selector with its parent, or has given its number to another file: connections that
-    are collected there must not touch it."""
+    are collected there must not touch it. The class is looked up now, since gevent may have replaced it."""
+    selector, process = selectors.DefaultSelector(), os.getpid()
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._process = os.getpid()
+    def unless_forked(change: Callable[..., object], file: Any, *args: Any) -> object:
+        return change(file, *args) if os.getpid() == process else selector.get_key(file)
 
-    def unregister(self, fileobj: Any) -> selectors.SelectorKey:
-        return super().unregister(fileobj) if os.getpid() == self._process else self.get_key(fileobj)
-
-    def modify(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        return super().modify(fileobj, events, data) if os.getpid() == self._process else self.get_key(fileobj)
+    for name in ("unregister", "modify"):
+        setattr(selector, name, partial(unless_forked, getattr(selector, name)))
+    return selector
 
 
 class _Loop:
@@ -109,7 +114,7 @@ class _Loop:
         _own.portal = self._owner
         relay_log()
         try:
-            anyio.run(serve, backend_options={"loop_factory": lambda: asyncio.SelectorEventLoop(_Selector())})
+            anyio.run(serve, backend_options={"loop_factory": lambda: asyncio.SelectorEventLoop(_selector())})
         except BaseException as error:
             if started.done():
                 raise
@@ -189,6 +194,8 @@ class Portal:
         raise, and leave a loop of which nobody knows, or make a first call itself."""
         if sys.is_finalizing():
             raise MeshError(_TOO_LATE)
+        if _thread.get_ident is not _GET_IDENT:
+            raise ConfigError(_PATCHED)
         begun: Future[_Loop] = Future()
         _thread.start_new_thread(self._begin_apart, (begun,))
         return begun.result()

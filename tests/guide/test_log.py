@@ -11,6 +11,7 @@ import os
 import re
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -137,6 +138,33 @@ async def test_a_death_is_an_error_a_retry_is_none(mesh: Mesh, serve: Serve, cap
         await mesh.call("later", odd=1, timeout=5)
     said = [(one.levelname, bool(one.exc_info)) for one in caplog.records if "task=" in one.getMessage()]
     assert said == [("INFO", False), ("ERROR", True), ("ERROR", False)]
+
+
+async def test_a_death_that_no_handler_has_caused_is_an_error(
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
+    agent = Agent("shop", lease=0.5)
+
+    @agent.capability("shy")
+    async def shy() -> None:
+        raise streammesh.Refuse("not now", retry_after=3600)
+
+    # As if many agents had died with it.
+    poison = await mesh.enqueue("shy")
+    stream, record = mesh.keys.tasks("shy", shard=mesh.keys.shard_of(poison.id)), mesh.keys.task(poison.id)
+    await mesh.store.command("XREADGROUP", "GROUP", "agents", "gone.1", "STREAMS", stream, ">")
+    past = ("attempt", 9, "deaths", 9, "tried", 9)
+    await mesh.store.command("HSET", record, "state", "running", "agent", "gone.1", *past)
+    await serve(agent)
+    for task, reason in (
+        (poison, "poison"),
+        (await mesh.enqueue("shy", deadline=60), "no_capable_agent"),
+        (await mesh.enqueue("unknown", to="shop"), "no_capable_agent"),
+    ):
+        with pytest.raises(TaskDead):
+            await task.result(20)
+        line = re.compile(rf"ERROR .* task={task.id} .*dead \({reason}\)")
+        assert len(await eventually(partial(lambda line: line.findall(caplog.text), line))) == 1
 
 
 async def test_strangers_that_cannot_write_are_one_line_each(

@@ -19,6 +19,17 @@ def square(n): return n * n
 @agent.capability("pool", isolation=ISOLATION)
 def pool(): return POOL.submit(square, 3).result()
 
+@agent.capability("child", isolation=ISOLATION)
+def child():
+    # As those of joblib.
+    one = type("Child", (multiprocessing.get_context("fork").Process,), {"kill": None})(target=time.sleep, args=(60,))
+    one.start()
+
+@agent.capability("late", isolation=ISOLATION)
+def late():
+    time.sleep(2)
+    open("late", "w").close()
+
 @agent.capability("queue", isolation=ISOLATION)
 def queue():
     global unread
@@ -48,6 +59,7 @@ def test_they_work_as_in_the_agent(url: str, tmp_path: Path, isolation: str, mon
     (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
     with at_work(url, tmp_path, "library.py") as agent:
         assert agent.mesh.call("pool", timeout=30) == 9
+        agent.mesh.call("child", timeout=30)
         agent.mesh.call("queue", timeout=30)
         # By this name cloudpickle, and so joblib, knows that it has to send the code of the function.
         assert agent.mesh.call("home", timeout=30) == "__main__"
@@ -55,3 +67,19 @@ def test_they_work_as_in_the_agent(url: str, tmp_path: Path, isolation: str, mon
         agent.mesh.call("goodbyes", timeout=30)
         agent.mesh.call("prints", timeout=30)
         assert "a line of C\nand half of one" in agent.log
+
+
+@pytest.mark.full
+def test_a_task_that_is_cancelled_on_its_way_to_a_work_horse_does_not_run_to_its_end(url: str, tmp_path: Path) -> None:
+    (tmp_path / "library.py").write_text(f"ISOLATION = 'rq'{SCRIPT}")
+    with at_work(url, tmp_path, "library.py") as agent:
+        for _ in range(5):
+            # A worker is idle when the next task comes.
+            agent.mesh.call("home", timeout=30)
+            task = agent.mesh.enqueue("late")
+            while task.record().state == "queued":
+                pass
+            task.cancel()
+        # With one worker for each core, these begin when the others have ended.
+        agent.mesh.results([agent.mesh.enqueue("goodbyes") for _ in range(4)], timeout=60)
+        assert not (tmp_path / "late").exists()

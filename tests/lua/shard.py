@@ -220,7 +220,7 @@ class Shard:
         for stream in streams:
             args += (capability_of(stream), self.raw_word(stream))
         args.append(1)
-        items, self.skipped, self.over, self.opens = self.run("task_claim", *args, streams=streams)
+        items, self.skipped, self.over, self.opens, _ = self.run("task_claim", *args, streams=streams)
         return [
             Claimed(streams[s - 2], entry, id, attempt, failures, deaths, pairs(flat))
             for s, entry, id, attempt, failures, deaths, flat in items
@@ -301,7 +301,7 @@ class Shard:
         return list(zip(flat[::3], flat[1::3], flat[2::3], strict=True))
 
     def drain(self, agent: str, *offered: str, limit: int = 200) -> tuple[str, int, int]:
-        word, moved, buried = self.run("inbox_drain", agent, limit, self.raw_word(f"inbox:{agent}"), 3, 1, *offered)
+        word, moved, buried, _ = self.run("inbox_drain", agent, limit, self.raw_word(f"inbox:{agent}"), 3, 1, *offered)
         return str(word), int(moved), int(buried)
 
     def waiting(self, agent: str, patience: int = 0) -> list[list[str]]:

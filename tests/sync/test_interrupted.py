@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import _thread
 import subprocess
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
+from streammesh.errors import ConfigError
+from streammesh.sync import Mesh
 from tests.conftest import ended
 
 Script = Callable[..., subprocess.Popen[str]]
@@ -47,6 +51,13 @@ print(n > 20)
 def test_the_client_works_after_an_interruption_at_any_line(script: Script, handler: str) -> None:
     code, out, err = ended(script(EVERY_LINE.format(handler=handler)))
     assert (code, out) == (0, "True\n"), err
+
+
+def test_a_patch_of_the_threads_after_the_import_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    mesh, own = Mesh.connect("memory://"), _thread.get_ident
+    monkeypatch.setattr(_thread, "get_ident", partial(own))
+    with pytest.raises(ConfigError, match="gevent or eventlet has patched"):
+        mesh.enqueue("x")
 
 
 DAEMON = """

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from streammesh.agent.processing.dead_letter_log import log_dead
 from streammesh.errors import MeshError, StoreUnavailable
 from streammesh.registry.registry import Expired, Registry
 from streammesh.store.store import Store
@@ -143,11 +144,13 @@ class Sweep:
             return 0, 0
         moved = buried = 0
         while True:
-            word, some, few = await self._store.run(
+            word, some, few, letters = await self._store.run(
                 "inbox_drain",
                 [self._keys.prefix(shard)],
                 [agent, 200, raw_tag(self._keys.inbox(agent, shard), shard), POISON, self._keys.shards, *offered],
             )
+            for letter in letters:
+                log_dead(agent, *letter)
             moved, buried = moved + int(some), buried + int(few)
             if word != "more":
                 return moved, buried

@@ -16,6 +16,7 @@ from typing import Any, cast
 from streammesh.agent.processing.chunk_writer import ChunkWriter
 from streammesh.agent.processing.claim import TaskClaim
 from streammesh.agent.processing.cross_shard_limits import ForwardedTasks
+from streammesh.agent.processing.dead_letter_log import log_dead
 from streammesh.agent.processing.maintenance_wakeup import MaintenanceWakeup
 from streammesh.agent.processing.outcome import (
     Cancel,
@@ -46,7 +47,7 @@ from streammesh.handlers.process_pool import NOT_LOADED, Unfit, Workers, result_
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.yielded_parts import generate, generate_async
 from streammesh.rq.worker_pool import RqWorkers
-from streammesh.wire.error_text import error_text, exc_info, reason_text, traceback_text
+from streammesh.wire.error_text import error_text, reason_text, traceback_text
 from streammesh.wire.lineage import lineage
 from streammesh.wire.reserved_entry_fields import ENTRY_FIELDS
 from streammesh.wire.retention import TASK_RETENTION
@@ -395,16 +396,7 @@ class Attempt:
         claim = self._claim
         if claim.over:
             return Release()
-        _log.error(
-            "agent=%s task=%s capability=%s attempt=%d dead (%s): %s",
-            self._shared.me,
-            claim.id,
-            claim.capability,
-            claim.attempt,
-            reason,
-            said,
-            exc_info=exc_info(error),
-        )
+        log_dead(self._shared.me, claim.id, claim.capability, claim.attempt, reason, said, error)
         return Dead(said, reason, traceback_text(error) if error is not None else "")
 
     def _age(self) -> float:

@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 from streammesh.agent.processing.claim import Claim, RunClaim, TaskClaim
+from streammesh.agent.processing.dead_letter_log import log_dead
 from streammesh.agent.processing.outcome import Release
 from streammesh.agent.processing.settler import Settler
 from streammesh.agent.processing.shard_reader import ShardReader
@@ -305,11 +306,13 @@ class ShardClaimer:
         args += (*order.about, keys.shards)
         try:
             self.asked = time.monotonic()
-            items, skipped, over, opens = await self._all.mesh.store.run(
+            items, skipped, over, opens, letters = await self._all.mesh.store.run(
                 "task_claim", [self._prefix, *order.streams], args, self._all.links
             )
         finally:
             self.asked = 0.0
+        for letter in letters:
+            log_dead(me, *letter)
         self.limited = opens != ""
         if self.limited and self._all.due is not None:
             self._all.due(int(opens) / 1000)

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any
 
 from streammesh.agent.processing.claim import TaskClaim
+from streammesh.agent.processing.dead_letter_log import log_dead
 from streammesh.agent.processing.outcome import Dead, Delegate, Outcome, RetryLater
 from streammesh.agent.processing.server_clock import ServerClock
 from streammesh.agent.processing.slots import Slots
@@ -135,7 +136,7 @@ class RefusedTasks:
             # Before a final answer: include agents that have just joined.
             offering = await self._mesh.peers(claim.capability, fresh=True)
         if not offering:
-            return Dead(f"no live agent offers {claim.capability} ({why})", "no_capable_agent")
+            return self._dead(claim, f"no live agent offers {claim.capability} ({why})")
         able = [peer for peer in offering if peer.willing and peer.id != self._me and peer.id not in before]
         if able and len(before) + 1 < REFUSALS:
             to = two_choices(able)
@@ -175,8 +176,12 @@ class RefusedTasks:
             raise ValueError(f"a task cannot be put off for {seconds} s")
         if claim.deadline is not None and self._clock.now() + seconds * 1000 >= claim.deadline:
             said = f"its deadline would pass before {claim.capability} could be offered again ({why})"
-            return Dead(said, "no_capable_agent")
+            return self._dead(claim, said)
         return RetryLater(truncated(why), int(seconds * 1000))
+
+    def _dead(self, claim: TaskClaim, said: str) -> Outcome:
+        log_dead(self._me, claim.id, claim.capability, claim.attempt, "no_capable_agent", said)
+        return Dead(said, "no_capable_agent")
 
 
 def _parameters(agent: AgentInfo, capability: str) -> str:

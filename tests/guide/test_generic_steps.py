@@ -1,0 +1,65 @@
+"""A step whose result has a type variable gives the class that its call names."""
+
+from __future__ import annotations
+
+from typing import Any, Generic, TypeVar
+
+import pytest
+from pydantic import BaseModel
+
+from streammesh import Agent, Mesh, Run
+from streammesh.errors import ConfigError
+from streammesh.testing import working
+
+
+class Document(BaseModel):
+    pass
+
+
+class Invoice(Document):
+    total: int
+
+
+M = TypeVar("M", bound=BaseModel)
+D = TypeVar("D", bound=Document)
+T = TypeVar("T")
+
+
+def ask(schema: type[M]) -> M:
+    return schema.model_validate({"total": 1})
+
+
+async def ask_many(*, schema: type[D]) -> list[D]:
+    return [schema.model_validate({"total": 2})]
+
+
+class Repo(Generic[T]):
+    def get(self) -> T | None:
+        found: Any = Invoice(total=3)
+        return found
+
+
+class Invoices(Repo[Invoice]):
+    pass
+
+
+async def test_live_and_in_a_replay(mesh: Mesh) -> None:
+    agent, seen = Agent("clerk"), []
+
+    @agent.workflow("read")
+    async def read(run: Run) -> None:
+        one, many = await run.step(ask, Invoice), await run.step(ask_many, schema=Invoice)
+        seen.append([one, *many, await run.step(Invoices().get), await run.step(Repo[Invoice]().get)])
+        await run.sleep(0.01)
+
+    async with working(mesh, agent):
+        await (await mesh.start(read)).result(10)
+    assert seen
+    assert all(one == [Invoice(total=total) for total in (1, 2, 3, 3)] for one in seen)
+
+
+def test_a_parameter_of_any_model_is_refused() -> None:
+    async def keep(model: BaseModel) -> None: ...
+
+    with pytest.raises(ConfigError, match="BaseModel does not say which model it is"):
+        Agent("clerk").capability("keep")(keep)
