@@ -361,8 +361,7 @@ class Agent:
 
         Agents put it into the mesh when they start; there is one schedule, however many they are. ``name`` is that of
         the capability or workflow unless given, the other options are those of `Mesh.schedule`. One that is no longer
-        declared is shown as stale, and stays until somebody removes it. Raises ConfigError, and InvalidSchedule at the
-        start.
+        declared is shown as stale, and stays until somebody removes it. Raises ConfigError.
         """
         return self._scheduled("cron", name, {"cron": expression, "tz": tz, **options})
 

@@ -11,7 +11,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.declaration_checks import check_decorator
 from streammesh.functions.declared import Declaration, declared_below
-from streammesh.scheduling.schedules import ScheduleTerms
+from streammesh.scheduling.schedules import ScheduleTerms, timing
 from streammesh.wire import codec
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import known_only
@@ -20,9 +20,10 @@ __all__ = ["DeclaredSchedule", "check_terms", "interval"]
 
 
 def check_terms(decorator: str, options: Mapping[str, Any]) -> None:
-    """Raises ConfigError for an unknown option, and for ``@agent.cron`` without its expression."""
+    """Raises ConfigError for an unknown or unusable option, and for ``@agent.cron`` without its expression."""
     check_decorator(decorator, options.get("cron"))
     known_only(options, ScheduleTerms.__annotations__, f"@agent.{decorator}")
+    timing(**options)
 
 
 def interval(days: float, hours: float, minutes: float, seconds: float) -> timedelta:

@@ -27,7 +27,7 @@ from streammesh.tasks.queue import Tasks
 from streammesh.wire.hash_slots import shard_tags
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_name
-from streammesh.wire.option_checks import seconds
+from streammesh.wire.option_checks import seconds, switch
 from streammesh.wire.printable import logger
 from streammesh.wire.runaway_limits import FlowLimits
 
@@ -100,12 +100,12 @@ class Services:
     ) -> None:
         self.namespace = check_name(namespace, "namespace")
         self._given = url
-        if shards is not None and not 1 <= shards <= MOST_SHARDS:
-            raise ConfigError(f"shards={shards} is not usable: expected 1 to {MOST_SHARDS}")
+        if shards is not None and shards not in range(1, MOST_SHARDS + 1):
+            raise ConfigError(f"shards={shards!r} is not usable: expected 1 to {MOST_SHARDS}")
         self._shards = shards
         #: When the mesh was created, as it says: another time means that the server has lost it meanwhile.
         self.created_at = ""
-        self._unsafe = unsafe
+        self._unsafe = switch(unsafe, "unsafe")
         #: Whether it only reads: then it creates nothing, and the right to read is enough.
         self._looking = looking
         self._name = name

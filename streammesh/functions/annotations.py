@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import reduce
 from operator import or_
-from typing import Any
+from typing import Any, cast
 
 __all__ = [
     "hints_of",
@@ -84,8 +84,10 @@ def hints_of(kind: Any) -> tuple[dict[str, Any], list[str]]:
             try:
                 hints[name] = resolved(written, base)
             except Exception:
-                hints[name] = Any
-                unresolved.append(f"{kind.__name__}.{name}: {getattr(written, '__forward_arg__', written)}")
+                text = str(getattr(written, "__forward_arg__", written))
+                optional = text.partition("[")[0].endswith("NotRequired")
+                hints[name] = cast(Any, typing.NotRequired)[Any] if optional else Any
+                unresolved.append(f"{kind.__name__}.{name}: {text}")
     return hints, unresolved
 
 

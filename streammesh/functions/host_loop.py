@@ -8,6 +8,7 @@ handler has left behind.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import logging
 import threading
 import time
@@ -17,7 +18,7 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
-from streammesh.functions.forced_exit import LAST
+from streammesh.functions.forced_exit import LAST, flush_files
 from streammesh.functions.guarded_call import Raised, ThreadCall, abandoned
 from streammesh.functions.protected_tasks import agent_loop
 
@@ -87,6 +88,8 @@ def _detach_abandoned() -> None:
     if threads:
         names = ", ".join(sorted(thread.name for thread in threads))
         _log.warning("still at work, and ended with the process: %s", names)
+        # Such a thread keeps the application's modules, and Python does not close their files.
+        atexit.register(flush_files)
     for thread in threads:
         # Python has no public way to make a daemon of a thread that runs. These are the ways of 3.14, 3.13, and before.
         with suppress(AttributeError, RuntimeError):

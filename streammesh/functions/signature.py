@@ -122,6 +122,11 @@ class Arguments:
             if parameter.kind is parameter.VAR_KEYWORD:
                 anything, rest = True, _rest(where, name, annotation)
                 continue
+            if type(parameter.default).__name__ in ("FieldInfo", "Field"):
+                raise ConfigError(
+                    f"{where}: the default of {name!r} describes a field, and the function would get that description; "
+                    f"write {name}: Annotated[…, Field(…)] = its default"
+                )
             allowed.add(name)
             if parameter.default is parameter.empty:
                 required.add(name)

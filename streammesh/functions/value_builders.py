@@ -315,7 +315,9 @@ class _Making:
         shapes = [(arg, self._shape(arg)) for arg in rest]
         if any(shape is None for _, shape in shapes):
             return None
-        known = [(name_of(arg), shape) for arg, shape in shapes if shape is not None]
+        known = [
+            (name_of(arg), _unless_changed(arg, shape) if str in rest else shape) for arg, shape in shapes if shape
+        ]
 
         def build(value: Any) -> Any:
             if value is None and optional:
@@ -433,6 +435,18 @@ class _Making:
 
 
 # -- building
+
+
+def _unless_changed(kind: Any, shape: Shape) -> Shape:
+    """In a union with `str`: a URL is no Path, a digest no UUID and "007" no Decimal, though each could be made one."""
+
+    def build(value: Any) -> Any:
+        built = shape.build(value)
+        if type(value) is str and str(built) != value:
+            raise Misfit("it would be another text")
+        return built
+
+    return Shape(build) if kind in (UUID, Decimal, Path, PurePath) else shape
 
 
 def _exactly(kinds: tuple[type, ...], what: str, value: Any) -> Any:

@@ -67,9 +67,9 @@ class Around:
             me = asyncio.current_task()
             # A TaskGroup around the work cancels it where another of its tasks fails: that one is the cause.
             theirs = failures and isinstance(failures[0], asyncio.CancelledError) and me and not me.cancelling()
-            if failures and not theirs:
-                raise failures[0] from None
-            raise
+            if not failures or theirs:
+                raise
+        raise failures[0]
 
     async def _within(self, work: Work, inner: Callable[[], Awaitable[Any]]) -> Any:
         result, failure = None, None
@@ -80,7 +80,9 @@ class Around:
                 result = await inner()
             except BaseException as error:
                 failure = error.error if isinstance(error, Raised) else error
-                raise failure from None
+            if failure is not None:
+                # Not inside the `except`: the error keeps its own cause and context.
+                raise failure
         if failure is not None:
             raise failure
         return result

@@ -15,9 +15,9 @@ from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypedDict, Ty
 import tenacity
 
 from streammesh.errors import ConfigError
-from streammesh.functions.declaration_checks import check_function, is_async, is_generator
+from streammesh.functions.declaration_checks import check_function, is_async, is_generator, signature_of
 from streammesh.functions.declared import DeclaredFunction
-from streammesh.functions.signature import Arguments
+from streammesh.functions.signature import Arguments, annotation_of
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.retry_delay import DEFAULT_WAIT
 from streammesh.registry.a2a_card import Skill
@@ -163,6 +163,7 @@ class Handler:
         retention = None if retention is None else seconds(retention, f"{where}: retention")
         skill = _skill(where, version, metadata or {})
         takes = Arguments.of(where, function, context=TaskContext, gives=gives)
+        _check_result(where, function)
         if isolation == "rq" and find_spec("rq") is None:
             raise ConfigError(f"{where}: isolation='rq' needs RQ: pip install 'streammesh[rq]'")
         if isolation in ("process", "rq"):
@@ -371,6 +372,11 @@ def _fits_apart(where: str, isolation: str, takes: Arguments, *, yields: bool) -
     if isolation == "rq" and (takes.context or yields):
         what = "take a TaskContext" if takes.context else "yield parts of its result"
         raise ConfigError(f"{where}: a handler that RQ runs cannot {what}; use isolation='process', or leave it out")
+
+
+def _check_result(where: str, function: Callable[..., Any]) -> None:
+    if annotation_of(function, signature_of(function).return_annotation) in (bytes, bytearray):
+        raise ConfigError(f"{where}: it returns bytes, which JSON has not; return base64.b64encode(…).decode()")
 
 
 def _makes_result(where: str, result: Any, *, yields: bool) -> None:

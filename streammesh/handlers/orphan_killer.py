@@ -10,7 +10,7 @@ import subprocess
 import sys
 from contextlib import suppress
 
-from streammesh.handlers.worker_process import end_marked
+from streammesh.handlers.process_tree import end_marked
 
 __all__ = ["OrphanKiller", "main"]
 

@@ -31,8 +31,9 @@ from streammesh.handlers.carried_errors import rebuilt
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler, place
 from streammesh.handlers.orphan_killer import OrphanKiller
+from streammesh.handlers.process_tree import end_marked, end_tree
 from streammesh.handlers.worker_context import described
-from streammesh.handlers.worker_process import FRAME, SIZES, UNHEARD, end_tree, packed, wanted
+from streammesh.handlers.worker_process import FRAME, SIZES, UNHEARD, packed, wanted
 from streammesh.handlers.yielded_parts import made_of
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
@@ -331,12 +332,24 @@ class _Worker:
 
     async def end(self) -> None:
         """Kill it; returns when the worker, and all processes that it started, have ended."""
-        with self._lock:
-            if not self._reaped:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(self._process.pid, signal.SIGKILL)
+        if not self.ended.done():
+            # It stands still while its children are found: nothing tells whose they are when it has ended.
+            self._signal(signal.SIGSTOP)
+            try:
+                threading.Thread(target=self._kill, name=f"{self._me} worker", daemon=True).start()
+            except RuntimeError:
+                self._kill()
         self.close()
         await asyncio.shield(self.ended)
+
+    def _kill(self) -> None:
+        end_marked(self._mark)
+        self._signal(signal.SIGKILL)
+
+    def _signal(self, number: int) -> None:
+        with self._lock, contextlib.suppress(ProcessLookupError):
+            if not self._reaped:
+                os.kill(self._process.pid, number)
 
     def _see_off(self) -> None:
         """In a thread: wait for its end, then kill the processes that it has left. Until it is reaped, no other group

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import sys
 import time
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ from typing import Any, cast
 
 from streammesh.functions.guarded_call import UNWINDS
 
-__all__ = ["run_on_loop"]
+__all__ = ["allow_own_loop", "run_on_loop"]
 
 
 @cache
@@ -43,6 +44,15 @@ def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
                 atexit.unregister(loop.close)
                 loop.close()
             _end_threads(threads)
+
+
+def allow_own_loop() -> None:
+    """Let `asyncio.get_event_loop()` make a loop for the next plain def, as in a fresh process: Python refuses that
+    once anybody has set one, as `asyncio.run` does. From 3.14 on it makes none."""
+    if sys.version_info < (3, 14):
+        state: Any = getattr(asyncio.get_event_loop_policy(), "_local", None)
+        if state is not None and (state._loop is None or state._loop.is_closed()):
+            state._loop, state._set_called = None, False
 
 
 def _clear(loop: Any) -> bool:

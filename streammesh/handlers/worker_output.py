@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import sys
 from contextlib import suppress
 from functools import cache
@@ -31,8 +30,11 @@ def flush_output() -> None:
 
 
 @cache
-def _stdout_of_c() -> tuple[ctypes.CDLL, ctypes.c_void_p] | None:
-    with suppress(OSError, ValueError):
+def _stdout_of_c() -> tuple[Any, Any] | None:
+    # Some builds of Python have no ctypes.
+    with suppress(ImportError, OSError, ValueError):
+        import ctypes
+
         library = ctypes.CDLL(None)
         return library, ctypes.c_void_p.in_dll(library, "__stdoutp" if sys.platform == "darwin" else "stdout")
     return None

@@ -27,7 +27,6 @@ import time
 from collections.abc import Awaitable, Mapping
 from functools import partial
 from importlib import import_module
-from pathlib import Path
 from types import FrameType, FunctionType, ModuleType
 from typing import Any, BinaryIO
 
@@ -41,9 +40,10 @@ from streammesh.handlers.carried_errors import parts_of
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import SHADOWED, Handler, declaring, is_shadowed, place
 from streammesh.handlers.process_state import STANDING, Surroundings, busy_threads, many_files_open, standing
+from streammesh.handlers.process_tree import end_marked, end_tree
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.worker_context import Outlet, rebuilt
-from streammesh.handlers.worker_event_loop import run_on_loop
+from streammesh.handlers.worker_event_loop import allow_own_loop, run_on_loop
 from streammesh.handlers.worker_output import flush_output, write_lines
 from streammesh.handlers.yielded_parts import collect, collect_async
 from streammesh.wire import codec
@@ -56,8 +56,6 @@ __all__ = [
     "MARK",
     "SIZES",
     "UNHEARD",
-    "end_marked",
-    "end_tree",
     "error_head",
     "find",
     "log_as",
@@ -76,8 +74,6 @@ MARK = "STREAMMESH_WORKER"
 SIZES = struct.Struct(">8sII")
 #: A word that a handler does not write by mistake.
 FRAME = b"\0\rframe\n"
-#: How often the processes of a worker are searched while they are killed, and seconds between two searches.
-ROUNDS, PAUSE = 200, 0.01
 
 #: The exit code of a worker whose handler has closed its socket.
 UNHEARD = 97
@@ -304,48 +300,6 @@ class _Memory:
             resource.setrlimit(resource.RLIMIT_AS, self._before)
 
 
-# -- ending the processes that it started
-
-
-def end_tree(leader: int, mark: str) -> None:
-    """Kill the programs with ``mark``, wherever they are, and then the process group ``leader``.
-
-    Where there is no /proc, a program that made a group of its own is not found.
-    """
-    end_marked(mark)
-    # Last, because it may be our own.
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(leader, signal.SIGKILL)
-
-
-def end_marked(mark: str) -> None:
-    """Kill the programs with ``mark``, except this one."""
-    none = 0
-    for _ in range(ROUNDS):
-        found = _marked(mark)
-        for pid in found:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.kill(pid, signal.SIGKILL)
-        # A process shows no mark for a moment while it becomes another program.
-        none = 0 if found else none + 1
-        if none == 2:
-            break
-        time.sleep(PAUSE)
-
-
-def _marked(mark: str) -> list[int]:
-    """The processes with the mark in the environment (a program), or in the command line (a fork of a worker)."""
-    word, found = mark.encode(), []
-    for folder in Path("/proc").glob("[0-9]*"):
-        try:
-            bears = word in (folder / "environ").read_bytes() or word in (folder / "cmdline").read_bytes()
-        except OSError:
-            continue
-        if bears and int(folder.name) != os.getpid():
-            found.append(int(folder.name))
-    return found
-
-
 # -- the process
 
 
@@ -513,6 +467,7 @@ class _Desk:
             os.chdir(self.folder)
         os.umask(self.mask)
         self.surroundings.put_back()
+        allow_own_loop()
         sys.stdin, sys.stdout, sys.stderr = self.streams
         flush_output()
         self.astray = not all(self.put_back(number) for number in range(3))
@@ -554,9 +509,8 @@ def main() -> None:
     threading.Thread(target=desk.watch, name="agent", daemon=True).start()
     send(desk.line, {"end": "ready"})
     desk.work()
-    if not desk.spoilt:
-        # The agent has ended, and perhaps was killed: nobody else ends the programs that former tasks have started.
-        end_marked(mark)
+    # The agent may have been killed; and programs without the mark are found only while they are its children.
+    end_marked(mark)
     if desk.held:
         # Without a wait for its threads: they would go on beside the tasks of others.
         flush_output()

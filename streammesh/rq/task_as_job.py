@@ -30,6 +30,7 @@ from streammesh.store.connections import blocking_client
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail
 from streammesh.wire import codec
+from streammesh.wire.text_checks import is_text
 
 __all__ = ["Bridge", "Job", "bridged", "job_id"]
 
@@ -314,7 +315,7 @@ def bridged(bridge: Bridge, function: str, queue: str, timeout: float, *, callba
     """A handler that runs its work in RQ. Raises ConfigError when RQ could not run it."""
     if find_spec("rq") is None:
         raise ConfigError("the bridge to RQ needs it: pip install 'streammesh[rq]'")
-    if not re.fullmatch(r"[A-Za-z_][\w.]*\.[A-Za-z_]\w*", function):
+    if not is_text(function) or not re.fullmatch(r"[A-Za-z_][\w.]*\.[A-Za-z_]\w*", function):
         raise ConfigError(
             f"{function!r} is no function that RQ could import; expected a dotted name such as reports.build"
         )

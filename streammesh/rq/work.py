@@ -31,10 +31,10 @@ from streammesh.errors import ConfigError, RqJobFailed
 from streammesh.functions.forced_exit import LAST, flush_files
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.process_pool import START
+from streammesh.handlers.process_tree import end_descendants, end_marked, end_tree
 from streammesh.handlers.worker_output import flush_output, write_lines
 from streammesh.handlers.worker_process import (
     MARK,
-    end_tree,
     find,
     log_as,
     perform,
@@ -136,6 +136,12 @@ class Horses(Worker):
     def setup_work_horse_signals(self) -> None:
         stay_at_signals()
 
+    def kill_horse(self, sig: signal.Signals = signal.SIGKILL) -> None:
+        # First: its children without the mark are found only while it lives.
+        end_marked(self.mark)
+        if self.horse_pid:
+            super().kill_horse(sig)
+
     def wait_for_horse(self) -> Any:
         horse = self.horse_pid
         if hasattr(os, "waitid"):
@@ -175,6 +181,7 @@ def _end_in_order() -> None:
     signal.signal(signal.SIGALRM, former)
     flush_files()
     flush_output()
+    end_descendants()
 
 
 def _end_with_agent(pipe: int, mark: str) -> None:

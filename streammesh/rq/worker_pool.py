@@ -33,7 +33,8 @@ from streammesh.handlers.process_pool import (
     surroundings,
     unpacked,
 )
-from streammesh.handlers.worker_process import end_marked, wanted
+from streammesh.handlers.process_tree import end_marked
+from streammesh.handlers.worker_process import wanted
 from streammesh.rq.job_authentication import proof_of
 from streammesh.rq.task_as_job import LOOK, Bridge, Job, job_id
 from streammesh.store.call_in_thread import in_own_thread

@@ -36,6 +36,7 @@ __all__ = [
     "ScheduleOptions",
     "ScheduleTerms",
     "Schedules",
+    "timing",
 ]
 
 
@@ -157,23 +158,12 @@ class Schedules:
     ) -> Schedule:
         """Make a schedule, or change it; see `Mesh.schedule`. ``declared`` names the agent that declares it."""
         name = check_name(name, "schedule")
-        # The server counts in ms: a finer jitter has no effect.
-        jitter = round(seconds(jitter, "jitter", most=86_400, error=InvalidSchedule), 3)
-        span = 0.0 if every is None else seconds(every, "every", least=1.0, error=InvalidSchedule)
-        for option, text in (("cron", "" if cron is None else cron), ("tz", tz)):
-            if not is_text(text):
-                raise InvalidSchedule(f"{option}={text!r:.80} is not usable: expected a text")
         target = _target(workflow, task, version, input)
-        rules = {
-            "overlap": one_of(overlap, "overlap", OVERLAPS, error=InvalidSchedule),
-            "missed": one_of(missed, "missed", MISSED, error=InvalidSchedule),
-        }
-        now, _ = await self._look(name)
-        anchor = now // 1000 * 1000
-        rhythm = Recurrence(
-            plain(cron or ""), round(span * 1000), plain(tz), anchor, _given(start, "start"), _given(end, "end")
+        rhythm, rules, jitter = timing(
+            cron=cron, every=every, tz=tz, overlap=overlap, missed=missed, start=start, end=end, jitter=jitter
         )
-        rhythm.check()
+        now, _ = await self._look(name)
+        rhythm = replace(rhythm, anchor=now // 1000 * 1000)
         definition = {
             **target,
             **_rhythm_fields(rhythm),
@@ -379,6 +369,33 @@ class Schedules:
         return MeshError(
             f"schedule {record.name} can start nothing: the key {key} is not a stream; look at it, and DEL it"
         )
+
+
+def timing(
+    *,
+    cron: str | None = None,
+    every: float | timedelta | None = None,
+    tz: str = "UTC",
+    overlap: str = "skip",
+    missed: str = "latest",
+    start: datetime | None = None,
+    end: datetime | None = None,
+    jitter: float | timedelta = 0.0,
+    **_: object,
+) -> tuple[Recurrence, dict[str, str], float]:
+    """When a schedule with these options starts, its rules, and its jitter in seconds. Raises InvalidSchedule."""
+    span = 0.0 if every is None else seconds(every, "every", least=1.0, error=InvalidSchedule)
+    for option, text in (("cron", "" if cron is None else cron), ("tz", tz)):
+        if not is_text(text):
+            raise InvalidSchedule(f"{option}={text!r:.80} is not usable: expected a text")
+    rules = {
+        "overlap": one_of(overlap, "overlap", OVERLAPS, error=InvalidSchedule),
+        "missed": one_of(missed, "missed", MISSED, error=InvalidSchedule),
+    }
+    rhythm = Recurrence(plain(cron or ""), round(span * 1000), plain(tz), 0, _given(start, "start"), _given(end, "end"))
+    rhythm.check()
+    # The server counts in ms: a finer jitter has no effect.
+    return rhythm, rules, round(seconds(jitter, "jitter", most=86_400, error=InvalidSchedule), 3)
 
 
 def _target(

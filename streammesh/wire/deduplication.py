@@ -31,6 +31,9 @@ class Unique:
     within: float | timedelta = 0.0
     then: str = "keep"
 
+    def __post_init__(self) -> None:
+        self.words()
+
     def words(self) -> str:
         """The option as `task_deduplicate` takes it, without the key. Raises ConfigError."""
         until = one_of(self.until, "until", ("finished", "started"))
@@ -52,6 +55,9 @@ class Debounce:
     longest: float | timedelta | None = None
     key: str | None = None
     collect: bool = False
+
+    def __post_init__(self) -> None:
+        self.words()
 
     def words(self) -> str:
         """The option as `task_deduplicate` takes it, without the key. Raises ConfigError."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -13,7 +14,8 @@ SCRIPT = """
 import asyncio, sys, time, uvloop
 from streammesh import Agent, Mesh
 from streammesh.errors import TaskDead
-agent = Agent("a", grace=0.2)
+agent, file = Agent("a", grace=0.2), open(sys.argv[1], "w")
+file.write("kept")
 
 async def leave(): {leave}
 
@@ -50,7 +52,8 @@ Script = Callable[..., subprocess.Popen[str]]
 def run(script: Script, url: str, namespace: str, **parts: str) -> tuple[int, str, str]:
     code = SCRIPT.format(url=url, namespace=namespace, **parts)
     # An interpreter of its own: a fork of a prepared one ends in another way.
-    return ended(script(f"import os, sys\nos.execv(sys.executable, [sys.executable, '-c', {code!r}])"))
+    start = f"import os, sys\nos.execv(sys.executable, [sys.executable, '-c', {code!r}, __file__ + '.out'])"
+    return ended(script(start))
 
 
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
@@ -68,9 +71,10 @@ def test_an_exit_in_a_task_of_a_handler_fails_that_handler(
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 @pytest.mark.parametrize("way", HANGS)
 def test_a_thread_that_is_left_behind_does_not_keep_the_application(
-    script: Script, url: str, namespace: str, runner: str, way: str
+    script: Script, url: str, namespace: str, runner: str, way: str, tmp_path: Path
 ) -> None:
     code, out, err = run(script, url, namespace, leave="pass", handler=HANGS[way], runner=runner)
     assert code == 7, err
     assert "took longer than" in out
     assert "still at work, and ended with the process" in err
+    assert (tmp_path / "program0.py.out").read_text() == "kept"

@@ -10,6 +10,7 @@ from typing import Any
 
 import anyio
 import pytest
+import tenacity
 
 from streammesh import Agent, Ballot, Mesh, Message, Run, TaskContext, Work, injected
 from streammesh.agent.processing import run_executor
@@ -132,6 +133,26 @@ async def test_code_around_tasks_runs_and_steps(mesh: Mesh) -> None:
             await (await mesh.start(everything, bad=True)).result(10)
     assert seen.count(("step", "step", "ok")) == 1
     assert ("run", "all", "ok") in seen
+
+
+async def test_an_error_keeps_its_cause_on_its_way_through_the_code_around_it(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.around
+    async def nothing(work: Work) -> AsyncIterator[None]:
+        yield
+
+    by_cause = tenacity.Retrying(stop=tenacity.stop_after_attempt(2), retry=tenacity.retry_if_exception_cause_type())
+
+    @agent.capability("fetch", retry=by_cause)
+    async def fetch() -> None:
+        raise RuntimeError("no page") from ConnectionResetError("by the peer")
+
+    async with working(mesh, agent):
+        with pytest.raises(TaskDead) as raised:
+            await mesh.call("fetch", timeout=10)
+    assert raised.value.attempts == 2
+    assert "ConnectionResetError: by the peer" in raised.value.detail
 
 
 async def test_an_error_around_a_task_is_that_tasks(mesh: Mesh) -> None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import pytest
+from pydantic import Field
 
-from streammesh import Agent, Mesh, Run
-from streammesh.errors import ConfigError, InvalidPayload, RunFailed
+from streammesh import Agent, Debounce, Mesh, Run, Unique
+from streammesh.errors import ConfigError, InvalidPayload, RunFailed, StepFailed
 from streammesh.testing import working
 
 
@@ -70,3 +72,50 @@ async def test_no_private_keyword_of_start_takes_a_field(mesh: Mesh) -> None:
 
     async with working(mesh, agent):
         assert await (await mesh.start("house", built=1920, call="ada")).result(10) == "1920 ada"
+
+
+async def returns_bytes() -> bytes:
+    return b""
+
+
+async def takes_a_field(force: bool = Field(False)) -> None: ...
+
+
+REFUSED: dict[str, Callable[[Agent], object]] = {
+    "jitter": lambda agent: agent.every(minutes=1, jitter=cast(Any, "5m")),
+    "overlap": lambda agent: agent.every(minutes=1, overlap=cast(Any, "never")),
+    "cron='at seven'": lambda agent: agent.cron("at seven"),
+    "debounce": lambda _: Debounce(cast(Any, "5m")),
+    "until": lambda _: Unique(until="dead"),
+    "shards='2'": lambda _: Mesh.connect("memory://", shards=cast(Any, "2")),
+    "unsafe": lambda _: Mesh.connect("memory://", unsafe=cast(Any, "false")),
+    "dotted name": lambda agent: agent.rq(cast(Any, returns_bytes)),
+    "returns bytes": lambda agent: agent.capability("x")(returns_bytes),
+    "describes a field": lambda agent: agent.capability("x")(takes_a_field),
+}
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("said", REFUSED)
+def test_a_mistake_is_refused_where_it_is_written(said: str) -> None:
+    with pytest.raises(ConfigError, match=said):
+        REFUSED[said](Agent("bank"))
+
+
+async def test_a_failed_child_has_its_traceback(mesh: Mesh) -> None:
+    agent = Agent("family")
+
+    @agent.workflow("child")
+    async def child(run: Run) -> None:
+        raise KeyError("lost")
+
+    @agent.workflow("parent")
+    async def parent(run: Run) -> str:
+        try:
+            await run.child(child)
+        except StepFailed as error:
+            return error.detail
+        return ""
+
+    async with working(mesh, agent):
+        assert 'raise KeyError("lost")' in await (await mesh.start(parent)).result(10)

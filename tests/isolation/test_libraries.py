@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from streammesh.errors import TaskDead
 from tests.isolation.conftest import at_work
+from tests.support.eventually import eventually_sync
 
 SCRIPT = """
-import atexit, concurrent.futures, ctypes, multiprocessing, time
+import asyncio, atexit, concurrent.futures, ctypes, multiprocessing, subprocess, time
 from streammesh import Agent
 agent = Agent("script", lease=2.0, grace=2.0)
 POOL = concurrent.futures.ProcessPoolExecutor(1)
@@ -29,6 +33,18 @@ def child():
 def late():
     time.sleep(2)
     open("late", "w").close()
+
+@agent.capability("secretive", isolation=ISOLATION, timeout=1)
+def secretive(seconds):
+    program = subprocess.Popen(["/bin/sleep", "60"], env={}, start_new_session=True)
+    print(program.pid, file=open("pid", "w"), flush=True)
+    time.sleep(seconds)
+
+@agent.capability("awaits", isolation=ISOLATION)
+async def awaits(): pass
+
+@agent.capability("runs", isolation=ISOLATION)
+def runs(): asyncio.get_event_loop().run_until_complete(awaits())
 
 @agent.capability("queue", isolation=ISOLATION)
 def queue():
@@ -65,6 +81,8 @@ def test_they_work_as_in_the_agent(url: str, tmp_path: Path, isolation: str, mon
         assert agent.mesh.call("home", timeout=30) == "__main__"
         # The end of a process is not the time of its task.
         agent.mesh.call("goodbyes", timeout=30)
+        for name in ("awaits", "runs") if sys.version_info < (3, 14) else ():
+            agent.mesh.call(name, timeout=30)
         agent.mesh.call("prints", timeout=30)
         assert "a line of C\nand half of one" in agent.log
 
@@ -83,3 +101,20 @@ def test_a_task_that_is_cancelled_on_its_way_to_a_work_horse_does_not_run_to_its
         # With one worker for each core, these begin when the others have ended.
         agent.mesh.results([agent.mesh.enqueue("goodbyes") for _ in range(4)], timeout=60)
         assert not (tmp_path / "late").exists()
+
+
+@pytest.mark.full
+@pytest.mark.skipif(sys.platform != "linux", reason="programs are found by /proc")
+@pytest.mark.parametrize("seconds", [0, 60])
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_a_program_with_its_own_environment_and_session_ends(
+    url: str, tmp_path: Path, isolation: str, seconds: int
+) -> None:
+    (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
+    with at_work(url, tmp_path, "library.py") as agent:
+        with suppress(TaskDead):
+            agent.mesh.call("secretive", seconds=seconds, timeout=30)
+        if not seconds:
+            agent.process.terminate()
+        program = Path("/proc", (tmp_path / "pid").read_text().strip(), "cmdline")
+        eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=20)

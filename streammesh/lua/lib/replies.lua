@@ -10,16 +10,20 @@ local function key_of(id)
   return TAG .. 'task:' .. id
 end
 
+-- The `record` of a failure in the journal of a run, with `more` fields and the end of the traceback `detail`.
+local function with_detail(record, more, detail)
+  -- Whole lines, and so whole characters.
+  if #detail > 1000 then detail = string.match(string.sub(detail, -1000), '\n(.*)$') or '' end
+  local before, at = string.match(record, '^(.*)(,"at":"[^"]*"})$')
+  return before .. more .. ',"detail":' .. cjson.encode(detail) .. at
+end
+
 -- The record of a task's end in the journal of a run; of a failure with its attempts and the end of its traceback.
 local function outcome_of_task(id, path, state, value, now)
   local record = outcome(path, state, value, iso(now))
   if state ~= 'dead' and state ~= 'failed' then return record end
   local r = soft('HMGET', TAG .. 'task:' .. id, 'attempt', 'error_detail') or {}
-  local detail = r[2] or ''
-  -- Whole lines, and so whole characters.
-  if #detail > 1000 then detail = string.match(string.sub(detail, -1000), '\n(.*)$') or '' end
-  local before, at = string.match(record, '^(.*)(,"at":"[^"]*"})$')
-  return before .. ',"attempts":' .. text(finite(r[1]) or 0) .. ',"detail":' .. cjson.encode(detail) .. at
+  return with_detail(record, ',"attempts":' .. text(finite(r[1]) or 0), r[2] or '')
 end
 
 -- Tells the run that a task works for, and every waiting client, what became of it. `r` has run, step and waiters. For

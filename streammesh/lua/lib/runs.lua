@@ -109,13 +109,14 @@ end
 
 -- Tells a parent what became of its child, if it has.
 local function report(id, now)
-  local r = redis.call('HMGET', TAG .. 'run:' .. id, 'state', 'parent', 'path', 'result', 'error')
+  local r = redis.call('HMGET', TAG .. 'run:' .. id, 'state', 'parent', 'path', 'result', 'error', 'error_detail')
   if not r[2] then return end
   local final = r[1] == 'succeeded' or r[1] == 'failed' or r[1] == 'cancelled'
   for path in string.gmatch(final and r[3] or '', '%S+') do
     local open = soft('HGET', TAG .. 'run:' .. r[2], 'open ' .. path)
     if open and string.sub(open, 1, #id + 7) == 'child ' .. id .. ' ' then
-      tell_run(r[2], path, outcome(path, r[1], r[1] == 'succeeded' and (r[4] or 'null') or r[5] or '', iso(now)), now)
+      local record = outcome(path, r[1], r[1] == 'succeeded' and (r[4] or 'null') or r[5] or '', iso(now))
+      tell_run(r[2], path, r[1] == 'failed' and r[6] and with_detail(record, '', r[6]) or record, now)
     end
   end
 end

@@ -1,0 +1,35 @@
+"""Annotations of which more than one reading is possible."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
+from uuid import UUID
+
+import pytest
+
+from streammesh.functions.value_builders import shape_of
+
+if TYPE_CHECKING:
+    from fractions import Fraction
+
+
+@pytest.mark.parametrize(
+    ("kind", "kept", "built"),
+    [(Path, "https://example.org/", "a/b"), (UUID, "0" * 32, str(UUID(int=1))), (Decimal, "007", "7.50")],
+)
+def test_beside_str_no_text_is_changed(kind: Any, kept: str, built: str) -> None:
+    shape = shape_of(kind | str)
+    assert shape is not None
+    assert (shape.build(kept), shape.build(built)) == (kept, kind(built))
+
+
+class Partly(TypedDict):
+    price: NotRequired[Fraction]
+
+
+def test_a_key_whose_type_is_not_found_may_still_be_left_out() -> None:
+    shape = shape_of(Partly)
+    assert shape is not None
+    assert shape.build({}) == {}
