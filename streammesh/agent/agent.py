@@ -185,7 +185,7 @@ class Agent:
             gives = [one.gives for one in self.lifespans if one.gives is not None]
             batch = Batch(name, function, size=size, wait=wait, at_once=at_once, by=by, timeout=timeout)
             handler = Handler.make(name, task := one_task(batch, gives), gives=gives, **given)
-            self.handlers[name] = replace(handler, slots=batch.slots)
+            self.handlers[name] = replace(handler, slots=batch.slots, timeout=batch.timeout)
             said = Declaration("capability", name, handler.skill.version, task, handler.takes, whole=batch.as_another)
             return declare(function, said)
 

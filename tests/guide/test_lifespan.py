@@ -155,6 +155,27 @@ async def test_an_error_keeps_its_cause_on_its_way_through_the_code_around_it(me
     assert "ConnectionResetError: by the peer" in raised.value.detail
 
 
+@pytest.mark.parametrize("hangs", ["before", "after"])
+async def test_the_timeout_of_a_batch_bounds_the_code_around_its_tasks(mesh: Mesh, hangs: str) -> None:
+    agent = Agent("shop")
+
+    @agent.around
+    async def session(work: Work) -> AsyncIterator[None]:
+        await asyncio.sleep(3600 * (work.id == "before"))
+        yield
+        await asyncio.sleep(3600 * (work.id == "after"))
+
+    # To wait for others is not the time of a task.
+    @agent.batch("insert", wait=0.4, timeout=0.3)
+    async def insert(rows: list[dict[str, int]]) -> None: ...
+
+    async with working(mesh, agent):
+        healthy = await mesh.enqueue("insert")
+        with pytest.raises(TaskDead, match=r"took longer than 0\.3 s"):
+            await mesh.call("insert", id=hangs, timeout=10)
+        await healthy.result(10)
+
+
 async def test_an_error_around_a_task_is_that_tasks(mesh: Mesh) -> None:
     agent = Agent("shop")
 

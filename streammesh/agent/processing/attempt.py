@@ -246,6 +246,13 @@ class Attempt:
 
         if handler.takes.injected:
             given |= self._shared.resources.arguments(handler)
+        return await self._timed(handler, arguments, given, timers)
+
+    async def _timed(
+        self, handler: Handler, arguments: dict[str, Any], given: dict[str, Any], timers: list[asyncio.TimerHandle]
+    ) -> Outcome:
+        """Call the handler within its timeout, and within the code around it. All ``timers`` end with it."""
+        claim = self._claim
 
         def begun(longer: float = 0.0) -> None:
             """The handler's time begins; or begins again, and is ``longer``, for what is left when it has returned."""
@@ -261,12 +268,21 @@ class Attempt:
                 timers.pop().cancel()
             return self._call(handler, arguments, given, begun)
 
-        begun()
+        async def batched() -> bytes:
+            """A batch has a timer for its call; the code around each of its tasks has as long before, and after."""
+            timers.pop().cancel()
+            try:
+                return await call()
+            finally:
+                begun()
+
+        if self._shared.around or not handler.slots:
+            begun()
         try:
             if self._shared.around:
                 trace = claim.lineage.traceparent if claim.lineage else ""
                 work = Work("task", claim.capability, claim.id, claim.attempt, trace)
-                result = await self._shared.around.call(work, call)
+                result = await self._shared.around.call(work, batched if handler.slots and handler.timeout else call)
             else:
                 result = await call()
             return Complete(result, _keep(handler))
