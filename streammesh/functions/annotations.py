@@ -29,6 +29,9 @@ def resolved(annotation: Any, function: Any) -> Any:
     scope = getattr(function, "__globals__", None)
     if scope is None:
         scope = vars(sys.modules[function.__module__]) if function.__module__ in sys.modules else {}
+    if (module := sys.modules.get(getattr(annotation, "__forward_module__", None) or "")) is not None:
+        # A TypedDict has the annotations of its bases as its own, and each says where it was written.
+        scope = vars(module)
     text = getattr(annotation, "__forward_arg__", annotation)
     try:
         return _looked_up(text, scope, None)

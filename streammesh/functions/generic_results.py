@@ -27,8 +27,9 @@ def returned_by_call(function: Callable[..., Any], args: Sequence[Any], kwargs: 
         bound = signature.bind(*args, **kwargs)
         bound.apply_defaults()
         for name, value in bound.arguments.items():
-            wanted = annotation_of(function, signature.parameters[name].annotation)
-            if typing.get_origin(wanted) is type:
+            parameter = signature.parameters[name]
+            wanted = annotation_of(function, parameter.annotation)
+            if typing.get_origin(wanted) is type and not isinstance(value, tuple | dict | str):
                 given[typing.get_args(wanted)[0]] = value
     shape = shape_of(with_types(annotation, given) if given else annotation)
     return None if shape is None or shape.plain else shape

@@ -10,15 +10,17 @@ from __future__ import annotations
 import asyncio
 import atexit
 import logging
+import signal
 import threading
 import time
+import traceback
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
-from streammesh.functions.forced_exit import LAST, flush_files
+from streammesh.functions.forced_exit import LAST, MOMENT, flush_files
 from streammesh.functions.guarded_call import Raised, ThreadCall, abandoned
 from streammesh.functions.protected_tasks import agent_loop
 
@@ -68,7 +70,16 @@ async def _without_exit(work: Coroutine[Any, Any, Any]) -> Any:
     try:
         return await work
     except (SystemExit, KeyboardInterrupt) as error:
+        if _is_of_a_signal(error):
+            raise
         raise Raised(error) from error
+
+
+def _is_of_a_signal(error: BaseException) -> bool:
+    """Whether the application's handler of a signal has raised it, which has only interrupted this task."""
+    handlers = (signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM))
+    codes = [getattr(getattr(one, "func", one), "__code__", None) for one in handlers]
+    return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 @cache
@@ -83,15 +94,27 @@ def _detach_abandoned() -> None:
     until = time.monotonic() + LAST
     while abandoned and time.monotonic() < until:
         time.sleep(0.01)
-    threads: list[Any] = [thread for call in [*abandoned] if (thread := call.thread) is not None]
+    calls = [*abandoned]
+    threads: list[Any] = [thread for call in calls if (thread := call.thread) is not None]
     abandoned.clear()
     if threads:
         names = ", ".join(sorted(thread.name for thread in threads))
         _log.warning("still at work, and ended with the process: %s", names)
         # Such a thread keeps the application's modules, and Python does not close their files.
         atexit.register(flush_files)
+        atexit.register(_interrupt, calls)
     for thread in threads:
         # Python has no public way to make a daemon of a thread that runs. These are the ways of 3.14, 3.13, and before.
         with suppress(AttributeError, RuntimeError):
             handle = getattr(thread, "_os_thread_handle", None) or getattr(thread, "_handle", None)
             (handle._set_done if handle is not None else thread._tstate_lock.release)()
+
+
+def _interrupt(calls: list[ThreadCall]) -> None:
+    """Raise SystemExit in those that still run Python: it aborts at its end where it stops a thread that prints."""
+    with suppress(ImportError, AttributeError):
+        import ctypes
+
+        for thread in filter(None, (call.thread for call in calls)):
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(SystemExit))
+        time.sleep(MOMENT)

@@ -238,50 +238,51 @@ def _shape_of_result(function: Callable[..., Any]) -> Shape | None:
     return _returns[key]
 
 
-def written(function: Callable[..., Any], result: Any, what: str = "result", *, strict: bool = False) -> bytes:
-    """A result of ``function`` as JSON. Raises PayloadError where it is none.
+def written(
+    function: Callable[..., Any], result: Any, what: str = "result", *, strict: bool = False, shape: Shape | None = None
+) -> bytes:
+    """A result of ``function`` as JSON; ``shape`` is that of this call, where it is known. Raises PayloadError.
 
     One that would arrive at callers by function changed, or as an object of another class, is refused where the check
     is ``strict``. Else the work is done, callers by name get it whole, and the log says so.
     """
-    own_form = _has_own_form(function)
+    if shape is None and ("pydantic" in sys.modules or holds_classes(result)):
+        with suppress(Unbuildable):
+            shape = returned(function)
+    own_form = shape is not None and any(map(has_serializer, shape.pydantic))
+    if shape is not None and own_form:
+        # The serializer of an Annotated writes only what would not come back otherwise: many are for people alone.
+        for form in (result, serialized(_result(function), result)):
+            with suppress(Misfit, PayloadError):
+                body = codec.encode(form, what=what)
+                if not as_another(result, shape.build(codec.decode(body)), values=True):
+                    return body
     try:
-        body = codec.encode(_serialized(function, result) if own_form else _as_declared(function, result), what=what)
+        body = codec.encode(_as_declared(function, result), what=what)
     except InvalidPayload as error:
         if strict:
             raise
-        try:
-            body = codec.encode(as_shown(result), what=what)
-        except Exception:
-            raise error from None
-        said = str(error).replace(" is not JSON", " is recorded as pydantic shows it", 1)
-        _tell_once(f"{getattr(function, '__name__', 'a function')}: {said}")
-        return body
-    if own_form or holds_classes(result):
-        with suppress(Misfit, Unbuildable):
-            # Who sent the task or run is told of a misfit.
-            if (shape := returned(function)) is None or (strict and open_result(function) is not None):
-                return body
+        return _as_shown(function, result, what, error)
+    # Who sent the task or run is told of a misfit.
+    if shape is not None and (own_form or holds_classes(result)):
+        with suppress(Misfit):
             if said := as_another(result, shape.build(codec.decode(body)), own_form):
                 if strict:
                     raise InvalidPayload(f"the {what} cannot be built again: {said}")
-                _tell_once(
-                    f"{getattr(function, '__name__', 'a function')} returns another class than it declares: {said}"
-                )
+                name = getattr(function, "__name__", "a function")
+                _tell_once(f"{name} returns another class than it declares: {said}")
     return body
 
 
-def _has_own_form(function: Callable[..., Any]) -> bool:
-    """Whether its return annotation has a serializer of pydantic's."""
+def _as_shown(function: Callable[..., Any], result: Any, what: str, error: InvalidPayload) -> bytes:
+    """A result that the codec has refused by ``error``, as pydantic shows it. Raises that where a part is lost so."""
     try:
-        shape = returned(function) if "pydantic" in sys.modules else None
-    except Unbuildable:
-        return False
-    return shape is not None and any(map(has_serializer, shape.pydantic))
-
-
-def _serialized(function: Callable[..., Any], result: Any) -> Any:
-    return serialized(annotation_of(function, _return_annotation(function)), result)
+        body = codec.encode(as_shown(result), what=what)
+    except Exception:
+        raise error from None
+    said = str(error).replace(" is not JSON", " is recorded as pydantic shows it", 1)
+    _tell_once(f"{getattr(function, '__name__', 'a function')}: {said}")
+    return body
 
 
 @functools.lru_cache(REMEMBERED)

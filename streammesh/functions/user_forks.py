@@ -18,6 +18,8 @@ from collections.abc import Callable
 from concurrent.futures.thread import _threads_queues
 from typing import Any, cast
 
+from streammesh.functions.protected_tasks import agent_loop
+
 __all__ = ["not_in_forks"]
 
 
@@ -43,7 +45,8 @@ def _as_usual() -> None:
     cast("dict[Any, Any]", _threads_queues).pop(threading.current_thread(), None)
     for number in _SIGNALS:
         handler = signal.getsignal(number)
-        if getattr(handler, "__func__", handler) in _own:
+        # Where the application serves an agent on its own loop, the handlers are the application's.
+        if getattr(handler, "__func__", handler) in _own or (agent_loop.get() is not None and callable(handler)):
             signal.signal(number, signal.SIG_DFL)
             signal.set_wakeup_fd(-1)
     _let_go()

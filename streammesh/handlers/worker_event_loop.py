@@ -15,7 +15,7 @@ from typing import Any, cast
 
 from streammesh.functions.guarded_call import UNWINDS
 
-__all__ = ["allow_own_loop", "run_on_loop"]
+__all__ = ["allow_own_loop", "is_loop_lost", "run_on_loop"]
 
 
 @cache
@@ -40,10 +40,14 @@ def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
         finally:
             asyncio.set_event_loop(None)
             if not clean:
-                _loop.cache_clear()
                 atexit.unregister(loop.close)
                 loop.close()
             _end_threads(threads)
+
+
+def is_loop_lost() -> bool:
+    """Whether a handler has left the loop in a state of no use: clients at the top of modules are lost with it."""
+    return bool(_loop.cache_info().currsize and _loop().is_closed())
 
 
 def allow_own_loop() -> None:

@@ -43,7 +43,7 @@ from streammesh.handlers.process_state import STANDING, Surroundings, busy_threa
 from streammesh.handlers.process_tree import end_marked, end_tree
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.worker_context import Outlet, rebuilt
-from streammesh.handlers.worker_event_loop import allow_own_loop, run_on_loop
+from streammesh.handlers.worker_event_loop import allow_own_loop, is_loop_lost, run_on_loop
 from streammesh.handlers.worker_output import flush_output, write_lines
 from streammesh.handlers.yielded_parts import collect, collect_async
 from streammesh.wire import codec
@@ -452,6 +452,8 @@ class _Desk:
                 f"{name} changed" for name, old, new in zip(STANDING, before, self.standing, strict=True) if old != new
             ]
         )
+        if is_loop_lost():
+            changed.append("a task or a server on its event loop")
         if self.astray:
             changed.append("stdin, stdout or stderr closed")
         if not changed and many_files_open():

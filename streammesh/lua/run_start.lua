@@ -22,7 +22,7 @@ for n = 1, tonumber(ARGV[1]) do
   for j = extra + 1, extra + 2 * tonumber(ARGV[extra]), 2 do head[ARGV[j]] = ARGV[j + 1] end
   local known = head.bounds and redis.call('EXISTS', TAG .. 'run:' .. ARGV[i]) == 1
   local refused = not known and bounded(head, 'task ' .. ARGV[i + 1], now)
-  if head.begins and head.deadline and not refused then
+  if head.begins and head.deadline and not refused and redis.call('EXISTS', TAG .. 'run:' .. ARGV[i]) == 0 then
     local late = tonumber(earliest(head.begins, now)) - tonumber(earliest(head.deadline, now))
     refused = late > 0 and 'refused due ' .. text(late)
   end

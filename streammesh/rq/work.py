@@ -20,9 +20,8 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Mapping
-from multiprocessing import active_children
-from typing import Any, ClassVar, cast
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar
 
 from rq import Queue, Worker
 from rq.job import Job
@@ -47,6 +46,9 @@ from streammesh.store.connections import blocking_client
 from streammesh.wire import codec
 
 __all__ = ["main"]
+
+#: Seconds after which a function of `atexit` is interrupted.
+GOODBYE = 10.0
 
 
 class Order(Job):
@@ -160,28 +162,32 @@ class Horses(Worker):
 
 
 def _end_in_order() -> None:
-    """RQ ends a work-horse by `os._exit`: call the functions of `atexit`, each for LAST seconds, and write what files
-    hold back."""
-
-    def late(*_: object) -> None:
-        raise TimeoutError(f"it took longer than {LAST:g} s, and the work-horse ends without it")
-
-    # They end with the work-horse anyway, and the function of `multiprocessing` would wait for them.
-    for child in active_children():
-        # Not by its own method: the children of joblib have none.
-        with contextlib.suppress(OSError, TypeError, ValueError):
-            os.kill(cast(int, child.pid), signal.SIGKILL)
-    former = signal.signal(signal.SIGALRM, late)
-    with contextlib.suppress(TimeoutError):
-        try:
-            signal.setitimer(signal.ITIMER_REAL, LAST, LAST)
-            atexit._run_exitfuncs()
-        finally:
-            signal.setitimer(signal.ITIMER_REAL, 0)
-    signal.signal(signal.SIGALRM, former)
+    """RQ ends a work-horse by `os._exit`: call the functions of `atexit`, write what files hold back, and end the
+    programs that are left."""
+    # That of `multiprocessing` waits for all children: it comes last, when they have ended.
+    of_children = getattr(sys.modules.get("multiprocessing.util"), "_exit_function", lambda: None)
+    atexit.unregister(of_children)
+    _bounded(atexit._run_exitfuncs, GOODBYE)
     flush_files()
     flush_output()
     end_descendants()
+    _bounded(of_children, LAST)
+
+
+def _bounded(work: Callable[[], object], seconds: float) -> None:
+    """Do ``work``, and interrupt it each time that ``seconds`` have passed."""
+
+    def late(*_: object) -> None:
+        raise TimeoutError(f"it took longer than {seconds:g} s, and the work-horse ends without it")
+
+    former = signal.signal(signal.SIGALRM, late)
+    with contextlib.suppress(Exception):
+        try:
+            signal.setitimer(signal.ITIMER_REAL, seconds, seconds)
+            work()
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+    signal.signal(signal.SIGALRM, former)
 
 
 def _end_with_agent(pipe: int, mark: str) -> None:

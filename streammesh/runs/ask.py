@@ -48,7 +48,7 @@ async def ask(
         execution.command("ask", name, given, Effect("ask", path, (left, to, text)), path)
         answer = await execution.outcome(path, ("ask",))
         try:
-            return answer if shape is None else with_defaults(execution, name, shape.build, answer)
+            return answer if shape is None else with_defaults(execution, path, shape.build, answer)
         except Misfit as misfit:
             # Only the code knows all that its type refuses. A slip of the pen ends no run: it asks once more.
             body["problem"] = truncated(str(misfit), NAME)

@@ -26,8 +26,9 @@ async def next_signal(execution: Execution, name: str, timeout: float | timedelt
     async with asyncio.timeout(timeout) if timeout is not None else nullcontext():
         while True:
             payload = await execution.signal(name)
+            execution.loop.scope.next_path(name[:64], "signal/")
             try:
-                return payload if shape is None else fitted(execution, name, shape.build, payload, InvalidPayload)
+                return payload if shape is None else fitted(execution, shape.build, payload, InvalidPayload)
             except InvalidPayload as error:
                 if not execution.typed:
                     # An agent of before may have raised it, and the code gone on from there.

@@ -124,8 +124,7 @@ class Run:
         if isinstance(capability, str):
             return await self._call(capability, *args, **fields)
         call = given("capability", capability, args, fields, self._call)
-        result = await self._call(call.name, call.payload, **call.options)
-        return fitted(self._execution, call.name, call.built, result)
+        return fitted(self._execution, call.built, await self._call(call.name, call.payload, **call.options))
 
     async def _call(
         self,
@@ -204,7 +203,7 @@ class Run:
         async def one(item: Mapping[str, Any]) -> Any:
             async with gate or nullcontext():
                 result = await self._call(name, item, **options)
-                return result if built is None else fitted(self._execution, name, built, result)
+                return result if built is None else fitted(self._execution, built, result)
 
         tasks = [asyncio.ensure_future(one(item)) for item in checked]
         try:
@@ -329,7 +328,7 @@ class Run:
             said = f"what the step {name!r} returned is not what its annotation says: {misfit}"
             return StepFailed(said, path=path)
 
-        return result if shape is None else fitted(execution, name, shape.build, result, refused)
+        return result if shape is None else fitted(execution, shape.build, result, refused)
 
     # -- time, random numbers, waiting
 
@@ -485,7 +484,7 @@ class Run:
             return await self._child(workflow, *args, **input)
         call = given("workflow", workflow, args, input, self._child)
         result = await self._child(call.name, call.payload, version=call.version, **call.options)
-        return fitted(self._execution, call.name, call.built, result)
+        return fitted(self._execution, call.built, result)
 
     async def _child(
         self,

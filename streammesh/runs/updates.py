@@ -100,5 +100,6 @@ async def _answer(execution: Execution, name: str, given: Mapping[str, Any]) -> 
 
 async def _called(execution: Execution, name: str, given: Mapping[str, Any]) -> Any:
     function, takes = execution.updates[name]
-    result = function(**fitted(execution, name, lambda fields: takes.bind(dict(fields), "update", name), given))
+    execution.loop.scope.next_path(name[:64], "update/")
+    result = function(**fitted(execution, lambda fields: takes.bind(dict(fields), "update", name), given))
     return await result if inspect.isawaitable(result) else result

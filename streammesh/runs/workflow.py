@@ -21,7 +21,7 @@ from streammesh.functions.guarded_call import own_decimals
 from streammesh.functions.pydantic_builder import lapsing_check
 from streammesh.functions.signature import Arguments, annotation_of, written
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.typed_journal_values import INPUT_DEFAULTS, with_defaults
+from streammesh.runs.engine.typed_journal_values import INPUT, INPUT_DEFAULTS, with_defaults
 from streammesh.runs.run import Run
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
@@ -97,7 +97,7 @@ class Workflow:
         given = self._bind(input)
         if makes_defaults(given) or INPUT_DEFAULTS in execution.known:
             replaced = bool(execution.forked and execution.forked.has_new_input)
-            bind = partial(with_defaults, execution, "input", self._bind, input, replaced=replaced)
+            bind = partial(with_defaults, execution, INPUT, self._bind, input, replaced=replaced)
             return _begin(run, self.function, bind)
         made: Any = self.function(run, **given)
         return cast("Coroutine[Any, Any, Any]", made)

@@ -51,6 +51,7 @@ _WAYS: tuple[Mapping[str, bool], ...] = (
     {"by_alias": False, "round_trip": True},
 )
 ARRAYS = (list, tuple, deque)
+_SEVERAL = (*ARRAYS, set, frozenset)
 _COLLECTIONS = (dict, *ARRAYS)
 _SCALARS = frozenset((str, int, float, bool, type(None)))
 #: Items of a collection that tell whether it holds models.
@@ -98,7 +99,7 @@ def _loses(value: Any, shown: Any) -> bool:
     if getattr(type(value), "__pydantic_root_model__", False):
         return _loses(value.root, shown)
     if (names := fields_of(type(value))) is not None:
-        value = {name: getattr(value, name, None) for name in names}
+        value = {name: getattr(value, name, None) for name in names} | (getattr(value, "model_extra", None) or {})
     if isinstance(value, dict) and isinstance(shown, dict):
         return any(key not in shown or _loses(one, shown[key]) for key, one in value.items())
     if isinstance(value, ARRAYS) and isinstance(shown, ARRAYS):
@@ -172,7 +173,7 @@ def makes_defaults(value: Any) -> bool:
     by a default that is made anew, and is more than an empty collection, or by ``__post_init__`` or a validator."""
     fields = fields_of(type(value))
     if fields is None:
-        items = value.values() if isinstance(value, dict) else value if isinstance(value, ARRAYS) else ()
+        items = value.values() if isinstance(value, dict) else value if isinstance(value, _SEVERAL) else ()
         return any(map(makes_defaults, items))
     kind = type(value)
     if hasattr(kind, "__post_init__") or getattr(kind, "__pydantic_post_init__", None):

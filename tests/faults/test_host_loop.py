@@ -45,7 +45,11 @@ EXITS = {
     "task": "asyncio.create_task(leave())",
     "group": "in_a_group()",
 }
-HANGS = {"def": "def it(): time.sleep(600)", "to_thread": "async def it(): await asyncio.to_thread(time.sleep, 600)"}
+HANGS = {
+    "def": "def it(): time.sleep(600)",
+    "prints": "def it():\n    while True: print(end='', flush=True)",
+    "to_thread": "async def it(): await asyncio.to_thread(time.sleep, 600)",
+}
 Script = Callable[..., subprocess.Popen[str]]
 
 
@@ -78,3 +82,28 @@ def test_a_thread_that_is_left_behind_does_not_keep_the_application(
     assert "took longer than" in out
     assert "still at work, and ended with the process" in err
     assert (tmp_path / "program0.py.out").read_text() == "kept"
+
+
+def test_a_signal_handler_of_the_application_ends_it_from_within_such_a_task(
+    script: Script, url: str, namespace: str
+) -> None:
+    leave = "import signal; signal.signal(15, lambda *_: sys.exit(3)); signal.raise_signal(15)"
+    handler = f"async def it(): await {EXITS['gather']}"
+    code, _, err = run(script, url, namespace, leave=leave, handler=handler, runner="asyncio")
+    assert code == 3, err
+
+
+@pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
+def test_the_end_of_a_fork_of_a_handler_is_no_signal_to_the_application(
+    script: Script, url: str, namespace: str, runner: str
+) -> None:
+    handler = """async def it():
+    import multiprocessing
+    asyncio.get_running_loop().add_signal_handler(15, print, "a signal")
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(5,), daemon=True)
+    child.start(); child.terminate(); child.join(3)
+    print(child.exitcode)
+    """
+    code, out, err = run(script, url, namespace, leave="pass", handler=handler, runner=runner)
+    assert (code, out.split()[0]) == (7, "-15"), err
+    assert "a signal" not in out

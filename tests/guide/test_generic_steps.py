@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 import pytest
 from pydantic import BaseModel
 
 from streammesh import Agent, Mesh, Run
-from streammesh.errors import ConfigError
+from streammesh.errors import ConfigError, RunFailed
 from streammesh.testing import working
 
 
@@ -56,6 +56,22 @@ async def test_live_and_in_a_replay(mesh: Mesh) -> None:
         await (await mesh.start(read)).result(10)
     assert seen
     assert all(one == [Invoice(total=total) for total in (1, 2, 3, 3)] for one in seen)
+
+
+async def test_a_subclass_that_would_lose_its_fields_is_refused(mesh: Mesh) -> None:
+    agent = Agent("clerk")
+
+    def load(kind: type[D]) -> D:
+        found: Any = Invoice(total=1)
+        return cast(D, found)
+
+    @agent.workflow("read")
+    async def read(run: Run) -> None:
+        await run.step(load, Document)
+
+    async with working(mesh, agent):
+        with pytest.raises(RunFailed, match="Invoice would arrive as Document"):
+            await (await mesh.start(read)).result(10)
 
 
 def test_a_parameter_of_any_model_is_refused() -> None:

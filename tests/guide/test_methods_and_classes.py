@@ -153,6 +153,10 @@ async def test_an_own_serializer_writes_a_result_and_refuses_an_argument(mesh: M
     def prices() -> list[German]:
         return [Decimal("12.50")]
 
+    @agent.capability("shown")
+    def shown() -> Annotated[Decimal, PlainSerializer(lambda amount: f"${amount}")]:
+        return Decimal("1.50")
+
     @agent.workflow("ask")
     async def ask(run: Run) -> German:
         return (await run.step(prices))[0] + (await run.call(prices))[0]
@@ -162,6 +166,7 @@ async def test_an_own_serializer_writes_a_result_and_refuses_an_argument(mesh: M
         with pytest.raises(InvalidPayload, match="a Decimal would arrive changed"):
             await mesh.call(pay, [Decimal("12.50")])
         assert await mesh.call("prices", timeout=10) == ["12,50"]
+        assert await mesh.call(shown) == Decimal("1.50")
         assert await mesh.call(prices) == [Decimal("12.50")]
         assert await (await mesh.start(ask)).result(10) == Decimal("25.00")
 

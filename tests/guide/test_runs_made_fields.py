@@ -87,6 +87,11 @@ class Parent:
         self.id = uuid4()
 
 
+@dataclass(frozen=True)
+class Guest:
+    id: UUID = field(default_factory=uuid4)
+
+
 class WithPrivate(Order):
     _id: UUID = PrivateAttr(default_factory=uuid4)
 
@@ -97,7 +102,7 @@ def read(kind: Any, given: Any, journal: list[dict[str, Any]]) -> Any:
     assert shape is not None
 
     async def workflow(run: Run) -> None:
-        found.append(with_defaults(run._execution, "it", shape.build, json.loads(json.dumps(given))))
+        found.append(with_defaults(run._execution, "input", shape.build, json.loads(json.dumps(given))))
         await run.signal("never")
 
     execution = execute(workflow, journal)
@@ -119,6 +124,7 @@ def read(kind: Any, given: Any, journal: list[dict[str, Any]]) -> Any:
         (WithText, {"text": "x" * (1024 * 1024 - 20)}),
         (Daily, {}),
         (Counting, {}),
+        (dict[str, set[Guest]], {"guests": [{}, {}]}),
         (list[Order | None], [None, {}, {}]),
         (Nested, {"lines": {"1": [{"token": "hush"}]}}),
     ],
@@ -154,7 +160,8 @@ def test_an_earlier_journal_has_the_whole_value() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "given", "name"), [(WithPrivate, {}, "WithPrivate._id"), (Parent, {"children": [{}]}, "Parent.id")]
+    ("kind", "given", "name"),
+    [(WithPrivate, {}, "WithPrivate._id"), (Parent, {"children": [{}]}, "Parent.id"), (set[Guest], [{}], "set")],
 )
 def test_the_log_names_what_cannot_be_kept(kind: Any, given: Any, name: str, caplog: pytest.LogCaptureFixture) -> None:
     read(kind, given, [START])
@@ -171,15 +178,16 @@ class Marked:
     id: UUID = field(default_factory=uuid4)
 
 
-@pytest.mark.parametrize(("before", "after"), [(Plain, Marked), (Marked, Plain)])
-def test_a_release_may_give_a_class_such_a_field_or_take_it(before: type, after: type) -> None:
-    signals: list[dict[str, Any]] = [{"what": "signal", "name": name, "payload": {}} for name in ("address", "paid")]
+@pytest.mark.parametrize("first", ["address", "input", "paid"])
+@pytest.mark.parametrize(("before", "after"), [(Plain, Marked), (Marked, Plain), (None, Marked)])
+def test_a_release_may_give_a_class_such_a_field_or_take_it(before: type, after: type, first: str) -> None:
+    signals: list[dict[str, Any]] = [{"what": "signal", "name": name, "payload": {}} for name in (first, "paid")]
     journal: list[dict[str, Any]] = [START, *signals]
     payments = []
     for kind in (before, after):
 
         async def workflow(run: Run, kind: type = kind) -> None:
-            await run.signal("address", as_type=kind)
+            await run.signal(first, as_type=kind)
             payments.append(await run.signal("paid", as_type=Marked))
             await run.signal("never")
 

@@ -416,9 +416,9 @@ async def test_tasks_of_a_process_have_one_loop_without_the_timers_of_earlier_on
 
 
 @pytest.mark.parametrize("leaves", ["a task", "a server"])
-async def test_a_loop_on_which_something_was_left_is_not_used_again(mesh: Mesh, leaves: str) -> None:
+async def test_a_process_on_whose_loop_something_was_left_is_not_used_again(mesh: Mesh, leaves: str) -> None:
     agent = Agent("here", slots=1)
     agent.capability("counts", isolation="process")(counts_loops)
     tasks = [await mesh.enqueue("counts", leaves=leaves) for _ in range(2)]
     await run_until_idle(mesh, agent)
-    assert (await tasks[1].result())[:2] == [2, 2]
+    assert (await tasks[1].result())[:2] == [1, 1]

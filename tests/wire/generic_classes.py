@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import date
-from typing import Generic, NamedTuple, TypedDict, TypeVar
+from typing import Generic, NamedTuple, NotRequired, TypedDict, TypeVar
 from uuid import UUID
 
 Item = TypeVar("Item")
@@ -43,3 +43,9 @@ class Row(TypedDict, Generic[Item]):
 
 class Dates(Row[date]):
     of: str
+
+
+class Dated(TypedDict):
+    """The modules of its subclasses do not know the names in its annotations."""
+
+    day: NotRequired[date]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from decimal import Decimal
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Any, NotRequired
 from uuid import UUID
 
 import pytest
 
 from streammesh.functions.value_builders import shape_of
+from tests.wire.generic_classes import Dated
 
 if TYPE_CHECKING:
     from fractions import Fraction
@@ -25,11 +26,12 @@ def test_beside_str_no_text_is_changed(kind: Any, kept: str, built: str) -> None
     assert (shape.build(kept), shape.build(built)) == (kept, kind(built))
 
 
-class Partly(TypedDict):
+class Partly(Dated):
     price: NotRequired[Fraction]
 
 
-def test_a_key_whose_type_is_not_found_may_still_be_left_out() -> None:
+def test_a_key_whose_type_is_not_found_changes_nothing_else() -> None:
     shape = shape_of(Partly)
     assert shape is not None
     assert shape.build({}) == {}
+    assert str(shape.build({"day": "20270101"})["day"]) == "2027-01-01"

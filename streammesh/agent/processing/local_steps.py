@@ -19,6 +19,7 @@ from streammesh.agent.processing.claim import RunClaim
 from streammesh.agent.processing.fatal_step_recorder import Witness
 from streammesh.errors import PayloadError
 from streammesh.functions.argument_copies import Tables, copied
+from streammesh.functions.generic_results import returned_by_call
 from streammesh.functions.give_way import give_way
 from streammesh.functions.guarded_call import Raised, call_function, on_loop
 from streammesh.functions.protected_tasks import listed, unlisted
@@ -342,10 +343,10 @@ class LocalSteps:
             work = partial(function, *args, **kwargs)
             self._queued[start.path] = start
             begins = partial(self._queued.pop, start.path, None)
-            return await self._threads.call(self._id, work, partial(_replayed, start.function), begins)
+            return await self._threads.call(self._id, work, partial(_replayed, start), begins)
 
         async def answer() -> Any:
-            return _replayed(start.function, await function(*args, **kwargs))
+            return _replayed(start, await function(*args, **kwargs))
 
         return await on_loop(answer)
 
@@ -364,9 +365,10 @@ def _stop(step: asyncio.Task[None]) -> None:
     listed(step)
 
 
-def _replayed(function: Callable[..., Any], result: Any) -> Any:
+def _replayed(start: StepStart, result: Any) -> Any:
     """The result as a replay reads it from the journal. Raises PayloadError, and what the user's objects raise."""
-    return codec.decode_own(written(function, result, "result of the step", strict=True))
+    shape = returned_by_call(start.function, start.args, start.kwargs)
+    return codec.decode_own(written(start.function, result, "result of the step", strict=True, shape=shape))
 
 
 def _unasked() -> BaseException:

@@ -16,19 +16,24 @@ class Scope:
     """The source of names for the commands and tasks of one task: its ``path``, the place in the tree of tasks where it
     was created ('' for the first), and how many commands of each name, and how many tasks, it has created so far."""
 
-    __slots__ = ("children", "given", "path")
+    __slots__ = ("children", "given", "last", "path")
 
     def __init__(self, path: str) -> None:
         self.path = path
         self.children = 0
         self.given: dict[str, int] = {}
+        #: The path of its last command, or the place of the last signal that it has read.
+        self.last = ""
 
-    def next_path(self, name: str) -> str:
-        """The path of its next command called ``name``."""
+    def next_path(self, name: str, kind: str = "") -> str:
+        """The path of its next command called ``name``; with a ``kind``, such as 'signal/', a place that no command
+        has."""
         name = name if name.isascii() and name.isidentifier() else _UNUSUAL.sub("-", name) or "command"
+        name = kind + name
         number = self.given.get(name, 0)
         self.given[name] = number + 1
-        return f"{self.path}:{name}.{number}" if self.path else f"{name}.{number}"
+        self.last = f"{self.path}:{name}.{number}" if self.path else f"{name}.{number}"
+        return self.last
 
 
 class RunTask(asyncio.Task[Any]):

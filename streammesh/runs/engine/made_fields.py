@@ -62,6 +62,9 @@ def _made(given: Any, built: Any, again: Any, place: Place) -> Iterator[tuple[Pl
         elif isinstance(given, list) and isinstance(built, ARRAYS) and isinstance(again, ARRAYS):
             for index, three in enumerate(zip(given, built, again, strict=False) if len(given) == len(built) else ()):
                 yield from _made(*three, (*place, index))
+        elif place and isinstance(built, set | frozenset) and makes_defaults(built):
+            # Nothing says which of its items came of which: it is kept whole.
+            yield place, built, again
         return
     if getattr(type(built), "__pydantic_root_model__", False):
         yield from _made(given, built.root, getattr(again, "root", None), place)

@@ -19,54 +19,55 @@ from streammesh.wire.printable import logger
 from streammesh.wire.pydantic_models import makes_defaults
 from streammesh.wire.text_checks import truncated
 
-__all__ = ["INPUT_DEFAULTS", "fitted", "with_defaults"]
+__all__ = ["INPUT", "INPUT_DEFAULTS", "fitted", "with_defaults"]
 
 T = TypeVar("T")
 
-#: The path of the record for the source "input".
-INPUT_DEFAULTS = "defaults-input.0"
+#: The place of a run's input, beside the paths of its commands; and the path of its record.
+INPUT = "input"
+INPUT_DEFAULTS = f"{INPUT}/defaults"
 
 _log = logger("streammesh.agent")
 
 
 def fitted(
-    execution: Execution,
-    source: str,
-    build: Callable[[Any], T],
-    value: Any,
-    refused: Callable[[Misfit], Exception] | None = None,
+    execution: Execution, build: Callable[[Any], T], value: Any, refused: Callable[[Misfit], Exception] | None = None
 ) -> T:
-    """The value as in `with_defaults`. Raises its PayloadError, or the error that ``refused`` makes of its Misfit,
-    where the value has never fitted; NonDeterminism where it did."""
-    path = execution.loop.scope.next_path(f"unfit-{source:.64}")
-    known = execution.known.get(path)
-    try:
-        if known is not None:
-            # Also where a release has widened the type: the run has gone on without the value.
-            raise (Misfit if refused else InvalidPayload)(known["payload"])
-        return with_defaults(execution, source, build, value)
-    except (Misfit, PayloadError) as misfit:
-        error = refused(misfit) if refused and isinstance(misfit, Misfit) else misfit
-        if execution.typed:
-            # Earlier journals count all values that did not fit.
-            path = earlier if (earlier := execution.path("unfit")) in execution.known else path
-            execution.check_past(path, str(error))
-            execution.command("patched", "unfit", {"payload": truncated(str(misfit))}, None, path)
-        raise error from None
+    """The value that the current task has just got, as in `with_defaults`. Raises InvalidPayload, or the error that
+    ``refused`` makes of its Misfit, where the value has never fitted; NonDeterminism where it did."""
+    place = execution.loop.scope.last
+    path = f"{place}/unfit"
+    if path in execution.known:
+        # Also where a release has widened the type: the run has gone on without the value.
+        said = execution.known[path]["payload"]
+    else:
+        try:
+            return with_defaults(execution, place, build, value)
+        except (Misfit, PayloadError) as misfit:
+            said = str(misfit)
+    if execution.typed and (earlier := execution.path("unfit")) in execution.known:
+        # Earlier journals count all values that did not fit.
+        path = earlier
+    elif execution.typed and path not in execution.known:
+        said = truncated(said)
+    error = refused(Misfit(said)) if refused else InvalidPayload(said)
+    if execution.typed:
+        execution.check_past(path, str(error))
+        execution.command("patched", "unfit", {"payload": said}, None, path)
+    raise error
 
 
 def with_defaults(
-    execution: Execution, source: str, build: Callable[[Any], T], value: Any, *, replaced: bool = False
+    execution: Execution, place: str, build: Callable[[Any], T], value: Any, *, replaced: bool = False
 ) -> T:
     """``build(value)``, the same in each replay: a field that its class fills, as by ``field(default_factory=uuid4)``,
     is written into the journal when it is first used. The log names one for which that is of no use.
 
-    ``source`` names the step, signal or input that gave the value. Its record is found by that, and not by the
-    order of all such records: a release may give one class such a field, and take it from another. Where a fork has
-    ``replaced`` the value, it gets those fields of the journal that it does not have.
+    Its record is found by the ``place`` of the value (`Scope.last`, or INPUT), and not by the order of all such
+    records: a release may give one class such a field, and take it from another. Where a fork has ``replaced`` the
+    value, it gets those fields of the journal that it does not have.
     """
-    built = build(value)
-    path = execution.loop.scope.next_path(f"defaults-{source:.64}")
+    built, path = build(value), f"{place}/defaults"
     if makes_defaults(built):
         # Earlier journals count all values that make defaults.
         path = earlier if (earlier := execution.path("defaults")) in execution.known else path
