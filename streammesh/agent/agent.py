@@ -371,7 +371,7 @@ class Agent:
         days: float = 0,
         hours: float = 0,
         minutes: float = 0,
-        seconds: float = 0,
+        seconds: float | timedelta = 0,
         name: str | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> Callable[[_Function], _Function]:

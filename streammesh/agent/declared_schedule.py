@@ -26,10 +26,11 @@ def check_terms(decorator: str, options: Mapping[str, Any]) -> None:
     timing(**options)
 
 
-def interval(days: float, hours: float, minutes: float, seconds: float) -> timedelta:
+def interval(days: float, hours: float, minutes: float, seconds: float | timedelta) -> timedelta:
     """That of ``@agent.every``. Raises ConfigError."""
     try:
-        return timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
+        span = seconds if isinstance(seconds, timedelta) else timedelta(seconds=seconds)
+        return timedelta(days=days, hours=hours, minutes=minutes) + span
     except (TypeError, ValueError, OverflowError) as error:
         raise ConfigError(f"@agent.every takes numbers, such as minutes=5: {error}") from None
 

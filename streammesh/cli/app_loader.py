@@ -36,7 +36,8 @@ def find_agent(app: str, *, verbose: bool = False) -> Agent:
         better = name.removesuffix(".py").strip("./").replace(os.sep, ".")
         raise Ended(f"--app takes a module, not a file: --app {better}{colon}{attribute}", 2)
     module = _import(name, verbose)
-    here = {word: value for word, value in vars(module).items() if isinstance(value, Agent)}
+    # Not by isinstance, which evaluates lazy objects, such as the settings of Django.
+    here = {word: value for word, value in vars(module).items() if issubclass(type(value), Agent)}
     if not attribute:
         attribute = next((word for word in ("agent", "app") if word in here), "")
         if not attribute and len(here) != 1:

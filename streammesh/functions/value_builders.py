@@ -364,7 +364,11 @@ class _Making:
             if what is dataclasses._FIELD_CLASSVAR:  # type: ignore[attr-defined]
                 continue
             given = variables_of(kind, args, partial(_has_field, field))
-            known[field.name] = self._field(kind, field.name, with_types(hints.get(field.name, Any), given))
+            hint = with_types(hints.get(field.name, Any), given)
+            known[field.name] = self._field(kind, field.name, hint)
+            if field.default is None and (shape := known[field.name]) is not None:
+                # note: str = None, as people write it.
+                known[field.name] = dataclasses.replace(shape, build=partial(_unless_null, shape.build))
             if not field.init:
                 later.add(field.name)
             elif field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
@@ -447,6 +451,10 @@ def _unless_changed(kind: Any, shape: Shape) -> Shape:
         return built
 
     return Shape(build) if kind in (UUID, Decimal, Path, PurePath) else shape
+
+
+def _unless_null(build: Build, value: Any) -> Any:
+    return None if value is None else build(value)
 
 
 def _exactly(kinds: tuple[type, ...], what: str, value: Any) -> Any:

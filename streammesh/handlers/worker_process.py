@@ -16,7 +16,6 @@ import json
 import logging
 import os
 import resource
-import runpy
 import select
 import signal
 import socket
@@ -27,11 +26,12 @@ import time
 from collections.abc import Awaitable, Mapping
 from functools import partial
 from importlib import import_module
-from types import FrameType, FunctionType, ModuleType
+from types import FrameType
 from typing import Any, BinaryIO
 
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.declaration_checks import forgotten
+from streammesh.functions.forced_exit import flush_files
 from streammesh.functions.guarded_call import end_a_fork, looked_at, own_decimals, single_error
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
@@ -45,6 +45,7 @@ from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.worker_context import Outlet, rebuilt
 from streammesh.handlers.worker_event_loop import allow_own_loop, is_loop_lost, run_on_loop
 from streammesh.handlers.worker_output import flush_output, write_lines
+from streammesh.handlers.worker_script import load_script
 from streammesh.handlers.yielded_parts import collect, collect_async
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, reason_text, traceback_text
@@ -125,7 +126,7 @@ def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handl
     module, _, name = where.partition(":")
     token = declaring.set(declared)
     try:
-        found: Any = _main(main or {}) if module in ("__main__", "__mp_main__") else import_module(module)
+        found: Any = load_script(main or {}) if module in ("__main__", "__mp_main__") else import_module(module)
         for handler in reversed(declared):
             if handler.capability == capability and _as_main(place(handler.function)) == _as_main(where):
                 return handler, True
@@ -143,29 +144,6 @@ def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handl
 
 def _as_main(where: str) -> str:
     return where.replace("__mp_main__:", "__main__:")
-
-
-def _main(main: Head) -> ModuleType:
-    """The agent's script as a module: it is executed, under the name that multiprocessing uses too."""
-    # The import of multiprocessing makes that name an alias of this process's main module: it has to happen before.
-    import multiprocessing  # noqa: F401
-
-    known = sys.modules.get("__mp_main__")
-    if known is not None and known.__name__ == "__mp_main__":
-        return known
-    if main.get("name"):
-        content = runpy.run_module(main["name"], run_name="__mp_main__", alter_sys=True)
-    else:
-        content = runpy.run_path(main["path"], run_name="__mp_main__")
-    module = ModuleType("__mp_main__")
-    vars(module).update(content)
-    for one in content.values():
-        # As in the agent. Else joblib sends only their names to its processes, which never load the script.
-        with contextlib.suppress(Exception):
-            if issubclass(type(one), (type, FunctionType)) and one.__module__ == "__mp_main__":
-                one.__module__ = "__main__"
-    sys.modules["__main__"] = sys.modules["__mp_main__"] = module
-    return module
 
 
 # -- running it
@@ -516,4 +494,5 @@ def main() -> None:
     if desk.held:
         # Without a wait for its threads: they would go on beside the tasks of others.
         flush_output()
+        flush_files()
         os._exit(0)

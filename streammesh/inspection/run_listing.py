@@ -22,6 +22,7 @@ from streammesh.store.lenient_replies import fields_of, list_of, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import GROUP, Keys
 from streammesh.wire.option_checks import sent_headers
+from streammesh.wire.text_checks import plain
 
 __all__ = ["FINAL", "STATES", "RunListing", "RunNumbers", "RunsListed", "offered_by", "stream_of"]
 
@@ -125,7 +126,8 @@ class RunListing:
         ``looked_at``: the most runs of each shard that are read. Raises InvalidPayload when ``since`` has no time zone.
         """
         sent = sent_headers(headers)
-        asked = (looked_at, check_limit(limit), NAMES, workflow or "", since_text(since), f" {' '.join(states)} ")
+        workflow = plain(workflow or "")
+        asked = (looked_at, check_limit(limit), NAMES, workflow, since_text(since), f" {' '.join(states)} ")
         shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
         replies = await asyncio.gather(
             *(self._store.view("run_list", one, *asked, len(sent), *sent, *FIELDS) for one in shards)

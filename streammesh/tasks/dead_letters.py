@@ -13,6 +13,7 @@ from streammesh.store.lenient_replies import entries_of, fields_of, list_of, num
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import new_id
+from streammesh.wire.text_checks import plain
 
 __all__ = [
     "DeadLetter",
@@ -69,7 +70,7 @@ class DeadLetters:
         """
         pattern = re.compile(error) if error else None
         for shard in range(self._keys.shards):
-            for name in [capability] if capability else await self._filled(shard):
+            for name in [plain(capability)] if capability else await self._filled(shard):
                 start = "-"
                 while True:
                     page = await self._store.look("XRANGE", self._keys.dead(name, shard), start, "+", "COUNT", 200)
@@ -107,7 +108,7 @@ class DeadLetters:
         total = 0
         unreadable: list[str] = []
         for shard in range(self._keys.shards):
-            names = {capability: math.inf} if capability else await self._filled(shard)
+            names = {plain(capability): math.inf} if capability else await self._filled(shard)
             keys = [self._keys.dead(name, shard) for name in names]
             lengths = await self._store.commands([("XLEN", key) for key in keys])
             total += sum(map(whole, lengths))

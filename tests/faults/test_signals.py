@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import subprocess
+import sys
 from collections.abc import Callable
 
 import pytest
@@ -104,3 +105,9 @@ sys.exit(agent.run(URL, namespace=SPACE))
             assert mesh.call("fork", timeout=PATIENCE) == 7
         assert program.poll() is None
         assert [one.state for one in mesh.agents()] == ["ready"]
+
+
+def test_no_import_makes_the_collector_call_python() -> None:
+    """Python drops what a signal handler raises in such a callback: a script would lose its Ctrl-C."""
+    program = "import gc, sys; from streammesh import *; sys.exit(len(gc.callbacks))"
+    assert subprocess.run([sys.executable, "-I", "-c", program], timeout=60).returncode == 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any, cast
 
 import pytest
@@ -119,3 +120,25 @@ async def test_a_failed_child_has_its_traceback(mesh: Mesh) -> None:
 
     async with working(mesh, agent):
         assert 'raise KeyError("lost")' in await (await mesh.start(parent)).result(10)
+
+
+class Name(str, Enum):  # noqa: UP042 (as users write it)
+    BAD = "bad"
+
+
+async def test_lists_take_a_name_of_an_enum(mesh: Mesh) -> None:
+    agent = Agent("named")
+
+    @agent.capability(Name.BAD)
+    async def bad() -> None:
+        raise KeyError
+
+    @agent.workflow(Name.BAD)
+    async def worse(run: Run) -> None:
+        await run.call(bad)
+
+    async with working(mesh, agent):
+        await mesh.results([await mesh.start(worse)], timeout=10, raising=False)
+    assert len(await mesh.runs(workflow=Name.BAD)) == 1
+    assert len([one async for one in mesh.dead.letters(Name.BAD)]) == 1
+    assert len((await mesh.dead.newest(5, Name.BAD))[0]) == 1

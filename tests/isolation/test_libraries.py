@@ -13,10 +13,13 @@ from tests.isolation.conftest import at_work
 from tests.support.eventually import eventually_sync
 
 SCRIPT = """
-import asyncio, atexit, concurrent.futures, ctypes, multiprocessing, subprocess, time
+import asyncio, atexit, concurrent.futures, ctypes, dataclasses, multiprocessing, subprocess, sys, time
 from streammesh import Agent
 agent = Agent("script", lease=2.0, grace=2.0)
 POOL = concurrent.futures.ProcessPoolExecutor(1)
+
+@dataclasses.dataclass
+class Row: n: int
 
 def square(n): return n * n
 
@@ -53,7 +56,9 @@ def queue():
     unread.put("x" * 1_000_000)
 
 @agent.capability("home", isolation=ISOLATION)
-def home(): return square.__module__
+def home():
+    sys.modules[__name__].SET = 1
+    return SET and {square.__module__, Row.__module__, Row.__eq__.__module__}
 
 @agent.capability("goodbyes", isolation=ISOLATION, timeout=1)
 def goodbyes():
@@ -78,7 +83,7 @@ def test_they_work_as_in_the_agent(url: str, tmp_path: Path, isolation: str, mon
         agent.mesh.call("child", timeout=30)
         agent.mesh.call("queue", timeout=30)
         # By this name cloudpickle, and so joblib, knows that it has to send the code of the function.
-        assert agent.mesh.call("home", timeout=30) == "__main__"
+        assert agent.mesh.call("home", timeout=30) == ["__main__"]
         # The end of a process is not the time of its task.
         agent.mesh.call("goodbyes", timeout=30)
         for name in ("awaits", "runs") if sys.version_info < (3, 14) else ():

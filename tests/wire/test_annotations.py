@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NotRequired
@@ -35,3 +36,14 @@ def test_a_key_whose_type_is_not_found_changes_nothing_else() -> None:
     assert shape is not None
     assert shape.build({}) == {}
     assert str(shape.build({"day": "20270101"})["day"]) == "2027-01-01"
+
+
+@dataclass
+class Note:
+    text: str = None  # type: ignore[assignment]
+
+
+def test_a_field_whose_default_is_none_takes_null() -> None:
+    shape = shape_of(Note)
+    assert shape is not None
+    assert shape.build({"text": None}) == Note()

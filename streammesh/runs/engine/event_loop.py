@@ -16,7 +16,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, MutableMapping
-from functools import partial
+from functools import cache, partial
 from types import CoroutineType
 from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
@@ -90,6 +90,7 @@ class RunLoop(asyncio.AbstractEventLoop):
         timers: Timers,
         tell: Callable[[dict[str, Any]], None],
     ) -> None:
+        _watch_the_collector()
         self.run = run
         self.now = 0.0
         #: Whether an earlier execution has run the same lines.
@@ -540,8 +541,14 @@ def _collecting(phase: str, info: object) -> None:
         _aside.clear()
 
 
+@cache
+def _watch_the_collector() -> None:
+    """Only in a process that executes workflows: Python drops what a signal handler raises inside such a callback, so a
+    script would lose its Ctrl-C."""
+    # Twice: an interrupt that was sent while the collector was at work arrives in the first call, and ends there.
+    gc.callbacks += [_collecting, _collecting]
+
+
 WHOLE.update(one.__code__ for one in (_collecting, _swap_task, RunLoop.within))
-# Twice: an interrupt that was sent while the collector was at work arrives in the first call, and ends there.
-gc.callbacks += [_collecting, _collecting]
 
 forbid(RunLoop, inside=RunLoop.within.__code__)
