@@ -149,7 +149,7 @@ class Agent:
                 limits=limits,
                 fair=fair,
                 gives=[one.gives for one in self.lifespans if one.gives is not None],
-            )
+            ).declared_by(self.name)
             return declare(function, Declaration("capability", name, version, function, handler.takes, makes=result))
 
         return declared

@@ -433,7 +433,7 @@ class Mesh(Services):
         Options (bidders, window, confirm, score, min_score, fallback, id, deadline) and errors as in `Auctions.open`.
         """
         known = {name: options.pop(name) for name in self.auctions.options if name in options}
-        fields = declared.checked_payload("capability", capability, codec.either(payload, options))
+        fields = declared.auctioned_payload(capability, payload, options, known)
         return await self.auctions.open(check_name(capability, "capability"), fields, **known)
 
     # -- messages

@@ -37,6 +37,9 @@ def resolved(annotation: Any, function: Any) -> Any:
         return _looked_up(text, scope, None)
     except Exception:
         here = _locals_around(getattr(function, "__qualname__", ""), scope)
+        if isinstance(function, type):
+            # The classes that are nested in it.
+            here = {**(here or {}), **{name: one for name, one in vars(function).items() if isinstance(one, type)}}
         if here is None:
             raise
         return _looked_up(text, scope, here)

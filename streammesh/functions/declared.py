@@ -38,6 +38,7 @@ __all__ = [
     "Given",
     "Options",
     "RemoteFunction",
+    "auctioned_payload",
     "checked_payload",
     "declare",
     "given",
@@ -249,6 +250,21 @@ def checked_payload(kind: str, callee: Any, payload: Mapping[str, Any] | None) -
     fields = codec.fields_of(payload) if payload is not None else {}
     check_name(callee, kind)
     return fields if isinstance(callee, str) else _declared(kind, callee).payload((), dict(fields))
+
+
+def auctioned_payload(
+    callee: Any, payload: Mapping[str, Any] | None, fields: Mapping[str, Any], options: Iterable[str]
+) -> dict[str, Any]:
+    """As `checked_payload`, for an auction, whose ``options`` stand among the keywords. Raises ConfigError where one of
+    them may be meant for the declared function."""
+    if payload is None and callable(callee):
+        one = _declared("capability", callee)
+        for name in sorted(one.takes.allowed.intersection(options)):
+            raise ConfigError(
+                f"{name}= is an option of an auction, and {one.name} has a parameter of that name; give the payload as "
+                f"a dict, as in auction(…, {{{name!r}: …}})"
+            )
+    return checked_payload("capability", callee, codec.either(payload, fields))
 
 
 def given(kind: str, callee: Any, args: tuple[Any, ...], fields: dict[str, Any], *verbs: Callable[..., Any]) -> Given:

@@ -6,16 +6,28 @@ import inspect
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from pathlib import PurePath
 from typing import Any
+from uuid import UUID
 
 from streammesh.functions.guarded_call import looked_at
+from streammesh.functions.value_builders import shape_of
 from streammesh.handlers.retry_delay import FromAnotherProcess
 from streammesh.wire import codec
+from streammesh.wire.error_text import error_text
+from streammesh.wire.text_checks import utf8_safe
 
 __all__ = ["InItsProcess", "parts_of", "rebuilt"]
 
 #: The most bytes of JSON that are sent for an error's attributes.
 LONGEST_ATTRIBUTES = 64 * 1024
+#: So many causes of an error are sent along.
+CAUSES = 3
+#: The types of attributes that are built again.
+_BUILT = (Enum, Decimal, date, time, timedelta, UUID, PurePath, tuple, set, frozenset)
 _ENDS = (StopIteration, StopAsyncIteration)
 
 
@@ -23,10 +35,13 @@ class InItsProcess(Exception):
     """The traceback of an error in another process, as its cause."""
 
 
-def parts_of(error: BaseException) -> dict[str, Any]:
-    """The classes of an error, its attributes, and those that Python keeps for its own classes, such as ``errno``."""
+def parts_of(error: BaseException, causes: int = CAUSES) -> dict[str, Any]:
+    """The classes of an error, its attributes, and those that Python keeps for its own classes, such as ``errno``; the
+    same of so many ``causes``."""
     try:
+        cause = error.__cause__ if causes else None
         return {
+            "cause": None if cause is None else _described(cause, causes - 1),
             "kinds": [[str(kind.__module__), kind.__qualname__] for kind in type(error).__mro__[:-1]],
             "attributes": _packed((name, value) for name, value in vars(error).items() if name[:2] != "__"),
             "members": _packed(_members_of(error)),
@@ -35,6 +50,10 @@ def parts_of(error: BaseException) -> dict[str, Any]:
     except Exception:
         # A class whose attributes cannot even be read.
         return {"kinds": [["builtins", "Exception"]], "attributes": {}, "members": {}, "args": []}
+
+
+def _described(cause: BaseException, causes: int) -> dict[str, Any]:
+    return {"name": utf8_safe(type(cause).__name__), "said": error_text(cause), **parts_of(cause, causes)}
 
 
 def _members_of(error: BaseException) -> Iterator[tuple[str, Any]]:
@@ -46,11 +65,14 @@ def _members_of(error: BaseException) -> Iterator[tuple[str, Any]]:
 
 
 def _packed(values: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
-    """Each value as [JSON], or ['', text] for bytes; [] where it does not travel, or is too much."""
+    """Each value as [JSON], as [JSON, module, class] where that can be built again, or ['', text] for bytes; [] where
+    it does not travel, or is too much."""
     found: dict[Any, Any] = {}
     left = LONGEST_ATTRIBUTES
     for name, value in values:
         raw = ["", value.decode("latin-1")] if type(value) is bytes else [value]
+        if issubclass(type(value), _BUILT):
+            raw += (type(value).__module__, type(value).__qualname__)
         try:
             text = codec.encode(raw, limit=left)
         except Exception:
@@ -64,21 +86,30 @@ def _packed(values: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
 def _unpacked(said: list[Any]) -> Any:
     if len(said) == 2:
         return said[1].encode("latin-1")
+    if len(said) == 3:
+        with suppress(Exception):
+            if issubclass(kind := _loaded(*said[1:]), _BUILT) and (shape := shape_of(kind)) is not None:
+                return shape.build(said[0])
     return said[0] if said else None
+
+
+def _loaded(module: str, path: str) -> Any:
+    """The object of that name in a module that is loaded; else None."""
+    found: Any = sys.modules.get("__main__" if module == "__mp_main__" else module)
+    for part in path.split("."):
+        found = getattr(found, part, None)
+    return found
 
 
 def rebuilt(head: Mapping[str, Any]) -> BaseException:
     """An error of another process: of the same name, text and kind, as far as its classes are loaded here.
 
-    Nothing is imported, and no constructor is called: attributes are copied where they are JSON or bytes, and are None
-    else.
+    Nothing is imported, and no constructor of an error is called: attributes are copied where they are JSON, bytes or
+    of a simple type, and are None else.
     """
     kinds: list[type] = []
     for module, path in head["kinds"]:
-        kind: Any = sys.modules.get("__main__" if module == "__mp_main__" else module)
-        for part in path.split("."):
-            kind = getattr(kind, part, None)
-        _add(kinds, kind)
+        _add(kinds, _loaded(module, path))
     error = _made(head, kinds)
     while kinds and looked_at(error) is not error:
         # A class that cannot be without what its constructor makes: its bases may.
@@ -117,5 +148,8 @@ def _made(head: Mapping[str, Any], kinds: list[type]) -> BaseException:
     wait = head.get("wait", "failed")
     wait = wait if wait in ("failed", "attempts") else float(wait)
     vars(error).update(streammesh_judged="wait" in head, streammesh_wait=wait)
-    error.__cause__ = InItsProcess(f"\n{head['detail']}")
+    if head.get("cause"):
+        error.__cause__ = rebuilt({**head["cause"], "detail": head["detail"]})
+    else:
+        error.__cause__ = InItsProcess(f"\n{head['detail']}")
     return error

@@ -7,7 +7,7 @@ import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from importlib.util import find_spec
 from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypedDict, TypeVar, overload
@@ -131,6 +131,8 @@ class Handler:
     fair: bool = False
     #: Slots of its own, for a batch; 0 where its tasks run in those of the agent.
     slots: int = 0
+    #: The name of the agent that has declared it: a module may have several, each with this capability.
+    agent: str = ""
 
     @staticmethod
     def make(
@@ -173,7 +175,7 @@ class Handler:
         _fits_apart(where, isolation, takes, yields=yields)
         if result is not None:
             _makes_result(where, result, yields=yields)
-        handler = Handler(
+        return Handler(
             capability,
             function,
             isolation,
@@ -189,8 +191,11 @@ class Handler:
             tuple(option_checks.several(limits, f"{where}: limits")),
             option_checks.switch(fair, f"{where}: fair"),
         )
-        loading = declaring.get()
-        if loading is not None:
+
+    def declared_by(self, agent: str) -> Handler:
+        """The same as one of ``agent``; a process that only loads the module finds it in `declaring`."""
+        handler = replace(self, agent=agent)
+        if (loading := declaring.get()) is not None:
             loading.append(handler)
         return handler
 

@@ -113,7 +113,8 @@ def receive(stream: BinaryIO) -> tuple[dict[str, Any], bytes] | None:
 def wanted(handler: Handler) -> dict[str, Any]:
     """The words by which another process finds a handler."""
     where, shadowed = place(handler.function), is_shadowed(handler.function)
-    return {"capability": handler.capability, "where": where, "shadowed": shadowed, "memory": handler.memory}
+    said = {"capability": handler.capability, "where": where, "shadowed": shadowed, "memory": handler.memory}
+    return said | {"of": handler.agent}
 
 
 def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handler, bool]:
@@ -127,7 +128,8 @@ def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handl
     token = declaring.set(declared)
     try:
         found: Any = load_script(main or {}) if module in ("__main__", "__mp_main__") else import_module(module)
-        for handler in reversed(declared):
+        # Those of its own agent first. Its name may be another one here, as where it has the id of its process.
+        for handler in sorted(declared[::-1], key=lambda one: one.agent != order.get("of")):
             if handler.capability == capability and _as_main(place(handler.function)) == _as_main(where):
                 return handler, True
         # An agent from before an upgrade of the package does not say it.

@@ -21,11 +21,11 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
-from streammesh.auctions.bid import LONGEST_ID, terms_of
+from streammesh.auctions.bid import LONGEST_ID, OPTIONS, terms_of
 from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, StepFailed
 from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.declaration_checks import check_options, check_uncalled
-from streammesh.functions.declared import Callee, checked_payload, given, given_many
+from streammesh.functions.declared import Callee, auctioned_payload, given, given_many
 from streammesh.functions.generic_results import returned_by_call
 from streammesh.functions.signature import Arguments
 from streammesh.functions.value_errors import Misfit, Unbuildable
@@ -239,7 +239,7 @@ class Run:
                 "score= is a function: in a workflow give weights, such as {'eta': 1}; any agent must be able to decide"
             )
         callee, capability = capability, check_name(capability, "capability")
-        body = checked_payload("capability", callee, codec.either(payload, fields))
+        body = auctioned_payload(callee, payload, fields, {*OPTIONS} - {"id"})
         terms = terms_of(
             capability,
             body,

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import fields
 from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
+from streammesh.messaging.message import Message as AsyncMessage
 from streammesh.runs.handle import RunHandle as AsyncRunHandle
 from streammesh.runs.record import RunRecord
 from streammesh.sync.portal import Portal
@@ -18,14 +20,13 @@ from streammesh.tasks.record import TaskRecord
 if TYPE_CHECKING:
     from streammesh.auctions.auctions import Auction as AsyncAuction
     from streammesh.auctions.record import AuctionRecord
-    from streammesh.messaging.message import Message
     from streammesh.messaging.topics import Subscription as AsyncSubscription
     from streammesh.runs.inbox import Question
     from streammesh.scheduling.record import ScheduleRecord
     from streammesh.scheduling.schedules import Schedule as AsyncSchedule
     from streammesh.tasks.dead_letters import DeadLetter
 
-__all__ = ["Auction", "DeadLetters", "Inbox", "RunHandle", "Schedule", "Subscription", "Task"]
+__all__ = ["Auction", "DeadLetters", "Inbox", "Message", "RunHandle", "Schedule", "Subscription", "Task"]
 
 R = TypeVar("R")
 
@@ -317,6 +318,17 @@ class Inbox:
         return self._portal.ask(lambda m: m.inbox.answer(id, answer, by=by, note=note, via=via))
 
 
+class Message(AsyncMessage):
+    """A message of a `Subscription`: as `streammesh.Message`, and `done` waits."""
+
+    __slots__ = ()
+
+    def done(self, failed: str = "") -> None:  # type: ignore[override]
+        """Acknowledge a message of a group now; with ``failed``, the reason, it becomes a dead letter."""
+        assert self.settle is not None
+        self.settle(failed)
+
+
 class Subscription:
     """Messages of one topic, as `streammesh.messaging.topics.Subscription`: a context manager, and an iterator while it
     is entered.
@@ -339,14 +351,15 @@ class Subscription:
         return self
 
     def __next__(self) -> Message:
-        async def one() -> Message | None:
+        async def one() -> AsyncMessage | None:
             # A StopAsyncIteration cannot pass a future.
             return await anext(self._subscription, None)
 
         message = self._portal.wait(one)
         if message is None:
             raise StopIteration
-        return message
+        same = {one.name: getattr(message, one.name) for one in fields(message)}
+        return Message(**same | {"settle": partial(self._portal.wait, message.done)})
 
     def stop(self) -> None:
         """End the iteration after the message that is being handled; from any thread."""

@@ -271,10 +271,12 @@ class Portal:
 
     def each(self, make: Callable[[Mesh], AsyncIterator[_Result]]) -> Iterator[_Result]:
         """The items of an async iterator of the client; each call waits for one."""
-        self.opened()
+        loop = self.opened()
         stream = make(self._mesh)
 
         async def step() -> tuple[_Result, ...]:
+            if loop.process != os.getpid():
+                raise ConfigError("this iteration was begun before a fork, by the parent; begin another one here")
             async for item in stream:
                 return (item,)
             return ()
@@ -284,7 +286,7 @@ class Portal:
                 yield got[0]
         finally:
             close: Callable[[], Awaitable[None]] | None = getattr(stream, "aclose", None)
-            if close is not None and self._loop is not None and not _over(self._loop):
+            if close is not None and self._here() is loop and not _over(loop):
                 self.wait(close)
 
     def ask(self, work: Callable[[Mesh], Awaitable[_Result]]) -> _Result:

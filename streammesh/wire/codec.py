@@ -152,9 +152,7 @@ def _written(value: Any) -> Any:
         return _sets_ordered(written, _as_python(value, way)) if _may_hold_sets(kind) else written
     names = _fields_of(kind)
     if names is not None:
-        if _runs_own_code(kind):
-            _check_stays(value)
-        return {name: getattr(value, name) for name in names}
+        return _of_dataclass(value, names)
     match value:
         case datetime() | time() if value.fold and value.utcoffset() is None:
             raise TypeError(
@@ -196,6 +194,18 @@ def _written(value: Any) -> Any:
     if hasattr(kind, "__await__"):
         raise TypeError("it was not awaited")
     raise TypeError("use str, int, float, bool, None, list, dict, or a dataclass of such")
+
+
+def _of_dataclass(value: Any, names: tuple[str, ...]) -> dict[str, Any]:
+    kind: Any = type(value)
+    if _runs_own_code(kind):
+        _check_stays(value)
+    try:
+        return {name: getattr(value, name) for name in names}
+    except AttributeError:
+        # A field with init=False that nobody has set: the class on the other side may do that.
+        fields = dataclasses.fields(value)
+        return {one.name: getattr(value, one.name) for one in fields if one.init or hasattr(value, one.name)}
 
 
 def _as_its_base(value: Any) -> Any:

@@ -106,12 +106,12 @@ def test_lines_are_a_task_each(cli: Cli, tmp_path: Path) -> None:
     assert "0 enqueued, 2500 known already" in again.err
 
 
-def test_a_bad_line_stops_there_and_says_where(cli: Cli) -> None:
+def test_a_bad_line_fails_alone_and_says_where(cli: Cli) -> None:
     outcome = cli("enqueue", "greet", "--lines", stdin='{"n": 1}\n\n{"n": 2}\n[3]\n{"n": 4}\n')
-    assert (outcome.code, len(outcome.lines)) == (2, 2)
+    assert (outcome.code, len(outcome.lines)) == (2, 3)
     assert "line 4: the payload is a JSON array" in outcome.err
-    assert "what came before it is enqueued, the rest is not" in outcome.err
-    assert len(cli.ok("task", "ls", "-q").lines) == 2
+    assert "not enqueued: line 4; all others are" in outcome.err
+    assert len(cli.ok("task", "ls", "-q").lines) == 3
 
 
 def test_a_line_with_a_known_id_and_another_payload_is_exit_6(cli: Cli) -> None:

@@ -56,6 +56,25 @@ async def test_schedules_auctions_and_forks_refuse_what_enqueue_refuses(mesh: Me
                 await call
 
 
+async def test_an_auction_refuses_an_option_that_may_be_meant_for_its_function(mesh: Mesh) -> None:
+    agent = Agent("bank")
+
+    @agent.capability("average")
+    async def average(window: int = 1) -> int:
+        return window
+
+    @agent.workflow("ask")
+    async def ask(run: Run) -> None:
+        await run.auction(average, window=3)
+
+    async with working(mesh, agent):
+        with pytest.raises(ConfigError, match="window= is an option of an auction"):
+            await mesh.auction(average, window=3)
+        with pytest.raises(RunFailed, match="window= is an option of an auction"):
+            await (await mesh.start(ask)).result(10)
+        assert await (await mesh.auction(average, {"window": 3}, window=1)).result(10) == 3
+
+
 async def test_a_batch_refuses_a_payload_of_another_class(mesh: Mesh) -> None:
     @Agent("bank").batch("charge")
     async def charge(charges: list[Charge]) -> None: ...

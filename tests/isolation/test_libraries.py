@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from contextlib import suppress
+from datetime import date
+from decimal import Decimal
+from http import HTTPStatus
 from pathlib import Path
 
 import pytest
 
 from streammesh.errors import TaskDead
+from streammesh.handlers.process_pool import unpacked
+from streammesh.handlers.worker_process import error_head
 from tests.isolation.conftest import at_work
 from tests.support.eventually import eventually_sync
 
@@ -123,3 +129,33 @@ def test_a_program_with_its_own_environment_and_session_ends(
             agent.process.terminate()
         program = Path("/proc", (tmp_path / "pid").read_text().strip(), "cmdline")
         eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=20)
+
+
+REGIONS = """
+from streammesh import Agent
+agents = {region: Agent(region, lease=2.0) for region in ("eu", "us")}
+for region, agent in agents.items():
+    @agent.capability("export", isolation="process")
+    def export(bucket=region): return bucket
+
+if __name__ == "__main__":
+    agents["eu"].run()
+"""
+
+
+def test_a_worker_takes_the_handler_of_its_own_agent(url: str, tmp_path: Path) -> None:
+    (tmp_path / "library.py").write_text(REGIONS)
+    with at_work(url, tmp_path, "library.py") as agent:
+        assert agent.mesh.call("export", timeout=30) == "eu"
+
+
+def test_the_copy_of_an_error_has_its_cause_and_the_types_of_simple_attributes() -> None:
+    error = RuntimeError("declined")
+    error.__cause__ = ConnectionResetError(104, "by the peer")
+    given = {"status": HTTPStatus.GONE, "amount": Decimal("1.5"), "day": date(2027, 1, 1), "pair": (1, 2)}
+    vars(error).update(given)
+    with pytest.raises(RuntimeError) as raised:
+        unpacked(json.loads(json.dumps(error_head(error))), b"")
+    assert [repr(getattr(raised.value, name)) for name in given] == [*map(repr, given.values())]
+    assert isinstance(raised.value.__cause__, ConnectionResetError)
+    assert raised.value.__cause__.errno == 104

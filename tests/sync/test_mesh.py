@@ -462,6 +462,13 @@ def test_a_reader_whose_mesh_is_closed_does_not_blame_the_server(
     assert [one for one in caplog.records if one.levelname == "WARNING"] == []
 
 
+def test_a_message_that_has_failed_is_a_dead_letter(url: str, namespace: str) -> None:
+    with sync.Mesh.connect(url, namespace=namespace) as mesh, mesh.subscribe("orders", group="packers") as messages:
+        mesh.publish("orders", 17)
+        next(messages).done(failed="a bad order")
+        assert mesh.wait(lambda own: own.dead.counts()) == {"inbox": 1}
+
+
 def test_handles_of_another_mesh_and_copies_say_what_to_do() -> None:
     with sync.Mesh.connect("memory://both") as keeper, sync.Mesh.connect("memory://both") as other:
         task = keeper.enqueue("x")

@@ -7,7 +7,9 @@ import enum
 import importlib.util
 import subprocess
 import sys
+from dataclasses import dataclass, field
 from datetime import timedelta
+from decimal import Decimal
 from pathlib import Path
 from types import ModuleType
 from typing import Generic, TypeVar
@@ -69,6 +71,29 @@ class Page(pydantic.BaseModel, Generic[T]):
     items: list[T]
     status: Status
     took: timedelta
+
+
+@dataclass
+class Basket:
+    ids: pydantic.RootModel[list[int]]
+    price: Decimal = Decimal("1.5")
+    total: Decimal = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.total = self.price * len(self.ids.root)
+
+
+async def test_a_stub_gives_root_models_and_leaves_computed_fields_to_the_agent(mesh: Mesh, tmp_path: Path) -> None:
+    baskets = Agent("baskets")
+
+    @baskets.capability("total")
+    async def total(basket: Basket) -> Decimal:
+        return basket.total
+
+    offered = Offered("capability", "total", function=total, takes=baskets.handlers["total"].takes)
+    stubs = _module(module_text("baskets", [offered]), tmp_path / "baskets.py")
+    async with working(mesh, baskets):
+        assert await mesh.call(stubs.total, stubs.Basket([1, 2])) == 3
 
 
 async def test_stubs_keep_the_kinds_of_enums_and_read_generic_models(mesh: Mesh, tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from decimal import Decimal
+from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NotRequired
 from uuid import UUID
@@ -36,6 +37,21 @@ def test_a_key_whose_type_is_not_found_changes_nothing_else() -> None:
     assert shape is not None
     assert shape.build({}) == {}
     assert str(shape.build({"day": "20270101"})["day"]) == "2027-01-01"
+
+
+@dataclass
+class Outer:
+    class Kind(Enum):
+        A = "a"
+
+    kind: Kind
+    price: Fraction
+
+
+def test_a_nested_class_is_found_beside_a_name_that_is_not() -> None:
+    shape = shape_of(Outer)
+    assert shape is not None
+    assert shape.build({"kind": "a", "price": 1}).kind is Outer.Kind.A
 
 
 @dataclass

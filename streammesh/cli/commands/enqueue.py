@@ -30,6 +30,8 @@ __all__ = [
 
 #: Lines that go into one call.
 CHUNK = 1000
+#: So many bad lines are named.
+NAMED = 20
 
 
 def _options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -153,18 +155,16 @@ async def _many(mesh: Mesh, out: Output, source: str, id_from: str | None, optio
 
     capability = options.pop("capability")
     known = conflicts = total = 0
-    flaw: Ended | None = None
+    bad: list[int] = []
+
+    def refuse(number: int, why: str) -> None:
+        bad.append(number)
+        if len(bad) <= NAMED:
+            out.warn(f"line {number}: {why}")
+
     with _opened(source) as file, _progress(file, out) as advance:
-        parsed = _payloads(file, id_from)
-        while flaw is None:
-            chunk: list[tuple[int, str | None, dict[str, Any]]] = []
-            try:
-                for line in islice(parsed, CHUNK):
-                    chunk.append(line)
-            except Ended as found:
-                flaw = found
-            if not chunk:
-                break
+        parsed = _payloads(file, id_from, refuse)
+        while chunk := list(islice(parsed, CHUNK)):
             ids = [str(id) for _, id, _ in chunk] if id_from else None
             verdicts = await mesh.enqueue_many(capability, [payload for _, _, payload in chunk], ids=ids, **options)
             for (number, _, _), verdict in zip(chunk, verdicts, strict=True):
@@ -180,8 +180,9 @@ async def _many(mesh: Mesh, out: Output, source: str, id_from: str | None, optio
             total += len(chunk)
             advance(len(chunk))
     out.note(f"{total - known - conflicts} enqueued" + (f", {known} known already" if known else ""))
-    if flaw is not None:
-        raise flaw
+    if bad:
+        some = ", ".join(map(str, bad[:NAMED])) + (f" and {len(bad) - NAMED} more" if len(bad) > NAMED else "")
+        raise Ended(f"not enqueued: line {some}; all others are, so give only these once more", 2)
     if conflicts:
         raise Refused(f"{conflicts} ids are known with another payload; nothing was changed for them")
     if total:
@@ -198,8 +199,10 @@ def _opened(source: str) -> Any:
         raise click.UsageError(f"{source.removeprefix('@')} cannot be read: {error.strerror}") from None
 
 
-def _payloads(file: IO[str], id_from: str | None) -> Iterator[tuple[int, str | None, dict[str, Any]]]:
-    """(number, id, payload) of each line; raises Ended at the first line that is no payload."""
+def _payloads(
+    file: IO[str], id_from: str | None, refuse: Callable[[int, str], None]
+) -> Iterator[tuple[int, str | None, dict[str, Any]]]:
+    """(number, id, payload) of each line; ``refuse`` gets the number of each that is no payload, and why."""
     from streammesh.errors import MeshError
     from streammesh.wire import codec
     from streammesh.wire.names import check_id
@@ -218,8 +221,9 @@ def _payloads(file: IO[str], id_from: str | None) -> Iterator[tuple[int, str | N
                     str(id) if isinstance(id, int) and not isinstance(id, bool) else id, f"field {id_from!r} as an id"
                 )
         except MeshError as error:
-            raise Ended(f"line {number}: {error}; what came before it is enqueued, the rest is not", 2) from None
-        yield number, id, payload
+            refuse(number, str(error))
+        else:
+            yield number, id, payload
 
 
 def _progress(file: IO[str], out: Output) -> Any:

@@ -203,7 +203,11 @@ class _Types:
         if isinstance(value, Enum):
             name = self.text(type(value))
             return f"{name}.{value.name}" if name != "Any" and value.name in type(value).__members__ else ""
-        return _literal(value)
+        if type(value) is tuple and all(parts := [self.default(one) for one in value]):
+            return f"({', '.join(parts)}{',' * (len(parts) == 1)})"
+        if type(value) in (datetime.date, datetime.timedelta):
+            return repr(value)
+        return f"decimal.{value!r}" if type(value) is decimal.Decimal else _literal(value)
 
     def text(self, annotation: Any) -> str:
         origin, args = typing.get_origin(annotation), typing.get_args(annotation)
@@ -226,9 +230,19 @@ class _Types:
         if not isinstance(annotation, type) and not is_typed_dict(annotation):
             # A generic class of the user; a generator gives what its handler makes of the parts.
             return OBJECT if dataclasses.is_dataclass(origin) else "Any"
+        if getattr(annotation, "__pydantic_root_model__", False):
+            return self._root(annotation)
         if annotation in _PLAIN:
             return str(annotation.__name__)
         return _SCALARS.get(annotation) or self._class(annotation)
+
+    def _root(self, kind: Any) -> str:
+        """JSON has only the root of a RootModel."""
+        if kind not in self._names:
+            # It may hold itself.
+            self._names[kind] = "Any"
+            self._names[kind] = self.text(kind.model_fields["root"].annotation)
+        return self._names[kind]
 
     def _class(self, kind: Any) -> str:
         if kind in self._names:
