@@ -20,6 +20,7 @@ import time
 import traceback
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import thread as pool_thread
 from contextlib import suppress
 from types import FrameType
 from typing import Any, Protocol
@@ -325,7 +326,7 @@ def _left_behind(before: Collection[Joinable]) -> frozenset[Joinable]:
     left, until = set[Joinable](), time.monotonic() + MOMENT
     # Several looks: a thread may begin another one meanwhile.
     for _ in range(3):
-        found = at_work().difference(before, left)
+        found = at_work().difference(before, left, _idle())
         left |= found
         for one in found:
             if isinstance(one, threading.Thread):
@@ -334,6 +335,13 @@ def _left_behind(before: Collection[Joinable]) -> frozenset[Joinable]:
         for one in found:
             one.join(max(0.0, until - time.monotonic()))
     return frozenset(one for one in left if one.is_alive())
+
+
+def _idle() -> set[Joinable]:
+    """The threads of pools that wait for work: they end with the program, and until then it may give them its own."""
+    frames = sys._current_frames()
+    waiting = {ident for ident, frame in frames.items() if frame.f_code is pool_thread._worker.__code__}
+    return {one for one in threading.enumerate() if one.ident in waiting}
 
 
 def _followed(code: int) -> Callable[[], int]:

@@ -129,7 +129,8 @@ def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handl
     try:
         found: Any = load_script(main or {}) if module in ("__main__", "__mp_main__") else import_module(module)
         # Those of its own agent first. Its name may be another one here, as where it has the id of its process.
-        for handler in sorted(declared[::-1], key=lambda one: one.agent != order.get("of")):
+        own = [one for one in declared if one.agent == order.get("of")]
+        for handler in reversed([*declared, *own]):
             if handler.capability == capability and _as_main(place(handler.function)) == _as_main(where):
                 return handler, True
         # An agent from before an upgrade of the package does not say it.

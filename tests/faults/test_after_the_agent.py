@@ -20,10 +20,14 @@ def own():
     time.sleep(0.8)
     print("finished", flush=True)
 
+pool = concurrent.futures.ThreadPoolExecutor(1)
+
 def tick(): threading.Timer(0.02, tick).start()
 
 @agent.capability("leave")
-def leave(): {leaves}
+def leave():
+    pool.submit(int).result()
+    {leaves}
 
 {before}
 agent.run({url!r}, namespace={namespace!r}, burst=True)
@@ -34,6 +38,7 @@ ENDS = {
     "a thread before": ("threading.Thread(target=own).start()", "", 0),
     "a child before": ("multiprocessing.get_context('fork').Process(target=own).start()", "", 0),
     "a thread after": ("", "threading.Thread(target=own).start(); sys.exit(7)", 7),
+    "the pool of a handler": ("", "pool.submit(own)", 0),
     "a pool after": ("", "concurrent.futures.ThreadPoolExecutor().submit(own); raise SystemExit('3 failed')", 1),
 }
 
