@@ -8,13 +8,14 @@ task may wait for days, and no span does. The names are those of the semantic co
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
 from streammesh.errors import ConfigError
 from streammesh.runs.run_store import Journal
 from streammesh.tasks.queue import Task, Tasks
+from streammesh.wire.error_text import error_text
 from streammesh.wire.lineage import lineage
 
 __all__ = ["Spans", "TracedJournal", "TracedTasks"]
@@ -73,11 +74,18 @@ class Spans:
             kind=self._trace.SpanKind[kind],
             attributes=attributes,
             links=links,
+            # The SDK would do both with the error's own `str`, and raise what that raises.
+            record_exception=False,
+            set_status_on_exception=False,
         ) as span:
             try:
                 yield
             except BaseException as error:
                 span.set_attribute("error.type", type(error).__qualname__)
+                if isinstance(error, Exception):
+                    span.set_status(self._trace.StatusCode.ERROR, error_text(error))
+                    with suppress(BaseException):
+                        span.record_exception(error)
                 raise
 
 

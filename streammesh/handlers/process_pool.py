@@ -164,7 +164,7 @@ class Workers:
         starts = 0
         while True:
             while self._idle and not self._idle[-1].alive:
-                self._idle.pop()
+                self._idle.pop().close()
             worker = self._idle.pop() if self._idle and not fresh else self._start()
             if key in worker.loaded:
                 return worker
@@ -222,8 +222,9 @@ class Workers:
 
     async def close(self) -> None:
         """End the workers and the processes that they started; they get a moment to end by themselves."""
+        # An idle one that has died is not among all any more, and its socket is still open.
+        workers = list({*self._all, *self._idle})
         self._idle.clear()
-        workers = list(self._all)
         for worker in workers:
             worker.close()
         if workers:

@@ -6,12 +6,14 @@ import inspect
 import logging
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from streammesh.errors import ConfigError
+from streammesh.errors import ConfigError, InvalidName, PayloadConflict, PayloadError
+from streammesh.wire import codec
+from streammesh.wire.names import check_id
 
 __all__ = ["Cron", "QueueCounts", "WaitingJob", "capability_of", "crons", "numbers", "take", "waiting"]
 
@@ -103,7 +105,13 @@ def take(
             client.lmove(leaving, home, "RIGHT", "RIGHT")
             yield found, False
             continue
-        enqueue(found)
+        try:
+            enqueue(found)
+        except (ConfigError, PayloadError, PayloadConflict) as error:
+            # No task was made of it.
+            client.lmove(leaving, home, "RIGHT", "RIGHT")
+            yield replace(found, problem=str(error)), False
+            continue
         client.delete(f"rq:job:{found.id}")
         client.lrem(leaving, 1, id)
         yield found, True
@@ -130,6 +138,10 @@ def _found(client: Any, id: str, *, trust_pickle: bool) -> WaitingJob:
             function, args, kwargs = str(job.func_name), job.args, job.kwargs
         except Exception as error:
             return WaitingJob(id, "", {}, f"cannot be read: {error}")
+    if job.instance is not None:
+        return WaitingJob(id, function, {}, "is a method of an object, which a task cannot have")
+    if job.dependent_ids:
+        return WaitingJob(id, function, {}, "other jobs of RQ depend on it, and would wait for ever")
     if args:
         named = _named(function, list(args), kwargs)
         if named is None:
@@ -137,7 +149,19 @@ def _found(client: Any, id: str, *, trust_pickle: bool) -> WaitingJob:
                 id, function, kwargs, "has positional arguments, and its function cannot be imported to name them"
             )
         kwargs = named
-    return WaitingJob(id, function, kwargs)
+    problem = _refusal(kwargs, id)
+    return WaitingJob(id, function, {} if problem else kwargs, problem)
+
+
+def _refusal(payload: Mapping[str, Any], id: str | None = None) -> str:
+    """The words with which the mesh would refuse a task; '' where it takes it."""
+    try:
+        codec.encode(codec.fields_of(payload))
+        if id is not None:
+            check_id(id, "its id")
+    except (InvalidName, PayloadError) as error:
+        return str(error)
+    return ""
 
 
 def _named(function: str, args: list[Any], kwargs: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -177,8 +201,9 @@ def crons(file: Path) -> list[Cron]:
         if job.args:
             function = job.func
             payload = _bound(function, job.args, job.kwargs) if function else None
-        problem = "" if payload is not None else "has positional arguments that cannot be named"
-        found.append(Cron(name, job.func_name, job.queue_name, job.cron, job.interval, payload or {}, problem))
+        problem = _refusal(payload) if payload is not None else "has positional arguments that cannot be named"
+        kept = {} if problem else payload or {}
+        found.append(Cron(name, job.func_name, job.queue_name, job.cron, job.interval, kept, problem))
     return found
 
 

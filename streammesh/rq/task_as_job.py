@@ -30,7 +30,7 @@ from streammesh.store.connections import blocking_client
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail
 from streammesh.wire import codec
-from streammesh.wire.text_checks import is_text
+from streammesh.wire.text_checks import is_text, plain
 
 __all__ = ["Bridge", "Job", "bridged", "job_id"]
 
@@ -319,6 +319,9 @@ def bridged(bridge: Bridge, function: str, queue: str, timeout: float, *, callba
         raise ConfigError(
             f"{function!r} is no function that RQ could import; expected a dotted name such as reports.build"
         )
+    if not is_text(queue):
+        raise ConfigError(f"queue={queue!r:.80} is not usable; expected the name of a queue of RQ")
+    function, queue = plain(function), plain(queue)
     if not timeout > 0:
         raise ConfigError(f"timeout={timeout!r} is not usable; expected seconds above 0")
 

@@ -15,7 +15,7 @@ from streammesh.errors import InvalidVote
 from streammesh.wire import codec
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import known_only, number, one_of, seconds, several, switch, whole
-from streammesh.wire.text_checks import check_text, is_text
+from streammesh.wire.text_checks import check_text, is_text, plain
 
 __all__ = ["METHODS", "TIES", "Motion", "VoteOptions", "Voters", "weighed"]
 
@@ -235,7 +235,7 @@ def _barred(barred: Mapping[str, Sequence[str]] | None, listed: Sequence[str]) -
             raise InvalidVote(
                 f"barred={{{agent!r}: {options!r:.80}}} is not usable: expected a list of options of this vote"
             )
-    return dict(barred or {})
+    return {plain(agent): options for agent, options in (barred or {}).items()}
 
 
 def _seconds(name: str, value: object) -> float:

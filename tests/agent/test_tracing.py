@@ -13,9 +13,10 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind
 
 from streammesh import Agent, Mesh, Run, TaskContext
-from streammesh.errors import ConfigError
+from streammesh.errors import ConfigError, TaskDead
 from streammesh.runs.run_store import Journal
 from streammesh.tasks.queue import Tasks
+from streammesh.testing import working
 from tests.support.eventually import eventually
 
 
@@ -110,3 +111,22 @@ def test_without_the_package_it_says_what_to_install(monkeypatch: pytest.MonkeyP
     monkeypatch.setenv("STREAMMESH_TRACING", "1")
     with pytest.raises(ConfigError, match=r"streammesh\[otel\]"):
         Mesh.connect("redis://127.0.0.1:1")
+
+
+class Wordless(Exception):
+    def __str__(self) -> str:
+        raise TypeError("no words")
+
+
+@pytest.mark.usefixtures("spans")
+async def test_a_span_replaces_no_error(url: str, namespace: str) -> None:
+    agent = Agent("mute")
+
+    @agent.capability("fail")
+    async def fail() -> None:
+        raise Wordless
+
+    async with Mesh.connect(url, namespace=namespace, tracing=True) as mesh, working(mesh, agent):
+        with pytest.raises(TaskDead) as raised:
+            await mesh.call("fail", timeout=10)
+    assert raised.value.error_type == "Wordless"

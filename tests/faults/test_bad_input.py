@@ -342,7 +342,7 @@ async def test_a_result_that_cannot_be_carried_is_a_dead_letter_and_no_retry(
     assert [letter.reason for letter in await letters(mesh)] == ["invalid_result"]
 
 
-def give_bytes() -> bytes:
+def give_bytes() -> Any:
     return b"x"
 
 

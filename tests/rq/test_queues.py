@@ -48,6 +48,18 @@ def test_info_shows_both(cli: Cli, queue: Queue) -> None:
     assert "QUEUE OF RQ" in cli.ok("rq", "info").out
 
 
+def test_a_job_that_the_mesh_refuses_stays_in_its_queue_alone(cli: Cli, queue: Queue, client: Redis) -> None:
+    build = "tests.rq.reports.build"
+    parent, known = queue.enqueue(build, title="parent"), queue.enqueue(build, title="known")
+    queue.enqueue(build, title="child", depends_on=parent)
+    bad, good = queue.enqueue(build, title=2**70), queue.enqueue(build, title="good")
+    cli.ok("enqueue", "another", "--id", known.id)
+    done = cli("rq", "drain", queue.name, "--json")
+    assert (done.code, [one["job"] for one in done.objects if one["moved"]]) == (1, [good.id])
+    assert queue.job_ids == [parent.id, known.id, bad.id]
+    assert not client.exists(LEAVING + queue.name)
+
+
 def test_drain_moves_jobs_in_order_and_leaves_what_it_cannot_read(cli: Cli, queue: Queue, client: Redis) -> None:
     ids = [queue.enqueue("tests.rq.reports.build", title=str(n)).id for n in range(3)]
     named = queue.enqueue("tests.rq.reports.build", "by place", 4).id
