@@ -102,8 +102,8 @@ class DeclaredFunction(RemoteFunction[P, R_co], Protocol[F, P, R_co]):
 class Declaration:
     """How a function was declared: ``kind`` is 'capability' or 'workflow', ``takes`` its parameters without those
     that callers do not give; the first ``skipped`` are such. With ``whole`` a positional argument is the payload
-    itself; it says how one would arrive as another, given its fields.
-    ``makes`` is the function that makes the result of all that it yielded."""
+    itself; given that and its fields, ``whole`` says how it would arrive as another class. ``makes`` is the function
+    that makes the result of all that it yielded."""
 
     kind: str
     name: str
@@ -259,7 +259,7 @@ def auctioned_payload(
     them may be meant for the declared function."""
     if payload is None and callable(callee):
         one = _declared("capability", callee)
-        for name in sorted(one.takes.allowed.intersection(options)):
+        if name := min(one.takes.allowed.intersection(options), default=""):
             raise ConfigError(
                 f"{name}= is an option of an auction, and {one.name} has a parameter of that name; give the payload as "
                 f"a dict, as in auction(…, {{{name!r}: …}})"

@@ -7,19 +7,20 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from streammesh.functions.annotations import variables_of, with_types
+from streammesh.functions.annotations import variables_of
 from streammesh.functions.declaration_checks import signature_of
-from streammesh.functions.signature import annotation_of, open_result, returned
-from streammesh.functions.value_builders import Shape, shape_of
+from streammesh.functions.signature import annotation_of, returned
+from streammesh.functions.value_builders import Shape
 
 __all__ = ["returned_by_call"]
 
 
 def returned_by_call(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Shape | None:
     """As `returned`, with the classes that this call gives to the type variables. Raises Unbuildable."""
-    annotation = open_result(function)
-    if annotation is None:
-        return returned(function)
+    return returned(function, lambda: _of_call(function, args, kwargs))
+
+
+def _of_call(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[Any, Any]:
     given = _of_owner(function)
     signature = signature_of(function)
     with suppress(TypeError):
@@ -27,12 +28,10 @@ def returned_by_call(function: Callable[..., Any], args: Sequence[Any], kwargs: 
         bound = signature.bind(*args, **kwargs)
         bound.apply_defaults()
         for name, value in bound.arguments.items():
-            parameter = signature.parameters[name]
-            wanted = annotation_of(function, parameter.annotation)
+            wanted = annotation_of(function, signature.parameters[name].annotation)
             if typing.get_origin(wanted) is type and not isinstance(value, tuple | dict | str):
                 given[typing.get_args(wanted)[0]] = value
-    shape = shape_of(with_types(annotation, given) if given else annotation)
-    return None if shape is None or shape.plain else shape
+    return given
 
 
 def _of_owner(method: Any) -> dict[Any, Any]:

@@ -47,7 +47,7 @@ def is_bare_model(kind: Any) -> bool:
 def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     """The function that builds values of ``annotation`` from JSON. Raises Unbuildable."""
     if is_bare_model(annotation):
-        raise Unbuildable("BaseModel does not say which model it is")
+        raise Unbuildable("BaseModel does not say which model it is; name your own subclass")
     try:
         from pydantic import TypeAdapter, ValidationError
     except ImportError:

@@ -20,7 +20,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from streammesh.errors import ConfigError, InvalidPayload, PayloadError
-from streammesh.functions.annotations import name_of, resolved, with_self
+from streammesh.functions.annotations import name_of, resolved, with_self, with_types
 from streammesh.functions.declaration_checks import signature_of
 from streammesh.functions.pydantic_builder import has_serializer, serialized
 from streammesh.functions.value_builders import Shape, shape_of
@@ -33,7 +33,6 @@ __all__ = [
     "Arguments",
     "annotation_of",
     "injected",
-    "open_result",
     "returned",
     "written",
 ]
@@ -211,16 +210,17 @@ def _shape(where: str, name: str, annotation: Any) -> Shape | None:
     return shape
 
 
-def returned(function: Callable[..., Any]) -> Shape | None:
+def returned(function: Callable[..., Any], variables: Callable[[], dict[Any, Any]] = dict) -> Shape | None:
     """The shape that builds a function's result from its JSON, by its return annotation; None where it stays JSON.
 
-    Raises Unbuildable where the annotation names a type that has no form in JSON.
+    ``variables`` gives the classes of its type variables, and is asked only where it has some. Raises Unbuildable
+    where the annotation names a type that has no form in JSON.
     """
     shape = None if _bare(function) else _shape_of_result(function)
-    if shape is _OPEN:
-        shape = shape_of(_result(function))
-        return None if shape is None or shape.plain else shape
-    return shape
+    if shape is not _OPEN:
+        return shape
+    annotation, given = _result(function), variables()
+    return _unless_plain(with_types(annotation, given) if given else annotation)
 
 
 def _shape_of_result(function: Callable[..., Any]) -> Shape | None:
@@ -252,9 +252,9 @@ def written(
     own_form = shape is not None and any(map(has_serializer, shape.pydantic))
     if shape is not None and own_form:
         # The serializer of an Annotated writes only what would not come back otherwise: many are for people alone.
-        for form in (result, serialized(_result(function), result)):
+        for by_serializer in (False, True):
             with suppress(Misfit, PayloadError):
-                body = codec.encode(form, what=what)
+                body = codec.encode(serialized(_result(function), result) if by_serializer else result, what=what)
                 if not as_another(result, shape.build(codec.decode(body)), values=True):
                     return body
     try:
@@ -357,18 +357,16 @@ def _known_by(function: Callable[..., Any]) -> Any:
     return key
 
 
-def open_result(function: Callable[..., Any]) -> Any:
-    """The annotation of its result where that has type variables; else None."""
-    # A shape that is known says so at once, and a replay asks for each step.
-    return _result(function) if not _bare(function) and _shape_of_result(function) is _OPEN else None
-
-
 def _returned(function: Callable[..., Any]) -> Shape | None:
     annotation = _result(function)
     if isinstance(annotation, typing.TypeVar) or (
         typing.get_origin(annotation) and getattr(annotation, "__parameters__", ())
     ):
         return _OPEN
+    return _unless_plain(annotation)
+
+
+def _unless_plain(annotation: Any) -> Shape | None:
     shape = None if annotation is Any else shape_of(annotation)
     return None if shape is None or shape.plain else shape
 

@@ -179,7 +179,7 @@ class Workers:
                     continue
                 said = how_it_ended(gone.code, handler).replace("did this task", "loaded the handler")
                 if gone.code == 1 and not worker.started:
-                    said = "its process could not start, as during an upgrade; the agent's log has its traceback"
+                    said = "its process could not start (the agent's log says why); after an upgrade, restart the agent"
                 raise WorkerDied(said) from None
             except TimeoutError:
                 await worker.end()

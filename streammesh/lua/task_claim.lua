@@ -12,11 +12,11 @@
 --      entries need not have been idle for a lease), consumer
 --      then for each stream from KEYS 2 on: the capability ('' for an inbox, 'mail <agent>' for messages), the first
 --      word of its raw ids; then the number of shards
--- Returns {items, skipped, left over, ms until a limit lets more begin ('' where no time does that), LETTERS}; an
---      item is
---      {index into KEYS, entry, id ('' for a message), attempt, failures, deaths, fields}. Of a run ('run <id>') it has
---      hops and traceparent for failures, and for fields its journal, or, where that is long, how many records it has;
---      how many records earlier executions may have read, and where one came to rest (see run_commit).
+-- Returns {items, skipped, left over, ms until a limit lets more begin ('' where no time does that), LETTERS}.
+--      An item is {index into KEYS, entry, id ('' for a message), attempt, failures, deaths, fields}. Of a run
+--      ('run <id>') it has hops and traceparent for failures, and for fields its journal, or, where that is long, how
+--      many records it has; how many records earlier executions may have read, and where one came to rest (see
+--      run_commit).
 --      Left over are index into KEYS and entry of what was read, and would have made the reply too large: they are the
 --      agent's, and it asks for them next
 -- Called by agent.processing.claimer.ShardClaimer._ask

@@ -139,9 +139,9 @@ def _found(client: Any, id: str, *, trust_pickle: bool) -> WaitingJob:
         except Exception as error:
             return WaitingJob(id, "", {}, f"cannot be read: {error}")
     if job.instance is not None:
-        return WaitingJob(id, function, {}, "is a method of an object, which a task cannot have")
+        return WaitingJob(id, function, {}, "is a method of an object, which a task cannot have; let `rq worker` do it")
     if job.dependent_ids:
-        return WaitingJob(id, function, {}, "other jobs of RQ depend on it, and would wait for ever")
+        return WaitingJob(id, function, {}, "other jobs of RQ depend on it; let `rq worker` do it, and drain again")
     if args:
         named = _named(function, list(args), kwargs)
         if named is None:

@@ -114,6 +114,12 @@ def test_a_bad_line_fails_alone_and_says_where(cli: Cli) -> None:
     assert len(cli.ok("task", "ls", "-q").lines) == 3
 
 
+def test_the_number_of_each_bad_line_is_told(cli: Cli) -> None:
+    outcome = cli("enqueue", "greet", "--lines", stdin="[]\n" * 30 + "{}\n[]\n")
+    assert outcome.err.count("the payload is a JSON array") == 20
+    assert "not enqueued: line 1-30, 32; all others are" in outcome.err
+
+
 def test_a_line_with_a_known_id_and_another_payload_is_exit_6(cli: Cli) -> None:
     cli.ok("enqueue", "greet", "--lines", "--id-from", "id", stdin='{"id": "a", "n": 1}\n')
     outcome = cli("enqueue", "greet", "--lines", "--id-from", "id", stdin='{"id": "a", "n": 2}\n{"id": "b"}\n')

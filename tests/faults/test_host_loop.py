@@ -47,7 +47,7 @@ EXITS = {
 }
 HANGS = {
     "def": "def it(): time.sleep(600)",
-    "prints": "def it():\n    while True: print(end='', flush=True)",
+    "prints": "def it():\n    while True: print(end='.', flush=True)",
     "to_thread": "async def it(): await asyncio.to_thread(time.sleep, 600)",
 }
 Script = Callable[..., subprocess.Popen[str]]
@@ -56,7 +56,9 @@ Script = Callable[..., subprocess.Popen[str]]
 def run(script: Script, url: str, namespace: str, **parts: str) -> tuple[int, str, str]:
     code = SCRIPT.format(url=url, namespace=namespace, **parts)
     # An interpreter of its own: a fork of a prepared one ends in another way.
-    start = f"import os, sys\nos.execv(sys.executable, [sys.executable, '-c', {code!r}, __file__ + '.out'])"
+    # With a buffer for its output: Python aborts at its end where a thread holds the lock of that.
+    start = "import os, sys\nos.environ.pop('PYTHONUNBUFFERED', None)\n"
+    start += f"os.execv(sys.executable, [sys.executable, '-c', {code!r}, __file__ + '.out'])"
     return ended(script(start))
 
 

@@ -10,6 +10,7 @@ from pydantic import BaseModel
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import ConfigError, RunFailed
 from streammesh.testing import working
+from streammesh.testing.replay import assert_replays
 
 
 class Document(BaseModel):
@@ -50,11 +51,13 @@ async def test_live_and_in_a_replay(mesh: Mesh) -> None:
     async def read(run: Run) -> None:
         one, many = await run.step(ask, Invoice), await run.step(ask_many, schema=Invoice)
         seen.append([one, *many, await run.step(Invoices().get), await run.step(Repo[Invoice]().get)])
-        await run.sleep(0.01)
 
     async with working(mesh, agent):
-        await (await mesh.start(read)).result(10)
-    assert seen
+        run = await mesh.start(read)
+        await run.result(10)
+    live = len(seen)
+    assert_replays(read, await run.history(), id=run.id)
+    assert 0 < live < len(seen)
     assert all(one == [Invoice(total=total) for total in (1, 2, 3, 3)] for one in seen)
 
 

@@ -11,7 +11,6 @@ import os
 import re
 import subprocess
 import sys
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -155,16 +154,22 @@ async def test_a_death_that_no_handler_has_caused_is_an_error(
     await mesh.store.command("XREADGROUP", "GROUP", "agents", "gone.1", "STREAMS", stream, ">")
     past = ("attempt", 9, "deaths", 9, "tried", 9)
     await mesh.store.command("HSET", record, "state", "running", "agent", "gone.1", *past)
+    # And one that waits for an agent that is gone.
+    orphan = next(id for id in map(str, range(1000)) if mesh.keys.shard_of(id) == 0)
+    await mesh.store.command("XADD", mesh.keys.inbox("gone.2", 0), "*", "id", orphan, "capability", "rare")
+    await mesh.store.command("ZADD", mesh.keys.prefix(0) + "inboxes", 0, "gone.2")
     await serve(agent)
-    for task, reason in (
-        (poison, "poison"),
-        (await mesh.enqueue("shy", deadline=60), "no_capable_agent"),
-        (await mesh.enqueue("unknown", to="shop"), "no_capable_agent"),
-    ):
+
+    async def is_told(id: str, reason: str) -> None:
+        line = re.compile(rf"ERROR .* task={id} .*dead \({reason}\)")
+        assert len(await eventually(lambda: line.findall(caplog.text))) == 1
         with pytest.raises(TaskDead):
-            await task.result(20)
-        line = re.compile(rf"ERROR .* task={task.id} .*dead \({reason}\)")
-        assert len(await eventually(partial(lambda line: line.findall(caplog.text), line))) == 1
+            await mesh.task(id).result(20)
+
+    await is_told(poison.id, "poison")
+    await is_told(orphan, "agent_died")
+    await is_told((await mesh.enqueue("shy", deadline=60)).id, "no_capable_agent")
+    await is_told((await mesh.enqueue("unknown", to="shop")).id, "no_capable_agent")
 
 
 async def test_strangers_that_cannot_write_are_one_line_each(

@@ -161,7 +161,16 @@ async def test_an_own_serializer_writes_a_result_and_refuses_an_argument(mesh: M
     async def ask(run: Run) -> German:
         return (await run.step(prices))[0] + (await run.call(prices))[0]
 
+    def rounded() -> Annotated[Decimal, BeforeValidator(lambda text: round(Decimal(text))), PlainSerializer(str)]:
+        return Decimal("12.50")
+
+    @agent.workflow("lose")
+    async def lose(run: Run) -> None:
+        await run.step(rounded)
+
     async with working(mesh, agent):
+        with pytest.raises(RunFailed, match="a Decimal would arrive changed"):
+            await (await mesh.start(lose)).result(10)
         assert await mesh.call("pay", amounts=["12,50"], timeout=10) == "12.50"
         with pytest.raises(InvalidPayload, match="a Decimal would arrive changed"):
             await mesh.call(pay, [Decimal("12.50")])
@@ -192,14 +201,17 @@ async def test_such_an_object_is_refused_among_many_and_in_the_next_input(mesh: 
     async with working(mesh, agent):
         assert [one async for one in mesh.map(draw, iter([good, good]))] == [1, 1]
         for payloads in (list, iter):
-            with pytest.raises(InvalidPayload, match=r"payload 0 \(counted from 0\).*a Circle would arrive as Shape"):
-                await mesh.enqueue_many(draw, payloads([bad]))
+            with pytest.raises(InvalidPayload, match=r"payload 1 \(counted from 0\).*a Circle would arrive as Shape"):
+                await mesh.enqueue_many(draw, payloads([good, bad]))
+            results = mesh.map(draw, payloads([good, bad]))
+            assert await anext(results) == 1
             with pytest.raises(InvalidPayload, match="a Circle would arrive as Shape"):
-                await anext(mesh.map(draw, payloads([bad])))
+                await anext(results)
         for name in ("many", "again"):
             with pytest.raises(RunFailed, match="a Circle would arrive as Shape"):
                 await (await mesh.start(name)).result(10)
-        assert len(await mesh.tasks(capability="draw")) == 2
+        # The good ones of the client's calls, and none of the runs.
+        assert len(await mesh.tasks(capability="draw")) == 6
 
 
 async def test_the_order_of_keys_stays_and_makes_no_other_payload(mesh: Mesh) -> None:

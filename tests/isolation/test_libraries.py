@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
@@ -105,9 +106,10 @@ def test_a_task_that_is_cancelled_on_its_way_to_a_work_horse_does_not_run_to_its
         for _ in range(5):
             # A worker is idle when the next task comes.
             agent.mesh.call("home", timeout=30)
-            task = agent.mesh.enqueue("late")
+            task, until = agent.mesh.enqueue("late"), time.monotonic() + 30
+            # No pause between the looks: the way to the work-horse takes a few milliseconds.
             while task.record().state == "queued":
-                pass
+                assert time.monotonic() < until, agent.log
             task.cancel()
         # With one worker for each core, these begin when the others have ended.
         agent.mesh.results([agent.mesh.enqueue("goodbyes") for _ in range(4)], timeout=60)

@@ -78,7 +78,7 @@ class Runs:
             args += (2, entry)
         args += (1, -2 if gone else 2, dead) if dead else (0,)
         args += (f"run {CLIENT} {stream.removeprefix('runs:')}", self.shard.raw_word(stream), 1)
-        items, self.skipped, self.over, *_ = self.shard.run("task_claim", *args, streams=[stream])
+        items, self.skipped, self.over, _, _ = self.shard.run("task_claim", *args, streams=[stream])
         return [
             Taken(
                 entry,

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -53,10 +55,13 @@ def test_a_job_that_the_mesh_refuses_stays_in_its_queue_alone(cli: Cli, queue: Q
     parent, known = queue.enqueue(build, title="parent"), queue.enqueue(build, title="known")
     queue.enqueue(build, title="child", depends_on=parent)
     bad, good = queue.enqueue(build, title=2**70), queue.enqueue(build, title="good")
+    method = queue.enqueue_call("upper")
+    client.hset(method.key, "data", zlib.compress(json.dumps(["upper", "a text", [], {}]).encode()))
     cli.ok("enqueue", "another", "--id", known.id)
     done = cli("rq", "drain", queue.name, "--json")
     assert (done.code, [one["job"] for one in done.objects if one["moved"]]) == (1, [good.id])
-    assert queue.job_ids == [parent.id, known.id, bad.id]
+    assert queue.job_ids == [parent.id, known.id, bad.id, method.id]
+    assert "is a method of an object" in done.objects[-1]["problem"]
     assert not client.exists(LEAVING + queue.name)
 
 

@@ -217,6 +217,15 @@ async def test_a_bad_payload_among_many_fails_alone(mesh: Mesh, bad: Any) -> Non
 
 
 @pytest.mark.anyio
+async def test_enqueue_many_says_which_id_is_bad_or_missing(mesh: Mesh) -> None:
+    with pytest.raises(errors.InvalidName, match=r"payload 1 \(counted from 0\): task id 'a b' "):
+        await mesh.enqueue_many("y", [{}, {}], ids=["a", "a b"])
+    with pytest.raises(InvalidPayload, match="fewer ids than payloads were given, and 1000 tasks are enqueued"):
+        await mesh.enqueue_many("x", [{}] * 1002, ids=(f"t{n}" for n in range(1001)))
+    assert await mesh.store.command("XLEN", mesh.keys.tasks("x")) == 1000
+
+
+@pytest.mark.anyio
 async def test_a_bad_item_has_its_error_in_its_place_among_the_results(mesh: Mesh) -> None:
     agent = Agent("many")
 

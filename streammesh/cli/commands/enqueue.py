@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from datetime import datetime
-from itertools import islice
+from itertools import groupby, islice
 from typing import IO, TYPE_CHECKING, Any
 
 import click
@@ -30,7 +30,7 @@ __all__ = [
 
 #: Lines that go into one call.
 CHUNK = 1000
-#: So many bad lines are named.
+#: So many bad lines are told with their reason.
 NAMED = 20
 
 
@@ -181,13 +181,18 @@ async def _many(mesh: Mesh, out: Output, source: str, id_from: str | None, optio
             advance(len(chunk))
     out.note(f"{total - known - conflicts} enqueued" + (f", {known} known already" if known else ""))
     if bad:
-        some = ", ".join(map(str, bad[:NAMED])) + (f" and {len(bad) - NAMED} more" if len(bad) > NAMED else "")
-        raise Ended(f"not enqueued: line {some}; all others are, so give only these once more", 2)
+        raise Ended(f"not enqueued: line {_ranges(bad)}; all others are, so give only these once more", 2)
     if conflicts:
         raise Refused(f"{conflicts} ids are known with another payload; nothing was changed for them")
     if total:
         await foresee(mesh, out, capability, options["delay"] or options["at"])
     return 0
+
+
+def _ranges(numbers: list[int]) -> str:
+    """Rising numbers as in "4, 7-30"."""
+    rows = ([number for _, number in row] for _, row in groupby(enumerate(numbers), lambda one: one[1] - one[0]))
+    return ", ".join(f"{row[0]}-{row[-1]}" if len(row) > 1 else str(row[0]) for row in rows)
 
 
 def _opened(source: str) -> Any:
