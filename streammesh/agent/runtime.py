@@ -25,7 +25,7 @@ from streammesh.agent.supervisor import run_supervised
 from streammesh.client.mesh import Mesh
 from streammesh.client.services import create_mesh
 from streammesh.errors import ConfigError, MeshError
-from streammesh.functions import forced_exit, host_loop
+from streammesh.functions import forced_exit, host_exit, host_loop
 from streammesh.functions.guarded_call import UNWINDS
 from streammesh.functions.protected_tasks import agent_loop, in_full, listed, unlisted
 from streammesh.handlers.lifespan import StoppedOpening, opened
@@ -76,6 +76,14 @@ class AgentRuntime:
         and raised when the agent has left."""
         host_loop.protect(self._loop)
         forced_exit.keep_threads(self._loop)
+        try:
+            with host_exit.serving(self._declared.name, self._declared.grace, self.stop):
+                host_loop.defer_exits(self._loop)
+                await self._serve_to_the_end(burst=burst)
+        finally:
+            host_loop.restore_exits(self._loop)
+
+    async def _serve_to_the_end(self, *, burst: bool) -> None:
         self._mesh._make_services()
         # In a task of its own: anyio cancels the caller again and again, and the agent would end in the middle of that.
         work = unlisted(self._join_and_serve(burst=burst))
@@ -372,6 +380,9 @@ class AgentRuntime:
             self._loop.call_soon_threadsafe(self._take_beat, beat, renewals)
 
     def _take_beat(self, beat: Beat | None, renewals: list[Renewal]) -> None:
+        if not self.ended.is_set():
+            # The application may have set other signal handlers since.
+            host_loop.defer_exits(self._loop)
         if beat is not None:
             self._take_word(beat)
         for renewal in renewals:

@@ -1,8 +1,8 @@
 """Protects the application whose event loop serves an agent, as by ``await agent.serve(mesh)``, from handlers.
 
-Under `agent.run()` the agent owns the loop and the end of the process, and `forced_exit` does this work. Here asyncio
-would end the application at a SystemExit in any task of a handler, and Python would wait for ever for a thread that a
-handler has left behind.
+Under `agent.run()` the agent owns the loop, and `forced_exit` does this work. Here asyncio would end the application at
+a SystemExit in any task of a handler, and would wait for ever for a task that swallows its cancellation. In the other
+direction, the application's own exit at a signal is no failure of the handler that it interrupts.
 """
 
 from __future__ import annotations
@@ -12,58 +12,99 @@ import atexit
 import logging
 import signal
 import threading
-import time
 import traceback
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
+from types import FrameType
 from typing import Any
 
 from streammesh.functions.forced_exit import LAST, MOMENT, flush_files
-from streammesh.functions.guarded_call import Raised, ThreadCall, abandoned
-from streammesh.functions.protected_tasks import agent_loop
+from streammesh.functions.guarded_call import Raised, ThreadCall
+from streammesh.functions.host_exit import detach_abandoned, serves
+from streammesh.functions.protected_tasks import AgentCoroutine, agent_loop, in_workflow, unlist
 
-__all__ = ["protect"]
+__all__ = ["defer_exits", "protect", "restore_exits"]
+
+_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 _log = logging.getLogger("streammesh.agent")
 
 
 def protect(loop: asyncio.AbstractEventLoop) -> None:
     """Protect the application of ``loop``, from now on. Tasks and threads that no agent has begun stay as they are."""
-    if getattr(loop, "outlives_exits", False):
+    if hasattr(loop, "outlives_exits") or hasattr(loop, "hosts_agents"):
         return
     create, run, shut_down = loop.create_task, loop.run_in_executor, loop.shutdown_default_executor
+    until = loop.run_until_complete
 
     def create_task(coro: Any, **options: Any) -> asyncio.Task[Any]:
         if agent_loop.get() is not loop or not asyncio.iscoroutine(coro):
             return create(coro, **options)
         guarded: Any = _without_exit(coro)
         guarded.__qualname__ = getattr(coro, "__qualname__", guarded.__qualname__)
-        task = create(guarded, **options)
+        task: asyncio.Task[Any] = create(AgentCoroutine(guarded), **options)
         # A task that is cancelled before its first step never awaits the coroutine, and Python would warn of that.
-        task.add_done_callback(lambda _: coro.close())
+        task.add_done_callback(lambda _: guarded.cr_frame or coro.close())
         return task
 
     def run_in_executor(executor: Executor | None, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
-        if executor is not None or agent_loop.get() is not loop:
+        if (executor is not None and type(executor) is not ThreadPoolExecutor) or agent_loop.get() is not loop:
             return run(executor, func, *args)
         call = ThreadCall(partial(func, *args))
-        future = run(None, call)
+        future = run(executor, call)
         future.add_done_callback(lambda _: call.abandon())
         return future
 
     async def shutdown_default_executor(*args: Any, **options: Any) -> None:
         if agent_loop.get() is not loop:
-            _detach_abandoned()
+            detach_abandoned()
         await shut_down(*args, **options)
+
+    def run_until_complete(future: Any) -> Any:
+        # So `asyncio.run` and its like end a loop: they cancel all tasks, and then wait for them.
+        tasks = asyncio.all_tasks(loop) if asyncio.isfuture(future) and not loop.is_running() else set()
+        if not tasks or not all(task.cancelling() for task in tasks):
+            return until(future)
+        ending = asyncio.Task(_end_left_tasks(loop), loop=loop)
+        unlist(ending)
+        try:
+            result = until(future)
+            if not serves(loop):
+                until(ending)
+            return result
+        finally:
+            ending.cancel()
 
     # A loop of another library may allow no new attributes.
     with suppress(AttributeError):
-        for one in (create_task, run_in_executor, shutdown_default_executor):
+        for one in (create_task, run_in_executor, shutdown_default_executor, run_until_complete):
             setattr(loop, one.__name__, one)
-        loop.outlives_exits = True  # type: ignore[attr-defined]
-    _detach_at_exit()
+        loop.hosts_agents = True  # type: ignore[attr-defined]
+
+
+async def _end_left_tasks(loop: asyncio.AbstractEventLoop) -> None:
+    """When the agents of a loop that ends have left, give the tasks of their handlers LAST seconds. Drop the rest."""
+    while serves(loop):  # noqa: ASYNC110
+        await asyncio.sleep(MOMENT / 10)
+
+    def left() -> dict[asyncio.Task[Any], AgentCoroutine]:
+        return {task: work for task in asyncio.all_tasks() if isinstance(work := task.get_coro(), AgentCoroutine)}
+
+    if tasks := left():
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks, timeout=LAST)
+    if tasks := left():
+        names = ", ".join(sorted(work.__qualname__ for work in tasks.values()))
+        _log.warning("still at work, and ended with the process: %s", names)
+        # They keep the application's modules, and Python does not close their files.
+        atexit.register(flush_files)
+        for task, work in tasks.items():
+            work.drop()
+            task.cancel()
+        await asyncio.wait(tasks, timeout=LAST)
 
 
 async def _without_exit(work: Coroutine[Any, Any, Any]) -> Any:
@@ -77,44 +118,62 @@ async def _without_exit(work: Coroutine[Any, Any, Any]) -> Any:
 
 def _is_of_a_signal(error: BaseException) -> bool:
     """Whether the application's handler of a signal has raised it, which has only interrupted this task."""
-    handlers = (signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM))
+    handlers = (signal.getsignal(number) for number in _SIGNALS)
     codes = [getattr(getattr(one, "func", one), "__code__", None) for one in handlers]
     return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
-@cache
-def _detach_at_exit() -> None:
-    # These run in reverse order, so this one before `concurrent.futures` waits for its threads.
-    with suppress(RuntimeError):
-        threading._register_atexit(_detach_abandoned)  # type: ignore[attr-defined]
+# -- signals
 
 
-def _detach_abandoned() -> None:
-    """Give abandoned calls LAST seconds; then nobody waits for their threads, as for daemons."""
-    until = time.monotonic() + LAST
-    while abandoned and time.monotonic() < until:
-        time.sleep(0.01)
-    calls = [*abandoned]
-    threads: list[Any] = [thread for call in calls if (thread := call.thread) is not None]
-    abandoned.clear()
-    if threads:
-        names = ", ".join(sorted(thread.name for thread in threads))
-        _log.warning("still at work, and ended with the process: %s", names)
-        # Such a thread keeps the application's modules, and Python does not close their files.
-        atexit.register(flush_files)
-        atexit.register(_interrupt, calls)
-    for thread in threads:
-        # Python has no public way to make a daemon of a thread that runs. These are the ways of 3.14, 3.13, and before.
-        with suppress(AttributeError, RuntimeError):
-            handle = getattr(thread, "_os_thread_handle", None) or getattr(thread, "_handle", None)
-            (handle._set_done if handle is not None else thread._tstate_lock.release)()
+class _DeferredExit:
+    """The application's ``handler`` of a signal. Where it interrupts an agent's code, its SystemExit or
+    KeyboardInterrupt is raised by the next turn of ``loop``, and so ends the application. Where the loop does not come
+    so far, a second signal raises at once."""
+
+    def __init__(self, handler: Callable[..., Any], loop: asyncio.AbstractEventLoop) -> None:
+        self.__wrapped__ = handler
+        self.loop = loop
+        self._waits = False
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        try:
+            self.__wrapped__(number, frame)
+        except (SystemExit, KeyboardInterrupt) as error:
+            if self._waits or not self.loop.is_running() or not (agent_loop.get() is self.loop or in_workflow()):
+                raise
+            self._waits = True
+            self.loop.call_soon_threadsafe(self._raise, error)
+
+    def _raise(self, error: BaseException) -> None:
+        self._waits = False
+        raise error
+
+    def __getattr__(self, name: str) -> Any:
+        """Libraries find their server by the `__self__` of its handler."""
+        return getattr(self.__wrapped__, name)
 
 
-def _interrupt(calls: list[ThreadCall]) -> None:
-    """Raise SystemExit in those that still run Python: it aborts at its end where it stops a thread that prints."""
-    with suppress(ImportError, AttributeError):
-        import ctypes
+def _gets_signals(loop: asyncio.AbstractEventLoop) -> bool:
+    return hasattr(loop, "hosts_agents") and threading.current_thread() is threading.main_thread()
 
-        for thread in filter(None, (call.thread for call in calls)):
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(SystemExit))
-        time.sleep(MOMENT)
+
+def defer_exits(loop: asyncio.AbstractEventLoop) -> None:
+    """Wrap the handlers that the application has now for SIGINT and SIGTERM, until `restore_exits`."""
+    for number in _SIGNALS if _gets_signals(loop) else ():
+        handler = signal.getsignal(number)
+        module = getattr(getattr(handler, "func", handler), "__module__", None) or ""
+        # Those of event loops do their work on the loop, and look whether they are still in their place.
+        if (
+            callable(handler)
+            and not isinstance(handler, _DeferredExit)
+            and not module.startswith(("asyncio.", "uvloop"))
+        ):
+            signal.signal(number, _DeferredExit(handler, loop))
+
+
+def restore_exits(loop: asyncio.AbstractEventLoop) -> None:
+    """Give the application its handlers back, unless another agent serves on ``loop``."""
+    for number in _SIGNALS if _gets_signals(loop) and not serves(loop) else ():
+        if isinstance(handler := signal.getsignal(number), _DeferredExit):
+            signal.signal(number, handler.__wrapped__)

@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 __all__ = [
+    "AgentCoroutine",
     "agent_loop",
     "behind",
     "in_full",
@@ -27,7 +28,7 @@ _Result = TypeVar("_Result")
 agent_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("streammesh_agent_loop", default=None)
 
 
-class _Unclosed:
+class AgentCoroutine:
     """A coroutine for a task that may await a future of users' code. Where such a future has a GeneratorExit, asyncio
     throws it into the task, and Python closes every coroutine there: none of them could settle its work. Here it
     arrives in a group, as any other error does."""
@@ -43,6 +44,16 @@ class _Unclosed:
         if issubclass(type(error), GeneratorExit):
             error = BaseExceptionGroup("a future has failed", [error])
         return self._work.throw(error, *rest)
+
+    def drop(self) -> None:
+        """Leave the coroutine where it waits, for ever: the next cancellation ends its task without it."""
+        # Python would close it when it collects it, and code that swallows every error would then run without end.
+        with suppress(ImportError, AttributeError):
+            import ctypes
+
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._work))
+        self._work = nothing = asyncio.sleep(0)
+        self.send, self.close = nothing.send, nothing.close
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._work.__await__()
@@ -62,7 +73,7 @@ def unlisted(work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
 
     Not by the loop's factory of tasks, which the application may set: it may raise, or begin the work at once.
     """
-    task = asyncio.Task(cast("Coroutine[Any, Any, _Result]", _Unclosed(work)), loop=asyncio.get_running_loop())
+    task = asyncio.Task(cast("Coroutine[Any, Any, _Result]", AgentCoroutine(work)), loop=asyncio.get_running_loop())
     unlist(task)
     return task
 

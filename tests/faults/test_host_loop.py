@@ -1,4 +1,4 @@
-"""An application that serves an agent on its own loop outlives exits in handlers, and ends despite their threads."""
+"""An application that serves an agent on its own loop outlives exits in handlers, and ends despite their code."""
 
 from __future__ import annotations
 
@@ -8,16 +8,22 @@ from pathlib import Path
 
 import pytest
 
+from streammesh import Mesh
 from tests.conftest import ended
 
 SCRIPT = """
-import asyncio, sys, time, uvloop
+import anyio, asyncio, concurrent.futures, sys, time, uvloop
 from streammesh import Agent, Mesh
 from streammesh.errors import TaskDead
 agent, file = Agent("a", grace=0.2), open(sys.argv[1], "w")
 file.write("kept")
 
 async def leave(): {leave}
+
+async def swallow(kind):
+    while True:
+        try: await asyncio.sleep(600)
+        except kind: pass
 
 async def in_a_group():
     async with asyncio.TaskGroup() as group:
@@ -49,6 +55,12 @@ HANGS = {
     "def": "def it(): time.sleep(600)",
     "prints": "def it():\n    while True: print(end='.', flush=True)",
     "to_thread": "async def it(): await asyncio.to_thread(time.sleep, 600)",
+    "anyio": "async def it(): await anyio.to_thread.run_sync(time.sleep, 600)",
+    "own pool": "async def it():\n    await asyncio.get_running_loop().run_in_executor("
+    "concurrent.futures.ThreadPoolExecutor(), time.sleep, 600)",
+    "swallows": "async def it(): await swallow(asyncio.CancelledError)",
+    "swallows all": "async def it(): await swallow(BaseException)",
+    "its task swallows": "async def it(): asyncio.create_task(swallow(BaseException)); await asyncio.sleep(600)",
 }
 Script = Callable[..., subprocess.Popen[str]]
 
@@ -76,7 +88,7 @@ def test_an_exit_in_a_task_of_a_handler_fails_that_handler(
 
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 @pytest.mark.parametrize("way", HANGS)
-def test_a_thread_that_is_left_behind_does_not_keep_the_application(
+def test_code_that_is_left_behind_does_not_keep_the_application(
     script: Script, url: str, namespace: str, runner: str, way: str, tmp_path: Path
 ) -> None:
     code, out, err = run(script, url, namespace, leave="pass", handler=HANGS[way], runner=runner)
@@ -109,3 +121,86 @@ def test_the_end_of_a_fork_of_a_handler_is_no_signal_to_the_application(
     code, out, err = run(script, url, namespace, leave="pass", handler=handler, runner=runner)
     assert (code, out.split()[0]) == (7, "-15"), err
     assert "a signal" not in out
+
+
+SIGNALLED = """
+import asyncio, signal, sys, uvloop
+from streammesh import Agent, Mesh, Run
+agent = Agent("a", grace=0.2)
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))
+
+async def work(here=True):
+    if here and not work.__dict__:
+        work.signalled = True
+        signal.raise_signal(signal.SIGTERM)
+    return "done"
+
+@agent.capability("it", retries=0)
+async def it(): return await work()
+
+@agent.workflow("flow")
+async def flow(run: Run, where: str):
+    await work(where == "workflow")
+    return await run.step(work)
+
+async def main():
+    async with Mesh.connect(URL, namespace=SPACE) as mesh:
+        await agent.serve(mesh, burst={burst})
+
+{runner}.run(main())
+print(signal.getsignal(signal.SIGTERM))
+"""
+
+
+@pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
+@pytest.mark.parametrize("where", ["handler", "workflow", "step"])
+async def test_an_exit_by_a_signal_ends_the_application_and_fails_no_work(
+    script: Script, mesh: Mesh, runner: str, where: str
+) -> None:
+    work = await (mesh.enqueue("it") if where == "handler" else mesh.start("flow", where=where))
+    code, _, err = ended(script(SIGNALLED.format(runner=runner, burst=False)))
+    assert code == 3, err
+    again = SIGNALLED.format(runner=runner, burst=True).replace("if here and", "if False and")
+    code, out, err = ended(script(again))
+    assert (code, out.split()[:2]) == (0, ["<function", "<lambda>"]), err
+    assert await work.result(timeout=0) == "done"
+
+
+BACKGROUND = """
+import asyncio, atexit, threading, time
+from streammesh import Agent, Mesh
+agent, begun = Agent("a", slots=2), threading.Event()
+
+@agent.capability("it")
+def it():
+    begun.set()
+    time.sleep(0.05)
+
+async def main():
+    async with Mesh.connect(URL, namespace=SPACE) as mesh:
+        {wait}
+        await agent.serve(mesh)
+
+thread = threading.Thread(target=lambda: asyncio.run(main()), daemon={daemon})
+thread.start()
+atexit.register(thread.join, 10)
+{end}
+"""
+
+
+@pytest.mark.parametrize("daemon", [True, False])
+async def test_an_agent_in_a_thread_drains_when_the_main_thread_ends(script: Script, mesh: Mesh, daemon: bool) -> None:
+    tasks = [await mesh.enqueue("it") for _ in range(100)]
+    code, _, err = ended(script(BACKGROUND.format(daemon=daemon, wait="", end="begun.wait()")))
+    assert code == 0, err
+    assert {(await task.record()).state for task in tasks} == {"succeeded", "queued"}
+    assert "the main thread has ended" in err
+    assert await mesh.registry.agents() == []
+
+
+async def test_no_agent_begins_after_the_main_thread(script: Script, mesh: Mesh) -> None:
+    task = await mesh.enqueue("it")
+    wait = "begun.set(); threading.main_thread().join()"
+    _, _, err = ended(script(BACKGROUND.format(daemon=False, wait=wait, end="begun.wait()")))
+    assert "ConfigError: the main thread has ended" in err
+    assert (await task.record()).state == "queued"
