@@ -119,11 +119,21 @@ def detach_abandoned() -> None:
         # Such a thread keeps the application's modules, and Python does not close their files.
         atexit.register(flush_files)
         atexit.register(_interrupt, threads)
+        if hasattr(threading, "_thread_shutdown"):
+            # Since 3.13 Python has a list of its own, and would wait for these though they count as done.
+            threading._thread_shutdown = _join_the_rest
     for thread in threads:
         # Python has no public way to make a daemon of a thread that runs. These are the ways of 3.14, 3.13, and before.
         with suppress(AttributeError, RuntimeError):
             handle = getattr(thread, "_os_thread_handle", None) or getattr(thread, "_handle", None)
             (handle._set_done if handle is not None else thread._tstate_lock.release)()
+
+
+def _join_the_rest() -> None:
+    """Wait for the threads that are no daemons, as Python does at its end."""
+    me = threading.current_thread()
+    while rest := [one for one in threading.enumerate() if one is not me and not one.daemon and one.is_alive()]:
+        rest[0].join()
 
 
 def _interrupt(threads: list[threading.Thread]) -> None:
