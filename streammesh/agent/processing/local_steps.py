@@ -198,6 +198,8 @@ class LocalSteps:
         self.tasks: dict[str, asyncio.Task[None]] = {}
         #: Those of them that wait for a thread.
         self._queued: dict[str, StepStart] = {}
+        #: Paths of all that have begun here, or whose beginning the journal gets.
+        self._begun: list[str] = []
         #: Paths of those that may have ended an earlier agent.
         self._suspected: set[str] = set()
         self._suspected_until = 0.0
@@ -206,6 +208,11 @@ class LocalSteps:
     def _flow(self) -> Lineage:
         hops, _, trace = self._held.flow.partition(" ")
         return Lineage.of({"correlation": self._id, "hops": hops, "traceparent": trace}, self._id, self._me)
+
+    @property
+    def at_work(self) -> bool:
+        """Whether the workflow waits for a step that has begun here; its outcome may be on its way to the journal."""
+        return any(path in self._execution.pending for path in self._begun)
 
     def suspect_open_ones(self) -> None:
         """After the replay of a run whose agent died: one of its oldest steps without an outcome may be the cause."""
@@ -243,6 +250,7 @@ class LocalSteps:
         if execution.given_up:
             self.drop()
         starts, execution.starts = execution.starts, []
+        self._begun += [start.path for start in starts]
         if execution.effects and any(one.verb == "child" and "detached" in one.args for one in execution.effects):
             return starts
         await self._begin([start for start in starts if not start.once])

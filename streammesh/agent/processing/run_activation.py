@@ -117,7 +117,8 @@ class RunActivation:
         self._workflow = shared.workflows[held.capability]
         self._execution = Execution(self._id, self._begin, self._report, self._workflow.written)
         self._execution.read, self._execution.rested = held.read, RestingPlace.read(held.rested)
-        self._execution.leaves_misfits = not held.final
+        # To leave the run is to end its steps here, and to begin them again elsewhere: no bad value may cause that.
+        self._execution.leaves_misfits = lambda: not held.final and not self._steps.at_work
         self._moved = TimedEvent()
         #: The number of records so far, and the last of them, where it is short.
         self._nudges: deque[tuple[int, str | None]] = deque()
@@ -440,11 +441,15 @@ class RunActivation:
         if then in ("continue", "park"):
             if effects:
                 self._watch_timers(effects)
-            if tail:
+            try:
                 await self._tell(tail)
+            except Unread:
+                # The journal has these as well, for the activation that begins anew.
+                execution.seen += len(records)
+                raise
             if records:
-                await self._a.pieces.work(execution.committing(records))
                 self._last = encoded[-1][-KNOWN_BY:]
+                await self._a.pieces.work(execution.committing(records))
                 if not suspected:
                     self._a.turns.end(self._held)
         elif then == "failed":

@@ -77,7 +77,7 @@ class Execution:
         self.read, self._heard, self.typed = 0, -1, False
         self.rested = RestingPlace()
         #: Whether a value that does not fit, and that no execution has read, is left to agents with other code.
-        self.leaves_misfits = False
+        self.leaves_misfits: Callable[[], bool] = lambda: False
         self.records: list[dict[str, Any]] = []
         self.effects: list[Effect] = []
         self.starts: list[StepStart] = []
@@ -409,7 +409,7 @@ class Execution:
             return
         if max(self._heard, self._settled - 1) >= self.consumed:
             self._break(f"an earlier execution took a value that no longer fits the code: {why}", cure)
-        if self.leaves_misfits:
+        if self.leaves_misfits():
             self._broken = journal_records.Unread(f"a value does not fit the code: {why}; {cure}{self.where()}")
             raise asyncio.CancelledError("no `except` of the workflow is to see that")
 

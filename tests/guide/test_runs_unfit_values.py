@@ -1,0 +1,87 @@
+"""A value that does not fit its type reaches a run that is at work: nothing else in that run is done twice."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from dataclasses import dataclass
+
+import pytest
+
+from streammesh import Agent, Mesh, Run
+from streammesh.errors import InvalidPayload, StepFailed, UpdateFailed
+from streammesh.runs.run_store import Commit, Journal
+from tests.guide.conftest import Serve
+from tests.support.eventually import eventually
+
+
+@dataclass
+class Stop:
+    by: str
+
+
+@pytest.mark.parametrize("once", [False, True])
+@pytest.mark.parametrize("value", ["signal", "update", "result"])
+async def test_a_step_that_is_at_work_goes_on(mesh: Mesh, serve: Serve, value: str, once: bool) -> None:
+    agent, begun, go = Agent("a"), [], threading.Event()
+
+    def charge() -> None:
+        begun.append(1)
+        go.wait(20)
+
+    @agent.capability("look")
+    async def look() -> Stop:
+        return {"who": "x"}  # type: ignore[return-value]
+
+    @agent.workflow("order")
+    async def order(run: Run) -> str:
+        @run.update("add")
+        def add(count: int) -> int:
+            return count
+
+        charging = asyncio.create_task(run.step(charge, at_most_once=once))
+        if (await run.signal("stop", as_type=Stop)).by == "result":
+            with contextlib.suppress(InvalidPayload, StepFailed):
+                await run.call(look)
+        await run.step(go.set)
+        await charging
+        return "done"
+
+    await serve(agent)
+    run = await mesh.start("order")
+    await eventually(lambda: asyncio.sleep(0, begun))
+    if value == "signal":
+        await run.signal("stop", {"who": "x"})
+    elif value == "update":
+        with pytest.raises(UpdateFailed):
+            await run.update("add", count="3")
+    await run.signal("stop", {"by": value})
+    assert (await run.result(20), begun) == ("done", [1])
+
+
+async def test_a_commit_that_meets_such_a_value_is_not_made_again(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent, commit, sent = Agent("a"), Journal.commit, list[int]()
+
+    async def behind_a_signal(journal: Journal, me: str, one: Commit) -> list[str]:
+        if one.records and not sent:
+            sent.append(1)
+            await mesh.run(one.id).signal("stop", {"who": "x"})
+        return await commit(journal, me, one)
+
+    @agent.workflow("order")
+    async def order(run: Run) -> str:
+        return (await run.signal("stop", as_type=Stop, timeout=60)).by
+
+    monkeypatch.setattr(Journal, "commit", behind_a_signal)
+    await serve(agent)
+    run = await mesh.start("order")
+
+    async def left_out() -> bool:
+        return (await run.head()).state in ("parked", "stuck")
+
+    await eventually(left_out)
+    await run.signal("stop", {"by": "ada"})
+    assert await run.result(20) == "ada"
