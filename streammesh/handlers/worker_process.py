@@ -388,6 +388,8 @@ class _Desk:
         else:
             stay_at_signals()
             self.standing, self.surroundings = standing(), Surroundings()
+            # The module may have wrapped them anew, as for another encoding.
+            self.streams = (sys.stdin, sys.stdout, sys.stderr)
             self.threads += threading.active_count() - before
             send(self.line, {"end": "loaded"})
 
@@ -403,9 +405,13 @@ class _Desk:
         outlet.close()
         if not declared:
             outcome.pop("wait", None)
-        self.tidy()
-        self.spoilt = outcome.get("name") == "MemoryError" or any(stream.closed for stream in self.streams)
-        left = self.left(threads)
+        try:
+            self.tidy()
+            self.spoilt = outcome.get("name") == "MemoryError" or any(stream.closed for stream in self.streams)
+            left = self.left(threads)
+        except Exception as error:
+            # Such as a stream that it has detached. The work is done, and its outcome counts.
+            left = [f"a process that cannot be put in order ({error_text(error)})"]
         if left:
             self.spoilt = True
             with contextlib.suppress(Exception):
@@ -451,6 +457,7 @@ class _Desk:
         os.umask(self.mask)
         self.surroundings.put_back()
         allow_own_loop()
+        flush_output()
         sys.stdin, sys.stdout, sys.stderr = self.streams
         flush_output()
         self.astray = not all(self.put_back(number) for number in range(3))

@@ -161,3 +161,31 @@ def test_the_copy_of_an_error_has_its_cause_and_the_types_of_simple_attributes()
     assert [repr(getattr(raised.value, name)) for name in given] == [*map(repr, given.values())]
     assert isinstance(raised.value.__cause__, ConnectionResetError)
     assert raised.value.__cause__.errno == 104
+
+
+REWRAPS = """
+import io, os, sys
+from streammesh import Agent
+agent = Agent("script")
+
+def wrap(): sys.stdout = io.TextIOWrapper(sys.stdout.{way}, encoding="utf8")
+{module}
+
+@agent.capability("prints", isolation="process")
+def prints():
+    {handler}
+    print("it is printed")
+    return os.getpid()
+
+if __name__ == "__main__": agent.run()
+"""
+
+
+@pytest.mark.parametrize("way", ["buffer", "detach()"])
+@pytest.mark.parametrize("place", ["module", "handler"])
+def test_stdout_that_is_wrapped_anew_loses_no_result(url: str, tmp_path: Path, way: str, place: str) -> None:
+    (tmp_path / "wraps.py").write_text(REWRAPS.format(way=way, **{"module": "", "handler": "", place: "wrap()"}))
+    with at_work(url, tmp_path, "wraps.py") as agent:
+        processes = {agent.mesh.call("prints", timeout=30) for _ in range(2)}
+        assert agent.log.count("it is printed") == 2
+        assert len(processes) == (1 if place == "module" else 2)
