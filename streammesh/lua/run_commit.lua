@@ -23,6 +23,8 @@
 --        rested  after how many notifications the code has come to rest, with all its commands on record; and for
 --                how many signals it waits there
 --        suspect (no arguments) a local step goes on in which an agent may have died: this commit is no progress
+--        reread  number of records: the marks of values behind them that did not fit are not committed, so the next
+--                executor reads those as new
 --        detail  file and line, and the traceback, of what the run failed with
 --        ask     ms for which it is open (0: without end), who is meant, the question (JSON)
 --        auction its id, number of terms, the terms (see auction_open), then the bidders
@@ -42,8 +44,8 @@ local out = {}
 local i = 3
 -- Why a child was not started for which nobody waits: the item's last one.
 local unstarted
--- Whether the item's run stays a suspect.
-local suspect
+-- Whether the item's run stays a suspect; and from where its journal is read anew.
+local suspect, reread
 -- The last chunk that the item's run had given out before, and who reads them.
 local emitted
 -- Who reads the chunks of these runs: client -> ids.
@@ -231,6 +233,8 @@ local function effect(id, key, p, flow)
     redis.call('HSET', key, 'error_at', ARGV[a], 'error_detail', ARGV[a + 1])
   elseif verb == 'suspect' then
     suspect = true
+  elseif verb == 'reread' then
+    reread = ARGV[a]
   elseif verb == 'answer' then
     answer_update(id, ARGV[a], ARGV[a + 1], ARGV[a + 2], now)
   elseif verb == 'status' or verb == 'unread' or verb == 'rested' then
@@ -303,13 +307,14 @@ local function commit_item()
     else
       for j = h + 9, h + 8 + records do append_journal(id, ARGV[j]) end
       local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent')
-      unstarted, emitted, suspect = nil, nil, nil
+      unstarted, emitted, suspect, reread = nil, nil, nil, nil
       for _ = 1, effects do p = effect(id, key, p, flow) end
       local further = records > 0 or seen + #tail > (tonumber(r[5]) or 0) and (effects > 0 or word == 'park')
       -- It came further than any executor before; the first one finds no marks but its own.
       if further and not suspect and (attempt ~= '1' or r[10] or r[11]) then
-        redis.call('HDEL', key, 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried')
+        redis.call('HDEL', key, 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried', 'reread')
       end
+      if reread then redis.call('HSET', key, 'reread', reread) end
       if records > 0 or effects > 0 or word ~= 'continue' then
         -- Continued as new, the run has a new journal: nobody has read it.
         redis.call('HSET', key, 'commit', attempt .. '.' .. commit, 'committed_at',

@@ -73,7 +73,7 @@ end
 local function take_run(s, entry, id, f, dead, client, workflow)
   local key = TAG .. 'run:' .. id
   local r = redis.pcall('HMGET', key, 'state', 'entry', 'attempt', 'deaths', 'agent', 'hops', 'traceparent', 'wedged',
-    'wedged_at', 'tried', 'committed_at', 'paused', 'rested', 'deadline')
+    'wedged_at', 'tried', 'committed_at', 'paused', 'rested', 'deadline', 'reread')
   if r.err then return drop(s, entry) end
   if not r[1] and f.payload then
     -- Started by a bare XADD. Anything left under its name is nobody's.
@@ -138,7 +138,7 @@ local function take_run(s, entry, id, f, dead, client, workflow)
     return drop(s, entry)
   end
   -- How much of the journal was read when somebody last committed: what an execution read that was lost is read anew.
-  local read = r[5] and finite(r[11]) or 0
+  local read = r[5] and (finite(r[15]) or finite(r[11])) or 0
   items[#items + 1] = {s, entry, 'run ' .. id, attempt, (r[6] or '0') .. ' ' .. (r[7] or ''), deaths, journal, read,
     r[13] or ''}
   left = left - 1

@@ -85,3 +85,39 @@ async def test_a_commit_that_meets_such_a_value_is_not_made_again(
     await eventually(left_out)
     await run.signal("stop", {"by": "ada"})
     assert await run.result(20) == "ada"
+
+
+@pytest.mark.parametrize("once", [False, True])
+async def test_a_run_that_meets_one_in_a_drain_goes_on_elsewhere(
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture, once: bool
+) -> None:
+    old, new, begun, go = Agent("old"), Agent("new"), threading.Event(), threading.Event()
+
+    def charge() -> None:
+        begun.set()
+        go.wait(20)
+
+    async def order(run: Run) -> str:
+        charging = asyncio.create_task(run.step(charge))
+        await run.signal("first")
+        beside = asyncio.gather(run.sleep(0.01), run.step(int, at_most_once=once))
+        stop = await run.signal("stop", as_type=Stop)
+        await asyncio.gather(charging, beside)
+        return stop.by
+
+    async def draining() -> bool:
+        return (await mesh.agents())[0].state == "draining"
+
+    old.workflow("order")(order), new.workflow("order")(order)
+    await serve(old)
+    run = await mesh.start("order")
+    await asyncio.to_thread(begun.wait, 20)
+    old.stop()
+    await eventually(draining)
+    await run.signal("first")
+    await run.signal("stop", {"who": "x"})
+    await eventually(lambda: asyncio.sleep(0, "is left out" in caplog.text))
+    go.set()
+    await serve(new)
+    await run.signal("stop", {"by": "ada"})
+    assert await run.result(10) == "ada"

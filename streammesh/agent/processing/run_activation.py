@@ -344,13 +344,15 @@ class RunActivation:
 
     async def _leave_to_others(self) -> None:
         """Let the steps that run here end, commit their outcomes, and release the run; nothing else begins."""
-        execution = self._execution
+        execution, reread = self._execution, list[Effect]()
         while self._steps.tasks or execution.records:
             await self._take_nudges()
             self._steps.drop()
+            if any(record["what"] == "patched" and record["name"] == "unfit" for record in execution.records):
+                reread = [Effect("reread", "", (self._held.read,))]
             # A replay gives the other commands again. They are younger than any step that runs.
             execution.records = [record for record in execution.records if record["what"] == "step"]
-            execution.effects, execution.starts = [], []
+            execution.effects, execution.starts = [*reread], []
             if execution.records:
                 if (await self._commit("continue", ""))[0] == "fenced":
                     return

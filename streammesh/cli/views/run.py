@@ -31,7 +31,19 @@ HEADS = ("STEP", "WHAT", "STATE", "TOOK", "AGENT", "ATTEMPT", "")
 #: The most characters of a value that is shown as one of many.
 BRIEF = 60
 _NUMBERS = ("attempt", "version", "committed_at", "generation", "deaths")
-_HIDDEN = ("answered", "client", "commit", "committed_at", "entry", "rested", "skipped", "unread", "waiters", "waits")
+_HIDDEN = (
+    "answered",
+    "client",
+    "commit",
+    "committed_at",
+    "entry",
+    "reread",
+    "rested",
+    "skipped",
+    "unread",
+    "waiters",
+    "waits",
+)
 
 
 def head_json(head: RunRecord) -> dict[str, Any]:
