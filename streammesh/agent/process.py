@@ -15,6 +15,7 @@ from typing import Any
 
 from streammesh.errors import ConfigError
 from streammesh.functions import forced_exit
+from streammesh.functions.loop_threads import LoopThreads
 from streammesh.functions.protected_tasks import unlisted
 from streammesh.functions.user_forks import not_in_forks
 from streammesh.handlers.handler import declaring
@@ -72,7 +73,7 @@ class AgentProcess:
         self._exhausted = 0
         self._before = forced_exit.at_work()
         self._loop = _loop(name)
-        self._loop.set_default_executor(forced_exit.loop_threads())
+        self._loop.set_default_executor(LoopThreads())
         self._caught, self._drained = 0, False
         self._running: asyncio.Task[None] | None = None
 

@@ -19,12 +19,13 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor
 from concurrent.futures import thread as pool_thread
 from contextlib import suppress
 from types import FrameType
 from typing import Any, Protocol
 
+from streammesh.functions.loop_threads import LoopThreads
 from streammesh.functions.protected_tasks import agent_loop
 from streammesh.wire.error_text import error_text, exc_info
 
@@ -207,12 +208,6 @@ def through(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any]) -> 
             )
 
 
-def loop_threads() -> ThreadPoolExecutor:
-    """The threads for `asyncio.to_thread` in an agent. asyncio itself has six on a small machine: what some handlers
-    leave behind in them would hold up all others."""
-    return ThreadPoolExecutor(256, "asyncio")
-
-
 def keep_threads(loop: asyncio.AbstractEventLoop) -> None:
     """Keep code that runs in an agent from ending the threads and async generators of ``loop``:
     `asyncio.to_thread` would fail for all from then on, and so would the agent's own generators.
@@ -239,7 +234,7 @@ def keep_threads(loop: asyncio.AbstractEventLoop) -> None:
             if executor is not None or "after shutdown" not in str(error) or agent_loop.get() is not loop:
                 raise
             _log.error("a handler ended the threads that it gave to the loop (set_default_executor): it gets others")
-            loop.set_default_executor(loop_threads())
+            loop.set_default_executor(LoopThreads())
             return run(executor, function, *args)
 
     with suppress(AttributeError):

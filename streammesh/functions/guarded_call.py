@@ -34,6 +34,7 @@ __all__ = [
     "abandoned",
     "call_function",
     "end_a_fork",
+    "end_of",
     "in_own_task",
     "in_thread",
     "looked_at",
@@ -153,7 +154,7 @@ async def call_function(
 
     if inspect.iscoroutinefunction(function):
         return await on_loop(lambda: awaited(function(*args)))
-    waits, answer = await in_thread(called, threads, left)
+    waits, answer = await in_thread(called, threads, left and (lambda _: left()))
     return await on_loop(awaited, answer) if waits else answer
 
 
@@ -203,12 +204,12 @@ async def in_own_task(work: Coroutine[Any, Any, Any]) -> Any:
 
 
 async def in_thread(
-    work: Callable[[], Any], threads: Executor | None = None, left: Callable[[], bool] | None = None
+    work: Callable[[], Any], threads: Executor | None = None, left: Callable[[Future[Any]], bool] | None = None
 ) -> Any:
     """Run a user's ``work`` in a thread, with the context of the caller. Raises Raised.
 
-    A thread cannot be stopped. When the current task is cancelled meanwhile, ``left`` is called, if given: when it
-    returns True, the cancellation goes on only after the thread has ended.
+    A thread cannot be stopped. When the current task is cancelled meanwhile, ``left`` is called, if given, with the
+    future of the thread: when it returns True, the cancellation goes on only after the thread has ended.
     """
     here = contextvars.copy_context()
     loop = asyncio.get_running_loop()
@@ -232,8 +233,8 @@ async def in_thread(
         return await answer
     except asyncio.CancelledError:
         call.abandon()
-        if left is not None and not future.done() and not future.cancel() and left():
-            await _end_of(future, loop)
+        if left is not None and not future.done() and not future.cancel() and left(future):
+            await end_of(future)
         raise
 
 
@@ -272,8 +273,9 @@ def end_a_fork(here: int, error: BaseException | None = None) -> None:
     os._exit(code & 0xFF if isinstance(code, int) else 1)
 
 
-async def _end_of(future: Future[Any], loop: asyncio.AbstractEventLoop) -> None:
-    ended = asyncio.Event()
+async def end_of(future: Future[Any]) -> None:
+    """Wait for the end of a thread's work, whatever its outcome is."""
+    ended, loop = asyncio.Event(), asyncio.get_running_loop()
 
     def tell(_: Future[Any]) -> None:
         try:

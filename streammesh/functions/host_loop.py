@@ -21,8 +21,9 @@ from types import FrameType
 from typing import Any
 
 from streammesh.functions.forced_exit import LAST, MOMENT, flush_files
-from streammesh.functions.guarded_call import Raised, ThreadCall
+from streammesh.functions.guarded_call import Raised, ThreadCall, abandoned
 from streammesh.functions.host_exit import detach_abandoned, serves
+from streammesh.functions.loop_threads import warn_of_left
 from streammesh.functions.protected_tasks import AgentCoroutine, agent_loop, in_workflow, unlist
 
 __all__ = ["defer_exits", "protect", "restore_exits"]
@@ -54,7 +55,7 @@ def protect(loop: asyncio.AbstractEventLoop) -> None:
             return run(executor, func, *args)
         call = ThreadCall(partial(func, *args))
         future = run(executor, call)
-        future.add_done_callback(lambda _: call.abandon())
+        future.add_done_callback(lambda _: _abandon(call))
         return future
 
     async def shutdown_default_executor(*args: Any, **options: Any) -> None:
@@ -82,6 +83,12 @@ def protect(loop: asyncio.AbstractEventLoop) -> None:
         for one in (create_task, run_in_executor, shutdown_default_executor, run_until_complete):
             setattr(loop, one.__name__, one)
         loop.hosts_agents = True  # type: ignore[attr-defined]
+
+
+def _abandon(call: ThreadCall) -> None:
+    call.abandon()
+    if call in abandoned:
+        warn_of_left(len(abandoned))
 
 
 async def _end_left_tasks(loop: asyncio.AbstractEventLoop) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -13,6 +14,10 @@ from streammesh.functions.guarded_call import Raised, on_loop
 
 __all__ = ["Around", "Work"]
 
+#: Seconds after which the log names a step that the code around it does not let begin.
+SLOW = 10.0
+
+_log = logging.getLogger("streammesh.agent")
 
 _Function = Callable[["Work"], AsyncIterator[None]]
 
@@ -74,8 +79,14 @@ class Around:
     async def _within(self, work: Work, inner: Callable[[], Awaitable[Any]]) -> Any:
         result, failure = None, None
         async with AsyncExitStack() as stack:
-            for function in self._functions:
-                await stack.enter_async_context(function(work))
+            # Other code around it is open already, for its run, and may hold what this one waits for.
+            late = asyncio.get_running_loop().call_later(SLOW, _warn, work) if work.kind == "step" else None
+            try:
+                for function in self._functions:
+                    await stack.enter_async_context(function(work))
+            finally:
+                if late is not None:
+                    late.cancel()
             try:
                 result = await inner()
             except BaseException as error:
@@ -86,3 +97,13 @@ class Around:
         if failure is not None:
             raise failure
         return result
+
+
+def _warn(work: Work) -> None:
+    _log.warning(
+        "run=%s step %s has waited %.0f s for the code around it (@agent.around). That code is open around its run as "
+        'well: take a connection of a pool, or a lock, only where work.kind != "run"',
+        work.id,
+        work.name,
+        SLOW,
+    )

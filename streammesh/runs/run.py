@@ -31,7 +31,6 @@ from streammesh.functions.signature import Arguments
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.runs.ask import ask
 from streammesh.runs.child_ids import LONGEST_TASK, child_id, named_child
-from streammesh.runs.deduplicated_task import deduplicated
 from streammesh.runs.engine import input_digest
 from streammesh.runs.engine.effects import ContinueAsNew, Effect
 from streammesh.runs.engine.execution import Execution
@@ -41,19 +40,18 @@ from streammesh.runs.engine.timers import sleep_until
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runs.next_signal import next_signal
 from streammesh.runs.saga import Saga, open_saga
+from streammesh.runs.task_call import TaskCalls
 from streammesh.runs.updates import answered_by
 from streammesh.runs.user_redis_writes import write
 from streammesh.voting.decision import Decision
 from streammesh.voting.motion import Motion, VoteOptions, Voters
 from streammesh.voting.scatter_gather import Collected, Collection, collected
 from streammesh.wire import codec, option_checks
-from streammesh.wire.deduplication import Debounce, Unique
-from streammesh.wire.gate_options import gate_pairs
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.option_checks import Close, Priority
 from streammesh.wire.text_checks import truncated
-from streammesh.wire.times import moment, scheduled_time
+from streammesh.wire.times import scheduled_time
 
 __all__ = [
     "Run",
@@ -84,6 +82,7 @@ class Run:
     ) -> None:
         self._execution = execution
         self._keys = keys
+        self._calls = TaskCalls(keys, execution.id)
         self._eligible = eligible
         self._electorate = electorate
         self._resolve = resolve
@@ -123,42 +122,14 @@ class Run:
         """
         if isinstance(capability, str):
             return await self._call(capability, *args, **fields)
-        call = given("capability", capability, args, fields, self._call)
+        call = given("capability", capability, args, fields, self._calls.checked)
         return fitted(self._execution, call.built, await self._call(call.name, call.payload, **call.options))
 
-    async def _call(
-        self,
-        capability: str,
-        payload: Mapping[str, Any] | None = None,
-        /,
-        *,
-        deadline: float | timedelta | datetime | None = None,
-        priority: Priority = "normal",
-        to: str | None = None,
-        headers: Mapping[str, str] | None = None,
-        emit_to: Literal["run"] | None = None,
-        key: str | None = None,
-        cost: float | None = None,
-        unique: str | Unique | None = None,
-        debounce: float | timedelta | Debounce | None = None,
-        **fields: Any,
-    ) -> Any:
-        values = codec.fields_of(codec.either(payload, fields))
-        body = codec.encode(values)
-        capability, lane = check_name(capability, "capability"), option_checks.priority_of(priority)
-        once = deduplicated(self._keys, self.id, unique, debounce, capability, key, values, emit_to)
-        extra: list[Any] = [*once, *gate_pairs(key, cost)]
-        if deadline is not None:
-            extra += ("deadline", moment(deadline, "deadline"))
-        if lane != "normal":
-            extra += ("priority", lane)
-        if emit_to is not None:
-            extra += ("emit_to", option_checks.one_of(emit_to, "emit_to", ("run",), error=InvalidPayload))
-        sent = option_checks.sent_headers(headers)
+    async def _call(self, capability: str, /, *args: Any, **fields: Any) -> Any:
+        capability, values, body, lane, to, extra, sent = self._calls.checked(capability, *args, **fields)
         execution = self._execution
         if to is not None:
-            name = option_checks.addressee(to)
-            asked = execution.path(f"{capability}.to")
+            name, asked = to, execution.path(f"{capability}.to")
             execution.local(asked, "to", self._resolved, (name,), {}, False, 0)
             to = await execution.outcome(asked)
             # As in `Mesh.enqueue`: a task for a name may go on to another agent, one for an id waits.
@@ -195,7 +166,7 @@ class Run:
                 "them out among children (run.child) of some 1,000 items each, or do some of them and go on with the "
                 "others by run.continue_as_new(…)"
             )
-        name, checked, built, options = given_many(capability, listed, cast(Any, self._call).__kwdefaults__)
+        name, checked, built, options = given_many(capability, listed, cast(Any, TaskCalls.checked).__kwdefaults__)
         if refused := next((item for item in checked if isinstance(item, InvalidPayload)), None):
             raise refused
         gate = asyncio.Semaphore(limit) if option_checks.whole(limit, "limit", error=InvalidPayload) else None
@@ -590,7 +561,7 @@ class Run:
         block that it leaves. A run ends when its sagas have ended: those that are
         open in other tasks when the workflow returns or raises are cancelled, as `asyncio.run` does it, and undone.
         """
-        return open_saga(self._execution, self.call, self._call, self.step, stuck=stuck)
+        return open_saga(self._execution, self.call, self._calls.checked, self.step, stuck=stuck)
 
     def _chance(self, name: str) -> str:
         return child_id(self._execution.seed, self._execution.path(name), "", self._execution.generation)

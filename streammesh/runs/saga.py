@@ -11,7 +11,7 @@ from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any, cast
 
-from streammesh.errors import ConfigError, PayloadError
+from streammesh.errors import ConfigError, MeshError, PayloadError
 from streammesh.functions.argument_copies import snapshot
 from streammesh.functions.declaration_checks import is_async
 from streammesh.functions.declared import Callee, given
@@ -38,7 +38,7 @@ _log = logging.getLogger("streammesh.agent")
 class Saga:
     """The undos that run if an exception leaves the block of `Run.saga`: the last first.
 
-    ``call`` runs a task of a capability, and ``verb`` is the function that names its options; ``step`` runs a function.
+    ``call`` runs a task of a capability, and ``verb`` names its options and checks them; ``step`` runs a function.
     ``mark`` and ``outlives`` are those of the execution. ``hold``, if given, waits for an operator to repair an undo
     that failed.
     """
@@ -104,10 +104,12 @@ class Saga:
             name = check_name(step, "capability")
             if len(args) > 1:
                 raise ConfigError(f"saga.undo({name!r}, …) takes one payload, or fields; it got {len(args)} payloads")
+            self._check(name, *args, **kwargs)
             self._store(_as_now(self._mark, self._call, name, args, kwargs))
             return
         if getattr(step, "__streammesh__", ()):
-            given("capability", step, args, dict(kwargs), self._verb)
+            call = given("capability", step, args, dict(kwargs), self._verb)
+            self._check(call.name, call.payload, **call.options)
             self._store(_as_now(self._mark, self._call, step, args, kwargs))
             return
         later: Any = step
@@ -124,6 +126,15 @@ class Saga:
             self._store(_as_now(self._mark, self._step, later, args, kwargs))
             return
         self._store(lambda: later(*args, **kwargs))
+
+    def _check(self, capability: str, /, *args: Any, **fields: Any) -> None:
+        """Refuse now what the call would refuse, on the day of a failure."""
+        try:
+            self._verb(capability, *args, **fields)
+        except MeshError:
+            # Runs from before have gone on with it.
+            if self._mark("undo-checked"):
+                raise
 
     def _store(self, undo: Callable[[], Any]) -> None:
         self._undo.append(undo)

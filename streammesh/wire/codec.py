@@ -29,7 +29,7 @@ import orjson
 
 from streammesh.errors import InvalidPayload, PayloadTooLarge
 from streammesh.wire.error_text import message_of
-from streammesh.wire.pydantic_models import check_secret, way_to_write
+from streammesh.wire.pydantic_models import check_secret, holds_no_number, way_to_write
 from streammesh.wire.text_checks import is_text
 
 __all__ = [
@@ -410,6 +410,10 @@ def _has_nan(value: Any, text: bytes) -> bool:
             if hasattr(type(item), "__pydantic_serializer__"):
                 # pydantic may already have written a NaN as null: look at the original fields too.
                 pending += (vars(item), getattr(item, "__pydantic_extra__", None))
+                with suppress(Exception):
+                    # And at what its own serializers make of them, such as the list of an array.
+                    if holds_no_number(item.__pydantic_serializer__.to_python(item, warnings=False)):
+                        return True
     return False
 
 

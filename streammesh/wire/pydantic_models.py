@@ -237,6 +237,8 @@ def _why(error: Any) -> str:
 
 def holds_no_number(written: Any) -> bool:
     """Whether there is NaN or an infinity in what pydantic wrote."""
+    if type(written).__module__ == "numpy" and hasattr(written, "tolist"):
+        written = written.tolist()
     if isinstance(written, (*_COLLECTIONS, set, frozenset)):
         return any(map(holds_no_number, written.values() if isinstance(written, dict) else written))
     return isinstance(written, float) and not isfinite(written)

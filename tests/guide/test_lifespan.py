@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import AsyncIterator
 from datetime import timedelta
 from typing import Any
@@ -15,7 +16,7 @@ import tenacity
 from streammesh import Agent, Ballot, Mesh, Message, Run, TaskContext, Work, injected
 from streammesh.agent.processing import run_executor
 from streammesh.errors import ConfigError, RunFailed, TaskDead
-from streammesh.handlers import lifespan
+from streammesh.handlers import around, lifespan
 from streammesh.inspection.run_explain import RunExplainer
 from streammesh.testing import working
 from tests.support.eventually import eventually
@@ -492,3 +493,57 @@ async def test_an_agent_drains_when_a_task_beside_its_lifespan_fails(
         await serving
     assert caught.group_contains(OSError, match="the login server is away")
     assert await mesh.agents() == []
+
+
+async def test_a_thread_that_the_code_around_it_gives_up_takes_its_slot(mesh: Mesh) -> None:
+    agent, go = Agent("a", slots=1), threading.Event()
+
+    @agent.around
+    async def limited(work: Work) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout(0.1 if work.name == "hangs" else None):
+                yield
+        except TimeoutError:
+            raise LookupError("too late") from None
+
+    @agent.capability("hangs")
+    def hangs() -> None:
+        go.wait(30)
+
+    @agent.capability("healthy")
+    def healthy() -> int:
+        return 1
+
+    async def behind() -> tuple[str, ...]:
+        return (await mesh.agents())[0].behind
+
+    async with working(mesh, agent):
+        with pytest.raises(TaskDead, match="too late"):
+            await mesh.call("hangs", id="h", timeout=10)
+        task = await mesh.enqueue("healthy")
+        assert await eventually(behind) == ("h",)
+        assert (await task.record()).state == "queued"
+        go.set()
+        assert await task.result(10) == 1
+
+
+async def test_a_step_that_waits_for_what_its_run_holds_is_named(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(around, "SLOW", 0.01)
+    agent, pool = Agent("a"), asyncio.Semaphore(1)
+
+    @agent.around
+    async def session(work: Work) -> AsyncIterator[None]:
+        async with pool:
+            yield
+
+    @agent.workflow("order")
+    async def order(run: Run) -> int:
+        return await run.step(int)
+
+    async with working(mesh, agent):
+        run = await mesh.start("order")
+        await eventually(lambda: asyncio.sleep(0, 'only where work.kind != "run"' in caplog.text))
+        pool.release()
+        assert await run.result(10) == 0

@@ -11,8 +11,9 @@ import pytest
 from pydantic import Field
 
 from streammesh import Agent, Debounce, Mesh, Run, Unique
-from streammesh.errors import ConfigError, InvalidPayload, RunFailed, StepFailed
+from streammesh.errors import ConfigError, InvalidPayload, MeshError, RunFailed, StepFailed
 from streammesh.testing import working
+from tests.guide.conftest import Serve
 
 
 @dataclass
@@ -161,3 +162,21 @@ async def test_lists_take_a_name_of_an_enum(mesh: Mesh) -> None:
     assert len(await mesh.runs(workflow=Name.BAD)) == 1
     assert len([one async for one in mesh.dead.letters(Name.BAD)]) == 1
     assert len((await mesh.dead.newest(5, Name.BAD))[0]) == 1
+
+
+@pytest.mark.parametrize("bad", [{"deadline": "5m"}, {"priority": "x"}, {"to": "a b"}, {"text": "\ud800"}], ids=ascii)
+async def test_an_undo_is_checked_when_it_is_stored(mesh: Mesh, serve: Serve, bad: dict[str, Any]) -> None:
+    agent = Agent("a")
+
+    @agent.workflow("order")
+    async def order(run: Run) -> str:
+        try:
+            async with run.saga() as saga:
+                saga.undo("refund", **bad)
+        except MeshError:
+            await run.sleep(0.3)
+            return "refused"
+        return "taken"
+
+    await serve(agent)
+    assert await (await mesh.start("order")).result(10) == "refused"

@@ -11,6 +11,7 @@ from datetime import date
 from enum import Enum
 from typing import Annotated, Any
 
+import numpy as np
 import pydantic
 import pytest
 
@@ -290,3 +291,18 @@ def test_a_result_that_would_arrive_changed_is_recorded_and_named_unless_a_part_
     for lost in (pydantic.SecretStr("s"), [float("nan")], iter([1])):
         with pytest.raises(InvalidPayload):
             written(quote, Quote(price=1.2, more=lost))
+
+
+@pytest.mark.parametrize("when", ["always", "json"])
+def test_no_number_hides_in_an_array_with_a_serializer(when: Any) -> None:
+    class Series(pydantic.BaseModel, arbitrary_types_allowed=True):
+        values: Annotated[
+            np.ndarray[Any, Any],
+            pydantic.BeforeValidator(lambda given: np.asarray(given, dtype=float)),
+            pydantic.PlainSerializer(lambda array: array.tolist(), when_used=when),
+        ]
+        note: str | None = None
+
+    assert codec.encode(Series(values=np.array([1.5]))) == b'{"values":[1.5],"note":null}'
+    with pytest.raises(InvalidPayload, match="NaN or an infinity"):
+        codec.encode(Series(values=np.array([1.5, np.inf])))

@@ -7,7 +7,7 @@ import inspect
 import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cache, partial
@@ -37,7 +37,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import BoundaryError, ConfigError, MeshError, PayloadError
 from streammesh.functions import task_control_exceptions
 from streammesh.functions.declaration_checks import forgotten
-from streammesh.functions.guarded_call import Raised, in_thread, on_loop, single_error
+from streammesh.functions.guarded_call import Raised, end_of, in_thread, on_loop, single_error
 from streammesh.functions.signature import written
 from streammesh.handlers.around import Around, Work
 from streammesh.handlers.context import TaskContext
@@ -91,7 +91,7 @@ class Shared:
 class Attempt:
     """The attempt to do the task of one claim."""
 
-    __slots__ = ("_began", "_claim", "_context", "_handler", "_shared", "_slots")
+    __slots__ = ("_began", "_claim", "_context", "_handler", "_shared", "_slots", "_thread")
 
     def __init__(self, shared: Shared, claim: TaskClaim) -> None:
         self._shared = shared
@@ -101,6 +101,8 @@ class Attempt:
         self._began = time.monotonic()
         #: Where the handler can see it, or a thread has to know that it shall stop.
         self._context: TaskContext | None = None
+        #: The handler's thread, where the code around it has stopped waiting for that.
+        self._thread: Future[Any] | None = None
 
     async def work(self) -> None:
         """Do the task, and settle its outcome."""
@@ -112,6 +114,11 @@ class Attempt:
                     await self._shared.chunks.finish(self._context)
                 if self._context.spent:
                     await self._settle_tokens(self._context.spent)
+            if self._thread is not None and not self._thread.done():
+                self._claim.stopping = self._claim.stopping or "around"
+                self._claim.on_give_up = partial(self.give_up, outcome)
+                self._slots.give_up(self._claim)
+                await end_of(self._thread)
         except (asyncio.CancelledError, GeneratorExit):
             self.asked_to_stop()
             raise
@@ -139,7 +146,7 @@ class Attempt:
                 if not known:
                     _log.warning("task=%s has used tokens of %r, which is no limit of the mesh", claim.id, limit)
 
-    def give_up(self) -> None:
+    def give_up(self, outcome: Outcome | None = None) -> None:
         """The code of the attempt was asked to stop and goes on: the attempt ends without it."""
         claim = self._claim
         _log.warning(
@@ -149,7 +156,15 @@ class Attempt:
             claim.attempt,
             claim.stopping,
         )
-        self._settle(self._stopped())
+        self._settle(outcome or self._stopped())
+
+    def _leave(self, thread: Future[Any]) -> bool:
+        """Nobody waits for the handler's thread any more: it takes its slot until it ends."""
+        if not self._claim.stopping:
+            # By a time limit in the code around it, which has yet to say how the attempt ends.
+            self._thread = thread
+            self.asked_to_stop()
+        return self._slots.give_up(self._claim)
 
     def asked_to_stop(self) -> None:
         """The handler's thread may check it; it is told where it waits for work on the loop."""
@@ -351,7 +366,7 @@ class Attempt:
                 answer = await on_loop(handler.function, **arguments, **given)
         else:
             work = partial(_in_its_thread, handler, arguments, given, self._context)
-            answer = await in_thread(work, self._shared.threads, partial(self._slots.give_up, self._claim))
+            answer = await in_thread(work, self._shared.threads, self._leave)
             if not inspect.isawaitable(answer):
                 return cast(bytes, answer)
             # Such as a wrapper around an async def.

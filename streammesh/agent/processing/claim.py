@@ -40,7 +40,7 @@ class Claim:
     work: asyncio.Task[None] | None = None
     #: Whether its outcome is being sent: then it is not lost, when the server no longer has it as running.
     settling: bool = False
-    #: Why it is being stopped: '' (it is not), 'cancel', 'timeout', 'deadline', 'lost', 'release'.
+    #: Why it is being stopped: '' (it is not), 'cancel', 'timeout', 'deadline', 'lost', 'release', 'around'.
     stopping: str = ""
     #: Whether its attempt is over though its code goes on: see `Slots.give_up`.
     over: bool = False

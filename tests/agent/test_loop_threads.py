@@ -1,0 +1,33 @@
+"""Calls that handlers leave behind in the threads of the loop hold up no others."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+
+from streammesh.functions import loop_threads
+
+
+async def test_each_call_that_is_left_behind_brings_a_thread(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(loop_threads, "THREADS", 1)
+    loop, go, begun = asyncio.get_running_loop(), threading.Event(), asyncio.Semaphore(0)
+
+    def hang() -> None:
+        loop.call_soon_threadsafe(begun.release)
+        go.wait(30)
+
+    with loop_threads.LoopThreads() as pool:
+        try:
+            for _ in range(4):
+                call = loop.run_in_executor(pool, hang)
+                await asyncio.wait_for(begun.acquire(), 10)
+                call.cancel()
+                await asyncio.sleep(0)
+            assert await asyncio.wait_for(loop.run_in_executor(pool, int), 10) == 0
+        finally:
+            go.set()
+    assert "4 calls in threads" in caplog.text
