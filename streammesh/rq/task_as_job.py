@@ -40,6 +40,8 @@ LOOK, CLEAR = 1.0, 15.0
 SOON, CLOSELY = 0.02, 3.0
 #: Seconds that an ended job and its result are kept by RQ.
 RQ_RESULT_TTL = 86_400
+#: The key of a job's meta that holds `Job.of`.
+OF = "streammesh_of"
 #: The cancellation of an attempt says one of these where its task goes on at another agent.
 HANDED_ON = {"release", "lost"}
 
@@ -48,12 +50,14 @@ _log = logging.getLogger("streammesh.agent")
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job to run: a function by its dotted name, a queue, the seconds that it may take."""
+    """A job to run: a function by its dotted name, a queue, the seconds that it may take. ``of`` tells the work
+    apart from other work whose job has the same id: of another mesh, or of an earlier task."""
 
     id: str
     function: str
     queue: str
     timeout: float
+    of: str = ""
 
 
 def job_id(task: str, failures: int) -> str:
@@ -124,6 +128,14 @@ class Bridge:
             self._waiting.pop(job.id, None)
             self._told.pop(job.id, None)
             self._ending.pop(job.id, None)
+
+    async def worker_of(self, job: Job) -> str | None:
+        """The name of the worker that does a job now; None where the job has left its queue, and names none; else ''.
+        Raises nothing."""
+        with contextlib.suppress(Exception):
+            if job.id in self._waiting:
+                return await in_own_thread(partial(self._worker_of, job))
+        return ""
 
     async def _cancel(self, dispatch: Awaitable[Job]) -> None:
         """Cancel or stop a job, once it is in its queue."""
@@ -218,9 +230,10 @@ class Bridge:
 
     def _dispatch(self, job: Job, payload: dict[str, Any], callbacks: bool) -> Job:
         """Enqueue the job unless it is there already; returns it. One that has asked for another attempt (a Retry, say)
-        is over: then it is the next one, under another id."""
+        is over: then it is the next one, under another id; so it is where that job is of other work."""
         from rq import Callback, Queue
         from rq.exceptions import DuplicateJobError
+        from rq.job import Job as RqJob
 
         told: dict[str, Any] = {}
         if callbacks:
@@ -241,13 +254,18 @@ class Bridge:
                     unique=True,
                     result_ttl=RQ_RESULT_TTL,
                     failure_ttl=RQ_RESULT_TTL,
-                    meta={"streammesh": self._stream},
+                    meta={"streammesh": self._stream, OF: job.of},
                     description=job.function,
                     **told,
                 )
                 return job
             except DuplicateJobError:
-                known = queue.fetch_job(job.id)
+                (known,) = RqJob.fetch_many([job.id], connection=self._client, serializer="json")
+                # Jobs of earlier releases do not say it.
+                if known is not None and known.meta.get(OF, job.of) != job.of:
+                    first, number = f"{first}-{sha1(job.of.encode()).hexdigest()[:12]}", 0
+                    job = replace(job, id=first)
+                    continue
                 if known is None or known.meta.get(RAISED, {}).get("end", "raised") in ("raised", "reject"):
                     return job
             number += 1
@@ -278,6 +296,14 @@ class Bridge:
                 case "stopped" | "canceled" as state:
                     outcomes[job.id] = RqJobFailed(f"{where} was {state}")
         return outcomes
+
+    def _worker_of(self, job: Job) -> str | None:
+        from rq.job import Job as RqJob
+
+        known = RqJob.fetch(job.id, connection=self._client, serializer="json")
+        if known.is_queued:
+            return None if known.get_position() is None else ""
+        return (known.worker_name or "") if known.is_started else ""
 
     @staticmethod
     def _result(known: Any, where: str) -> Exception | tuple[Any]:
@@ -336,7 +362,10 @@ def bridged(bridge: Bridge, function: str, queue: str, timeout: float, *, callba
             late = task.deadline is not None and time.time() * 1000 > task.deadline - 500
             return late or (task.cancel_requested and not set(cancelled.args) & HANDED_ON)
 
-        job = Job(job_id(task.id, task.failures), function, queue, limit)
+        # A task that is retried by hand, or whose id is used again, has another time; one that is taken over has not.
+        enqueued = (await task.mesh.queue.record(task.id)).fields.get("enqueued_at")
+        of = f"{task.mesh.namespace} {task.id} {enqueued} {task.failures}"
+        job = Job(job_id(task.id, task.failures), function, queue, limit, of)
         return await bridge.run(task.mesh, job, payload, ends=ends, callbacks=callbacks)
 
     run.__doc__ = f"Runs {function} in RQ's queue {queue}."

@@ -134,25 +134,39 @@ class Horses(Worker):
     """RQ's worker; its work-horses kill the processes that they started, and it reports the end of each."""
 
     mark: ClassVar[str]
+    #: The job whose work-horse may be killed now. A stop command comes in another thread, and may come late: while that
+    #: kills, no other work-horse begins.
+    _watched = ""
+    _killing = threading.RLock()
 
     def setup_work_horse_signals(self) -> None:
         stay_at_signals()
 
     def kill_horse(self, sig: signal.Signals = signal.SIGKILL) -> None:
-        # First: its children without the mark are found only while it lives.
-        end_marked(self.mark)
-        if self.horse_pid:
-            super().kill_horse(sig)
+        with self._killing:
+            own = threading.current_thread() is threading.main_thread()
+            if self._watched and (own or self._watched == self._stopped_job_id):
+                # First: its children without the mark are found only while it lives.
+                end_marked(self.mark)
+                # Not its group, as RQ does: for a moment after the fork that is the worker's.
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(self.horse_pid, sig)
 
     def wait_for_horse(self) -> Any:
         horse = self.horse_pid
         if hasattr(os, "waitid"):
             with contextlib.suppress(ChildProcessError):
                 os.waitid(os.P_PID, horse, os.WEXITED | os.WNOWAIT)
+        with self._killing:
+            self._watched = ""
         end_tree(horse, self.mark)
         return super().wait_for_horse()
 
     def monitor_work_horse(self, job: Job, queue: Queue, execution: Any) -> None:
+        self._watched = job.id
+        if self._stopped_job_id == job.id:
+            # The command came before the fork.
+            self.kill_horse()
         super().monitor_work_horse(job, queue, execution)
         # RQ takes an exit code of 0 for the successful end of a job.
         with contextlib.suppress(Exception):
@@ -225,7 +239,7 @@ def main() -> None:
     Order.said, Horses.mark = said, mark
     client = blocking_client(said["url"])
     queues = [Queue(queue, connection=client, serializer="json", job_class=Order)]
-    Horses(queues, connection=client, serializer="json", job_class=Order).work(logging_level="WARNING")
+    Horses(queues, mark, connection=client, serializer="json", job_class=Order).work(logging_level="WARNING")
 
 
 if __name__ == "__main__":

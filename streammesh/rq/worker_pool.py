@@ -47,6 +47,8 @@ __all__ = [
 
 #: Seconds that a handler without a timeout may take: RQ has no value for "no limit".
 LONGEST = 7 * 86_400
+#: Looks after which a job that has left its queue, and names no worker, counts as lost with a worker that has ended.
+UNCLAIMED = 10
 
 _log = logging.getLogger("streammesh.agent")
 _ENDED = re.compile(r"Work-horse terminated unexpectedly; waitpid returned (\d+)")
@@ -58,12 +60,15 @@ class RqWorkers:
     def __init__(self, mesh: Mesh, me: str, limit: int) -> None:
         self._mesh = mesh
         self._me = me
-        self._queue = f"streammesh-{me.replace('.', '-')}"
+        # The keys of RQ have no namespace, and other meshes on the server have agents with the same id.
+        self._queue = f"streammesh-{mesh.namespace}.{me}"
         self._bridge = Bridge()
         self._limit = min(limit, os.cpu_count() or 1)
         #: Worker -> the mark of the processes that it starts.
         self._workers: dict[subprocess.Popen[bytes], str] = {}
         self._running = 0
+        #: Mark -> exit code of the workers that have ended while jobs were open.
+        self._died: dict[str, int] = {}
         #: How many workers have ended, and how many had when a job last began; the exit code of the last one.
         self._ended = self._ended_before = self._code = 0
         #: By it the workers recognize the agent's own orders among other entries of their queue.
@@ -85,8 +90,8 @@ class RqWorkers:
         Raises the handler's exception (a class of the same name and kind), Unfit, ConfigError when the function cannot
         be loaded there, WorkerDied, RqJobFailed.
         """
-        # Another agent never continues an attempt here: the queue ends with this agent.
-        id = f"{job_id(task, 0)}-a{attempt}"
+        # Another agent never continues an attempt here: the queue ends with this agent. The id of a task comes again.
+        id = f"{job_id(task, 0)}-a{attempt}-{secrets.token_hex(4)}"
         order = {**wanted(handler), "task": task, "payload": payload, "failures": failures, "elapsed": elapsed}
         text = codec.encode(order, limit=4 * codec.MAX_BYTES).decode()
         # RQ's own limit only matters if nobody stops the job: the handler's time counts from its beginning.
@@ -103,14 +108,7 @@ class RqWorkers:
         try:
             work = unlisted(self._bridge.run(self._mesh, job, sent, ends=lambda _: True, callbacks=False, told=told))
             try:
-                while not work.done():
-                    self._staff()
-                    if self._ended - max(ended_before, self._ended_before) >= STARTS * self._limit:
-                        raise WorkerDied(
-                            f"the workers of RQ end before they begin a job, the last one with exit code {self._code}; "
-                            "the agent's log has their errors"
-                        )
-                    await asyncio.wait([work], timeout=LOOK)
+                await self._watch(work, job, handler, ended_before)
                 answer = work.result()
             except RqJobFailed as failed:
                 ended = _ENDED.search(str(failed))
@@ -123,7 +121,29 @@ class RqWorkers:
                     await asyncio.wait([work])
         finally:
             self._running -= 1
+            if not self._running:
+                self._died.clear()
         return unpacked(*self._read(id, answer))
+
+    async def _watch(self, work: asyncio.Task[Any], job: Job, handler: Handler, ended_before: int) -> None:
+        """Keep workers for ``job`` until ``work`` is done. Raises WorkerDied where its worker has ended: RQ itself says
+        so only after minutes, or never."""
+        nowhere = 0
+        while not work.done():
+            self._staff()
+            if self._ended - max(ended_before, self._ended_before) >= STARTS * self._limit:
+                raise WorkerDied(
+                    f"the workers of RQ end before they begin a job, the last one with exit code {self._code}; "
+                    "the agent's log has their errors"
+                )
+            if self._ended > ended_before:
+                worker = await self._bridge.worker_of(job)
+                # A live worker that has just taken it has not written its name yet.
+                nowhere = nowhere + 1 if worker is None else 0
+                if (worker in self._died or nowhere > UNCLAIMED) and not work.done():
+                    code = self._died.get(worker or "", self._code)
+                    raise WorkerDied(f"its worker of RQ has ended: {how_it_ended(code, handler)}")
+            await asyncio.wait([work], timeout=LOOK)
 
     def _read(self, id: str, answer: Any) -> tuple[dict[str, Any], bytes]:
         """The answer that a worker signed. Raises RqJobFailed if anybody else has written it."""
@@ -141,6 +161,7 @@ class RqWorkers:
         for worker in [worker for worker in self._workers if worker.poll() is not None]:
             _log.warning("agent=%s a worker of RQ ended with exit code %s; it is replaced", self._me, worker.returncode)
             self._ended, self._code = self._ended + 1, worker.returncode
+            self._died[self._workers[worker]] = worker.returncode
             _close_pipe(worker)
             # In a thread, because it may have to wait for them.
             asyncio.get_running_loop().run_in_executor(None, end_marked, self._workers.pop(worker))

@@ -29,7 +29,7 @@ import orjson
 
 from streammesh.errors import InvalidPayload, PayloadTooLarge
 from streammesh.wire.error_text import message_of
-from streammesh.wire.pydantic_models import check_secret, holds_no_number, way_to_write
+from streammesh.wire.pydantic_models import ARRAYS, check_secret, holds_no_number, way_to_write
 from streammesh.wire.text_checks import is_text
 
 __all__ = [
@@ -399,7 +399,7 @@ def _has_nan(value: Any, text: bytes) -> bool:
                 return True
         elif isinstance(item, dict):
             pending.extend(item.values())
-        elif isinstance(item, list | tuple):
+        elif isinstance(item, ARRAYS):
             pending.extend(item)
         elif isinstance(item, Enum):
             pending.append(item.value)

@@ -262,7 +262,9 @@ def _changed(value: Any, again: Any, place: str) -> str:
             if name not in getattr(value, "__pydantic_fields_set__", names) and _is_harmless(one):
                 # pydantic does not validate defaults: this one arrives as the type of its field.
                 continue
-            if not _ANYTHING.search(str(getattr(field, "annotation", None) or getattr(field, "type", ""))):
+            said = str(getattr(field, "annotation", None) or getattr(field, "type", ""))
+            # The annotation of an array has an Any for its shape.
+            if not _ANYTHING.search(said) or hasattr(getattr(again, name, None), "tolist"):
                 return changed
             _check_whole(one)
         more, others = getattr(value, "__pydantic_extra__", None), getattr(again, "__pydantic_extra__", None)
@@ -334,6 +336,9 @@ def same(value: Any, again: Any) -> bool:
             return True
     except Exception:
         # Such as a numpy array, which has no truth value.
+        with suppress(Exception):
+            if type(value) is type(again) and not holds_no_number(items := value.tolist()):
+                return bool(items == again.tolist())
         return type(value) is type(again)
     # Some classes do not define `==`.
     by_identity: Any = object.__eq__

@@ -32,7 +32,7 @@ def queue(deeds: AtWork, client: Redis) -> Queue:
     """The queue of the agent's horses, after they have done something."""
     deeds.mesh.call("rq-plain", {"n": 1}, timeout=60)
     (agent,) = deeds.mesh.agents()
-    return Queue(f"streammesh-{agent.id.replace('.', '-')}", connection=client, serializer="json")
+    return Queue(f"streammesh-{deeds.mesh.namespace}.{agent.id}", connection=client, serializer="json")
 
 
 def ended(job: Job) -> str:

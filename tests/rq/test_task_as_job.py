@@ -284,3 +284,23 @@ def test_ids_of_jobs_are_rqs_letters_and_differ() -> None:
     assert job_id("doc-17", 0) == "doc-17"
     assert job_id("doc-17", 2) == "doc-17-r2"
     assert job_id("a:b", 0) != job_id("a.b", 0)
+
+
+@pytest.mark.full
+async def test_no_job_answers_for_other_work(mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path) -> None:
+    workers(namespace)
+    log, id = tmp_path / "log", f"doc-{namespace}"
+    async with serving_agent(mesh, bridge(namespace, "note")):
+        task = await mesh.enqueue("note", {"path": str(log), "word": "first"}, id=id)
+        await task.result(20)
+        await mesh.queue.retry([id])
+        await mesh.task(id).result(20)
+        # Its retention is over.
+        await mesh.store.command("DEL", mesh.keys.task(id))
+        assert await mesh.call("note", {"path": str(log), "word": "again"}, id=id, timeout=20) == "again"
+    async with (
+        Mesh.connect(mesh.url, namespace=f"{namespace}-2") as other,
+        serving_agent(other, bridge(namespace, "note")),
+    ):
+        assert await other.call("note", {"path": str(log), "word": "other"}, id=id, timeout=20) == "other"
+    assert log.read_text().split() == ["first", "first", "again", "other"]

@@ -306,3 +306,15 @@ def test_no_number_hides_in_an_array_with_a_serializer(when: Any) -> None:
     assert codec.encode(Series(values=np.array([1.5]))) == b'{"values":[1.5],"note":null}'
     with pytest.raises(InvalidPayload, match="NaN or an infinity"):
         codec.encode(Series(values=np.array([1.5, np.inf])))
+
+
+def test_an_array_that_its_validator_would_change_again_is_refused() -> None:
+    class Image(pydantic.BaseModel, arbitrary_types_allowed=True):
+        pixels: Annotated[
+            np.ndarray[Any, Any],
+            pydantic.BeforeValidator(lambda given: np.asarray(given) / 255),
+            pydantic.PlainSerializer(lambda array: array.tolist()),
+        ]
+
+    with pytest.raises(InvalidPayload, match="pixels would arrive changed"):
+        codec.encode(Image(pixels=np.array([255, 51])))
