@@ -249,20 +249,20 @@ def closed(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
     cancellation.
     """
 
-    async def bounded(work: Coroutine[Any, Any, Any]) -> None:
-        with suppress(Exception):
-            await asyncio.wait_for(work, LAST)
-
-    async def last() -> set[asyncio.Task[Any]]:
+    async def cancel_all() -> set[asyncio.Task[Any]]:
         left = asyncio.all_tasks() - {asyncio.current_task()}
         end = loop.time() + LAST
         while left and loop.time() < end:
             for task in left:
                 task.cancel()
             _, left = await asyncio.wait(left, timeout=0.1)
-        if not left:
-            await bounded(loop.shutdown_asyncgens())
         return left
+
+    async def last() -> set[asyncio.Task[Any]]:
+        if left := await cancel_all():
+            return left
+        await asyncio.wait({loop.create_task(loop.shutdown_asyncgens())}, timeout=LAST)
+        return await cancel_all()
 
     try:
         return list(through(loop, last()))

@@ -20,8 +20,10 @@ from decimal import Decimal
 from enum import Enum
 from functools import cache
 from hashlib import sha256
+from inspect import getattr_static
 from numbers import Integral
 from pathlib import PurePath
+from types import MemberDescriptorType
 from typing import Any, NoReturn
 from uuid import UUID
 
@@ -135,7 +137,11 @@ def _fields_of(kind: Any) -> tuple[str, ...] | None:
 def _runs_own_code(kind: Any) -> bool:
     """Whether a dataclass may change its fields when it is built. Python compiles its own methods from a string."""
     codes = (getattr(getattr(kind, name), "__code__", None) for name in ("__init__", "__setattr__"))
-    return hasattr(kind, "__post_init__") or any(code and code.co_filename != "<string>" for code in codes)
+    if hasattr(kind, "__post_init__") or any(code and code.co_filename != "<string>" for code in codes):
+        return True
+    # A descriptor or a property may convert what is set; those of slots do not.
+    behind = (type(getattr_static(kind, field.name, None)) for field in dataclasses.fields(kind))
+    return any(hasattr(one, "__set__") and one is not MemberDescriptorType for one in behind)
 
 
 def _written(value: Any) -> Any:

@@ -107,7 +107,7 @@ def _check_extent(error: BaseException) -> None:
     raise ValueError("too many errors for a traceback")
 
 
-def traceback_text(error: BaseException) -> str:
+def traceback_text(error: BaseException, longest_line: int = LONGEST_ERROR) -> str:
     """The traceback of an error, with those of its causes;
     only the end of it, where it is longer than LONGEST_DETAIL."""
     try:
@@ -118,7 +118,7 @@ def traceback_text(error: BaseException) -> str:
         # its source. They may raise.
         lines = [*_places(traceback_of(error)), error_text(error)]
     # Each line is cut, so that a long error text does not push out file and line.
-    return utf8_safe("".join(truncated(line, LONGEST_ERROR) for line in lines)[-LONGEST_DETAIL:])
+    return utf8_safe("".join(truncated(line, longest_line) for line in lines)[-LONGEST_DETAIL:])
 
 
 def _places(came: TracebackType | None) -> Iterator[str]:

@@ -552,3 +552,37 @@ def test_a_private_server_is_a_warning_in_code_and_can_be_refused(
 def test_a_ready_file_that_cannot_be_written_is_refused_at_the_start(tmp_path: Path) -> None:
     with pytest.raises(errors.ConfigError, match="there is no folder"):
         _idle().run("redis://127.0.0.1:1", ready_file=tmp_path / "none" / "ready")
+
+
+@pytest.mark.parametrize("error", ["ZeroDivisionError", "asyncio.CancelledError"])
+def test_an_agent_ends_though_an_async_generator_does_not(
+    script: Callable[..., subprocess.Popen[str]], error: str
+) -> None:
+    program = script(
+        f"""
+import asyncio
+from streammesh import Agent
+from collections.abc import AsyncIterator
+agent, kept = Agent("a", grace=0.2), []
+agent.capability("nothing")(lambda: None)
+
+async def rows():
+    try:
+        yield 1
+    finally:
+        while True:
+            try: await asyncio.sleep(600)
+            except {error}: pass
+            finally: await asyncio.sleep(600)
+
+@agent.lifespan
+async def feed() -> AsyncIterator[None]:
+    kept.append(rows())
+    await anext(kept[0])
+    yield
+
+print(agent.run(URL, namespace=SPACE, burst=True))
+"""
+    )
+    code, out, err = ended(program)
+    assert (code, out) == (0, "0\n"), err

@@ -316,3 +316,21 @@ async def test_a_timeout_says_why_a_run_is_stuck(mesh: Mesh, serve: Serve) -> No
 
 async def _is_stuck(run: RunHandle[Any]) -> bool:
     return (await run.head()).state == "stuck"
+
+
+async def test_a_long_text_leaves_room_for_the_place_where_a_step_failed(mesh: Mesh, serve: Serve) -> None:
+    agent = Agent("a")
+
+    def verbose() -> None:
+        raise ValueError("x" * 3000)
+
+    @agent.workflow("w")
+    async def w(run: Run) -> str:
+        try:
+            await run.step(verbose)
+        except StepFailed as error:
+            return error.detail
+        return ""
+
+    await serve(agent)
+    assert "in verbose" in await (await mesh.start("w")).result(10)

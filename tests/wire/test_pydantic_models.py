@@ -318,3 +318,19 @@ def test_an_array_that_its_validator_would_change_again_is_refused() -> None:
 
     with pytest.raises(InvalidPayload, match="pixels would arrive changed"):
         codec.encode(Image(pixels=np.array([255, 51])))
+
+
+def test_a_dataclass_whose_descriptor_converts_a_field_is_refused() -> None:
+    class Cents:
+        def __get__(self, price: Any, _: Any) -> int:
+            return 0 if price is None else int(price.cents)
+
+        def __set__(self, price: Any, euros: int) -> None:
+            price.cents = 100 * euros
+
+    @dataclass
+    class Price:
+        amount: Cents = Cents()  # noqa: RUF009
+
+    with pytest.raises(InvalidPayload, match="changes 'amount' once more"):
+        codec.encode(Price(3))

@@ -332,7 +332,7 @@ class LocalSteps:
                     exc_info=exc_info(error),
                 )
                 if last:
-                    detail = traceback_text(error)
+                    detail = traceback_text(error, DETAIL // 2)
                     detail = detail if len(detail) <= DETAIL else detail[-DETAIL:].partition("\n")[2]
                     self._execution.step_done(
                         start, None, error_text(error), self._now(), attempts=attempt, detail=detail
