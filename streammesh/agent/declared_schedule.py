@@ -11,7 +11,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.declaration_checks import check_decorator
 from streammesh.functions.declared import Declaration, declared_below
-from streammesh.scheduling.schedules import ScheduleTerms, timing
+from streammesh.scheduling.schedules import ScheduleTerms, task_options, timing
 from streammesh.wire import codec
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import known_only
@@ -56,6 +56,9 @@ class DeclaredSchedule:
                 f"@agent.{decorator} over {target.name}: {error}; give the schedule what the function takes, as in "
                 "input={…}"
             ) from None
+        task = None if target.kind == "workflow" else target.name
+        given = (options.get(one) for one in ("key", "cost", "unique", "debounce"))
+        task_options(task, options.get("input") or {}, *given)
         return DeclaredSchedule(check_name(name or target.name, "schedule"), target, options)
 
     async def put(self, mesh: Mesh, agent: str) -> None:

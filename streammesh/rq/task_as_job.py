@@ -30,6 +30,7 @@ from streammesh.store.connections import blocking_client
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail
 from streammesh.wire import codec
+from streammesh.wire.option_checks import switch
 from streammesh.wire.text_checks import is_text, plain
 
 __all__ = ["Bridge", "Job", "bridged", "job_id"]
@@ -77,6 +78,8 @@ class Bridge:
     job."""
 
     def __init__(self, url: str | None = None) -> None:
+        if url is not None and not is_text(url):
+            raise ConfigError(f"url= of RQ is a {type(url).__name__}; expected a text, such as redis://localhost:6379")
         self._url = url
         self._store: Store | None = None
         self._own = False
@@ -261,8 +264,8 @@ class Bridge:
                 return job
             except DuplicateJobError:
                 (known,) = RqJob.fetch_many([job.id], connection=self._client, serializer="json")
-                # Jobs of earlier releases do not say it.
-                if known is not None and known.meta.get(OF, job.of) != job.of:
+                # Jobs of earlier releases do not say it; those of the application's own code have no stream.
+                if known is not None and ("streammesh" not in known.meta or known.meta.get(OF, job.of) != job.of):
                     first, number = f"{first}-{sha1(job.of.encode()).hexdigest()[:12]}", 0
                     job = replace(job, id=first)
                     continue
@@ -347,7 +350,7 @@ def bridged(bridge: Bridge, function: str, queue: str, timeout: float, *, callba
         )
     if not is_text(queue):
         raise ConfigError(f"queue={queue!r:.80} is not usable; expected the name of a queue of RQ")
-    function, queue = plain(function), plain(queue)
+    function, queue, callbacks = plain(function), plain(queue), switch(callbacks, "callbacks")
     if not timeout > 0:
         raise ConfigError(f"timeout={timeout!r} is not usable; expected seconds above 0")
 

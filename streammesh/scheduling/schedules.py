@@ -23,7 +23,7 @@ from streammesh.scheduling.recurrence import Recurrence, zone_of
 from streammesh.store.lenient_replies import fields_of, number
 from streammesh.store.store import Store
 from streammesh.wire import codec, option_checks
-from streammesh.wire.deduplication import Debounce, Unique, deduplication
+from streammesh.wire.deduplication import Debounce, Deduplication, Unique, deduplication
 from streammesh.wire.gate_options import gate_pairs
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_name, new_id
@@ -36,6 +36,7 @@ __all__ = [
     "ScheduleOptions",
     "ScheduleTerms",
     "Schedules",
+    "task_options",
     "timing",
 ]
 
@@ -162,6 +163,12 @@ class Schedules:
         rhythm, rules, jitter = timing(
             cron=cron, every=every, tz=tz, overlap=overlap, missed=missed, start=start, end=end, jitter=jitter
         )
+        options, once = task_options(task, input or {}, key, cost, unique, debounce)
+        if once is not None and self._keys.shard_of(once.key) != self._keys.shard_of(name):
+            raise InvalidSchedule(
+                f"the unique key {once.key!r} is in another shard of this mesh than schedule {name}, whose tasks live "
+                f"with it; give it the key {name!r}, or one that begins with {name}: (a colon)"
+            )
         now, _ = await self._look(name)
         rhythm = replace(rhythm, anchor=now // 1000 * 1000)
         definition = {
@@ -170,7 +177,7 @@ class Schedules:
             **rules,
             "jitter": f"{jitter:g}" if jitter else "",
             "declared": declared,
-            **self._task_options(name, task, input or {}, key, cost, unique, debounce),
+            **options,
         }
         word: str = await self._store.run(
             "schedule_put",
@@ -183,34 +190,6 @@ class Schedules:
             ],
         )
         return Schedule(self, name, word)
-
-    def _task_options(
-        self,
-        name: str,
-        task: str | RemoteFunction[..., Any] | None,
-        input: Mapping[str, Any],
-        key: str | None,
-        cost: float | None,
-        unique: str | Unique | None,
-        debounce: float | timedelta | Debounce | None,
-    ) -> dict[str, str]:
-        """The fields that say how its tasks are enqueued."""
-        found = dict.fromkeys(("key", "cost", "unique", "debounce"), "")
-        if key is None and cost is None and unique is None and debounce is None:
-            return found
-        if task is None:
-            raise InvalidSchedule("key=, cost=, unique= and debounce= are for a task=; leave them out for a workflow")
-        gates = gate_pairs(key, cost)
-        found |= zip(gates[::2], gates[1::2], strict=True)
-        if unique is None and debounce is None:
-            return found
-        once = deduplication(unique, debounce, check_name(task, "capability"), key, input)
-        if self._keys.shard_of(once.key) != self._keys.shard_of(name):
-            raise InvalidSchedule(
-                f"the unique key {once.key!r} is in another shard of this mesh than schedule {name}, whose tasks live "
-                f"with it; give it the key {name!r}, or one that begins with {name}: (a colon)"
-            )
-        return found | dict([once.pair])
 
     async def read(self, name: str) -> tuple[int, ScheduleRecord]:
         """The server's clock in ms, and the record. Raises ScheduleNotFound."""
@@ -369,6 +348,29 @@ class Schedules:
         return MeshError(
             f"schedule {record.name} can start nothing: the key {key} is not a stream; look at it, and DEL it"
         )
+
+
+def task_options(
+    task: str | RemoteFunction[..., Any] | None,
+    input: Mapping[str, Any],
+    key: str | None,
+    cost: float | None,
+    unique: str | Unique | None,
+    debounce: float | timedelta | Debounce | None,
+) -> tuple[dict[str, str], Deduplication | None]:
+    """The fields of a schedule that say how its tasks are enqueued, and how they are deduplicated. Raises ConfigError,
+    InvalidPayload."""
+    found = dict.fromkeys(("key", "cost", "unique", "debounce"), "")
+    if key is None and cost is None and unique is None and debounce is None:
+        return found, None
+    if task is None:
+        raise InvalidSchedule("key=, cost=, unique= and debounce= are for a task=; leave them out for a workflow")
+    gates = gate_pairs(key, cost)
+    found |= zip(gates[::2], gates[1::2], strict=True)
+    if unique is None and debounce is None:
+        return found, None
+    once = deduplication(unique, debounce, check_name(task, "capability"), key, input)
+    return found | dict([once.pair]), once
 
 
 def timing(

@@ -180,3 +180,16 @@ async def test_an_undo_is_checked_when_it_is_stored(mesh: Mesh, serve: Serve, ba
 
     await serve(agent)
     assert await (await mesh.start("order")).result(10) == "refused"
+
+
+@pytest.mark.parametrize("bad", [{"debounce": "5m"}, {"key": "a b"}, {"cost": "3"}, {"unique": 5}], ids=ascii)
+def test_a_declared_schedule_checks_the_options_of_its_tasks(bad: dict[str, Any]) -> None:
+    agent = Agent("a")
+    with pytest.raises(ConfigError, match=next(iter(bad))):
+        agent.every(minutes=5, **bad)(agent.capability("tidy")(lambda: None))
+
+
+@pytest.mark.parametrize("bad", [{"url": 5}, {"callbacks": "no"}], ids=ascii)
+def test_a_function_of_rq_checks_its_options(bad: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match=next(iter(bad))):
+        Agent("a").rq("reports.build", **bad)

@@ -189,3 +189,12 @@ def test_stdout_that_is_wrapped_anew_loses_no_result(url: str, tmp_path: Path, w
         processes = {agent.mesh.call("prints", timeout=30) for _ in range(2)}
         assert agent.log.count("it is printed") == 2
         assert len(processes) == (1 if place == "module" else 2)
+
+
+def test_the_command_line_leaves_the_log_to_an_app_that_sets_it_up(url: str, tmp_path: Path) -> None:
+    (tmp_path / "logs.py").write_text(
+        "import logging, streammesh\nlogging.basicConfig(filename='own.log', level='INFO')\n"
+        "agent = streammesh.Agent('a')\nagent.capability('it')(lambda: None)"
+    )
+    with at_work(url, tmp_path, "-m", "streammesh", "agent", "--app", "logs:agent"):
+        eventually_sync(lambda: "ready capabilities=it" in (tmp_path / "own.log").read_text())

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 import tenacity
+from redis import Redis
+from rq import Queue
 
 from streammesh import Agent, Mesh
 from streammesh.errors import ConfigError, TaskCancelled, TaskDead, TaskExpired, TaskFailed
@@ -290,11 +292,14 @@ def test_ids_of_jobs_are_rqs_letters_and_differ() -> None:
 async def test_no_job_answers_for_other_work(mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path) -> None:
     workers(namespace)
     log, id = tmp_path / "log", f"doc-{namespace}"
+    with Redis.from_url(mesh.url) as client:
+        Queue(f"{namespace}-own", connection=client).enqueue("os.getpid", job_id=f"own-{namespace}")
     async with serving_agent(mesh, bridge(namespace, "note")):
         task = await mesh.enqueue("note", {"path": str(log), "word": "first"}, id=id)
         await task.result(20)
         await mesh.queue.retry([id])
         await mesh.task(id).result(20)
+        assert await mesh.call("note", {"path": os.devnull, "word": "w"}, id=f"own-{namespace}", timeout=20) == "w"
         # Its retention is over.
         await mesh.store.command("DEL", mesh.keys.task(id))
         assert await mesh.call("note", {"path": str(log), "word": "again"}, id=id, timeout=20) == "again"

@@ -88,13 +88,13 @@ def agent(
     session: Session, apps: tuple[str, ...], processes: int, reload: bool, supervised: bool, **options: Any
 ) -> int:
     """Serve an agent until it is stopped."""
-    session.log("WARNING" if session.quiet else "INFO", LINE)
     if supervised:
         _end_with_parent()
     if processes == 1 and len(apps) == 1 and not reload:
         return _serve(session, apps[0], in_order=IN_ORDER if supervised else 0, **options)
     from streammesh.cli.supervisor import Supervisor, child_of
 
+    session.log("WARNING" if session.quiet else "INFO", LINE)
     for app in apps:
         checked(session, app, **options)
     url, namespace = session.settings()
@@ -140,6 +140,8 @@ def _serve(
     from streammesh.functions import forced_exit
 
     found = checked(session, app, **options)
+    # Only now: the app may set up the log itself, and `logging.basicConfig` does nothing the second time.
+    session.log("WARNING" if session.quiet else "INFO", LINE)
     if session.verbose < 2:
         import logging
 
