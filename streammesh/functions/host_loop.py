@@ -14,7 +14,7 @@ import signal
 import threading
 import traceback
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor
 from contextlib import suppress
 from functools import partial
 from types import FrameType
@@ -51,10 +51,10 @@ def protect(loop: asyncio.AbstractEventLoop) -> None:
         return task
 
     def run_in_executor(executor: Executor | None, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
-        if (executor is not None and type(executor) is not ThreadPoolExecutor) or agent_loop.get() is not loop:
+        if executor is not None or agent_loop.get() is not loop:
             return run(executor, func, *args)
         call = ThreadCall(partial(func, *args))
-        future = run(executor, call)
+        future = run(None, call)
         future.add_done_callback(lambda _: _abandon(call))
         return future
 
@@ -76,7 +76,9 @@ def protect(loop: asyncio.AbstractEventLoop) -> None:
                 until(ending)
             return result
         finally:
-            ending.cancel()
+            if ending.cancel():
+                with suppress(asyncio.CancelledError):
+                    until(ending)
 
     # A loop of another library may allow no new attributes.
     with suppress(AttributeError):
@@ -101,11 +103,17 @@ async def _end_left_tasks(loop: asyncio.AbstractEventLoop) -> None:
 
     if tasks := left():
         for task in tasks:
-            task.cancel()
+            # A second cancellation would cut its clean-up.
+            if not task.cancelling():
+                task.cancel()
         await asyncio.wait(tasks, timeout=LAST)
     if tasks := left():
         names = ", ".join(sorted(work.__qualname__ for work in tasks.values()))
         _log.warning("still at work, and ended with the process: %s", names)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks, timeout=MOMENT)
+    if tasks := left():
         # They keep the application's modules, and Python does not close their files.
         atexit.register(flush_files)
         for task, work in tasks.items():

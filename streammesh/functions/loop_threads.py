@@ -22,12 +22,18 @@ class LoopThreads(ThreadPoolExecutor):
 
     def __init__(self) -> None:
         super().__init__(THREADS, "asyncio")
+        self._open: set[Future[Any]] = set()
         self._left: set[Future[Any]] = set()
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """As that of any pool."""
         self._max_workers = THREADS + len(self._left)
+        # Python 3.11 counts calls that have ended as idle threads, and would begin no new one.
+        while len(self._open) >= len(self._threads) and self._idle_semaphore.acquire(blocking=False):
+            pass
         future = super().submit(function, *args, **kwargs)
+        self._open.add(future)
+        future.add_done_callback(self._open.discard)
         # Weakly: a future that refers to itself keeps its result until the collector comes.
         future.cancel = partial(self._cancel, ref(future))  # type: ignore[method-assign]
         return future

@@ -407,7 +407,8 @@ class _Desk:
             outcome.pop("wait", None)
         try:
             self.tidy()
-            self.spoilt = outcome.get("name") == "MemoryError" or any(stream.closed for stream in self.streams)
+            closed = any(getattr(stream, "closed", False) for stream in self.streams)
+            self.spoilt = closed or outcome.get("name") == "MemoryError"
             left = self.left(threads)
         except Exception as error:
             # Such as a stream that it has detached. The work is done, and its outcome counts.

@@ -274,7 +274,7 @@ local function commit_item()
   local key = TAG .. 'run:' .. id
   local journal = TAG .. 'journal:' .. id
   local r = soft('HMGET', key, 'state', 'agent', 'attempt', 'commit', 'committed_at', 'entry', 'capability', 'version',
-    'paused', 'wedged', 'deaths') or {}
+    'paused', 'wedged', 'deaths', 'reread') or {}
   if r[2] ~= me or r[3] ~= attempt then
     said = {'fenced'}
   elseif r[4] == attempt .. '.' .. commit then
@@ -312,13 +312,15 @@ local function commit_item()
       local further = records > 0 or seen + #tail > (tonumber(r[5]) or 0) and (effects > 0 or word == 'park')
       -- It came further than any executor before; the first one finds no marks but its own.
       if further and not suspect and (attempt ~= '1' or r[10] or r[11]) then
-        redis.call('HDEL', key, 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried', 'reread')
+        redis.call('HDEL', key, 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried')
       end
-      if reread then redis.call('HSET', key, 'reread', reread) end
       if records > 0 or effects > 0 or word ~= 'continue' then
         -- Continued as new, the run has a new journal: nobody has read it.
         redis.call('HSET', key, 'commit', attempt .. '.' .. commit, 'committed_at',
           word == 'again' and 0 or seen + #tail)
+        -- The executor reads the tail only now: whether its values fit is not on record yet.
+        reread = reread or #tail > 0 and text(seen)
+        if reread then redis.call('HSET', key, 'reread', reread) elseif r[12] then redis.call('HDEL', key, 'reread') end
       end
       if word ~= 'continue' then
         local stream = runs_of(r[7], r[8])

@@ -246,6 +246,10 @@ class Bridge:
                 "on_stopped": Callback("streammesh.rq.done.stopped"),
             }
         queue = Queue(job.queue, connection=self._client, serializer="json")
+        apart = f"{job.id}-{sha1(job.of.encode()).hexdigest()[:12]}"
+        # The other job may be gone since an earlier agent went out of its way.
+        if job.of and RqJob.exists(apart, self._client):
+            job = replace(job, id=apart)
         first, number = job.id, 0
         while True:
             try:
@@ -266,10 +270,10 @@ class Bridge:
                 (known,) = RqJob.fetch_many([job.id], connection=self._client, serializer="json")
                 # Jobs of earlier releases do not say it; those of the application's own code have no stream.
                 if known is not None and ("streammesh" not in known.meta or known.meta.get(OF, job.of) != job.of):
-                    first, number = f"{first}-{sha1(job.of.encode()).hexdigest()[:12]}", 0
-                    job = replace(job, id=first)
-                    continue
-                if known is None or known.meta.get(RAISED, {}).get("end", "raised") in ("raised", "reject"):
+                    if first != apart:
+                        first, number, job = apart, 0, replace(job, id=apart)
+                        continue
+                elif known is None or known.meta.get(RAISED, {}).get("end", "raised") in ("raised", "reject"):
                     return job
             number += 1
             job = replace(job, id=f"{first}-n{number}")

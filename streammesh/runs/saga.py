@@ -30,6 +30,7 @@ __all__ = [
     "open_saga",
 ]
 
+_CHECKED = "undo-checked"
 _NOT_UNDONE = "what was done could not be undone as a whole"
 
 _log = logging.getLogger("streammesh.agent")
@@ -133,7 +134,7 @@ class Saga:
             self._verb(capability, *args, **fields)
         except MeshError:
             # Runs from before have gone on with it.
-            if self._mark("undo-checked"):
+            if self._mark(_CHECKED):
                 raise
 
     def _store(self, undo: Callable[[], Any]) -> None:
@@ -222,7 +223,12 @@ async def open_saga(
 
     # It came while another saga was undone.
     await execution.take_cancellation()
-    saga = Saga(call, verb, as_step, execution.mark, execution.outlives, hold if stuck else None)
+
+    def mark(id: str) -> bool:
+        # An earlier execution may have stored that undo and then waited for a signal, which leaves no record.
+        return execution.mark(id, passed=id == _CHECKED and execution.passed)
+
+    saga = Saga(call, verb, as_step, mark, execution.outlives, hold if stuck else None)
     execution.sagas.append(saga)
     try:
         yield saga

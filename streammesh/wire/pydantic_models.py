@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -237,8 +238,6 @@ def _why(error: Any) -> str:
 
 def holds_no_number(written: Any) -> bool:
     """Whether there is NaN or an infinity in what pydantic wrote."""
-    if type(written).__module__ == "numpy" and hasattr(written, "tolist"):
-        written = written.tolist()
     if isinstance(written, (*_COLLECTIONS, set, frozenset)):
         return any(map(holds_no_number, written.values() if isinstance(written, dict) else written))
     return isinstance(written, float) and not isfinite(written)
@@ -336,10 +335,20 @@ def same(value: Any, again: Any) -> bool:
             return True
     except Exception:
         # Such as a numpy array, which has no truth value.
-        with suppress(Exception):
-            if type(value) is type(again) and not holds_no_number(items := value.tolist()):
-                return bool(items == again.tolist())
-        return type(value) is type(again)
+        return type(value) is type(again) and _same_items(value, again)
     # Some classes do not define `==`.
     by_identity: Any = object.__eq__
     return type(value) is type(again) and type(value).__eq__ is by_identity
+
+
+def _same_items(value: Any, again: Any) -> bool:
+    """Whether two arrays are equal, but for the rounding of a validator that normalizes them; True for other objects."""
+    with suppress(Exception):
+        if hasattr(value, "tolist"):
+            numpy = sys.modules["numpy"]
+            one, other = numpy.asarray(value), numpy.asarray(again)
+            if one.dtype.kind not in "fc" or other.dtype.kind not in "fc" or one.shape != other.shape:
+                return bool(one.tolist() == other.tolist())
+            close = 16 * numpy.finfo(one.dtype).eps
+            return bool(numpy.allclose(one, other, rtol=close, atol=0, equal_nan=True))
+    return True

@@ -21,6 +21,7 @@ async def test_each_call_that_is_left_behind_brings_a_thread(
         go.wait(30)
 
     with loop_threads.LoopThreads() as pool:
+        await asyncio.gather(*(loop.run_in_executor(pool, int) for _ in range(100)))
         try:
             for _ in range(4):
                 call = loop.run_in_executor(pool, hang)

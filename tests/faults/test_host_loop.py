@@ -12,7 +12,7 @@ from streammesh import Mesh
 from tests.conftest import ended
 
 SCRIPT = """
-import anyio, asyncio, concurrent.futures, sys, time, uvloop
+import anyio, asyncio, sys, time, uvloop
 from streammesh import Agent, Mesh
 from streammesh.errors import TaskDead
 agent, file = Agent("a", grace=0.2), open(sys.argv[1], "w")
@@ -56,8 +56,6 @@ HANGS = {
     "prints": "def it():\n    while True: print(end='.', flush=True)",
     "to_thread": "async def it(): await asyncio.to_thread(time.sleep, 600)",
     "anyio": "async def it(): await anyio.to_thread.run_sync(time.sleep, 600)",
-    "own pool": "async def it():\n    await asyncio.get_running_loop().run_in_executor("
-    "concurrent.futures.ThreadPoolExecutor(), time.sleep, 600)",
     "swallows": "async def it(): await swallow(asyncio.CancelledError)",
     "swallows all": "async def it(): await swallow(BaseException)",
     "its task swallows": "async def it(): asyncio.create_task(swallow(BaseException)); await asyncio.sleep(600)",
@@ -96,6 +94,13 @@ def test_code_that_is_left_behind_does_not_keep_the_application(
     assert "took longer than" in out
     assert "still at work, and ended with the process" in err
     assert (tmp_path / "program0.py.out").read_text() == "kept"
+
+
+def test_a_task_that_a_handler_has_left_cleans_up_when_the_loop_ends(script: Script, url: str, namespace: str) -> None:
+    leave = "\n    try: await asyncio.sleep(600)\n    finally: await asyncio.sleep(0.1); print('flushed')"
+    handler = "async def it(): it.kept = asyncio.create_task(leave())"
+    code, out, err = run(script, url, namespace, leave=leave, handler=handler, runner="asyncio")
+    assert (code, out, err) == (7, "flushed\n", "")
 
 
 def test_a_signal_handler_of_the_application_ends_it_from_within_such_a_task(

@@ -17,6 +17,7 @@ from pydantic import BaseModel, Field, SecretStr
 from streammesh import Agent, Mesh, Run, RunHandle
 from streammesh.agent import runtime
 from streammesh.errors import UpdateFailed
+from streammesh.runs.saga import Saga
 from tests.guide.library import reaches
 from tests.support.eventually import eventually
 
@@ -448,3 +449,20 @@ async def test_another_folder_of_a_release_and_another_input_of_a_fork_fit(mesh:
         for input in ({"year": 2026}, None):
             run = await run.fork("str.0", input=input)
             assert await run.result(20) == "2026"
+
+
+async def test_a_run_from_before_undos_were_checked_goes_on(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def order(run: Run) -> str:
+        async with run.saga() as saga:
+            saga.undo("refund", priority="urgent")
+            await run.signal("sent")
+        return "done"
+
+    with monkeypatch.context() as before:
+        before.setattr(Saga, "_check", lambda *_, **__: None)
+        async with release(mesh, order):
+            run = await mesh.start("order")
+            await reaches(run, "parked")
+    async with release(mesh, order):
+        await run.signal("sent")
+        assert await run.result(10) == "done"

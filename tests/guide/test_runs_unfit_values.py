@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from streammesh import Agent, Mesh, Run
+from streammesh.agent import runtime
 from streammesh.errors import InvalidPayload, StepFailed, UpdateFailed
 from streammesh.runs.run_store import Commit, Journal
 from tests.guide.conftest import Serve
@@ -60,10 +61,11 @@ async def test_a_step_that_is_at_work_goes_on(mesh: Mesh, serve: Serve, value: s
     assert (await run.result(20), begun) == ("done", [1])
 
 
+@pytest.mark.parametrize("releases", [1, 2])
 async def test_a_commit_that_meets_such_a_value_is_not_made_again(
-    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, releases: int
 ) -> None:
-    agent, commit, sent = Agent("a"), Journal.commit, list[int]()
+    commit, sent = Journal.commit, list[int]()
 
     async def behind_a_signal(journal: Journal, me: str, one: Commit) -> list[str]:
         if one.records and not sent:
@@ -71,12 +73,16 @@ async def test_a_commit_that_meets_such_a_value_is_not_made_again(
             await mesh.run(one.id).signal("stop", {"who": "x"})
         return await commit(journal, me, one)
 
-    @agent.workflow("order")
     async def order(run: Run) -> str:
         return (await run.signal("stop", as_type=Stop, timeout=60)).by
 
     monkeypatch.setattr(Journal, "commit", behind_a_signal)
-    await serve(agent)
+    shapes = iter(("old", "new"))
+    monkeypatch.setattr(runtime, "shapes", lambda _: next(shapes))
+    for _ in range(releases):
+        agent = Agent("a")
+        agent.workflow("order")(order)
+        await serve(agent)
     run = await mesh.start("order")
 
     async def left_out() -> bool:

@@ -168,7 +168,10 @@ import io, os, sys
 from streammesh import Agent
 agent = Agent("script")
 
-def wrap(): sys.stdout = io.TextIOWrapper(sys.stdout.{way}, encoding="utf8")
+class Tee:
+    def __init__(self, to): self.write, self.flush = to.write, to.flush
+
+def wrap(): sys.stdout = {way}
 {module}
 
 @agent.capability("prints", isolation="process")
@@ -181,14 +184,16 @@ if __name__ == "__main__": agent.run()
 """
 
 
-@pytest.mark.parametrize("way", ["buffer", "detach()"])
+@pytest.mark.parametrize(
+    "way", ["io.TextIOWrapper(sys.stdout.buffer)", "io.TextIOWrapper(sys.stdout.detach())", "Tee(sys.stdout)"]
+)
 @pytest.mark.parametrize("place", ["module", "handler"])
 def test_stdout_that_is_wrapped_anew_loses_no_result(url: str, tmp_path: Path, way: str, place: str) -> None:
     (tmp_path / "wraps.py").write_text(REWRAPS.format(way=way, **{"module": "", "handler": "", place: "wrap()"}))
     with at_work(url, tmp_path, "wraps.py") as agent:
         processes = {agent.mesh.call("prints", timeout=30) for _ in range(2)}
         assert agent.log.count("it is printed") == 2
-        assert len(processes) == (1 if place == "module" else 2)
+        assert len(processes) == (1 if place == "module" or "Tee" in way else 2)
 
 
 def test_the_command_line_leaves_the_log_to_an_app_that_sets_it_up(url: str, tmp_path: Path) -> None:

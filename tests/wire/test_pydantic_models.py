@@ -304,8 +304,21 @@ def test_no_number_hides_in_an_array_with_a_serializer(when: Any) -> None:
         note: str | None = None
 
     assert codec.encode(Series(values=np.array([1.5]))) == b'{"values":[1.5],"note":null}'
-    with pytest.raises(InvalidPayload, match="NaN or an infinity"):
-        codec.encode(Series(values=np.array([1.5, np.inf])))
+    for bad in (np.inf, np.nan) if when == "always" else (np.inf,):
+        with pytest.raises(InvalidPayload, match=r"NaN or an infinity|would arrive changed"):
+            codec.encode(Series(values=np.array([1.5, bad])))
+
+
+def test_an_array_that_arrives_as_it_is_is_taken() -> None:
+    class Vector(pydantic.BaseModel, arbitrary_types_allowed=True):
+        values: Annotated[
+            np.ndarray[Any, Any],
+            pydantic.BeforeValidator(lambda given: (one := np.asarray(given, float)) / np.sqrt(np.nansum(one**2))),
+            pydantic.PlainSerializer(lambda array: [None if np.isnan(x) else x for x in array], when_used="json"),
+        ]
+
+    for row in np.random.default_rng(1).random((50, 8)):
+        codec.encode(Vector(values=np.append(row, np.nan)))
 
 
 def test_an_array_that_its_validator_would_change_again_is_refused() -> None:
