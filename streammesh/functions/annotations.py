@@ -15,6 +15,7 @@ from typing import Any, cast
 __all__ = [
     "hints_of",
     "is_typed_dict",
+    "lacks_a_name",
     "name_of",
     "resolved",
     "variables_of",
@@ -77,6 +78,18 @@ def with_self(annotation: Any, owner: type) -> Any:
 def is_typed_dict(kind: Any) -> bool:
     """Whether it is a TypedDict: that of `typing`, or of typing_extensions, which is another one before Python 3.13."""
     return typing.is_typeddict(kind) or type(kind).__name__ == "_TypedDictMeta"
+
+
+def lacks_a_name(annotation: Any) -> bool:
+    """Whether it is a ``type`` alias or a type parameter, which Python evaluates late, with a name that is missing."""
+    lazy = typing.get_origin(annotation) or annotation
+    if not isinstance(lazy, type):
+        try:
+            for part in ("__value__", "__bound__", "__constraints__"):
+                getattr(lazy, part, None)
+        except NameError:
+            return True
+    return False
 
 
 def hints_of(kind: Any) -> tuple[dict[str, Any], list[str]]:

@@ -345,7 +345,7 @@ def _known_by(function: Callable[..., Any]) -> Any:
     """
     if not isinstance(function, FunctionType) or function.__closure__ or "__wrapped__" in function.__dict__:
         return None
-    written = function.__annotations__["return"]
+    written = _return_annotation(function)
     if isinstance(written, str) and "<locals>" in function.__qualname__:
         # Its names may be those of the function around it, which has other classes at each call.
         return None

@@ -37,7 +37,7 @@ from typing import Any
 from uuid import UUID
 
 from streammesh.errors import ConfigError, PayloadError
-from streammesh.functions.annotations import hints_of, is_typed_dict, name_of, variables_of, with_types
+from streammesh.functions.annotations import hints_of, is_typed_dict, lacks_a_name, name_of, variables_of, with_types
 from streammesh.functions.pydantic_builder import by_pydantic, is_bare_model, is_pydantic
 from streammesh.functions.recursive_unions import memoized
 from streammesh.functions.value_errors import Misfit, Unbuildable
@@ -149,6 +149,9 @@ class _Making:
     def _shape(self, annotation: Any) -> Shape | None:
         if annotation in _ANYTHING:
             return None
+        if lacks_a_name(annotation):
+            self._unresolved.append(name_of(annotation))
+            return Shape(lambda value: value, plain=True)
         if isinstance(annotation, typing.TypeVar):
             # For every type, or for those that its declaration allows.
             limits = annotation.__constraints__

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from streammesh.errors import ConfigError, InvalidName, PayloadConflict, PayloadError
+from streammesh.functions.declaration_checks import signature_of
 from streammesh.wire import codec
 from streammesh.wire.names import check_id
 
@@ -211,7 +212,7 @@ def _bound(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[st
     """All arguments by name; None where the function has some without a name."""
     odd = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_KEYWORD)
     try:
-        bound = inspect.signature(function).bind(*args, **kwargs)
+        bound = signature_of(function).bind(*args, **kwargs)
     except (TypeError, ValueError):
         return None
     if any(parameter.kind in odd for parameter in bound.signature.parameters.values()):

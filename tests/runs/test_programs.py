@@ -21,7 +21,14 @@ ELSEWHERE = (40, 400)
 #: The tests that need neither a server nor an agent.
 SUITE = ("test_loop", "test_dropping", "test_waits", "test_given", "test_outside", "test_corpus")
 #: Those that need the fixtures.
-WITH_SERVER = ("runs/test_laws", "runs/test_crash_points", "guide/test_runs_cancel_put_off", "agent/test_quick_threads")
+WITH_SERVER = (
+    "runs/test_laws.py",
+    "runs/test_crash_points.py",
+    "guide/test_runs_cancel_put_off.py",
+    "guide/test_lazy_annotations.py",
+    "agent/test_quick_threads.py",
+    "faults/test_host_loop.py::test_code_that_is_left_behind_does_not_keep_the_application[def-asyncio]",
+)
 
 
 @pytest.mark.parametrize("part", range(PARTS))
@@ -49,7 +56,7 @@ def test_runs_are_the_same_on_every_python(version: str, pytestconfig: pytest.Co
 @pytest.mark.full
 def test_laws_and_crash_points_hold_on_every_python(version: str, tmp_path: Path) -> None:
     options = "-q", "-x", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'p'}"
-    pythons.run(version, "-m", "pytest", *options, *(f"tests/{name}.py" for name in WITH_SERVER), timeout=600)
+    pythons.run(version, "-m", "pytest", *options, *(f"tests/{name}" for name in WITH_SERVER), timeout=600)
 
 
 def test_every_construct_is_in_some_program() -> None:

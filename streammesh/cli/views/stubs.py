@@ -6,7 +6,6 @@ import collections.abc
 import dataclasses
 import datetime
 import decimal
-import inspect
 import json
 import keyword
 import math
@@ -19,7 +18,8 @@ from enum import Enum, Flag, IntEnum, IntFlag, StrEnum
 from types import NoneType, UnionType
 from typing import Any
 
-from streammesh.functions.annotations import is_typed_dict
+from streammesh.functions.annotations import hints_of, is_typed_dict
+from streammesh.functions.declaration_checks import signature_of
 from streammesh.functions.signature import Arguments, annotation_of
 from streammesh.wire.printable import clean
 
@@ -138,7 +138,7 @@ def _said(takes: str) -> list[str]:
 
 
 def _parameters(function: Callable[..., Any], takes: Arguments, types: _Types) -> tuple[list[str], str]:
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     listed, rest, optional = [], "", False
     for parameter in signature.parameters.values():
         annotation = annotation_of(function, parameter.annotation)
@@ -174,11 +174,8 @@ def _literal(value: object) -> str:
 
 
 def _hints(kind: Any) -> dict[str, Any]:
-    """The annotations of a class; Any for all where one names something that only type checkers import."""
-    try:
-        return typing.get_type_hints(kind, include_extras=True)
-    except Exception:
-        return dict.fromkeys(kind.__annotations__, Any)
+    """The annotations of a class; Any where one names something that only type checkers import."""
+    return hints_of(kind)[0]
 
 
 def _is_written_by_name(kind: Any) -> bool:
