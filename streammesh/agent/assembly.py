@@ -78,6 +78,8 @@ class Declared:
     schedules: Mapping[str, DeclaredSchedule]
     topics: Sequence[DeclaredTopic]
     limits: Mapping[str, Limit]
+    #: Whether it hands work to workers of RQ by the mesh's own server.
+    bridged: bool = False
     #: All that the lifespans have yielded, once they are open.
     resources: Resources = field(default_factory=Resources)
 

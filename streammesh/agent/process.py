@@ -98,7 +98,12 @@ class AgentProcess:
         # Modules live as long as the process: the collector need not stop all work, for 30 ms and more, to see that.
         gc.freeze()
         try:
-            forced_exit.through(loop, self._main())
+            over = False
+            while not over:
+                # It may be cancelled before its first line.
+                with contextlib.suppress(asyncio.CancelledError):
+                    over = forced_exit.through(loop, self._main())
+                over = over or (self._running is not None and self._running.cancelled())
         finally:
             moving()
             left = forced_exit.closed(loop)
@@ -124,18 +129,24 @@ class AgentProcess:
             return 128 + self._caught
         return forced_exit.STILL if self._exhausted >= PATIENCE else 0
 
-    async def _main(self) -> None:
-        work = self._running = unlisted(self._work())
-        if self._caught:
-            work.cancel()
+    async def _main(self) -> bool:
+        """Begin the work, and wait for its end. Handlers can find this task, as the first one of a loop, and may cancel
+        it and wait for it: then it ends with False, and another one takes its place."""
+        if self._running is None:
+            self._running = unlisted(self._work())
+            if self._caught:
+                self._running.cancel()
+        work = self._running
         while not work.done():
-            # Handlers can find this task, as the first one of a loop; if they cancel it, nothing changes.
-            with contextlib.suppress(asyncio.CancelledError):
+            try:
                 await asyncio.wait({work}, timeout=1.0)
+            except asyncio.CancelledError:
+                return False
             self._keep_signals()
             self._look_around()
         if not (self._caught and work.cancelled()):
             work.result()
+        return True
 
     def _keep_signals(self) -> None:
         """A handler may have set signal handlers of its own: then nobody could drain this agent any more."""

@@ -31,6 +31,7 @@ from streammesh.functions.protected_tasks import agent_loop, in_full, listed, un
 from streammesh.handlers.lifespan import StoppedOpening, opened
 from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import shapes
+from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import exc_info
 
@@ -192,6 +193,13 @@ class AgentRuntime:
     async def _serve(self, *, burst: bool) -> None:
         mesh, declared = self._mesh, self._declared
         await mesh.store.check_rights(mesh.keys.prefix())
+        if mesh.store.genuine and (
+            declared.bridged or any(one.isolation == "rq" for one in declared.handlers.values())
+        ):
+            # Only few agents need that client.
+            from streammesh.store.blocking_client import check_for_rq
+
+            await in_own_thread(partial(check_for_rq, mesh.url))
         slots = Slots(declared.slots)
         #: Types that others may send; messages of votes and auctions come from scripts.
         types = " ".join(sorted({*BUILTIN, *declared.listeners}))

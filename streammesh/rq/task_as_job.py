@@ -25,8 +25,8 @@ from streammesh.functions.protected_tasks import unlisted
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.process_pool import Unfit, unpacked
 from streammesh.rq.done import RAISED
+from streammesh.store.blocking_client import blocking_client
 from streammesh.store.call_in_thread import in_own_thread
-from streammesh.store.connections import blocking_client
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail
 from streammesh.wire import codec
@@ -75,7 +75,7 @@ def job_id(task: str, failures: int) -> str:
 
 class Bridge:
     """The connection of one agent to the RQ at ``url`` (without one: at the mesh's own server). Opened by the first
-    job."""
+    job. The mesh's own server may be away, or full, for any time."""
 
     def __init__(self, url: str | None = None) -> None:
         if url is not None and not is_text(url):
@@ -132,6 +132,10 @@ class Bridge:
             self._told.pop(job.id, None)
             self._ending.pop(job.id, None)
 
+    def tell(self, job: str, state: str) -> None:
+        """An agent's own worker says that the function of a job ``began``, or has ``returned``."""
+        self._told.get(job, {}).pop(state, _nothing)()
+
     async def worker_of(self, job: Job) -> str | None:
         """The name of the worker that does a job now; None where the job has left its queue, and names none; else ''.
         Raises nothing."""
@@ -154,7 +158,7 @@ class Bridge:
             url = self._url or mesh.url
             if url.startswith("memory://"):
                 raise ConfigError("RQ needs a real server, and this mesh is in memory; use embedded:// or redis://")
-            self._client = blocking_client(url)
+            self._client = blocking_client(url, patient=self._url is None)
             self._own = self._url is not None
             self._store = Store(url, name=f"{mesh.store.name}:rq", patience=None) if self._own else mesh.store
             self._stream = mesh.keys.rq
@@ -196,7 +200,7 @@ class Bridge:
                 tail.cursors[stream] = entry
                 said = dict(zip(flat[::2], flat[1::2], strict=True))
                 if said.get("state") in ("began", "returned"):
-                    self._told.get(said.get("job", ""), {}).pop(said["state"], _nothing)()
+                    self.tell(said.get("job", ""), said["state"])
                 elif said.get("job") in self._waiting:
                     self._ending[said["job"]] = time.monotonic() + CLOSELY
                     self._look.set()

@@ -42,7 +42,7 @@ from streammesh.handlers.worker_process import (
 )
 from streammesh.rq import done
 from streammesh.rq.job_authentication import proof_of
-from streammesh.store.connections import blocking_client
+from streammesh.store.blocking_client import blocking_client
 from streammesh.wire import codec
 
 __all__ = ["main"]
@@ -79,13 +79,25 @@ class Order(Job):
         except ConfigError as error:
             return {"head": {"end": "lost", "said": str(error)}, "body": ""}
         stay_at_signals()
-        done.began(self, self.connection)
+        self._tell("began", done.began)
         head, body = perform(handler, given["payload"], given["failures"], given["elapsed"])
-        done.returned(self, self.connection)
+        self._tell("returned", done.returned)
         if not declared:
             head.pop("wait", None)
         _end_in_order()
         return {"head": head, "body": body.decode()}
+
+    def _tell(self, state: str, by_the_server: Callable[[Job, Any], None]) -> None:
+        """Tell the agent by its pipe: the handler's time ends though the server is away."""
+        try:
+            pipe, inode = self.said["pipe"]
+            # The handler may have closed it, and opened a file of its own under that number.
+            if os.fstat(pipe).st_ino != inode:
+                raise OSError
+            os.write(pipe, f"{state} {self.id}\n".encode())
+        except (KeyError, OSError):
+            # Agents from before an upgrade of the package have no such pipe.
+            by_the_server(self, self.connection)
 
     def _loaded(self, given: Mapping[str, Any]) -> tuple[Handler, bool]:
         """As `find`, within START seconds: the handler's own time has not begun."""
@@ -231,13 +243,15 @@ def main() -> None:
         # The handlers' stdin is empty.
         os.dup2(nothing.fileno(), 0)
     said = _first_line(pipe)
+    if "pipe" in said:
+        os.set_inheritable(said["pipe"][0], False)
     os.environ[MARK] = mark
     faulthandler.enable()
     settle_in(said)
     write_lines()
     _end_with_agent(pipe, mark)
     Order.said, Horses.mark = said, mark
-    client = blocking_client(said["url"])
+    client = blocking_client(said["url"], patient=True)
     queues = [Queue(queue, connection=client, serializer="json", job_class=Order)]
     Horses(queues, mark, connection=client, serializer="json", job_class=Order).work(logging_level="WARNING")
 

@@ -67,6 +67,10 @@ class RqWorkers:
         #: Worker -> the mark of the processes that it starts.
         self._workers: dict[subprocess.Popen[bytes], str] = {}
         self._running = 0
+        #: The two ends of the pipe by which work-horses tell the time of their jobs, from the first worker on; and the
+        #: beginning of a line that was read from it.
+        self._pipe: tuple[int, int] | None = None
+        self._heard = b""
         #: Mark -> exit code of the workers that have ended while jobs were open.
         self._died: dict[str, int] = {}
         #: How many workers have ended, and how many had when a job last began; the exit code of the last one.
@@ -167,21 +171,38 @@ class RqWorkers:
             asyncio.get_running_loop().run_in_executor(None, end_marked, self._workers.pop(worker))
         while len(self._workers) < min(self._running, self._limit):
             mark = f"streammesh-horses-{secrets.token_hex(8)}"
+            if self._pipe is None:
+                self._pipe = os.pipe()
+                asyncio.get_running_loop().add_reader(self._pipe[0], self._hear, self._pipe[0])
+            _, pipe = self._pipe
             worker = subprocess.Popen(
                 command_for("streammesh.rq.work", self._queue, mark),
                 stdin=subprocess.PIPE,
                 stdout=log_of_the_agent(),
                 start_new_session=True,
+                pass_fds=(pipe,),
             )
             assert worker.stdin
             said = {"url": self._mesh.url, "secret": self._secret, "agent": self._me, **surroundings()}
+            said["pipe"] = pipe, os.fstat(pipe).st_ino
             with contextlib.suppress(BrokenPipeError):
                 worker.stdin.write(json.dumps(said).encode() + b"\n")
                 worker.stdin.flush()
             self._workers[worker] = mark
 
+    def _hear(self, pipe: int) -> None:
+        *lines, self._heard = (self._heard + os.read(pipe, 65536)).split(b"\n")
+        for line in lines:
+            state, _, job = line.decode(errors="replace").partition(" ")
+            self._bridge.tell(job, state)
+
     async def close(self) -> None:
         """End the workers."""
+        if self._pipe is not None:
+            asyncio.get_running_loop().remove_reader(self._pipe[0])
+            for end in self._pipe:
+                os.close(end)
+            self._pipe = None
         await in_own_thread(self._end)
         await self._bridge.close()
 

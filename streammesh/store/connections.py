@@ -30,9 +30,9 @@ __all__ = [
     "CALL_TIMEOUT",
     "Connections",
     "URLInFile",
-    "blocking_client",
     "connections_for",
     "redacted",
+    "without_durability",
 ]
 
 
@@ -131,7 +131,7 @@ class _Sockets:
     def __init__(self, url: str, *, asking: bool = False) -> None:
         self.where = redacted(url)
         self._file, self._asking = url.file if isinstance(url, URLInFile) else None, asking
-        url, self.durability = _apart(url)
+        url, self.durability = without_durability(url)
         self.topology = topology_url(url)
         url = self._plain(url)
         try:
@@ -162,7 +162,9 @@ class _Sockets:
         """User and password as the file has them now; nothing where there is no file, or no URL in it."""
         try:
             parsed = (
-                aconn.parse_url(self._plain(_apart(self._file.read_text("utf-8").strip())[0])) if self._file else {}
+                aconn.parse_url(self._plain(without_durability(self._file.read_text("utf-8").strip())[0]))
+                if self._file
+                else {}
             )
         except (OSError, ValueError, InvalidURL):
             return {}
@@ -192,7 +194,7 @@ class _Sockets:
         return kind(**options | _at(to) | {"socket_timeout": timeout, "socket_connect_timeout": timeout})
 
 
-def _apart(url: str) -> tuple[str, str]:
+def without_durability(url: str) -> tuple[str, str]:
     """The URL without its level of durability, and that level."""
     found = re.search(r"[?&]durability=([^&]*)", url)
     if found is None:
@@ -294,12 +296,3 @@ def connections_for(url: str, *, asking: bool = False) -> Connections:
         f"{scheme}:// is not known{hint} (known: redis:// rediss:// unix:// redis+sentinel:// "
         "redis+cluster:// memory:// embedded://)"
     )
-
-
-def blocking_client(url: str) -> Any:
-    """redis-py's own client, as other libraries (RQ) want it: blocking, safe to share between threads, in bytes."""
-    from redis import Redis
-
-    if not url.startswith(("redis://", "rediss://", "unix://")):
-        raise InvalidURL(f"{redacted(url)} is no URL of a server: expected redis:// rediss:// or unix://")
-    return Redis.from_url(url, socket_connect_timeout=CALL_TIMEOUT)

@@ -342,7 +342,7 @@ def same(value: Any, again: Any) -> bool:
 
 
 def _same_items(value: Any, again: Any) -> bool:
-    """Whether two arrays are equal, but for the rounding of a validator that normalizes them; True for other objects."""
+    """Whether two arrays are equal, but for rounding, as by a validator that normalizes; True for other objects."""
     with suppress(Exception):
         if hasattr(value, "tolist"):
             numpy = sys.modules["numpy"]

@@ -586,3 +586,29 @@ print(agent.run(URL, namespace=SPACE, burst=True))
     )
     code, out, err = ended(program)
     assert (code, out) == (0, "0\n"), err
+
+
+def test_a_handler_that_cancels_all_tasks_and_waits_for_them_goes_on(
+    script: Callable[..., subprocess.Popen[str]],
+) -> None:
+    program = script(
+        """
+import asyncio
+from streammesh import Agent
+from streammesh.sync import Mesh
+agent = Agent("a", slots=1)
+
+@agent.capability("tidy")
+async def tidy():
+    others = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in others: task.cancel()
+    await asyncio.gather(*others, return_exceptions=True)
+    return len(others)
+
+with Mesh.connect(URL, namespace=SPACE) as mesh:
+    tasks = mesh.enqueue_many("tidy", [{}] * 3)
+    print(agent.run(URL, namespace=SPACE, burst=True), mesh.results(tasks, timeout=1))
+"""
+    )
+    code, out, err = ended(program)
+    assert (code, out) == (0, "0 [1, 1, 1]\n"), err

@@ -193,3 +193,18 @@ def test_a_declared_schedule_checks_the_options_of_its_tasks(bad: dict[str, Any]
 def test_a_function_of_rq_checks_its_options(bad: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=next(iter(bad))):
         Agent("a").rq("reports.build", **bad)
+
+
+async def test_a_run_that_is_gone_begins_again_at_once(mesh: Mesh, serve: Serve) -> None:
+    agent = Agent("a")
+    agent.capability("echo")(lambda n: n)
+
+    @agent.workflow("sync")
+    async def sync(run: Run, n: int) -> Any:
+        return await run.call("echo", n=n)
+
+    await serve(agent)
+    for n in range(4):
+        assert await (await mesh.start("sync", n=n, id="acme")).result(10) == n
+        # As at the end of its retention.
+        await mesh.store.command("DEL", mesh.keys.run("acme"), mesh.keys.journal("acme"))

@@ -51,7 +51,8 @@ PURE = re.compile(
 DOORS: dict[str, frozenset[str]] = {
     name: frozenset(modules.split())
     for name, modules in {
-        "redis": "store.confirmations store.connections store.link store.server_errors store.store store.thread_link",
+        "redis": "store.blocking_client store.confirmations store.connections store.link store.server_errors "
+        "store.store store.thread_link",
         "hiredis": "store.link",
         "orjson": "wire.codec",
         "pydantic": "functions.pydantic_builder",

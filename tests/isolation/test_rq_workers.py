@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
+import subprocess
+import sys
+import time
+from functools import partial
 from pathlib import Path
 
 import pytest
+from redis import Redis
 
 from streammesh.errors import TaskDead
 from tests.isolation.conftest import at_work
 from tests.support.eventually import eventually_sync
+from tests.support.servers import Server
+from tests.support.topologies import Sentinels
 
 pytestmark = pytest.mark.full
 
@@ -28,6 +36,12 @@ def brief(seconds, word=""):
 def long():
     print(os.getppid(), file=open("worker", "w"), flush=True)
     time.sleep(60)
+
+@agent.capability("gated", isolation="rq", timeout=2)
+def gated():
+    print("begun", file=open("begun", "a"), flush=True)
+    while not os.path.exists("go"): time.sleep(0.01)
+    return "done"
 
 if __name__ == "__main__":
     agent.run()
@@ -60,3 +74,59 @@ def test_two_meshes_on_a_server_share_no_queue_and_no_job(url: str, tmp_path: Pa
         for n in range(3):
             for word, agent in (("one", one), ("other", other)):
                 assert agent.mesh.call("brief", seconds=0, word=word, id=f"same-{n}", timeout=30) == word
+
+
+@pytest.mark.parametrize("fault", ["away", "full"])
+def test_a_task_that_ends_while_the_server_cannot_serve_keeps_its_result(tmp_path: Path, fault: str) -> None:
+    server = Server("valkey", tmp_path)
+    server.start()
+    try:
+        with at_work(server.url, tmp_path, "app.py") as agent, Redis.from_url(server.url) as client:
+            task = agent.mesh.enqueue("gated")
+            eventually_sync((tmp_path / "begun").exists)
+            over = time.monotonic() + 3
+            server.stop() if fault == "away" else client.config_set("maxmemory", 1)
+            (tmp_path / "go").touch()
+            eventually_sync(lambda: time.monotonic() > over, what="the fault has outlasted the timeout")
+            server.start() if fault == "away" else client.config_set("maxmemory", 0)
+            assert task.result(30) == "done"
+            assert (tmp_path / "begun").read_text() == "begun\n"
+            assert agent.mesh.call("brief", seconds=0, word="next", timeout=30) == "next"
+    finally:
+        server.kill()
+
+
+def test_it_works_behind_sentinels_and_with_a_level_of_durability(tmp_path: Path) -> None:
+    with (
+        Sentinels("valkey", tmp_path / "set") as sentinels,
+        at_work(f"{sentinels.url}?durability=primary", tmp_path, "app.py") as agent,
+    ):
+        assert agent.mesh.call("brief", seconds=0, word="done", timeout=30) == "done"
+
+
+def test_an_agent_without_the_rights_of_rq_does_not_start(tmp_path: Path) -> None:
+    server = Server("valkey", tmp_path)
+    server.start()
+    url = server.url.replace("//", "//a:secret@")
+    env = os.environ | {"STREAMMESH_REDIS_URL": url}
+    run = partial(subprocess.run, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=30)
+    try:
+        with Redis.from_url(server.url) as client:
+            role = shlex.split(
+                run([sys.executable, "-m", "streammesh", "acl", "--role", "agent", "--url", server.url]).stdout
+            )
+            client.execute_command("ACL SETUSER", "a", *role, "on", ">secret")
+            said = run([sys.executable, "app.py"]).stderr
+            assert "secret" not in said
+            cure = said.partition("may not do what RQ does; add to its rules ")[2].partition(", or write")[0]
+            assert cure, said
+            # With the keys of every mesh.
+            client.execute_command("ACL SETUSER", "a", *cure.split(), "~{*")
+            client.acl_log_reset()
+            with at_work(url, tmp_path, "app.py") as agent:
+                with pytest.raises(TaskDead, match="took longer"):
+                    agent.mesh.call("brief", seconds=30, timeout=30)
+                assert agent.mesh.call("brief", seconds=0, word="done", timeout=30) == "done"
+            assert [one["object"] for one in client.acl_log()] == []
+    finally:
+        server.kill()

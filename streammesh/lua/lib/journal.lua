@@ -27,9 +27,10 @@ local function wake(id, workflow, version, now, from)
 end
 
 -- A word for the life of a run that begins now: all that it makes has it in its id, so that another life under the same
--- id never meets what this one left. `former` is the life before, if it is known. Seconds since 1970 in base 36.
+-- id never meets what this one left. `former` is the life before, if it is known. Milliseconds since 1970 in
+-- base 36: a run with a short retention may be gone, and begin again, within a second.
 local function life_of(former, now)
-  local n, word = math.floor(now / 1000), ''
+  local n, word = math.floor(now), ''
   local before = former and tonumber(former, 36)
   if before and n <= before then n = before + 1 end
   repeat

@@ -1,0 +1,66 @@
+"""redis-py's own client, for other libraries (RQ) that work on the server of a mesh."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from redis import Redis, exceptions
+from redis.backoff import ConstantBackoff
+from redis.connection import parse_url
+from redis.retry import Retry
+from redis.sentinel import Sentinel
+
+from streammesh.errors import Forbidden, InvalidURL
+from streammesh.store.connections import CALL_TIMEOUT, redacted, without_durability
+from streammesh.store.topology.topology_url import topology_url
+
+__all__ = ["blocking_client", "check_for_rq"]
+
+#: A server that is away, full, or no primary any more.
+_PASSING = [exceptions.ConnectionError, exceptions.TimeoutError, exceptions.OutOfMemoryError, exceptions.ReadOnlyError]
+#: The rights of RQ beyond those of an agent.
+_RULES = (
+    "~rq:* &rq:* +@hash +@list +@set +@sortedset +@stream +@string +@transaction +@pubsub +script|load +expire +ttl "
+    "+client|info"
+)
+
+
+def blocking_client(url: str, *, patient: bool = False) -> Any:
+    """Blocking, safe to share between threads, in bytes. A ``patient`` one repeats each command for as long as the
+    server cannot serve. Its writes wait for no level of durability. Raises InvalidURL, as for a cluster."""
+    plain = without_durability(url)[0]
+    options: dict[str, Any] = {"socket_connect_timeout": CALL_TIMEOUT}
+    if patient:
+        options |= {"retry": Retry(ConstantBackoff(0.25), -1), "retry_on_error": _PASSING}
+    topology: Any = topology_url(plain)
+    if topology is not None and topology.kind == "sentinel" and not topology.mapped:
+        asked = _options(topology.asked) | {"socket_timeout": CALL_TIMEOUT}
+        sentinels: Any = Sentinel
+        return sentinels(topology.hosts, sentinel_kwargs=asked).master_for(
+            topology.service, **_options(topology.servers), **options
+        )
+    if not plain.startswith(("redis://", "rediss://", "unix://")):
+        raise InvalidURL(
+            f"RQ cannot work on {redacted(url)}: expected redis:// rediss:// unix://, or redis+sentinel:// without map="
+        )
+    return Redis.from_url(plain, **options)
+
+
+def _options(url: str) -> dict[str, Any]:
+    """Those of a URL whose host is to be replaced."""
+    parsed: dict[str, Any] = parse_url(url)  # type: ignore[no-untyped-call]
+    options = {name: value for name, value in parsed.items() if name not in ("host", "port", "connection_class")}
+    return options | {"ssl": True} if url.startswith("rediss") else options
+
+
+def check_for_rq(url: str) -> None:
+    """Raises InvalidURL or Forbidden where RQ could not work there; nothing where the server is away. It blocks."""
+    with blocking_client(url) as client, suppress(exceptions.RedisError):
+        try:
+            client.pipeline().exists("rq:queues").publish("rq:pubsub:streammesh", "").execute()
+        except exceptions.NoPermissionError:
+            raise Forbidden(
+                f"the user of {redacted(url)} may not do what RQ does; add to its rules {_RULES}, or write "
+                'isolation="process"'
+            ) from None
