@@ -16,6 +16,7 @@ __all__ = [
     "hints_of",
     "is_typed_dict",
     "lacks_a_name",
+    "members",
     "name_of",
     "resolved",
     "variables_of",
@@ -90,6 +91,18 @@ def lacks_a_name(annotation: Any) -> bool:
         except NameError:
             return True
     return False
+
+
+def members(annotation: Any, levels: int = 10) -> list[Any]:
+    """The types that an annotation allows, behind unions, `Annotated`, `NewType` and some ``levels`` of aliases."""
+    origin, inner = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is typing.Annotated:
+        inner = inner[:1]
+    elif origin not in (typing.Union, types.UnionType):
+        named = origin is None and not isinstance(annotation, type) and not lacks_a_name(annotation)
+        behind = getattr(annotation, "__supertype__", None) or getattr(annotation, "__value__", None) if named else None
+        inner = () if behind is None else (behind,)
+    return [one for arg in inner for one in members(arg, levels - 1)] if inner and levels else [annotation]
 
 
 def hints_of(kind: Any) -> tuple[dict[str, Any], list[str]]:

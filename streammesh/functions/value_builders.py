@@ -37,9 +37,17 @@ from typing import Any
 from uuid import UUID
 
 from streammesh.errors import ConfigError, PayloadError
-from streammesh.functions.annotations import hints_of, is_typed_dict, lacks_a_name, name_of, variables_of, with_types
+from streammesh.functions.annotations import (
+    hints_of,
+    is_typed_dict,
+    lacks_a_name,
+    members,
+    name_of,
+    variables_of,
+    with_types,
+)
 from streammesh.functions.pydantic_builder import by_pydantic, is_bare_model, is_pydantic
-from streammesh.functions.recursive_unions import memoized
+from streammesh.functions.unions import memoized, unless_changed
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
@@ -318,17 +326,16 @@ class _Making:
         shapes = [(arg, self._shape(arg)) for arg in rest]
         if any(shape is None for _, shape in shapes):
             return None
-        known = [
-            (name_of(arg), _unless_changed(arg, shape) if str in rest else shape) for arg, shape in shapes if shape
-        ]
+        texts = str in members(annotation)
+        known = [(name_of(arg), unless_changed(arg, one.build) if texts else one.build) for arg, one in shapes if one]
 
         def build(value: Any) -> Any:
             if value is None and optional:
                 return None
             misfits = []
-            for name, shape in known:
+            for name, one in known:
                 try:
-                    return shape.build(value)
+                    return one(value)
                 except Misfit as misfit:
                     if len(known) == 1:
                         raise
@@ -336,7 +343,7 @@ class _Making:
             raise Misfit(f"it is {', '.join(misfits)}")
 
         recursive = len(known) > 1 and self._again > before
-        return Shape(memoized(build) if recursive else build, plain=all(shape.plain for _, shape in known))
+        return Shape(memoized(build) if recursive else build, plain=all(shape and shape.plain for _, shape in shapes))
 
     @staticmethod
     def _one_of(annotation: Any, members: Mapping[bytes, Any], kind: type[Enum] | None) -> Shape:
@@ -442,18 +449,6 @@ class _Making:
 
 
 # -- building
-
-
-def _unless_changed(kind: Any, shape: Shape) -> Shape:
-    """In a union with `str`: a URL is no Path, a digest no UUID and "007" no Decimal, though each could be made one."""
-
-    def build(value: Any) -> Any:
-        built = shape.build(value)
-        if type(value) is str and str(built) != value:
-            raise Misfit("it would be another text")
-        return built
-
-    return Shape(build) if kind in (UUID, Decimal, Path, PurePath) else shape
 
 
 def _unless_null(build: Build, value: Any) -> Any:

@@ -91,6 +91,8 @@ class Bridge:
         self._ending: dict[str, float] = {}
         #: The same for cancelled jobs: a worker that has just taken one from its queue begins it all the same.
         self._stopping: dict[Job, float] = {}
+        #: The queues of which the log has said that they have no worker.
+        self._unserved: set[str] = set()
         self._loops: list[asyncio.Task[None]] = []
         self._look = asyncio.Event()
         self._opening = asyncio.Lock()
@@ -292,6 +294,7 @@ class Bridge:
             # then.
             for queue in {job.queue for job in jobs}:
                 StartedJobRegistry(queue, connection=self._client, serializer="json").cleanup()
+            self._name_unserved({job.queue for job in jobs if job.of})
         found = RqJob.fetch_many([job.id for job in jobs], connection=self._client, serializer="json")
         outcomes: dict[str, BaseException | tuple[Any]] = {}
         for job, known in zip(jobs, found, strict=True):
@@ -307,6 +310,20 @@ class Bridge:
                 case "stopped" | "canceled" as state:
                     outcomes[job.id] = RqJobFailed(f"{where} was {state}")
         return outcomes
+
+    def _name_unserved(self, queues: set[str]) -> None:
+        """Log those of the queues that have no worker, once until they have one."""
+        from rq import Queue, Worker
+
+        unserved = {one for one in queues if not Worker.count(queue=Queue(one, connection=self._client))}
+        for queue in unserved - self._unserved:
+            _log.warning(
+                "RQ's queue %r has no worker now: its tasks wait, and each takes a slot of this agent; check the name, "
+                "or start one: rq worker -S json %s",
+                queue,
+                queue,
+            )
+        self._unserved = unserved
 
     def _worker_of(self, job: Job) -> str | None:
         from rq.job import Job as RqJob

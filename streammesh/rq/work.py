@@ -21,6 +21,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, ClassVar
 
 from rq import Queue, Worker
@@ -43,6 +44,7 @@ from streammesh.handlers.worker_process import (
 from streammesh.rq import done
 from streammesh.rq.job_authentication import proof_of
 from streammesh.store.blocking_client import blocking_client
+from streammesh.store.connections import URLInFile
 from streammesh.wire import codec
 
 __all__ = ["main"]
@@ -251,7 +253,11 @@ def main() -> None:
     write_lines()
     _end_with_agent(pipe, mark)
     Order.said, Horses.mark = said, mark
-    client = blocking_client(said["url"], patient=True)
+    url = said["url"]
+    if "file" in said:
+        url = URLInFile(url)
+        url.file = Path(said["file"])
+    client = blocking_client(url, patient=True)
     queues = [Queue(queue, connection=client, serializer="json", job_class=Order)]
     Horses(queues, mark, connection=client, serializer="json", job_class=Order).work(logging_level="WARNING")
 

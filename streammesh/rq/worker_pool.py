@@ -38,6 +38,7 @@ from streammesh.handlers.worker_process import wanted
 from streammesh.rq.job_authentication import proof_of
 from streammesh.rq.task_as_job import LOOK, Bridge, Job, job_id
 from streammesh.store.call_in_thread import in_own_thread
+from streammesh.store.connections import URLInFile
 from streammesh.wire import codec
 
 __all__ = [
@@ -184,6 +185,8 @@ class RqWorkers:
             )
             assert worker.stdin
             said = {"url": self._mesh.url, "secret": self._secret, "agent": self._me, **surroundings()}
+            if isinstance(self._mesh.url, URLInFile):
+                said["file"] = str(self._mesh.url.file.absolute())
             said["pipe"] = pipe, os.fstat(pipe).st_ino
             with contextlib.suppress(BrokenPipeError):
                 worker.stdin.write(json.dumps(said).encode() + b"\n")

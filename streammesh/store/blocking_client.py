@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from redis import Redis, exceptions
 from redis.backoff import ConstantBackoff
 from redis.connection import parse_url
+from redis.credentials import CredentialProvider
 from redis.retry import Retry
 from redis.sentinel import Sentinel
 
 from streammesh.errors import Forbidden, InvalidURL
-from streammesh.store.connections import CALL_TIMEOUT, redacted, without_durability
+from streammesh.store.connections import CALL_TIMEOUT, URLInFile, redacted, without_durability
 from streammesh.store.topology.topology_url import topology_url
 
 __all__ = ["blocking_client", "check_for_rq"]
@@ -26,6 +29,21 @@ _RULES = (
 )
 
 
+class _InFile(CredentialProvider):
+    """User and password of a URL as its file has them now; else as it had them."""
+
+    def __init__(self, url: URLInFile) -> None:
+        self._url = url
+
+    def get_credentials(self) -> Any:
+        """For each new connection."""
+        with suppress(OSError, ValueError):
+            self._url = URLInFile.read(self._url.file) or self._url
+        parts = urlsplit(self._url)
+        password = unquote(parts.password or "")
+        return (unquote(parts.username), password) if parts.username else (password,)
+
+
 def blocking_client(url: str, *, patient: bool = False) -> Any:
     """Blocking, safe to share between threads, in bytes. A ``patient`` one repeats each command for as long as the
     server cannot serve. Its writes wait for no level of durability. Raises InvalidURL, as for a cluster."""
@@ -33,6 +51,9 @@ def blocking_client(url: str, *, patient: bool = False) -> Any:
     options: dict[str, Any] = {"socket_connect_timeout": CALL_TIMEOUT}
     if patient:
         options |= {"retry": Retry(ConstantBackoff(0.25), -1), "retry_on_error": _PASSING}
+    if isinstance(url, URLInFile) and urlsplit(url).password:
+        options["credential_provider"] = _InFile(url)
+        plain = re.sub(r"(?<=://)[^/]*@", "", plain, count=1)
     topology: Any = topology_url(plain)
     if topology is not None and topology.kind == "sentinel" and not topology.mapped:
         asked = _options(topology.asked) | {"socket_timeout": CALL_TIMEOUT}

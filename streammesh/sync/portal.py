@@ -134,7 +134,8 @@ def _over(loop: _Loop) -> bool:
 def _end(loop: _Loop, mesh: Mesh) -> None:
     """Closes a client that nobody closed, when it is collected or the interpreter ends. Bounded; not in a fork."""
     loop.left = True
-    if loop.process != os.getpid() or not loop.thread.is_alive():
+    # One that an atexit function has opened comes here when its thread stands still.
+    if loop.process != os.getpid() or sys.is_finalizing() or not loop.thread.is_alive():
         return
     with suppress(Exception):
         closing = loop.portal.start_task_soon(mesh.close)

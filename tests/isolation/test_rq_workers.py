@@ -130,3 +130,23 @@ def test_an_agent_without_the_rights_of_rq_does_not_start(tmp_path: Path) -> Non
             assert [one["object"] for one in client.acl_log()] == []
     finally:
         server.kill()
+
+
+def test_it_follows_a_password_that_changes_in_its_file(tmp_path: Path) -> None:
+    server, file = Server("valkey", tmp_path), tmp_path / "url"
+    server.start()
+    start = (
+        f"import os; del os.environ['STREAMMESH_REDIS_URL']; os.environ['STREAMMESH_REDIS_URL_FILE'] = {str(file)!r}"
+    )
+    (tmp_path / "app.py").write_text(f"if __name__ == '__main__': {start}{SCRIPT}")
+    try:
+        with Redis.from_url(server.url) as client:
+            client.execute_command("ACL SETUSER", "a", "on", ">old", "~*", "&*", "+@all")
+            file.write_text(server.url.replace("//", "//a:old@"))
+            with at_work(server.url, tmp_path, "app.py") as agent:
+                assert agent.mesh.call("brief", seconds=0, word="old", timeout=30) == "old"
+                file.write_text(server.url.replace("//", "//a:n%40w@"))
+                client.execute_command("ACL SETUSER", "a", "<old", ">n@w")
+                assert agent.mesh.call("brief", seconds=0, word="new", timeout=30) == "new"
+    finally:
+        server.kill()

@@ -309,3 +309,9 @@ async def test_no_job_answers_for_other_work(mesh: Mesh, namespace: str, workers
     ):
         assert await other.call("note", {"path": str(log), "word": "other"}, id=id, timeout=20) == "other"
     assert log.read_text().split() == ["first", "first", "again", "other"]
+
+
+async def test_a_queue_without_a_worker_is_named(mesh: Mesh, namespace: str, caplog: pytest.LogCaptureFixture) -> None:
+    async with serving_agent(mesh, bridge(namespace, "build")):
+        await mesh.enqueue("build", title="Q3")
+        await eventually(lambda: f"RQ's queue {namespace!r} has no worker" in caplog.text)

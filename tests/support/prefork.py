@@ -152,7 +152,9 @@ if __name__ == "__main__":
     usual = list(sys.path)
     sys.path.insert(0, str(Path(__file__).parents[2]))
     for name in MODULES:
-        importlib.import_module(name)
+        # The environments of the other Pythons have the core alone.
+        with contextlib.suppress(ModuleNotFoundError):
+            importlib.import_module(name)
     # The scripts that agents and clients call, put together once for all.
     scripts = importlib.import_module("streammesh.store.scripts")
     for file in (Path(__file__).parents[2] / "streammesh/lua").glob("*.lua"):

@@ -8,12 +8,16 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import date
+from decimal import Decimal
 from enum import Enum
-from typing import Annotated, Any
+from pathlib import Path
+from typing import Annotated, Any, NewType
+from uuid import UUID
 
 import numpy as np
 import pydantic
 import pytest
+from typing_extensions import TypeAliasType
 
 from streammesh.errors import InvalidPayload
 from streammesh.functions.signature import written
@@ -347,3 +351,21 @@ def test_a_dataclass_whose_descriptor_converts_a_field_is_refused() -> None:
 
     with pytest.raises(InvalidPayload, match="changes 'amount' once more"):
         codec.encode(Price(3))
+
+
+Url, UserId = NewType("Url", str), NewType("UserId", UUID)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "text"),
+    [
+        (Path | Url, "https://example.org/a/"),
+        (Decimal | Annotated[str, "an article"], "007"),
+        (UserId | str, "D41D8CD98F00B204E9800998ECF8427E"),
+        (TypeAliasType("Source", Path | None) | str, "https://example.org/a/"),
+    ],
+)
+def test_a_text_stays_beside_a_str_by_any_name(annotation: Any, text: str) -> None:
+    shape = shape_of(annotation)
+    assert shape is not None
+    assert shape.build(text) == text
