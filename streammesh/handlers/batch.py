@@ -22,7 +22,7 @@ from types import NoneType, UnionType
 from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, overload
 
 from streammesh.errors import ConfigError, MeshError
-from streammesh.functions.annotations import hints_of, is_typed_dict, name_of
+from streammesh.functions.annotations import hints_of, is_typed_dict, members, name_of
 from streammesh.functions.declaration_checks import check_function, is_async, signature_of
 from streammesh.functions.declared import DeclaredFunction
 from streammesh.functions.guarded_call import UNWINDS, Raised, call_function
@@ -30,12 +30,12 @@ from streammesh.functions.protected_tasks import listed, unlisted
 from streammesh.functions.signature import annotation_of, injected
 from streammesh.functions.task_control_exceptions import Refuse, Reject
 from streammesh.functions.value_builders import shape_of
-from streammesh.functions.value_errors import Misfit
+from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.process_pool import Unfit
 from streammesh.wire import option_checks
 from streammesh.wire.lineage import lineage
-from streammesh.wire.pydantic_models import as_another
+from streammesh.wire.pydantic_models import as_another, fields_of
 
 __all__ = ["Batch", "BatchDecorator", "one_task"]
 
@@ -454,23 +454,42 @@ def _kind(function: Callable[..., Any], payloads: str) -> Any:
 def _fields(where: str, kind: Any) -> tuple[list[inspect.Parameter], Callable[[dict[str, Any]], Any]]:
     """The fields of a payload that is annotated as ``kind``, as parameters that take any JSON, and what builds it of
     them; that raises Misfit."""
-    word = inspect.Parameter.KEYWORD_ONLY
+    word, rest = inspect.Parameter.KEYWORD_ONLY, inspect.Parameter("fields", inspect.Parameter.VAR_KEYWORD)
     if kind is Any or (typing.get_origin(kind) or kind) in (dict, collections.abc.Mapping):
-        return [inspect.Parameter("fields", inspect.Parameter.VAR_KEYWORD)], dict
-    if is_typed_dict(kind):
+        fields = [rest]
+    elif is_typed_dict(kind):
         hints = hints_of(kind)[0]
         optional = {name: {} if name in kind.__required_keys__ else {"default": None} for name in hints}
-        return [inspect.Parameter(name, word, annotation=Any, **optional[name]) for name in hints], dict
-    if not isinstance(kind, type) or not (
+        fields = [inspect.Parameter(name, word, annotation=Any, **optional[name]) for name in hints]
+    elif not isinstance(kind, type) or not (
         dataclasses.is_dataclass(kind) or hasattr(kind, "__pydantic_fields__") or hasattr(kind, "_field_defaults")
     ):
         raise ConfigError(
             f"{where}: its payloads are objects, and list[{name_of(kind)}] has none; write a dataclass with their "
             "fields, or list[dict[str, Any]]"
         )
-    shape = shape_of(kind)
-    assert shape is not None
-    return [one.replace(kind=word, annotation=Any) for one in signature_of(kind).parameters.values()], shape.build
+    elif _has_other_names(kind):
+        fields = [rest]
+    else:
+        fields = [one.replace(kind=word, annotation=Any) for one in signature_of(kind).parameters.values()]
+    try:
+        shape = shape_of(kind)
+    except Unbuildable as error:
+        raise ConfigError(
+            f"{where}: its payloads are annotated {name_of(kind)}, which cannot be built: {error}"
+        ) from None
+    return fields, dict if shape is None else shape.build
+
+
+def _has_other_names(kind: Any) -> bool:
+    """Whether the JSON of a class may have other names than its constructor: then it checks them when it is built."""
+    if getattr(kind, "model_config", {}).get("extra") == "allow" or getattr(kind, "model_computed_fields", None):
+        return True
+    return any(
+        getattr(field, "init", None) is False
+        or any(getattr(field, alias, None) for alias in ("alias", "validation_alias", "serialization_alias"))
+        for field in (fields_of(kind) or {}).values()
+    )
 
 
 def _result(function: Callable[..., Any]) -> Any:
@@ -478,8 +497,18 @@ def _result(function: Callable[..., Any]) -> Any:
     written = annotation_of(function, signature_of(function).return_annotation)
     if written in (None, NoneType):
         return None
-    args = typing.get_args(written)
-    if typing.get_origin(written) not in _LISTS or not args:
+    if NoneType in members(written):
+        # It may return nothing: then each task has None.
+        some = [one for one in members(written) if one is not NoneType]
+        return typing.Optional[_of_one(some)]  # noqa: UP045
+    return _of_one(members(written))
+
+
+def _of_one(allowed: list[Any]) -> Any:
+    """The annotation of an item of the one list among the ``allowed`` types."""
+    written, *others = allowed or [Any]
+    args, origin = typing.get_args(written), typing.get_origin(written)
+    if others or not args or not (origin in _LISTS or (origin is tuple and args[-1] is Ellipsis)):
         return Any
     if typing.get_origin(args[0]) in (typing.Union, UnionType):
         values = [one for one in typing.get_args(args[0]) if not _is_error(one)]

@@ -8,11 +8,14 @@ import signal
 import subprocess
 import sys
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
-from typing import Any
+from types import GenericAlias
+from typing import Any, TypedDict
 
+import pydantic
 import pytest
 
 from streammesh import Agent, Mesh, Reject, Retry, Run, TaskContext, injected
@@ -296,3 +299,58 @@ async def test_the_log_names_a_call_that_swallows_its_cancellation(
     await eventually(handed_back)
     await task.cancel()
     free.set()
+
+
+class Line(TypedDict):
+    price: Decimal
+
+
+class Event(pydantic.BaseModel, extra="allow"):
+    kind: str
+
+
+class Mail(pydantic.BaseModel):
+    sender: str = pydantic.Field(alias="from")
+
+
+class Box(pydantic.BaseModel):
+    width: int
+
+    @pydantic.computed_field
+    def area(self) -> int:
+        return self.width**2
+
+
+@dataclass
+class Counted:
+    text: str
+    length: int = field(init=False, default=0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "payload"),
+    [
+        (Line, {"price": Decimal(15)}),
+        (dict[str, Decimal], {"price": Decimal(15)}),
+        (Event, Event.model_validate({"kind": "a", "more": 1})),
+        (Mail, Mail.model_validate({"from": "ada"})),
+        (Box, Box(width=2)),
+        (Counted, Counted("text")),
+    ],
+)
+@pytest.mark.parametrize(
+    "results", [lambda kind: list[kind] | None, lambda kind: tuple[kind, ...]], ids=["list", "tuple"]
+)
+async def test_a_batch_builds_what_a_capability_builds(
+    mesh: Mesh, serve: Serve, kind: Any, payload: Any, results: Any
+) -> None:
+    agent, got = Agent("a"), []
+
+    async def echo(payloads: Any) -> Any:
+        got.extend(payloads)
+        return payloads
+
+    echo.__annotations__ = {"payloads": GenericAlias(list, kind), "return": results(kind)}
+    declared: Any = agent.batch("echo", wait=0)(echo)
+    await serve(agent)
+    assert [await mesh.call(declared.with_options(timeout=10), payload)] == got == [payload]
