@@ -339,7 +339,9 @@ class Counted:
     ],
 )
 @pytest.mark.parametrize(
-    "results", [lambda kind: list[kind] | None, lambda kind: tuple[kind, ...]], ids=["list", "tuple"]
+    "results",
+    [lambda kind: GenericAlias(list, kind) | None, lambda kind: GenericAlias(tuple, (kind, ...))],
+    ids=["list", "tuple"],
 )
 async def test_a_batch_builds_what_a_capability_builds(
     mesh: Mesh, serve: Serve, kind: Any, payload: Any, results: Any
