@@ -193,13 +193,12 @@ class AgentRuntime:
     async def _serve(self, *, burst: bool) -> None:
         mesh, declared = self._mesh, self._declared
         await mesh.store.check_rights(mesh.keys.prefix())
-        if mesh.store.genuine and (
-            declared.bridged or any(one.isolation == "rq" for one in declared.handlers.values())
-        ):
+        horses = any(one.isolation == "rq" for one in declared.handlers.values())
+        if mesh.store.genuine and (horses or declared.bridged):
             # Only few agents need that client.
             from streammesh.store.blocking_client import check_for_rq
 
-            await in_own_thread(partial(check_for_rq, mesh.url))
+            await in_own_thread(partial(check_for_rq, mesh.url, workers=horses))
         slots = Slots(declared.slots)
         #: Types that others may send; messages of votes and auctions come from scripts.
         types = " ".join(sorted({*BUILTIN, *declared.listeners}))

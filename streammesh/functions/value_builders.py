@@ -328,6 +328,9 @@ class _Making:
             return None
         texts = str in members(annotation)
         known = [(name_of(arg), unless_changed(arg, one.build) if texts else one.build) for arg, one in shapes if one]
+        if texts and str not in rest:
+            # That `str` may have rules, and refuse the text: then it is no text.
+            known += [(name_of(arg), one.build) for arg, one in shapes if one and str not in members(arg)]
 
         def build(value: Any) -> Any:
             if value is None and optional:

@@ -478,7 +478,28 @@ def _fields(where: str, kind: Any) -> tuple[list[inspect.Parameter], Callable[[d
         raise ConfigError(
             f"{where}: its payloads are annotated {name_of(kind)}, which cannot be built: {error}"
         ) from None
-    return fields, dict if shape is None else shape.build
+    build = dict if shape is None else shape.build
+    names = _names(kind) if fields == [rest] else None
+    return fields, build if names is None else partial(_of_known_names, names, build)
+
+
+def _names(kind: Any) -> set[str] | None:
+    """All names that the JSON of a model may have; None where that is no model, or they are not known."""
+    if not hasattr(kind, "model_config") or kind.model_config.get("extra") == "allow":
+        return None
+    fields = {**kind.model_fields, **kind.model_computed_fields}
+    aliases = {getattr(field, word, None) for field in fields.values() for word in ("alias", "serialization_alias")}
+    read = [getattr(field, "validation_alias", None) for field in fields.values()]
+    if not all(one is None or isinstance(one, str) for one in read):
+        return None
+    return {one for one in (*fields, *aliases, *read) if one}
+
+
+def _of_known_names(names: set[str], build: Callable[[Any], Any], fields: dict[str, Any]) -> Any:
+    """pydantic would drop a misspelt field in silence."""
+    if unknown := fields.keys() - names:
+        raise Misfit(f"it has the unknown {', '.join(sorted(unknown))}; it takes {', '.join(sorted(names))}")
+    return build(fields)
 
 
 def _has_other_names(kind: Any) -> bool:

@@ -75,11 +75,14 @@ def _options(url: str) -> dict[str, Any]:
     return options | {"ssl": True} if url.startswith("rediss") else options
 
 
-def check_for_rq(url: str) -> None:
-    """Raises InvalidURL or Forbidden where RQ could not work there; nothing where the server is away. It blocks."""
+def check_for_rq(url: str, *, workers: bool) -> None:
+    """Raises InvalidURL or Forbidden where RQ could not work there, or its ``workers`` could not, which listen on a
+    channel; nothing where the server is away. It blocks."""
     with blocking_client(url) as client, suppress(exceptions.RedisError):
         try:
-            client.pipeline().exists("rq:queues").publish("rq:pubsub:streammesh", "").execute()
+            client.pipeline().exists("rq:queues").execute()
+            if workers:
+                client.publish("rq:pubsub:streammesh", "")
         except exceptions.NoPermissionError:
             raise Forbidden(
                 f"the user of {redacted(url)} may not do what RQ does; add to its rules {_RULES}, or write "

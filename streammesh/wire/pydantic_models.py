@@ -347,8 +347,10 @@ def _same_items(value: Any, again: Any) -> bool:
         if hasattr(value, "tolist"):
             numpy = sys.modules["numpy"]
             one, other = numpy.asarray(value), numpy.asarray(again)
-            if one.dtype.kind not in "fc" or other.dtype.kind not in "fc" or one.shape != other.shape:
-                return bool(one.tolist() == other.tolist())
-            close = 16 * numpy.finfo(one.dtype).eps
-            return bool(numpy.allclose(one, other, rtol=close, atol=0, equal_nan=True))
+            floats = one.dtype.kind in "fc" and other.dtype.kind in "fc" and one.shape == other.shape
+            if floats and numpy.allclose(one, other, rtol=16 * numpy.finfo(one.dtype).eps, atol=0, equal_nan=True):
+                return True
+            # Their own lists know of a mask; as a text, NaN is equal to NaN.
+            items, others = value.tolist(), again.tolist()
+            return bool(items == others) or repr(items) == repr(others)
     return True

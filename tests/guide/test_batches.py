@@ -356,3 +356,16 @@ async def test_a_batch_builds_what_a_capability_builds(
     declared: Any = agent.batch("echo", wait=0)(echo)
     await serve(agent)
     assert [await mesh.call(declared.with_options(timeout=10), payload)] == got == [payload]
+
+
+async def test_a_model_with_an_alias_takes_no_misspelt_field(mesh: Mesh, serve: Serve) -> None:
+    agent = Agent("a")
+
+    @agent.batch("mails", wait=0)
+    async def mails(payloads: list[Mail]) -> None: ...
+
+    await serve(agent)
+    task = await mesh.enqueue("mails", {"from": "ada", "too": "bob"})
+    with pytest.raises(TaskDead, match="has the unknown too"):
+        await task.result(10)
+    await mesh.store.command("DEL", mesh.keys.dead("mails", mesh.keys.shard_of(task.id)))

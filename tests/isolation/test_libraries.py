@@ -196,10 +196,13 @@ def test_stdout_that_is_wrapped_anew_loses_no_result(url: str, tmp_path: Path, w
         assert len(processes) == (1 if place == "module" or "Tee" in way else 2)
 
 
-def test_the_command_line_leaves_the_log_to_an_app_that_sets_it_up(url: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("call", "log"), [("basicConfig(filename='own.log')", "own.log"), ("info('x')", "agent.log")])
+def test_the_command_line_leaves_the_log_to_an_app_that_sets_it_up(
+    url: str, tmp_path: Path, call: str, log: str
+) -> None:
     (tmp_path / "logs.py").write_text(
-        "import logging, streammesh\nlogging.basicConfig(filename='own.log', level='INFO')\n"
+        f"import logging, streammesh\nlogging.{call}\n"
         "agent = streammesh.Agent('a')\nagent.capability('it')(lambda: None)"
     )
     with at_work(url, tmp_path, "-m", "streammesh", "agent", "--app", "logs:agent"):
-        eventually_sync(lambda: "ready capabilities=it" in (tmp_path / "own.log").read_text())
+        eventually_sync(lambda: "ready capabilities=it" in (tmp_path / log).read_text())

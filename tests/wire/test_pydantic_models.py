@@ -369,3 +369,10 @@ def test_a_text_stays_beside_a_str_by_any_name(annotation: Any, text: str) -> No
     shape = shape_of(annotation)
     assert shape is not None
     assert shape.build(text) == text
+
+
+def test_a_text_that_a_str_with_rules_refuses_is_built() -> None:
+    slug: Any = Annotated[str, pydantic.StringConstraints(pattern="^[a-z]+$")]
+    shape, text = shape_of(UUID | slug), "D41D8CD98F00B204E9800998ECF8427E"
+    assert shape is not None
+    assert (shape.build(text), shape.build("abc")) == (UUID(text), "abc")

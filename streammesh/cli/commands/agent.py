@@ -137,14 +137,18 @@ def checked(
 def _serve(
     session: Session, app: str, *, in_order: int, burst: bool, ready_file: Path | None, unsafe: bool, **options: Any
 ) -> int:
+    import logging
+
     from streammesh.functions import forced_exit
 
     found = checked(session, app, **options)
     # Only now: the app may set up the log itself, and `logging.basicConfig` does nothing the second time.
     session.log("WARNING" if session.quiet else "INFO", LINE)
+    own = logging.getLogger("streammesh")
+    if own.level == logging.NOTSET and logging.getLogger().level == logging.WARNING and not session.quiet:
+        # Python's own level, which one `logging.info(…)` of the app is enough to set up.
+        own.setLevel(logging.DEBUG if session.verbose > 1 else logging.INFO)
     if session.verbose < 2:
-        import logging
-
         logging.getLogger("asyncio").setLevel(logging.WARNING)
     url, namespace = session.settings()
     code = found.run(url, namespace=namespace, burst=burst, ready_file=ready_file, unsafe=unsafe) or in_order
