@@ -512,7 +512,7 @@ class Agent:
             schedules=self.schedules,
             topics=self.topics,
             limits=self.limits,
-            bridged=any(not where.rpartition(" ")[2] for where in self.bridges),
+            bridged=any(not bridge.elsewhere for bridge in self.bridges.values()),
         )
         declared.check()
         serving = self._serving = AgentRuntime(mesh, declared)

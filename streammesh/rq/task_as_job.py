@@ -82,7 +82,8 @@ class Bridge:
             raise ConfigError(f"url= of RQ is a {type(url).__name__}; expected a text, such as redis://localhost:6379")
         self._url = url
         self._store: Store | None = None
-        self._own = False
+        #: Whether RQ has a URL of its own, and so this bridge a store of its own.
+        self.elsewhere = bool(url)
         self._client: Any = None
         self._stream = ""
         self._waiting: dict[str, tuple[Job, asyncio.Future[Any]]] = {}
@@ -160,9 +161,8 @@ class Bridge:
             url = self._url or mesh.url
             if url.startswith("memory://"):
                 raise ConfigError("RQ needs a real server, and this mesh is in memory; use embedded:// or redis://")
-            self._client = blocking_client(url, patient=self._url is None)
-            self._own = self._url is not None
-            self._store = Store(url, name=f"{mesh.store.name}:rq", patience=None) if self._own else mesh.store
+            self._client = blocking_client(url, patient=not self.elsewhere)
+            self._store = Store(url, name=f"{mesh.store.name}:rq", patience=None) if self.elsewhere else mesh.store
             self._stream = mesh.keys.rq
             newest = await self._store.command("XREVRANGE", self._stream, "+", "-", "COUNT", 1)
             cursor = str(newest[0][0]) if newest else "0-0"
@@ -177,7 +177,7 @@ class Bridge:
             loop.cancel()
         await asyncio.gather(*self._loops, return_exceptions=True)
         self._loops = []
-        if self._own and self._store is not None:
+        if self.elsewhere and self._store is not None:
             await self._store.close()
         if self._client is not None:
             await in_own_thread(self._client.close)

@@ -64,6 +64,7 @@ def blocking_client(url: str, *, patient: bool = False) -> Any:
     if not plain.startswith(("redis://", "rediss://", "unix://")):
         raise InvalidURL(
             f"RQ cannot work on {redacted(url)}: expected redis:// rediss:// unix://, or redis+sentinel:// without map="
+            '; give agent.rq(…) the url= of such a server, and write isolation="process" in place of "rq"'
         )
     return Redis.from_url(plain, **options)
 
@@ -86,5 +87,5 @@ def check_for_rq(url: str, *, workers: bool) -> None:
         except exceptions.NoPermissionError:
             raise Forbidden(
                 f"the user of {redacted(url)} may not do what RQ does; add to its rules {_RULES}, or write "
-                'isolation="process"'
+                'isolation="process" in place of "rq", and give agent.rq(…) the url= of a user who may'
             ) from None

@@ -209,3 +209,19 @@ async def test_no_agent_begins_after_the_main_thread(script: Script, mesh: Mesh)
     _, _, err = ended(script(BACKGROUND.format(daemon=False, wait=wait, end="begun.wait()")))
     assert "ConfigError: the main thread has ended" in err
     assert (await task.record()).state == "queued"
+
+
+def test_the_log_counts_calls_that_are_left_in_the_pool_of_the_loop(script: Script, url: str, namespace: str) -> None:
+    handler = "async def it(): await asyncio.gather(*(asyncio.to_thread(time.sleep, 600) for _ in range(4)))"
+    code, _, err = run(script, url, namespace, leave="pass", handler=handler, runner="asyncio")
+    assert code == 7, err
+    assert "4 calls in threads" in err
+
+
+def test_a_second_signal_raises_at_once_in_a_handler_that_holds_the_loop(
+    script: Script, url: str, namespace: str
+) -> None:
+    leave = "\n    for n in (1, 2): signal.raise_signal(15); print('after', n, flush=True)"
+    handler = "async def it(): await leave()\nimport signal\nsignal.signal(15, lambda *_: sys.exit(3))"
+    code, out, err = run(script, url, namespace, leave=leave, handler=handler, runner="asyncio")
+    assert (code, "after 1" in out, "after 2" in out) == (3, True, False), err

@@ -173,11 +173,6 @@ def _literal(value: object) -> str:
     return ""
 
 
-def _hints(kind: Any) -> dict[str, Any]:
-    """The annotations of a class; Any where one names something that only type checkers import."""
-    return hints_of(kind)[0]
-
-
 def _is_written_by_name(kind: Any) -> bool:
     """Whether it is a pydantic model of which JSON has the fields, all of them by their names, and nothing else."""
     fields = getattr(kind, "model_fields", None)
@@ -265,7 +260,7 @@ class _Types:
         return name
 
     def _fields(self, kind: Any) -> dict[str, str]:
-        return {name: self.text(hint) for name, hint in _hints(kind).items()}
+        return {name: self.text(hint) for name, hint in hints_of(kind)[0].items()}
 
     def _enum(self, kind: Any, name: str) -> list[str]:
         members = {name: _literal(one.value) for name, one in kind.__members__.items()}
@@ -276,7 +271,7 @@ class _Types:
 
     def _typed_dict(self, kind: Any, name: str) -> list[str]:
         fields = []
-        for one, hint in _hints(kind).items():
+        for one, hint in hints_of(kind)[0].items():
             # Of annotations that are text, `__required_keys__` does not know which are NotRequired.
             said = typing.get_origin(hint)
             text = self.text(typing.get_args(hint)[0] if said in (typing.Required, typing.NotRequired) else hint)
