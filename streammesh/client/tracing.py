@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from typing import Any
 
 from streammesh.errors import ConfigError
@@ -42,7 +41,7 @@ class Spans:
             f"send {name}", kind=self._trace.SpanKind.PRODUCER, attributes=attributes
         ) as span:
             line, trace = lineage.get(), self.traceparent()
-            token = lineage.set(replace(line, traceparent=trace)) if line is not None and trace else None
+            token = lineage.set(line._replace(traceparent=trace)) if line is not None and trace else None
             try:
                 yield span
             finally:

@@ -49,7 +49,7 @@ _OPEN = Shape(lambda value: value)
 
 _log = logger("streammesh")
 _returns: dict[Any, Shape | None] = {}
-#: Those of functions whose annotation means something to them alone, as long as they live.
+#: The same by function, as long as it lives: the key above takes longer to make than a small step.
 _own_returns: MutableMapping[FunctionType, Shape | None] = WeakKeyDictionary()
 
 
@@ -224,13 +224,20 @@ def returned(function: Callable[..., Any], variables: Callable[[], dict[Any, Any
 
 
 def _shape_of_result(function: Callable[..., Any]) -> Shape | None:
+    if type(function) is not FunctionType:
+        return _returned(function)
+    try:
+        return _own_returns[function]
+    except KeyError:
+        pass
+    shape = _own_returns[function] = _shape_of_its_kind(function)
+    return shape
+
+
+def _shape_of_its_kind(function: FunctionType) -> Shape | None:
     key = _known_by(function)
     if key is None:
-        if type(function) is not FunctionType:
-            return _returned(function)
-        if function not in _own_returns:
-            _own_returns[function] = _returned(function)
-        return _own_returns[function]
+        return _returned(function)
     if key not in _returns:
         if len(_returns) >= REMEMBERED:
             _returns.clear()

@@ -313,7 +313,7 @@ class Subscription:
         fields.pop("number", None)
         check_entry(fields)
         # An event stays true when it is late: its deadline, if any, is not passed on.
-        line = replace(Lineage.of(fields, fields.get("id") or entry, self._topics.messages.source), deadline=None)
+        line = Lineage.of(fields, fields.get("id") or entry, self._topics.messages.source)._replace(deadline=None)
         message = Message.of(fields, line, self._mesh, entry)
 
         async def settle(why: str = "") -> None:

@@ -136,15 +136,11 @@ class Run:
             extra += ("to", to) if to == name else ("to", to, "chosen", "1")
         path = execution.path(capability)
         task = self._child_id(path)
-        extra += ("correlation", self.id, *sent)
-        stream = self._keys.inbox(to, self._shard) if to else self._keys.tasks(capability, lane, self._shard)
-        execution.command(
-            "call",
-            capability,
-            input_digest.given(body, values),
-            Effect("task", path, (stream, capability, task, body, "", *extra)),
-            path,
-        )
+        effect = None
+        if execution.may_send(path):
+            stream = self._keys.inbox(to, self._shard) if to else self._keys.tasks(capability, lane, self._shard)
+            effect = Effect("task", path, (stream, capability, task, body, "", *extra, "correlation", self.id, *sent))
+        execution.command("call", capability, input_digest.given(body, values), effect, path)
         return await execution.outcome(path, (f"task {task}",))
 
     @overload

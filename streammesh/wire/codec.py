@@ -103,7 +103,7 @@ def encode(
             raise InvalidPayload(f"the {what} is not JSON: it is nested too deep, or holds itself") from None
     if len(text) > limit:
         raise _too_large(what, str(len(text)), limit)
-    if len(text) > depth:
+    if len(text) > 2 * depth:
         _check_depth(text, what, depth)
     # orjson writes NaN and infinities as null: only a text with a null can hold one, and few texts have a null.
     if b"null" in text and _has_nan(value, text):
@@ -436,7 +436,7 @@ def decode(text: str | bytes, *, limit: int = MAX_BYTES, depth: int = MAX_DEPTH,
             raise InvalidPayload(f"the {what} is not UTF-8 text; expected JSON") from None
     if len(text) > limit:
         raise PayloadTooLarge(f"the {what} has {len(text)} bytes, {limit} are allowed")
-    if len(text) > depth:
+    if len(text) > 2 * depth:
         _check_depth(text, what, depth)
     try:
         value = orjson.loads(text)

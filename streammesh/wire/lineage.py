@@ -6,8 +6,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 __all__ = [
     "Lineage",
@@ -17,8 +16,7 @@ __all__ = [
 ]
 
 
-@dataclass(frozen=True, slots=True)
-class Lineage:
+class Lineage(NamedTuple):
     """The fields that a task passes on to the tasks and messages that its handler sends."""
 
     correlation: str
@@ -52,7 +50,7 @@ class Lineage:
         return f"{deadline} {self.deadline}".strip() if self.deadline is not None else deadline
 
     def caused_by(self, causation: str) -> Lineage:
-        """The same flow with another cause; faster than `dataclasses.replace`."""
+        """The same flow with another cause; faster than `_replace`."""
         return Lineage(self.correlation, causation, self.traceparent, self.hops, self.via, self.deadline, self.agent)
 
     @staticmethod

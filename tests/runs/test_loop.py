@@ -136,7 +136,7 @@ def test_a_wish_to_go_on_as_new_is_heard_out_of_any_depth() -> None:
 def test_an_exit_in_a_callback_is_told_and_ends_nothing() -> None:
     said: list[tuple[str, BaseException | None]] = []
     journal = World(Shape("exits", exits_in_a_callback)).journal
-    execution = execute(exits_in_a_callback, journal, report=lambda *what: said.append(what))
+    execution = execute(exits_in_a_callback, journal, report=lambda *what: said.append(what[:2]))
     [(text, error)] = said
     assert (text, type(error)) == ("Exception in a callback", SystemExit)
     assert [start["path"] for start in execution.records] == ["echo.0"]
@@ -161,14 +161,14 @@ async def fails_aside(run: Run) -> str:
 def test_an_error_that_nobody_awaits_is_told_once_and_not_in_a_replay() -> None:
     said: list[tuple[str, BaseException | None]] = []
     world = World(Shape("fails", fails_aside), ordered=True)
-    world.report = lambda *what: said.append(what)
+    world.report = lambda *what: said.append(what[:2])
     assert world.run() == ("succeeded", "ended")
     [(text, error)] = said
     assert text == "RunTask exception was never retrieved [r1/0]"
     assert isinstance(error, ValueError)
     assert error.__traceback__ is not None
     for length in range(2, len(world.journal)):
-        execute(fails_aside, world.journal[:length], report=lambda *what: said.append(what)).close()
+        execute(fails_aside, world.journal[:length], report=lambda *what: said.append(what[:2])).close()
     assert len(said) == 1
 
 
@@ -319,3 +319,17 @@ def test_a_replay_pauses_between_steps_that_compute() -> None:
     world.run()
     execution = Execution("r1", lambda execution, _: computes(Run(execution, Keys("t"))))
     assert {execution.consumed for _ in execution.replaying(world.journal, True)} >= {1, 2, 3, 4}
+
+
+def test_a_future_that_outlives_its_execution_still_reports_its_error() -> None:
+    kept: list[asyncio.Future[None]] = []
+
+    async def keeps(run: Run) -> None:
+        kept.append(asyncio.get_running_loop().create_future())
+        kept[0].set_exception(ValueError("late"))
+
+    said: list[str] = []
+    execute(keeps, World(Shape("keeps", keeps)).journal, report=lambda _, error, __: said.append(str(error))).close()
+    assert said == []
+    kept.clear()
+    assert said == ["late"]

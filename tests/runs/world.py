@@ -10,7 +10,7 @@ import gc
 import json
 import random
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any
 
@@ -18,6 +18,7 @@ from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import COMMANDS, is_told
 from streammesh.runs.engine.next_life import next_life
 from streammesh.runs.engine.run_fork import opening
+from streammesh.runs.engine.unawaited_errors import Report
 from streammesh.runs.run import Run
 from streammesh.wire import codec
 from streammesh.wire.keys import Keys
@@ -27,7 +28,6 @@ BEGAN = datetime(2026, 1, 1, tzinfo=UTC).timestamp()
 
 
 #: As of `Execution`.
-Report = Callable[[str, BaseException | None], None]
 
 
 def whole(pieces: Iterator[None]) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -83,7 +82,7 @@ class MessageHandlers:
         line = Lineage.of(fields, fields.get("id", ""), self._me)
         message = Message.of(fields, line, self._mesh)
         # Messages other than requests pass on everything but their deadline: an event is still true when it is late.
-        lineage.set(line if request else replace(line, deadline=None))
+        lineage.set(line if request else line._replace(deadline=None))
         late = asyncio.get_running_loop().call_later(LONG, self._tell, fields)
         try:
             said: str = await self._threads.call(listener, message, left=left, finish=partial(_said, listener))

@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from streammesh.agent.processing.claim import RunClaim
@@ -105,6 +106,21 @@ class Shared:
         """Now, by the server's clock."""
         return iso(self.clock.now())
 
+    def begin(self, workflow: Workflow, execution: Execution, input: dict[str, Any]) -> Any:
+        """The coroutine of a workflow."""
+        mesh = self.mesh
+        run = Run(
+            execution, mesh.keys, mesh.auctions.eligible, mesh.votes.electorate, mesh.registry.resolve, workflow.takes
+        )
+        return workflow.begin(execution, run, input)
+
+    def report(self, run: str, what: str, error: BaseException | None, generation: int) -> None:
+        """Log errors that nothing awaits in a workflow, once here: an activation that begins anew meets them again."""
+        known = (run, generation, what, repr(type(error)))
+        if known not in self.reported:
+            self.reported.append(known)
+            _log.error("agent=%s run=%s %s", self.me, run, what, exc_info=exc_info(error))
+
 
 class RunActivation:
     """One activation of one run."""
@@ -115,7 +131,9 @@ class RunActivation:
         self._held = held
         self._id = held.id.removeprefix("run ")
         self._workflow = shared.workflows[held.capability]
-        self._execution = Execution(self._id, self._begin, self._report, self._workflow.written)
+        self._execution = Execution(
+            self._id, partial(shared.begin, self._workflow), partial(shared.report, self._id), self._workflow.written
+        )
         self._execution.read, self._execution.rested = held.read, RestingPlace.read(held.rested)
         # To leave the run is to end its steps here, and to begin them again elsewhere: no bad value may cause that.
         self._execution.leaves_misfits = lambda: not held.final and not self._steps.at_work
@@ -143,27 +161,6 @@ class RunActivation:
         self._paused = False
         #: Bytes of room that this activation holds, where the journal is long; and of long records that it will read.
         self._weight = self._coming = 0
-
-    def _begin(self, execution: Execution, input: dict[str, Any]) -> Any:
-        return self._workflow.begin(
-            execution,
-            Run(
-                execution,
-                self._mesh.keys,
-                self._mesh.auctions.eligible,
-                self._mesh.votes.electorate,
-                self._mesh.registry.resolve,
-                self._workflow.takes,
-            ),
-            input,
-        )
-
-    def _report(self, what: str, error: BaseException | None) -> None:
-        """Log errors that nothing awaits in a workflow, once here: an activation that begins anew meets them again."""
-        known = (self._id, self._execution.generation, what, repr(type(error)))
-        if known not in self._a.reported:
-            self._a.reported.append(known)
-            _log.error("agent=%s run=%s %s", self._a.me, self._id, what, exc_info=exc_info(error))
 
     async def go(self) -> bool:
         """Execute until the run is parked, ended, stuck or lost to another agent. Returns whether it has to begin once
@@ -322,7 +319,8 @@ class RunActivation:
         """Log updates that nobody answers, and errors of tasks that nobody has awaited, each once: the run is parked,
         and may wait in vain because of them."""
         for name, error in self._execution.loop.unawaited():
-            self._report(f"is parked, and nothing has awaited a task that has failed [{name}]", error)
+            said = f"is parked, and nothing has awaited a task that has failed [{name}]"
+            self._a.report(self._id, said, error, self._execution.generation)
         for id, name in unread_updates(self._execution).items():
             if name not in self._execution.updates and (self._id, id) not in self._a.reported:
                 self._a.reported.append((self._id, id))

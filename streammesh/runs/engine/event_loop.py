@@ -139,7 +139,7 @@ class RunLoop(asyncio.AbstractEventLoop):
         """The same in pieces of SLICE seconds, for callers that have other work to do in between."""
         turns = self._turns(first)
         while True:
-            if self._driving():
+            if asyncio._get_running_loop() is self:
                 # For the watchdog: the loop came this far.
                 self.drives += 1
                 more = next(turns, False)
@@ -164,7 +164,7 @@ class RunLoop(asyncio.AbstractEventLoop):
         turns, ready = 0, self._ready
         put_off: list[asyncio.Handle] = []
         repeated: dict[int, int] = {}
-        while (ready or self._at_rest()) and not self.overdue:
+        while (ready or (self._resting and self._at_rest())) and not self.overdue:
             handle = ready.popleft()
             turns += 1
             if turns > SETTLED and (scope := _anyio_scope(handle)):
@@ -195,11 +195,13 @@ class RunLoop(asyncio.AbstractEventLoop):
                 yield True
                 until = time.monotonic() + SLICE
         ready.extend(put_off)
-        if len(self._tasks) <= KEPT or len(self._tasks) > self._most:
-            going = [task for task in self._tasks if not task.done()]
-            if len(going) < len(self._tasks):
-                self._failed += [ref(task) for task in self._tasks if task.unawaited is not None]
-            self._tasks, self._most = going, max(KEPT, 2 * len(going))
+        if len(self._tasks) > self._most or (len(self._tasks) <= KEPT and any(map(RunTask.done, self._tasks))):
+            self._drop_finished()
+
+    def _drop_finished(self) -> None:
+        self._failed += [ref(task) for task in self._tasks if task.unawaited is not None]
+        self._tasks = [task for task in self._tasks if not task.done()]
+        self._most = max(KEPT, 2 * len(self._tasks))
 
     def _at_rest(self) -> bool:
         """Nothing is ready: wake the next task that has waited for that."""
@@ -355,9 +357,11 @@ class RunLoop(asyncio.AbstractEventLoop):
     @property
     def scope(self) -> Scope:
         """The scope of the code that runs now. Raises RuntimeError outside of the code that this loop drives."""
-        if not self._driving():
+        if asyncio._get_running_loop() is not self:
             refuse_outside()
         current = asyncio.current_task(self)
+        if type(current) is RunTask:
+            return current.scope
         return self.loose if current is None else self._scope_of(current)
 
     def _scope_of(self, task: asyncio.Task[Any]) -> Scope:
@@ -406,6 +410,10 @@ class RunLoop(asyncio.AbstractEventLoop):
         self._closed = True
         self._ready.clear()
         self._resting.clear()
+
+    def report_to(self, tell: Callable[[dict[str, Any]], None]) -> None:
+        """Give later errors to ``tell``: a future of a closed loop reports its error when it is freed."""
+        self._tell = tell
 
     def let_go(self) -> None:
         """Close it, and free everything that is left without running any of it: the run has not ended. Where that

@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from datetime import datetime
 from functools import partial
+from operator import itemgetter
 from typing import Any, NoReturn
 
 from streammesh.errors import InvalidPayload, NonDeterminism, PayloadError, WorkflowRunaway
@@ -37,6 +38,7 @@ from streammesh.runs.engine.run_fork import ForkHistory, stopped
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.engine.status import Status
 from streammesh.runs.engine.timers import Timers
+from streammesh.runs.engine.unawaited_errors import Report, Reporter
 from streammesh.runs.engine.winding_up import Undoing, unfinished, wind_up
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
@@ -55,19 +57,19 @@ asyncio_waits.install()
 class Execution:
     """The run ``id`` executed by ``begin(execution, input)``, which makes the workflow's coroutine.
 
-    ``report`` gets each error that nothing awaits, as a text and the exception; ``write`` makes JSON of the result.
+    ``report`` gets each error that nothing awaits; ``write`` makes JSON of the result.
     """
 
     def __init__(
         self,
         id: str,
         begin: Callable[[Execution, dict[str, Any]], Coroutine[Any, Any, Any]],
-        report: Callable[[str, BaseException | None], None] | None = None,
+        report: Report | None = None,
         write: Callable[[Any], bytes] = codec.encode,
     ) -> None:
         self.id = id
         self.timers = Timers(self)
-        self.loop = RunLoop(id, self.timers, self._trouble)  # type: ignore[abstract]
+        self.loop = RunLoop(id, self.timers, lambda context: self._reporter()(context))  # type: ignore[abstract]
         self._begin, self._report, self._write = begin, report, write
         self._root: RunTask | None = None
         #: How many journal records have been read, and how many notifications the coroutine has been given.
@@ -77,7 +79,7 @@ class Execution:
         self.read, self._heard, self.typed = 0, -1, False
         self.rested = RestingPlace()
         #: Whether a value that does not fit, and that no execution has read, is left to agents with other code.
-        self.leaves_misfits: Callable[[], bool] = lambda: False
+        self.leaves_misfits: Callable[[], bool] = bool
         self.records: list[dict[str, Any]] = []
         self.effects: list[Effect] = []
         self.starts: list[StepStart] = []
@@ -147,7 +149,7 @@ class Execution:
             if record["what"] in COMMANDS:
                 self.known[record["path"]] = record
                 self._settled = max(self._settled, record["after"])
-        self._expected = deque(sorted(self.known.values(), key=lambda record: record["after"]))
+        self._expected = deque(sorted(self.known.values(), key=itemgetter("after")))
         self.seen = len(records)
         self.workflow, self.version = first["workflow"], first["version"]
         self.life, self.generation = first.get("life", ""), first.get("generation", 0)
@@ -307,7 +309,7 @@ class Execution:
             self._end = self._end or self._ending()
 
     def _check_passed(self, asks: str = "") -> None:
-        if self.passed and (why := astray(self, asks)):
+        if self.consumed <= self.rested.after and (why := astray(self, asks)):
             self._break(why)
 
     def _check_given(self) -> None:
@@ -321,9 +323,8 @@ class Execution:
                 )
 
     def _clock(self, record: dict[str, Any]) -> None:
-        at = record.get("at")
-        if at:
-            self.loop.now = max(self.loop.now, datetime.fromisoformat(at).timestamp())
+        if (at := record.get("at")) and (now := datetime.fromisoformat(at).timestamp()) > self.loop.now:
+            self.loop.now = now
         if self._fork:
             self.loop.now = self._fork.clock(self.consumed, self.loop.now)
 
@@ -349,6 +350,10 @@ class Execution:
             self.signals.gives(path)
         return path
 
+    def may_send(self, path: str) -> bool:
+        """Whether the command at ``path`` needs its effect: in a replay most do not."""
+        return self._fork is not None or path not in self.known
+
     def command(self, what: str, name: str, journal: dict[str, Any], effect: Effect | None, path: str) -> bool:
         """Give a command; True when it is new. Raises NonDeterminism when the journal has another one at its path."""
         if self._broken is not None:
@@ -365,7 +370,8 @@ class Execution:
             if not same or known.get("name", name) != name or not child:
                 to = f" {journal['run']}" if "run" in journal else ""
                 self._break(f"at path {path!r} the journal has {named(known)}, and the code gives {what} {name!r}{to}")
-            if differs := self._differs(known, journal):
+            differs = difference(known, journal) if self.compares else ""
+            if differs and not (self._fork and self._fork.excuses(known, journal)):
                 self._break(f"at path {path!r} the journal has {named(known)} with {differs}")
             if known["after"] != self.consumed:
                 self._break(
@@ -386,11 +392,6 @@ class Execution:
         if effect is not None:
             self.effects.append(effect)
         return True
-
-    def _differs(self, known: dict[str, Any], journal: dict[str, Any]) -> str:
-        """The difference, in words, between the arguments on record and those that the code gives now, or ''."""
-        differs = difference(known, journal) if self.compares else ""
-        return "" if differs and self._fork and self._fork.excuses(known, journal) else differs
 
     def child(self, path: str, id: str) -> str:
         """The id of the child that the command at ``path`` began; in a fork it may be a child of the original run."""
@@ -576,7 +577,6 @@ class Execution:
 
     def close(self) -> None:
         """Free a workflow that has not ended, without running any more of it (see `coroutine_drop`)."""
-        # Signals are large, and the collector may find a closed execution much later.
         self.signals.clear()
         if not self.loop.is_closed():
             self._root = None
@@ -584,12 +584,12 @@ class Execution:
             self.timers.clear()
             with contextlib.suppress(WorkflowRunaway):
                 self.loop.let_go()
+        # Nothing refers back to it from here on: it is freed at once, and the collector has no work with it.
+        self.timers.close()
+        self.loop.report_to(self._reporter())
+        self.leaves_misfits = bool
 
-    def _trouble(self, context: dict[str, Any]) -> None:
-        """Report an error that nothing awaits, once: not in a replay, nor where a parked run may still await it."""
-        live = self.consumed > self._settled and (self.done or not self.loop.is_closed())
-        again = asked_again(context.get("exception")) and self._end and self._end[0] == "again"
-        if self._report is not None and live and not again and self._broken is None:
-            task = context.get("task") or context.get("future")
-            name = f" [{task.get_name()}]" if isinstance(task, asyncio.Task) else ""
-            self._report(f"{context.get('message', 'an error')}{name}", context.get("exception"))
+    def _reporter(self) -> Reporter:
+        """An error that nothing awaits is reported once: not in a replay, nor where a parked run may still await it."""
+        live = self.consumed > self._settled and (self.done or not self.loop.is_closed()) and self._broken is None
+        return Reporter(self._report if live else None, self.generation, bool(self._end and self._end[0] == "again"))

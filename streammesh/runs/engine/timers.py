@@ -76,6 +76,11 @@ class Timers:
         """Forget them all."""
         self._open.clear()
 
+    def close(self) -> None:
+        """Forget them all, and the execution: its loop is closed, and sets no more."""
+        self.clear()
+        self.__dict__.pop("_commands", None)
+
 
 async def sleep_until(when: datetime) -> None:
     """Sleep until a point in time, as `asyncio.sleep` does for a span. Raises InvalidPayload."""
