@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, KeysView, Mapping, MutableMapp
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
+from enum import Enum
 from types import FunctionType, UnionType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -44,6 +45,7 @@ REMEMBERED = 1000
 #: The return annotations of functions that yield: a result is the list of what they yielded.
 _YIELDING = frozenset(("AsyncGenerator", "AsyncIterable", "AsyncIterator", "Generator", "Iterator"))
 
+_NAMED = (Enum, tuple)
 #: In place of the shape of a result that has type variables.
 _OPEN = Shape(lambda value: value)
 
@@ -148,9 +150,9 @@ class Arguments:
         """Raise InvalidPayload where a field would arrive as an object of another class, without its own fields."""
         for name, shape in self.shapes:
             value, own_form = fields.get(name), any(map(has_serializer, shape.pydantic))
-            if own_form or holds_classes(value):
+            if own_form or shape.rivals or holds_classes(value):
                 try:
-                    said = as_another(value, shape.build(codec.decode(codec.encode(value))), own_form)
+                    said = as_another(value, shape.build(codec.decode(codec.encode(value))), own_form, shape.rivals)
                 except (Misfit, PayloadError):
                     # Who sends it, or gets it, tells what does not fit.
                     continue
@@ -253,7 +255,7 @@ def written(
     One that would arrive at callers by function changed, or as an object of another class, is refused where the check
     is ``strict``. Else the work is done, callers by name get it whole, and the log says so.
     """
-    if shape is None and ("pydantic" in sys.modules or holds_classes(result)):
+    if shape is None and ("pydantic" in sys.modules or isinstance(result, _NAMED) or holds_classes(result)):
         with suppress(Unbuildable):
             shape = returned(function)
     own_form = shape is not None and any(map(has_serializer, shape.pydantic))
@@ -271,9 +273,9 @@ def written(
             raise
         return _as_shown(function, result, what, error)
     # Who sent the task or run is told of a misfit.
-    if shape is not None and (own_form or holds_classes(result)):
+    if shape is not None and (own_form or shape.rivals or holds_classes(result)):
         with suppress(Misfit):
-            if said := as_another(result, shape.build(codec.decode(body)), own_form):
+            if said := as_another(result, shape.build(codec.decode(body)), own_form, shape.rivals):
                 if strict:
                     raise InvalidPayload(f"the {what} cannot be built again: {said}")
                 name = getattr(function, "__name__", "a function")

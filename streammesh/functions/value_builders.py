@@ -20,15 +20,13 @@ from __future__ import annotations
 
 import collections.abc as abc
 import dataclasses
-import re
 import types
 import typing
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal, InvalidOperation
+from datetime import date, datetime, time
 from enum import Enum
 from functools import lru_cache, partial, reduce
 from operator import or_
@@ -47,6 +45,7 @@ from streammesh.functions.annotations import (
     with_types,
 )
 from streammesh.functions.pydantic_builder import by_pydantic, is_bare_model, is_pydantic
+from streammesh.functions.scalar_builders import KINDS, SIMPLE, exactly, expected, member_key, of_text, whole_key
 from streammesh.functions.unions import memoized, unless_changed
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
@@ -62,20 +61,20 @@ __all__ = [
 
 Build = Callable[[Any], Any]
 
-_EXACT_SECONDS = re.compile(r"-?[0-9]{1,14}\.[0-9]{6}")
-
 
 @dataclass(frozen=True, slots=True)
 class Shape:
     """How a JSON value becomes one of the annotated type. A value of the type ``right`` already is one;
     ``plain`` means that values are only checked, not built. ``unresolved`` are the annotations inside it
-    whose names cannot be found, ``pydantic`` those that pydantic builds."""
+    whose names cannot be found, ``pydantic`` those that pydantic builds. ``rivals`` are the enums and named
+    tuples that share a union with another one: JSON does not say which of them was sent."""
 
     build: Build
     right: type | None = None
     plain: bool = False
     unresolved: tuple[str, ...] = ()
     pydantic: tuple[Any, ...] = ()
+    rivals: frozenset[type] = frozenset()
 
 
 def shape_of(annotation: Any) -> Shape | None:
@@ -102,15 +101,6 @@ def _cached(_: str, annotation: Any) -> Shape | None:
 
 # -- making
 
-_KINDS = {
-    dict: "an object",
-    list: "an array",
-    str: "a string",
-    bool: "true or false",
-    int: "a whole number",
-    float: "a number",
-    type(None): "null",
-}
 _SCALARS = (str, int, bool, float)
 _ANYTHING = (Any, object, typing.Never, typing.NoReturn)
 _ARRAYS = (
@@ -125,15 +115,6 @@ _ARRAYS = (
 _OBJECTS = (dict, abc.Mapping, abc.MutableMapping)
 
 
-def _got(value: Any) -> str:
-    return _KINDS.get(type(value), type(value).__name__)
-
-
-def _expected(what: str, value: Any) -> Misfit:
-    # Not the value itself: the text of an error goes into logs.
-    return Misfit(f"expected {what}, got {_got(value)}")
-
-
 class _Making:
     """Makes one shape. It remembers the classes that it is in, because a class may contain itself."""
 
@@ -144,11 +125,13 @@ class _Making:
         self._inside: list[Any] = []
         self._unresolved: list[str] = []
         self._pydantic: list[Any] = []
+        self._rivals: set[type] = set()
 
     def shape(self, annotation: Any) -> Shape | None:
         found = self._shape(annotation)
         unresolved = tuple(dict.fromkeys(self._unresolved))
-        return found and dataclasses.replace(found, unresolved=unresolved, pydantic=tuple(self._pydantic))
+        pydantic, rivals = tuple(self._pydantic), frozenset(self._rivals)
+        return found and dataclasses.replace(found, unresolved=unresolved, pydantic=pydantic, rivals=rivals)
 
     def _by_pydantic(self, annotation: Any) -> Shape:
         self._pydantic.append(annotation)
@@ -169,13 +152,13 @@ class _Making:
         if annotation is typing.Self:
             return self._shape(self._inside[-1]) if self._inside else None
         if annotation is None or annotation is type(None):
-            return Shape(partial(_exactly, (type(None),), "null"), type(None), plain=True)
+            return Shape(partial(exactly, (type(None),), "null"), type(None), plain=True)
         origin, args = typing.get_origin(annotation), typing.get_args(annotation)
         if origin is typing.Annotated:
             if any(is_pydantic(type(extra)) for extra in args[1:]):
                 return self._by_pydantic(annotation)
             return self._shape(args[0])
-        if origin in (typing.Final, typing.Required, typing.NotRequired, typing.ClassVar):
+        if origin in (typing.Final, typing.Required, typing.NotRequired, typing.ClassVar) or _is_read_only(origin):
             return self._shape(args[0])
         if isinstance(annotation, typing.NewType):
             return self._shape(annotation.__supertype__)
@@ -212,7 +195,7 @@ class _Making:
             kind = str
         if kind in _SCALARS:
             types_of = (float, int) if kind is float else (kind,)
-            return Shape(partial(_exactly, types_of, _KINDS[kind]), kind, plain=True)
+            return Shape(partial(exactly, types_of, KINDS[kind]), kind, plain=True)
         if kind in _ARRAYS:
             return self._array(list, args)
         if kind in (set, frozenset, abc.Set, abc.MutableSet):
@@ -233,7 +216,7 @@ class _Making:
             return self._once(annotation, lambda: self._typed_dict(kind, args))
         if issubclass(kind, tuple) and hasattr(kind, "_fields"):
             return self._once(annotation, lambda: self._named_tuple(kind, args))
-        simple = _SIMPLE.get(kind) or (partial(_of_text, kind.__name__, kind) if issubclass(kind, PurePath) else None)
+        simple = SIMPLE.get(kind) or (partial(of_text, kind.__name__, kind) if issubclass(kind, PurePath) else None)
         if simple is not None:
             return Shape(simple)
         if issubclass(kind, (*_SCALARS[:2], float, OrderedDict)):
@@ -260,7 +243,7 @@ class _Making:
 
     def _array(self, kind: Any, args: tuple[Any, ...]) -> Shape:
         item = self._shape(args[0]) if args else None
-        check = partial(_exactly, (list,), _KINDS[list])
+        check = partial(exactly, (list,), KINDS[list])
         if kind is list and item is None:
             return Shape(check, list, plain=True)
         if kind is list and item is not None and item.plain and item.right in _SCALARS:
@@ -289,13 +272,13 @@ class _Making:
 
         def pack(value: Any) -> Any:
             if type(value) is not list or len(value) != len(shapes):
-                raise _expected(f"an array of {len(shapes)}", value)
+                raise expected(f"an array of {len(shapes)}", value)
             return tuple(_fit(item, shape, f"[{n}]") for n, (item, shape) in enumerate(zip(value, shapes, strict=True)))
 
         return Shape(pack)
 
     def _object(self, args: tuple[Any, ...]) -> Shape:
-        check = partial(_exactly, (dict,), _KINDS[dict])
+        check = partial(exactly, (dict,), KINDS[dict])
         key = _key(args[0]) if args else None
         item = self._shape(args[1]) if args else None
         if key is None and item is None:
@@ -326,6 +309,8 @@ class _Making:
         shapes = [(arg, self._shape(arg)) for arg in rest]
         if any(shape is None for _, shape in shapes):
             return None
+        named = [one for one in members(annotation) if isinstance(one, type) and issubclass(one, Enum | tuple)]
+        self._rivals.update(named if len(named) > 1 else ())
         texts = str in members(annotation)
         known = [(name_of(arg), unless_changed(arg, one.build) if texts else one.build) for arg, one in shapes if one]
         if texts and str not in rest:
@@ -360,7 +345,7 @@ class _Making:
                 # Combined flags, and values that an enum does not list but accepts.
                 with suppress(BaseException):
                     return kind(value)
-            raise _expected(f"one of {shown}", value)
+            raise expected(f"one of {shown}", value)
 
         return Shape(pick, plain=not any(isinstance(one, Enum) for one in members.values()))
 
@@ -417,7 +402,7 @@ class _Making:
                 hints[name] = with_types(hint, given)
         known = {name: self._field(kind, name, hint) for name, hint in hints.items()}
         # Python itself does not see Required and NotRequired where annotations are text.
-        marks = {name: typing.get_origin(hint) for name, hint in hints.items()}
+        marks = {name: _mark(hint) for name, hint in hints.items()}
         required = {name for name in kind.__required_keys__ if marks.get(name) is not typing.NotRequired}
         required |= {name for name, mark in marks.items() if mark is typing.Required}
 
@@ -437,7 +422,7 @@ class _Making:
 
         def build(value: Any) -> Any:
             if type(value) is not list or not least <= len(value) <= len(shapes):
-                raise _expected(f"an array of {', '.join(kind._fields)} for {kind.__name__}", value)
+                raise expected(f"an array of {', '.join(kind._fields)} for {kind.__name__}", value)
             names = kind._fields
             items = [_fit(one, shape, f".{name}") for one, shape, name in zip(value, shapes, names, strict=False)]
             return _made(kind, *items)
@@ -456,12 +441,6 @@ class _Making:
 
 def _unless_null(build: Build, value: Any) -> Any:
     return None if value is None else build(value)
-
-
-def _exactly(kinds: tuple[type, ...], what: str, value: Any) -> Any:
-    if type(value) not in kinds:
-        raise _expected(what, value)
-    return value
 
 
 def _fit(value: Any, shape: Shape | None, place: str) -> Any:
@@ -485,7 +464,7 @@ def _each(items: list[Any], build: Build) -> list[Any]:
 
 def _no_object(kind: Any, value: Any, known: abc.Set[str] | None, required: set[str], takes: str) -> Misfit:
     if type(value) is not dict:
-        return _expected(f"an object for {kind.__name__}", value)
+        return expected(f"an object for {kind.__name__}", value)
     names = value.keys()
     missing = ", ".join(sorted(required - names))
     unknown = ", ".join(sorted(names - known))[:200] if known is not None and not names <= known else ""
@@ -501,64 +480,17 @@ def _made(make: Callable[..., Any], *args: Any, **fields: Any) -> Any:
         raise Misfit(error_text(error)) from None
 
 
-def _of_text(kind: str, parse: Callable[[str], Any], value: Any) -> Any:
-    if type(value) is not str:
-        raise _expected(f"a string for {kind}", value)
-    try:
-        return parse(value)
-    except (ValueError, TypeError):
-        raise Misfit(f"the string is no {kind}") from None
-
-
-def _decimal(value: Any) -> Decimal:
-    try:
-        # For a float, the digits that JSON shows.
-        found = Decimal(str(value)) if type(value) in (str, int, float) else None
-    except InvalidOperation:
-        found = None
-    if found is None or not found.is_finite():
-        raise _expected("a number, as a string, for Decimal", value)
-    if type(value) is float and float(f"{value:.15g}") != value:
-        raise Misfit("a number with more than 15 digits may have been rounded on its way; give a Decimal as a string")
-    return found
-
-
-def _timedelta(value: Any) -> timedelta:
-    if isinstance(value, str) and _EXACT_SECONDS.fullmatch(value):
-        # The text of a span beyond 272 years, where a float is not exact to the microsecond.
-        try:
-            return timedelta(microseconds=int(value.replace(".", "")))
-        except OverflowError:
-            raise _expected("seconds for timedelta", value) from None
-    if type(value) not in (int, float):
-        raise _expected("seconds for timedelta", value)
-    try:
-        return timedelta(seconds=value)
-    except OverflowError:
-        raise _expected("seconds for timedelta", value) from None
-
-
-_SIMPLE: Mapping[Any, Build] = {
-    UUID: partial(_of_text, "UUID", UUID),
-    date: partial(_of_text, "date", date.fromisoformat),
-    datetime: partial(_of_text, "datetime", datetime.fromisoformat),
-    time: partial(_of_text, "time", time.fromisoformat),
-    Decimal: _decimal,
-    timedelta: _timedelta,
-}
-
-
 def _key(annotation: Any) -> Callable[[str], Any] | None:
     """The function that turns a key of a JSON object into one of a dict; None where it stays text.
     Raises Unbuildable."""
     if annotation in (str, *_ANYTHING) or isinstance(annotation, typing.TypeVar):
         return None
     if annotation is int:
-        return _whole
+        return whole_key
     if isinstance(annotation, type) and issubclass(annotation, Enum):
-        members = {codec.key_of(one): one for one in annotation}
-        if None not in members:
-            return partial(_member, annotation, members)
+        by_key = {codec.key_of(one): one for one in annotation}
+        if None not in by_key:
+            return partial(member_key, annotation, by_key)
     if typing.get_origin(annotation) is typing.Literal and all(type(one) is str for one in typing.get_args(annotation)):
         shape = _Making().shape(annotation)
         return shape.build if shape is not None else None
@@ -567,23 +499,21 @@ def _key(annotation: Any) -> Callable[[str], Any] | None:
         return shape.build if shape is not None else None
     if isinstance(annotation, typing.NewType):
         return _key(annotation.__supertype__)
+    if not isinstance(annotation, type) and not lacks_a_name(annotation) and hasattr(annotation, "__value__"):
+        # type X = …, of Python 3.12.
+        return _key(annotation.__value__)
     raise Unbuildable(f"no key of a JSON object stands for {name_of(annotation)}")
 
 
-def _whole(name: str) -> int:
-    try:
-        number = int(name)
-    except ValueError:
-        number = None
-    if number is None or str(number) != name:
-        raise _expected("a whole number as key", name)
-    return number
+def _is_read_only(origin: Any) -> bool:
+    """That of Python 3.13, or of typing_extensions."""
+    return getattr(origin, "_name", "") == "ReadOnly"
 
 
-def _member(kind: type[Enum], members: Mapping[str | None, Enum], name: str) -> Enum:
-    if name not in members:
-        raise _expected(f"one of {', '.join(map(str, members))} as key for {kind.__name__}", name)
-    return members[name]
+def _mark(hint: Any) -> Any:
+    """Required or NotRequired, where the annotation of a key says so."""
+    origin = typing.get_origin(hint)
+    return _mark(typing.get_args(hint)[0]) if origin is typing.Annotated or _is_read_only(origin) else origin
 
 
 def _has_field(field: Any, kind: Any) -> bool:

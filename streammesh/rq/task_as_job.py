@@ -75,7 +75,7 @@ def job_id(task: str, failures: int) -> str:
 
 class Bridge:
     """The connection of one agent to the RQ at ``url`` (without one: at the mesh's own server). Opened by the first
-    job. The mesh's own server may be away, or full, for any time."""
+    job. That server may be away, or full, for any time."""
 
     def __init__(self, url: str | None = None) -> None:
         if url is not None and not is_text(url):
@@ -161,7 +161,7 @@ class Bridge:
             url = self._url or mesh.url
             if url.startswith("memory://"):
                 raise ConfigError("RQ needs a real server, and this mesh is in memory; use embedded:// or redis://")
-            self._client = blocking_client(url, patient=not self.elsewhere)
+            self._client = blocking_client(url, patient=True)
             self._store = Store(url, name=f"{mesh.store.name}:rq", patience=None) if self.elsewhere else mesh.store
             self._stream = mesh.keys.rq
             newest = await self._store.command("XREVRANGE", self._stream, "+", "-", "COUNT", 1)

@@ -22,7 +22,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
 from streammesh.auctions.bid import LONGEST_ID, OPTIONS, terms_of
-from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, StepFailed
+from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidVote, StepFailed
 from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.declaration_checks import check_options, check_uncalled
 from streammesh.functions.declared import Callee, auctioned_payload, given, given_many
@@ -405,6 +405,9 @@ class Run:
         return collected(await self._put("collect", gathering.type, path, fields, payload), at_least)
 
     async def _poll(self, voters: Voters, **about: str) -> Mapping[str, int]:
+        if voters is not None and not isinstance(voters, str):
+            option_checks.several(voters, "to" if "type" in about else "voters", error=InvalidVote)
+
         async def electorate() -> Mapping[str, int]:
             # Nobody is asked in a replay, which has the answer.
             if self._electorate is None:

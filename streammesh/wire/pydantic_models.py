@@ -140,11 +140,16 @@ def way_to_write(value: Any) -> Mapping[str, bool]:
     raise TypeError(lost)
 
 
-def as_another(value: Any, again: Any, values: bool = False) -> str:
+def as_another(value: Any, again: Any, values: bool = False, rivals: frozenset[type] = frozenset()) -> str:
     """How ``again``, which was built from the JSON of ``value``, is of another class, in words; '' where it is not.
     JSON does not say which of two classes with the same fields it was, or which subclass. With ``values`` also how
-    it is another value of the same class."""
+    it is another value of the same class. Enums and named tuples count where they are among ``rivals``."""
     kind, other = type(value), type(again)
+    if kind is not other and kind in rivals and other in rivals:
+        return (
+            f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give the "
+            "types of the union values that differ in JSON"
+        )
     fields = fields_of(kind)
     if fields is not None:
         if fields_of(other) is None or (hasattr(kind, "__pydantic_validator__") and _origin(other) is _origin(kind)):
@@ -152,15 +157,15 @@ def as_another(value: Any, again: Any, values: bool = False) -> str:
             return ""
         if other is kind:
             pairs = ((getattr(value, name, None), getattr(again, name, None)) for name in fields)
-            return next((said for one, new in pairs if (said := as_another(one, new, values))), "")
+            return next((said for one, new in pairs if (said := as_another(one, new, values, rivals))), "")
         return (
             f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give each "
             "class of a union a field that no other has, such as kind: Literal[…]"
         )
     if isinstance(value, dict) and isinstance(again, dict) and len(value) == len(again):
-        return next(filter(None, map(as_another, value.values(), again.values(), repeat(values))), "")
+        return next(filter(None, map(as_another, value.values(), again.values(), repeat(values), repeat(rivals))), "")
     if isinstance(value, ARRAYS) and isinstance(again, ARRAYS):
-        return next(filter(None, map(as_another, value, again, repeat(values))), "")
+        return next(filter(None, map(as_another, value, again, repeat(values), repeat(rivals))), "")
     if values and kind is other and not same(value, again):
         return (
             f"a {kind.__name__} would arrive changed: the serializer of an Annotated is used in a pydantic model "

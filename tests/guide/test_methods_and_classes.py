@@ -14,7 +14,7 @@ from email.message import Message
 from enum import Enum
 from errno import ENOENT
 from functools import lru_cache, partial
-from typing import Annotated, Any, Literal, Protocol, Self
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, Protocol, Self, cast
 from urllib.error import HTTPError
 
 import pytest
@@ -25,6 +25,7 @@ from streammesh import Agent, Ballot, Load, Mesh, Reject, Run, Work, injected
 from streammesh.errors import (
     ConfigError,
     InvalidPayload,
+    InvalidVote,
     PayloadConflict,
     RunFailed,
     TaskDead,
@@ -491,3 +492,87 @@ async def test_a_result_is_made_of_parts_of_their_type(mesh: Mesh) -> None:
     async with working(mesh, agent):
         assert await mesh.call(bids) == Money(10)
         assert await mesh.call(days) == [date(2026, 12, 20)]
+
+
+class Tier(Enum):
+    GOLD = 1
+
+
+class Size(Enum):
+    SMALL = 1
+    LARGE = 2
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+class Span(NamedTuple):
+    start: int
+    end: int
+
+
+class Cents(Point):
+    def __new__(cls, x: int, y: int) -> Self:
+        return super().__new__(cls, x * 100, y)
+
+
+async def test_an_enum_or_named_tuple_does_not_arrive_as_another_one(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.capability("name")
+    async def name(ones: list[Tier | Size | Point | Span | Cents]) -> list[str]:
+        return [type(one).__name__ for one in ones]
+
+    def small() -> Tier | Size:
+        return Size.SMALL
+
+    @agent.workflow("steps")
+    async def steps(run: Run) -> None:
+        await run.step(small)
+
+    async with working(mesh, agent):
+        assert await mesh.call(name, [Tier.GOLD, Size.LARGE, Point(1, 2)]) == ["Tier", "Size", "Point"]
+        for one, said in (
+            (Size.SMALL, "a Size would arrive as Tier"),
+            (Span(1, 2), "a Span would arrive as Point"),
+            (Cents(1, 2), "its __new__ changes it once more"),
+        ):
+            with pytest.raises(InvalidPayload, match=said):
+                await mesh.call(name, [one])
+        with pytest.raises(RunFailed, match="a Size would arrive as Tier"):
+            await (await mesh.start(steps)).result(10)
+
+
+Day = typing_extensions.TypeAliasType("Day", date)
+
+
+class Stock(typing_extensions.TypedDict):
+    counts: typing_extensions.ReadOnly[dict[Day, int]]
+    since: typing_extensions.ReadOnly[NotRequired[date]]
+
+
+async def test_read_only_keys_and_keys_of_an_alias_are_built(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.capability("years")
+    async def years(stock: Stock) -> list[int]:
+        return [day.year for day in stock["counts"]]
+
+    async with working(mesh, agent):
+        assert await mesh.call("years", stock={"counts": {"2026-01-02": 1}}, timeout=10) == [2026]
+
+
+async def test_a_run_refuses_voters_that_are_no_list_as_a_client_does(mesh: Mesh) -> None:
+    agent, five = Agent("shop"), cast(Any, 5)
+
+    @agent.workflow("asks")
+    async def asks(run: Run) -> None:
+        with pytest.raises(InvalidVote, match="voters=5"):
+            await run.vote("which?", ["a", "b"], voters=five)
+        with pytest.raises(InvalidVote, match="to=5"):
+            await run.collect("price", to=five)
+
+    async with working(mesh, agent):
+        await (await mesh.start(asks)).result(10)

@@ -18,10 +18,11 @@ from redis import Redis
 from rq import Queue
 
 from streammesh import Agent, Mesh
-from streammesh.errors import ConfigError, TaskCancelled, TaskDead, TaskExpired, TaskFailed
+from streammesh.errors import ConfigError, ResultTimeout, TaskCancelled, TaskDead, TaskExpired, TaskFailed
 from streammesh.rq.task_as_job import job_id
 from tests.rq.reports import heavy
 from tests.support.eventually import eventually
+from tests.support.servers import Server
 from tests.support.serving import serving
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -315,3 +316,26 @@ async def test_a_queue_without_a_worker_is_named(mesh: Mesh, namespace: str, cap
     async with serving_agent(mesh, bridge(namespace, "build")):
         await mesh.enqueue("build", title="Q3")
         await eventually(lambda: f"RQ's queue {namespace!r} has no worker" in caplog.text)
+
+
+async def test_a_task_waits_for_the_server_of_rq_that_is_away(
+    mesh: Mesh, workers: Workers, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    server, agent = Server("valkey", tmp_path), Agent("bridge")
+    agent.rq("tests.rq.reports.build", queue="far", capability="build", url=server.url, retries=0)
+    server.start()
+    try:
+        async with serving_agent(mesh, agent):
+            first = workers("far", "--url", server.url)
+            await mesh.call("build", title="before", timeout=30)
+            first.kill()
+            server.stop()
+            task = await mesh.enqueue("build", title="meanwhile")
+            await eventually(lambda: caplog.text.count("trying again") > 0)
+            with pytest.raises(ResultTimeout):
+                await task.result(timeout=1)
+            server.start()
+            workers("far", "--url", server.url)
+            assert (await task.result(timeout=30))["title"] == "meanwhile"
+    finally:
+        server.kill()
