@@ -403,7 +403,9 @@ class Journal:
             replies: list[list[str]] = await self._store.run("run_commit", keys, args, self._store.writes)
             return replies
 
-        return Batch(send, limit=200, weight=lambda one: one.weight)
+        # A confirmation by disks or replicas takes longer than two halves save.
+        halves = self._store.confirmations.own.name == "primary"
+        return Batch(send, limit=200, weight=lambda one: one.weight, halves=halves)
 
 
 def _check_started(word: str, id: str, workflow: str, line: Lineage | None) -> None:

@@ -23,6 +23,9 @@ __all__ = [
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
+#: Items that are worth two round trips.
+MANY = 40
+
 
 class Batch(Generic[Item, Result]):
     """Sends items through ``send``, which takes a list of items and returns a result for each, in order. It belongs to
@@ -31,6 +34,9 @@ class Batch(Generic[Item, Result]):
     ``limit`` bounds the items of one round trip, ``weight`` and ``heaviest`` their bytes. An error of one item
     affects no other: items that fail together, and not because of the server, are sent again separately, so
     ``send`` has to be safe to repeat.
+
+    With ``halves``, MANY callers that find it idle go in two round trips: where each comes again as soon as it has its
+    result, one half works while the server serves the other.
     """
 
     def __init__(
@@ -40,11 +46,13 @@ class Batch(Generic[Item, Result]):
         limit: int = 500,
         weight: Callable[[Item], int] | None = None,
         heaviest: int = 4 * 1024 * 1024,
+        halves: bool = False,
     ) -> None:
         self._send = send
         self._limit = limit
         self._weight = weight
         self._heaviest = heaviest
+        self._halves = halves
         self._busy = False
         self._home = ProcessGuard()
         self._waiting: list[tuple[Item, asyncio.Future[Result]]] = []
@@ -73,8 +81,9 @@ class Batch(Generic[Item, Result]):
                 self._busy = False
         return await future
 
-    def _take(self) -> list[tuple[Item, asyncio.Future[Result]]]:
-        count = min(len(self._waiting), self._limit)
+    def _take(self, *, first: bool) -> list[tuple[Item, asyncio.Future[Result]]]:
+        count = len(self._waiting)
+        count = min(count // 2 if first and self._halves and count >= MANY else count, self._limit)
         if self._weight:
             bytes_ = 0
             for n in range(count):
@@ -89,7 +98,7 @@ class Batch(Generic[Item, Result]):
         taken: list[tuple[Item, asyncio.Future[Result]]] = []
         try:
             while self._waiting:
-                taken = self._take()
+                taken = self._take(first=not taken)
                 await self._send_all(taken)
         finally:
             self._busy = False

@@ -103,6 +103,7 @@ def encode(
             raise InvalidPayload(f"the {what} is not JSON: it is nested too deep, or holds itself") from None
     if len(text) > limit:
         raise _too_large(what, str(len(text)), limit)
+    # Each level has two brackets.
     if len(text) > 2 * depth:
         _check_depth(text, what, depth)
     # orjson writes NaN and infinities as null: only a text with a null can hold one, and few texts have a null.

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from streammesh.errors import StoreUnavailable
-from streammesh.store.batcher import Batch
+from streammesh.store.batcher import MANY, Batch
 
 pytestmark = pytest.mark.anyio
 
@@ -80,3 +80,14 @@ async def test_a_server_that_is_away_is_not_asked_for_each_item() -> None:
     ends = await asyncio.gather(*map(Batch(away).put, "abcd"), return_exceptions=True)
     assert [type(end) for end in ends] == [StoreUnavailable] * 4
     assert calls == 1
+
+
+@pytest.mark.parametrize(
+    ("halves", "callers", "sizes"),
+    [(True, 4 * MANY, [2 * MANY, 2 * MANY]), (True, MANY - 1, [MANY - 1]), (False, MANY, [MANY])],
+)
+async def test_many_callers_go_in_two_halves(halves: bool, callers: int, sizes: list[int]) -> None:
+    line, items = Line(), [*map(str, range(callers))]
+    line.go.set()
+    assert await asyncio.gather(*map(Batch(line.send, halves=halves).put, items)) == items
+    assert [len(call) for call in line.calls] == sizes
