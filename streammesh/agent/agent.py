@@ -39,7 +39,7 @@ from streammesh.registry.membership_events import Membership
 from streammesh.scheduling.schedules import ScheduleOptions
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_id, check_name
-from streammesh.wire.printable import logger, to_stderr
+from streammesh.wire.printable import is_set_up, logger, to_stderr
 from streammesh.wire.retention import RUN_RETENTION
 
 if TYPE_CHECKING:
@@ -586,7 +586,7 @@ class Agent:
                 await self.serve(mesh, burst=burst, ready_file=ready_file)
 
         process = AgentProcess(self.name, self.grace, self.lease, connected, lambda: bool(self._serving), self.stop)
-        if not _log.hasHandlers():
+        if not is_set_up(_log):
             to_stderr("INFO")
         return process.run()
 

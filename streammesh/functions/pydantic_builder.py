@@ -80,7 +80,7 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
             raise
         except BaseException as error:
             # A validator of the model raised an error that pydantic does not turn into a validation error.
-            raise Misfit(error_text(error)) from None
+            raise Misfit(error_text(error), error) from None
         if _NO_NUMBER.search(text) and _made_no_number(adapter, built):
             raise Misfit("a text in it stands for NaN or an infinity, which no float may be; use null")
         return built

@@ -169,7 +169,7 @@ class Arguments:
             try:
                 given |= self.rest({name: value for name, value in given.items() if name not in self.allowed})
             except Misfit as misfit:
-                raise InvalidPayload(f"the {what} does not fit: {misfit}") from None
+                raise InvalidPayload(f"the {what} does not fit: {misfit}") from misfit.raised
         for name, shape in self.shapes:
             if name in given and type(value := given[name]) is not shape.right:
                 try:
@@ -178,7 +178,7 @@ class Arguments:
                     raise InvalidPayload(
                         f"the field {name!r} of the {what} does not fit: "
                         f"{misfit.within(name) if misfit.place else misfit}"
-                    ) from None
+                    ) from misfit.raised
         return given
 
     def usage(self) -> str:

@@ -477,7 +477,7 @@ def _made(make: Callable[..., Any], *args: Any, **fields: Any) -> Any:
     try:
         return make(*args, **fields)
     except BaseException as error:
-        raise Misfit(error_text(error)) from None
+        raise Misfit(error_text(error), error) from None
 
 
 def _key(annotation: Any) -> Callable[[str], Any] | None:

@@ -6,10 +6,12 @@ __all__ = ["Misfit", "Unbuildable"]
 
 
 class Misfit(Exception):
-    """A value does not fit its annotation; ``place`` is where, such as `lines[3].price`."""
+    """A value does not fit its annotation; ``place`` is where, such as `lines[3].price`. ``raised`` is the error
+    of the user's constructor or validator that has refused it."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, raised: BaseException | None = None) -> None:
         super().__init__(text)
+        self.raised = raised
         self.place = ""
 
     def within(self, place: str) -> Misfit:

@@ -400,7 +400,9 @@ def _parameters(where: str, function: Callable[..., Any]) -> tuple[str, str]:
     payloads, contexts = [], ""
     for one in signature_of(function).parameters.values():
         annotation = annotation_of(function, one.annotation)
-        if typing.get_origin(annotation) in _LISTS and typing.get_args(annotation)[0] is TaskContext:
+        # The name may be imported for type checkers alone.
+        unresolved = annotation is Any and "TaskContext" in str(one.annotation)
+        if unresolved or (typing.get_origin(annotation) in _LISTS and typing.get_args(annotation)[0] is TaskContext):
             contexts = one.name
         elif one.default is not injected:
             payloads.append((one.name, annotation))

@@ -121,7 +121,7 @@ def _is(value: Any, kind: Any) -> bool:
     if getattr(kind, "_is_protocol", False):
         # A class of our own: only that can be asked, and the user's stays as it is.
         kind = typing.runtime_checkable(type(kind.__name__, (kind, typing.Protocol), {}))
-    return isinstance(kind, type) and isinstance(value, kind)
+    return isinstance(kind, type) and kind is not Any and isinstance(value, kind)
 
 
 def _wants_nothing(function: Callable[..., Any]) -> bool:
@@ -135,6 +135,11 @@ def _wants_nothing(function: Callable[..., Any]) -> bool:
 
 
 def _missing(where: str, wanted: Mapping[str, Any]) -> ConfigError:
+    if unknown := [name for name, kind in wanted.items() if kind in (Any, inspect.Parameter.empty)]:
+        return ConfigError(
+            f"{where} wants {unknown[0]}, whose type is not known: annotate it with the class that a lifespan "
+            "yields, and import that class at run time, not for type checkers alone"
+        )
     listed = ", ".join(f"{name} (a {getattr(kind, '__name__', kind)})" for name, kind in wanted.items())
     return ConfigError(f"{where} wants {listed}, which no @agent.lifespan yields")
 

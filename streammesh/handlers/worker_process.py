@@ -49,7 +49,7 @@ from streammesh.handlers.worker_script import load_script
 from streammesh.handlers.yielded_parts import collect, collect_async
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, reason_text, traceback_text
-from streammesh.wire.printable import OneLine, logger
+from streammesh.wire.printable import OneLine, is_set_up, logger
 from streammesh.wire.text_checks import truncated, utf8_safe
 
 __all__ = [
@@ -315,7 +315,7 @@ def settle_in(head: Head) -> None:
 def log_as(agent: str, task: str) -> None:
     """Records of the handler's loggers name the task, unless the application has set up logging itself."""
     root = logging.getLogger()
-    if not root.handlers:
+    if not is_set_up(root):
         own = logging.StreamHandler()
         own.set_name(MARK)
         root.addHandler(own)

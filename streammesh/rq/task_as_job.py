@@ -341,8 +341,8 @@ class Bridge:
             value = known.return_value()
             if value == UNSERIALIZABLE_RETURN_VALUE_PAYLOAD:
                 raise InvalidPayload("RQ's workers write results as plain JSON: text, numbers, lists and objects")
-            # The result of a handler's own work-horse is wrapped in a frame, so it may be longer.
-            codec.encode(value, limit=4 * codec.MAX_BYTES, what="result")
+            # The result of a handler's own work-horse is wrapped in a frame: each quote is four times as long.
+            codec.encode(value, limit=5 * codec.MAX_BYTES, what="result")
         except Exception as error:
             return Unfit(f"the result of {where} cannot be read: {error}", "invalid_result")
         return (value,)

@@ -156,6 +156,9 @@ class Horses(Worker):
     def setup_work_horse_signals(self) -> None:
         stay_at_signals()
 
+    def check_for_suspension(self, burst: bool) -> None:
+        """`rq suspend` is meant for RQ's own workers. This one is a part of its agent, whose tasks have begun."""
+
     def kill_horse(self, sig: signal.Signals = signal.SIGKILL) -> None:
         with self._killing:
             own = threading.current_thread() is threading.main_thread()

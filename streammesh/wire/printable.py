@@ -21,6 +21,7 @@ __all__ = [
     "OneLine",
     "clean",
     "indented",
+    "is_set_up",
     "json_text",
     "logger",
     "to_stderr",
@@ -172,4 +173,15 @@ def to_stderr(level: str, form: str = LINE) -> None:
     """Send the log to stderr from ``level`` on; changes nothing where the application has configured logging."""
     handler = logging.StreamHandler()
     handler.setFormatter(OneLine(form, datefmt="%H:%M:%S"))
-    logging.basicConfig(level=level, handlers=[handler])
+    root = logging.getLogger()
+    if not is_set_up(root):
+        root.addHandler(handler)
+        root.setLevel(level)
+
+
+def is_set_up(log: logging.Logger) -> bool:
+    """Whether ``log``, or a logger above it, has a handler. A NullHandler of the root does not count: some libraries
+    give it one."""
+    if log.parent is None:
+        return any(type(one) is not logging.NullHandler for one in log.handlers)
+    return bool(log.handlers) or (log.propagate and is_set_up(log.parent))

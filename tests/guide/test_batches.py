@@ -369,3 +369,14 @@ async def test_a_model_with_an_alias_takes_no_misspelt_field(mesh: Mesh, serve: 
     with pytest.raises(TaskDead, match="has the unknown too"):
         await task.result(10)
     await mesh.store.command("DEL", mesh.keys.dead("mails", mesh.keys.shard_of(task.id)))
+
+
+async def test_the_contexts_may_be_imported_for_type_checkers_alone(mesh: Mesh, serve: Serve) -> None:
+    async def ids(tasks: Any, rows: list[dict[str, int]]) -> list[str]:
+        return [task.id for task in tasks]
+
+    ids.__annotations__["tasks"] = "list[unknown.TaskContext]"
+    agent = Agent("shop")
+    agent.batch("ids", size=1)(ids)
+    await serve(agent)
+    assert await mesh.call("ids", n=1, id="first", timeout=10) == "first"

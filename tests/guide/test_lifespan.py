@@ -547,3 +547,18 @@ async def test_a_step_that_waits_for_what_its_run_holds_is_named(
         await eventually(lambda: asyncio.sleep(0, 'only where work.kind != "run"' in caplog.text))
         pool.release()
         assert await run.result(10) == 0
+
+
+async def test_a_parameter_whose_type_is_not_known_is_named(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.lifespan
+    async def database() -> AsyncIterator[int]:
+        yield 1
+
+    async def count(pool: Any = injected) -> None: ...
+
+    count.__annotations__["pool"] = "unknown.Pool"
+    agent.capability("count")(count)
+    with pytest.raises(ConfigError, match="wants pool, whose type is not known"):
+        await agent.serve(mesh)

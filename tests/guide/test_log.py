@@ -11,6 +11,7 @@ import os
 import re
 import subprocess
 import sys
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -289,3 +290,39 @@ async def test_a_log_handler_that_raises_costs_its_line_and_no_work(
     finally:
         logging.getLogger().removeHandler(chat)
     assert f"(the log could not take this: {kind.__name__})" in capsys.readouterr().err
+
+
+async def test_a_null_handler_of_the_root_does_not_hide_the_log(
+    mesh: Mesh, url: str, namespace: str, tmp_path: Path
+) -> None:
+    await mesh.enqueue("awaits")
+    done = await asyncio.to_thread(run, url, namespace, tmp_path, "logging.root.addHandler(logging.NullHandler())")
+    assert "ERROR agent=library.1 task=" in done.stderr
+
+
+@dataclass
+class Order:
+    count: int
+
+    def __post_init__(self) -> None:
+        self.share = 1 / self.count
+
+
+@pytest.mark.parametrize("name", ["inline", "thread"])
+async def test_a_constructor_that_refuses_a_payload_has_its_traceback(
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture, name: str
+) -> None:
+    agent = Agent("shop")
+
+    @agent.capability("inline")
+    async def inline(order: Order) -> None: ...
+
+    @agent.capability("thread")
+    def thread(order: Order) -> None: ...
+
+    await serve(agent)
+    with pytest.raises(TaskDead, match="ZeroDivisionError") as dead:
+        await mesh.call(name, order={"count": 0}, timeout=10)
+    assert dead.value.reason == "invalid_payload"
+    assert "self.share = 1 / self.count" in dead.value.detail
+    assert "self.share = 1 / self.count" in caplog.text

@@ -13,8 +13,10 @@ from pathlib import Path
 
 import pytest
 from redis import Redis
+from rq.suspension import suspend
 
 from streammesh.errors import TaskDead
+from streammesh.wire.codec import MAX_BYTES
 from tests.isolation.conftest import at_work
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
@@ -31,6 +33,10 @@ agent = Agent("script", slots=1)
 def brief(seconds, word=""):
     time.sleep(seconds)
     return word
+
+@agent.capability("quotes", isolation="rq")
+def quotes(count):
+    return '"' * count
 
 @agent.capability("long", isolation="rq")
 def long():
@@ -150,3 +156,20 @@ def test_it_follows_a_password_that_changes_in_its_file(tmp_path: Path) -> None:
                 assert agent.mesh.call("brief", seconds=0, word="new", timeout=30) == "new"
     finally:
         server.kill()
+
+
+def test_rq_suspend_does_not_hold_up_the_workers_of_an_agent(tmp_path: Path) -> None:
+    server = Server("valkey", tmp_path)
+    server.start()
+    try:
+        with at_work(server.url, tmp_path, "app.py") as agent, Redis.from_url(server.url) as client:
+            suspend(client)
+            assert agent.mesh.call("brief", seconds=0, word="done", timeout=20) == "done"
+    finally:
+        server.kill()
+
+
+def test_the_largest_result_arrives_though_it_is_all_quotes(url: str, tmp_path: Path) -> None:
+    with at_work(url, tmp_path, "app.py") as agent:
+        count = (MAX_BYTES - 2) // 2
+        assert agent.mesh.call("quotes", count=count, timeout=30) == '"' * count

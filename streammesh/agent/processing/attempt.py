@@ -244,7 +244,7 @@ class Attempt:
             try:
                 arguments = handler.bind(arguments)
             except PayloadError as error:
-                return await self._misfit(str(error))
+                return await self._misfit(str(error), error.__cause__)
         timers: list[asyncio.TimerHandle] = []
         if claim.deadline is not None:
             left = (claim.deadline - self._shared.clock.now()) / 1000
@@ -328,7 +328,7 @@ class Attempt:
             case BoundaryError():
                 return self._dead(error_text(cause), "boundary", cause)
             case Unfit() if word.reason == "invalid_payload":
-                return await self._misfit(reason_text(word.args[0]))
+                return await self._misfit(reason_text(word.args[0]), word.__cause__)
             case Unfit() if word.reason == NOT_LOADED:
                 said = reason_text(word.args[0])
                 return await self._shared.refused.misfit(self._claim, said, anybody=True) or self._failed(
@@ -338,9 +338,9 @@ class Attempt:
                 return self._dead(reason_text(word.args[0]), word.reason)
         return self._failed(cause)
 
-    async def _misfit(self, why: str) -> Outcome:
-        """The outcome of a task whose payload the handler does not take."""
-        return await self._shared.refused.misfit(self._claim, why) or self._dead(why, "invalid_payload")
+    async def _misfit(self, why: str, raised: BaseException | None) -> Outcome:
+        """The outcome of a task whose payload the handler does not take; a constructor may have ``raised``."""
+        return await self._shared.refused.misfit(self._claim, why) or self._dead(why, "invalid_payload", raised)
 
     async def _call(
         self, handler: Handler, arguments: dict[str, Any], given: dict[str, Any], begun: Callable[..., None]
@@ -471,7 +471,7 @@ def _in_its_thread(
     try:
         arguments = handler.bind(payload) | given
     except PayloadError as error:
-        raise Unfit(str(error), "invalid_payload") from None
+        raise Unfit(str(error), "invalid_payload") from error.__cause__
     if handler.yields:
         assert context is not None
         return _written(handler, generate(handler, context, arguments))
