@@ -150,9 +150,9 @@ class Arguments:
         """Raise InvalidPayload where a field would arrive as an object of another class, without its own fields."""
         for name, shape in self.shapes:
             value, own_form = fields.get(name), any(map(has_serializer, shape.pydantic))
-            if own_form or shape.rivals or holds_classes(value):
+            if own_form or shape.unsure or holds_classes(value):
                 try:
-                    said = as_another(value, shape.build(codec.decode(codec.encode(value))), own_form, shape.rivals)
+                    said = as_another(value, shape.build(codec.decode(codec.encode(value))), own_form, shape.unsure)
                 except (Misfit, PayloadError):
                     # Who sends it, or gets it, tells what does not fit.
                     continue
@@ -231,7 +231,9 @@ def _shape_of_result(function: Callable[..., Any]) -> Shape | None:
     try:
         return _own_returns[function]
     except KeyError:
-        pass
+        # A shape may refer to its function, by the globals of a method.
+        if len(_own_returns) >= REMEMBERED:
+            _own_returns.clear()
     shape = _own_returns[function] = _shape_of_its_kind(function)
     return shape
 
@@ -273,9 +275,9 @@ def written(
             raise
         return _as_shown(function, result, what, error)
     # Who sent the task or run is told of a misfit.
-    if shape is not None and (own_form or shape.rivals or holds_classes(result)):
+    if shape is not None and (own_form or shape.unsure or holds_classes(result)):
         with suppress(Misfit):
-            if said := as_another(result, shape.build(codec.decode(body)), own_form, shape.rivals):
+            if said := as_another(result, shape.build(codec.decode(body)), own_form, shape.unsure):
                 if strict:
                     raise InvalidPayload(f"the {what} cannot be built again: {said}")
                 name = getattr(function, "__name__", "a function")

@@ -27,7 +27,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time
-from enum import Enum
+from enum import Enum, EnumType
 from functools import lru_cache, partial, reduce
 from operator import or_
 from pathlib import Path, PurePath
@@ -66,15 +66,16 @@ Build = Callable[[Any], Any]
 class Shape:
     """How a JSON value becomes one of the annotated type. A value of the type ``right`` already is one;
     ``plain`` means that values are only checked, not built. ``unresolved`` are the annotations inside it
-    whose names cannot be found, ``pydantic`` those that pydantic builds. ``rivals`` are the enums and named
-    tuples that share a union with another one: JSON does not say which of them was sent."""
+    whose names cannot be found, ``pydantic`` those that pydantic builds. ``unsure`` are the enums and named
+    tuples that may arrive as another value: they share a union with another one, or have a ``__new__`` of their own.
+    """
 
     build: Build
     right: type | None = None
     plain: bool = False
     unresolved: tuple[str, ...] = ()
     pydantic: tuple[Any, ...] = ()
-    rivals: frozenset[type] = frozenset()
+    unsure: frozenset[type] = frozenset()
 
 
 def shape_of(annotation: Any) -> Shape | None:
@@ -125,13 +126,13 @@ class _Making:
         self._inside: list[Any] = []
         self._unresolved: list[str] = []
         self._pydantic: list[Any] = []
-        self._rivals: set[type] = set()
+        self._unsure: set[type] = set()
 
     def shape(self, annotation: Any) -> Shape | None:
         found = self._shape(annotation)
         unresolved = tuple(dict.fromkeys(self._unresolved))
-        pydantic, rivals = tuple(self._pydantic), frozenset(self._rivals)
-        return found and dataclasses.replace(found, unresolved=unresolved, pydantic=pydantic, rivals=rivals)
+        pydantic, unsure = tuple(self._pydantic), frozenset(self._unsure)
+        return found and dataclasses.replace(found, unresolved=unresolved, pydantic=pydantic, unsure=unsure)
 
     def _by_pydantic(self, annotation: Any) -> Shape:
         self._pydantic.append(annotation)
@@ -214,7 +215,9 @@ class _Making:
             return self._once(annotation, lambda: self._dataclass(kind, args))
         if is_typed_dict(kind):
             return self._once(annotation, lambda: self._typed_dict(kind, args))
-        if issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        if _is_named_tuple(kind):
+            if any("__new__" in vars(base) and "_fields" not in vars(base) for base in kind.__mro__[:-2]):
+                self._unsure.add(kind)
             return self._once(annotation, lambda: self._named_tuple(kind, args))
         simple = SIMPLE.get(kind) or (partial(of_text, kind.__name__, kind) if issubclass(kind, PurePath) else None)
         if simple is not None:
@@ -309,8 +312,8 @@ class _Making:
         shapes = [(arg, self._shape(arg)) for arg in rest]
         if any(shape is None for _, shape in shapes):
             return None
-        named = [one for one in members(annotation) if isinstance(one, type) and issubclass(one, Enum | tuple)]
-        self._rivals.update(named if len(named) > 1 else ())
+        named = [one for one in members(annotation) if isinstance(one, EnumType) or _is_named_tuple(one)]
+        self._unsure.update(named if len(named) > 1 else ())
         texts = str in members(annotation)
         known = [(name_of(arg), unless_changed(arg, one.build) if texts else one.build) for arg, one in shapes if one]
         if texts and str not in rest:
@@ -503,6 +506,10 @@ def _key(annotation: Any) -> Callable[[str], Any] | None:
         # type X = …, of Python 3.12.
         return _key(annotation.__value__)
     raise Unbuildable(f"no key of a JSON object stands for {name_of(annotation)}")
+
+
+def _is_named_tuple(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
 
 
 def _is_read_only(origin: Any) -> bool:

@@ -12,6 +12,9 @@ class Misfit(Exception):
     def __init__(self, text: str, raised: BaseException | None = None) -> None:
         super().__init__(text)
         self.raised = raised
+        if raised is not None:
+            # The errors behind it often show the value, and its traceback goes into logs.
+            BaseException.__setattr__(raised, "__cause__", None)
         self.place = ""
 
     def within(self, place: str) -> Misfit:

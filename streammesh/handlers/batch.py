@@ -11,6 +11,7 @@ import collections.abc
 import dataclasses
 import inspect
 import logging
+import re
 import typing
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
@@ -401,7 +402,7 @@ def _parameters(where: str, function: Callable[..., Any]) -> tuple[str, str]:
     for one in signature_of(function).parameters.values():
         annotation = annotation_of(function, one.annotation)
         # The name may be imported for type checkers alone.
-        unresolved = annotation is Any and "TaskContext" in str(one.annotation)
+        unresolved = annotation is Any and re.search(r"\bTaskContext\b", str(one.annotation))
         if unresolved or (typing.get_origin(annotation) in _LISTS and typing.get_args(annotation)[0] is TaskContext):
             contexts = one.name
         elif one.default is not injected:

@@ -22,10 +22,11 @@ from typing import Any
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, InvalidPayload, RqJobFailed
 from streammesh.functions.protected_tasks import unlisted
+from streammesh.functions.task_control_exceptions import Retry
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.process_pool import Unfit, unpacked
 from streammesh.rq.done import RAISED
-from streammesh.store.blocking_client import blocking_client
+from streammesh.store.blocking_client import blocking_client, is_passing
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail
@@ -39,6 +40,8 @@ __all__ = ["Bridge", "Job", "bridged", "job_id"]
 LOOK, CLEAR = 1.0, 15.0
 #: Seconds between two checks of a job that is about to end or to begin, and for how long it is checked so often.
 SOON, CLOSELY = 0.02, 3.0
+#: Seconds after which a task comes again, where RQ's server could not take its job.
+AWAY = 2.0
 #: Seconds that an ended job and its result are kept by RQ.
 RQ_RESULT_TTL = 86_400
 #: The key of a job's meta that holds `Job.of`.
@@ -75,7 +78,7 @@ def job_id(task: str, failures: int) -> str:
 
 class Bridge:
     """The connection of one agent to the RQ at ``url`` (without one: at the mesh's own server). Opened by the first
-    job. That server may be away, or full, for any time."""
+    job. The mesh's own server may be away, or full, for any time; while another one is, tasks go back to wait."""
 
     def __init__(self, url: str | None = None) -> None:
         if url is not None and not is_text(url):
@@ -94,6 +97,7 @@ class Bridge:
         self._stopping: dict[Job, float] = {}
         #: The queues of which the log has said that they have no worker.
         self._unserved: set[str] = set()
+        self._quiet_until = 0.0
         self._loops: list[asyncio.Task[None]] = []
         self._look = asyncio.Event()
         self._opening = asyncio.Lock()
@@ -121,7 +125,7 @@ class Bridge:
             self._told[job.id] = dict(told)
         dispatch = unlisted(in_own_thread(partial(self._dispatch, job, payload, callbacks)))
         try:
-            job = await asyncio.shield(dispatch)
+            job = await self._dispatched(dispatch)
             # Only now: a look for it before finds no job. It may have ended long ago, while another agent had the task.
             self._waiting[job.id] = job, future
             self._look.set()
@@ -134,6 +138,20 @@ class Bridge:
             self._waiting.pop(job.id, None)
             self._told.pop(job.id, None)
             self._ending.pop(job.id, None)
+
+    async def _dispatched(self, dispatch: Awaitable[Job]) -> Job:
+        """The job, once it is in its queue. Raises Retry while RQ's server cannot serve: the task holds no slot
+        meanwhile, and can be cancelled."""
+        try:
+            return await asyncio.shield(dispatch)
+        except Exception as error:
+            if not is_passing(error):
+                raise
+            said = f"the server of RQ cannot take a job now: {error}"
+            if time.monotonic() > self._quiet_until:
+                self._quiet_until = time.monotonic() + CLEAR
+                _log.warning("%s; its tasks wait", said)
+            raise Retry(AWAY, said) from None
 
     def tell(self, job: str, state: str) -> None:
         """An agent's own worker says that the function of a job ``began``, or has ``returned``."""
@@ -161,7 +179,7 @@ class Bridge:
             url = self._url or mesh.url
             if url.startswith("memory://"):
                 raise ConfigError("RQ needs a real server, and this mesh is in memory; use embedded:// or redis://")
-            self._client = blocking_client(url, patient=True)
+            self._client = blocking_client(url, patient=not self.elsewhere)
             self._store = Store(url, name=f"{mesh.store.name}:rq", patience=None) if self.elsewhere else mesh.store
             self._stream = mesh.keys.rq
             newest = await self._store.command("XREVRANGE", self._stream, "+", "-", "COUNT", 1)

@@ -18,7 +18,7 @@ from streammesh.errors import Forbidden, InvalidURL
 from streammesh.store.connections import CALL_TIMEOUT, URLInFile, redacted, without_durability
 from streammesh.store.topology.topology_url import topology_url
 
-__all__ = ["blocking_client", "check_for_rq"]
+__all__ = ["blocking_client", "check_for_rq", "is_passing"]
 
 #: A server that is away, full, or no primary any more.
 _PASSING = [exceptions.ConnectionError, exceptions.TimeoutError, exceptions.OutOfMemoryError, exceptions.ReadOnlyError]
@@ -67,6 +67,11 @@ def blocking_client(url: str, *, patient: bool = False) -> Any:
             '; give agent.rq(…) the url= of such a server, and write isolation="process" in place of "rq"'
         )
     return Redis.from_url(plain, **options)
+
+
+def is_passing(error: BaseException) -> bool:
+    """Whether an error of such a client says that its server cannot serve for now. A wrong password does not pass."""
+    return isinstance(error, (*_PASSING,)) and not isinstance(error, exceptions.AuthenticationError)
 
 
 def _options(url: str) -> dict[str, Any]:

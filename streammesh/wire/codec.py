@@ -175,8 +175,6 @@ def _written(value: Any) -> Any:
                 raise TypeError(f"{value} has no JSON; use null or a string")
             return str(value)
         case tuple():
-            if hasattr(kind, "_fields") and "_fields" not in vars(kind):
-                _check_tuple_stays(value)
             return list(value)
         case set() | frozenset():
             return _ordered(value)
@@ -260,19 +258,6 @@ def _does_end(value: Any) -> bool:
     """Whether it does something at its end, or a part of it: its copy would do that, too."""
     parts = value if isinstance(value, dict | list | tuple | set) else getattr(value, "__dict__", {})
     return hasattr(type(value), "__del__") or any(map(_does_end, parts.values() if isinstance(parts, dict) else parts))
-
-
-def _check_tuple_stays(value: Any) -> None:
-    """Raise TypeError for a subclass of a named tuple that arrives changed: its ``__new__`` runs again."""
-    try:
-        items = deepcopy([*value])
-        # Items that are equal only to themselves cannot be compared.
-        if items != [*value] or [*type(value)(*items)] == [*value]:
-            return
-    except Exception:
-        # Who builds it says so.
-        return
-    raise TypeError(f"its __new__ changes it once more where {type(value).__name__} is built again; use a classmethod")
 
 
 def _check_stays(value: Any) -> None:

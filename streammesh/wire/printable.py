@@ -180,8 +180,8 @@ def to_stderr(level: str, form: str = LINE) -> None:
 
 
 def is_set_up(log: logging.Logger) -> bool:
-    """Whether ``log``, or a logger above it, has a handler. A NullHandler of the root does not count: some libraries
-    give it one."""
+    """Whether ``log``, or a logger above it, has a handler. Some libraries give the root a NullHandler: that counts
+    only where somebody has set its level too."""
     if log.parent is None:
-        return any(type(one) is not logging.NullHandler for one in log.handlers)
+        return any(type(one) is not logging.NullHandler or log.level != logging.WARNING for one in log.handlers)
     return bool(log.handlers) or (log.propagate and is_set_up(log.parent))

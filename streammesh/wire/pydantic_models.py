@@ -140,16 +140,13 @@ def way_to_write(value: Any) -> Mapping[str, bool]:
     raise TypeError(lost)
 
 
-def as_another(value: Any, again: Any, values: bool = False, rivals: frozenset[type] = frozenset()) -> str:
+def as_another(value: Any, again: Any, values: bool = False, unsure: frozenset[type] = frozenset()) -> str:
     """How ``again``, which was built from the JSON of ``value``, is of another class, in words; '' where it is not.
     JSON does not say which of two classes with the same fields it was, or which subclass. With ``values`` also how
-    it is another value of the same class. Enums and named tuples count where they are among ``rivals``."""
+    it is another value of the same class. Enums and named tuples count where they are among ``unsure``."""
     kind, other = type(value), type(again)
-    if kind is not other and kind in rivals and other in rivals:
-        return (
-            f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give the "
-            "types of the union values that differ in JSON"
-        )
+    if kind in unsure and other in unsure and (said := _as_another_named(value, again)):
+        return said
     fields = fields_of(kind)
     if fields is not None:
         if fields_of(other) is None or (hasattr(kind, "__pydantic_validator__") and _origin(other) is _origin(kind)):
@@ -157,21 +154,37 @@ def as_another(value: Any, again: Any, values: bool = False, rivals: frozenset[t
             return ""
         if other is kind:
             pairs = ((getattr(value, name, None), getattr(again, name, None)) for name in fields)
-            return next((said for one, new in pairs if (said := as_another(one, new, values, rivals))), "")
+            return next((said for one, new in pairs if (said := as_another(one, new, values, unsure))), "")
         return (
             f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give each "
             "class of a union a field that no other has, such as kind: Literal[…]"
         )
     if isinstance(value, dict) and isinstance(again, dict) and len(value) == len(again):
-        return next(filter(None, map(as_another, value.values(), again.values(), repeat(values), repeat(rivals))), "")
+        return next(filter(None, map(as_another, value.values(), again.values(), repeat(values), repeat(unsure))), "")
     if isinstance(value, ARRAYS) and isinstance(again, ARRAYS):
-        return next(filter(None, map(as_another, value, again, repeat(values), repeat(rivals))), "")
+        return next(filter(None, map(as_another, value, again, repeat(values), repeat(unsure))), "")
     if values and kind is other and not same(value, again):
         return (
             f"a {kind.__name__} would arrive changed: the serializer of an Annotated is used in a pydantic model "
             "alone; put the field into one"
         )
     return ""
+
+
+def _as_another_named(value: Any, again: Any) -> str:
+    """The same for members of enums, and named tuples. Members that are equal, as of two StrEnums, pass."""
+    kind, other = type(value), type(again)
+    if kind is other:
+        with suppress(Exception):
+            if not isinstance(value, Enum) and not all(map(same, value, kind(*value))):
+                return f"a {kind.__name__} would arrive changed: its __new__ runs again there; convert in a classmethod"
+        return ""
+    if isinstance(value, Enum) and value == again:
+        return ""
+    return (
+        f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give the "
+        "types of the union values that differ in JSON"
+    )
 
 
 def makes_defaults(value: Any) -> bool:

@@ -303,9 +303,13 @@ async def test_a_null_handler_of_the_root_does_not_hide_the_log(
 @dataclass
 class Order:
     count: int
+    secret: str
 
     def __post_init__(self) -> None:
-        self.share = 1 / self.count
+        try:
+            int(self.secret)
+        except ValueError:
+            self.share = 1 / self.count
 
 
 @pytest.mark.parametrize("name", ["inline", "thread"])
@@ -322,7 +326,8 @@ async def test_a_constructor_that_refuses_a_payload_has_its_traceback(
 
     await serve(agent)
     with pytest.raises(TaskDead, match="ZeroDivisionError") as dead:
-        await mesh.call(name, order={"count": 0}, timeout=10)
+        await mesh.call(name, order={"count": 0, "secret": "hunter2"}, timeout=10)
     assert dead.value.reason == "invalid_payload"
     assert "self.share = 1 / self.count" in dead.value.detail
     assert "self.share = 1 / self.count" in caplog.text
+    assert "hunter2" not in caplog.text + dead.value.detail

@@ -522,8 +522,12 @@ async def test_an_enum_or_named_tuple_does_not_arrive_as_another_one(mesh: Mesh)
     agent = Agent("shop")
 
     @agent.capability("name")
-    async def name(ones: list[Tier | Size | Point | Span | Cents]) -> list[str]:
+    async def name(ones: list[Tier | Size | Point | Span | tuple]) -> list[str]:
         return [type(one).__name__ for one in ones]
+
+    @agent.capability("pay")
+    async def pay(price: Cents | None) -> object:
+        return Cents(1, 2)
 
     def small() -> Tier | Size:
         return Size.SMALL
@@ -534,10 +538,13 @@ async def test_an_enum_or_named_tuple_does_not_arrive_as_another_one(mesh: Mesh)
 
     async with working(mesh, agent):
         assert await mesh.call(name, [Tier.GOLD, Size.LARGE, Point(1, 2)]) == ["Tier", "Size", "Point"]
+        assert await mesh.call(name, [(1, 2)]) == ["Point"]
+        assert await mesh.call(pay, None) == [100, 2]
+        with pytest.raises(InvalidPayload, match="its __new__ runs again"):
+            await mesh.call(pay, Cents(1, 2))
         for one, said in (
             (Size.SMALL, "a Size would arrive as Tier"),
             (Span(1, 2), "a Span would arrive as Point"),
-            (Cents(1, 2), "its __new__ changes it once more"),
         ):
             with pytest.raises(InvalidPayload, match=said):
                 await mesh.call(name, [one])

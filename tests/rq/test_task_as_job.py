@@ -18,7 +18,7 @@ from redis import Redis
 from rq import Queue
 
 from streammesh import Agent, Mesh
-from streammesh.errors import ConfigError, ResultTimeout, TaskCancelled, TaskDead, TaskExpired, TaskFailed
+from streammesh.errors import ConfigError, TaskCancelled, TaskDead, TaskExpired, TaskFailed
 from streammesh.rq.task_as_job import job_id
 from tests.rq.reports import heavy
 from tests.support.eventually import eventually
@@ -321,7 +321,8 @@ async def test_a_queue_without_a_worker_is_named(mesh: Mesh, namespace: str, cap
 async def test_a_task_waits_for_the_server_of_rq_that_is_away(
     mesh: Mesh, workers: Workers, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server, agent = Server("valkey", tmp_path), Agent("bridge")
+    server, agent = Server("valkey", tmp_path), Agent("bridge", slots=1)
+    agent.capability("ping")(lambda: "pong")
     agent.rq("tests.rq.reports.build", queue="far", capability="build", url=server.url, retries=0)
     server.start()
     try:
@@ -331,9 +332,9 @@ async def test_a_task_waits_for_the_server_of_rq_that_is_away(
             first.kill()
             server.stop()
             task = await mesh.enqueue("build", title="meanwhile")
-            await eventually(lambda: caplog.text.count("trying again") > 0)
-            with pytest.raises(ResultTimeout):
-                await task.result(timeout=1)
+            await eventually(lambda: "the server of RQ cannot take a job now" in caplog.text)
+            # The only slot is free.
+            assert await mesh.call("ping", timeout=10) == "pong"
             server.start()
             workers("far", "--url", server.url)
             assert (await task.result(timeout=30))["title"] == "meanwhile"

@@ -195,13 +195,11 @@ class RunLoop(asyncio.AbstractEventLoop):
                 yield True
                 until = time.monotonic() + SLICE
         ready.extend(put_off)
-        if len(self._tasks) > self._most or (len(self._tasks) <= KEPT and any(map(RunTask.done, self._tasks))):
-            self._drop_finished()
-
-    def _drop_finished(self) -> None:
-        self._failed += [ref(task) for task in self._tasks if task.unawaited is not None]
-        self._tasks = [task for task in self._tasks if not task.done()]
-        self._most = max(KEPT, 2 * len(self._tasks))
+        if len(self._tasks) <= KEPT or len(self._tasks) > self._most:
+            if any(map(RunTask.done, self._tasks)):
+                self._failed += [ref(task) for task in self._tasks if task.unawaited is not None]
+                self._tasks = [task for task in self._tasks if not task.done()]
+            self._most = max(KEPT, 2 * len(self._tasks))
 
     def _at_rest(self) -> bool:
         """Nothing is ready: wake the next task that has waited for that."""
