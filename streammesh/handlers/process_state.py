@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import logging
 import os
@@ -10,11 +11,15 @@ import signal
 import socket
 import sys
 import threading
+from collections.abc import Iterator
 from concurrent.futures.thread import _threads_queues
+from contextlib import contextmanager, suppress
 
-__all__ = ["STANDING", "Surroundings", "busy_threads", "many_files_open", "standing"]
+__all__ = ["STANDING", "Surroundings", "busy_threads", "many_files_open", "sparing_files", "standing", "stop_timers"]
 
 
+#: Files that a work-horse needs for its end.
+SPARE = 16
 #: Limits and signals of a process that a handler may change. SIGINT and SIGTERM are set again after each task.
 _LIMITS = {
     name: getattr(resource, name)
@@ -63,6 +68,26 @@ def many_files_open() -> bool:
         return True
     os.close(lowest)
     return lowest > resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2 > 0
+
+
+def stop_timers() -> None:
+    """Stop the timers that a task has left: each would end the process. That of SIGALRM has other users as well."""
+    for timer in (signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
+        signal.setitimer(timer, 0)
+    faulthandler.cancel_dump_traceback_later()
+
+
+@contextmanager
+def sparing_files() -> Iterator[None]:
+    """The block may open SPARE files fewer: if it leaves all others open, its outcome can still be sent."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft - SPARE if soft > 4 * SPARE else soft, hard))
+    try:
+        yield
+    finally:
+        with suppress(ValueError):
+            now, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, now), hard))
 
 
 class Surroundings:

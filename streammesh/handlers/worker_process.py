@@ -39,7 +39,14 @@ from streammesh.functions.user_forks import not_in_forks
 from streammesh.handlers.carried_errors import parts_of
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import SHADOWED, Handler, declaring, is_shadowed, place
-from streammesh.handlers.process_state import STANDING, Surroundings, busy_threads, many_files_open, standing
+from streammesh.handlers.process_state import (
+    STANDING,
+    Surroundings,
+    busy_threads,
+    many_files_open,
+    standing,
+    stop_timers,
+)
 from streammesh.handlers.process_tree import end_marked, end_tree
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.worker_context import Outlet, rebuilt
@@ -450,9 +457,8 @@ class _Desk:
 
     def tidy(self) -> None:
         """Restore the process for the next task, as far as that is cheap."""
-        for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
-            signal.setitimer(timer, 0)
-        faulthandler.cancel_dump_traceback_later()
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        stop_timers()
         with contextlib.suppress(OSError):
             os.chdir(self.folder)
         os.umask(self.mask)

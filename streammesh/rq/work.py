@@ -31,6 +31,7 @@ from streammesh.errors import ConfigError, RqJobFailed
 from streammesh.functions.forced_exit import LAST, flush_files
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.process_pool import START
+from streammesh.handlers.process_state import sparing_files, stop_timers
 from streammesh.handlers.process_tree import end_descendants, end_marked, end_tree
 from streammesh.handlers.worker_output import flush_output, write_lines
 from streammesh.handlers.worker_process import (
@@ -82,7 +83,9 @@ class Order(Job):
             return {"head": {"end": "lost", "said": str(error)}, "body": ""}
         stay_at_signals()
         self._tell("began", done.began)
-        head, body = perform(handler, given["payload"], given["failures"], given["elapsed"])
+        with sparing_files():
+            head, body = perform(handler, given["payload"], given["failures"], given["elapsed"])
+            stop_timers()
         self._tell("returned", done.returned)
         if not declared:
             head.pop("wait", None)

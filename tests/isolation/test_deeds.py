@@ -14,6 +14,7 @@ from tests.isolation.deeds import DEEDS
 
 #: Each job of RQ imports the handler's module anew; of the others one is like the other.
 QUICK = {"adds", "takes-an-order", "is-refused", "leaves", "leaves-at-once-in-good-order", "crashes", "prints", "reads"}
+QUICK |= {"leaves-other-timers", "leaves-few-files", "leaves-files-open"}
 CASES = [
     pytest.param(isolation, one, id=f"{isolation}-{one.name}", marks=marks)
     for isolation in ("process", "rq")
@@ -30,7 +31,10 @@ def test_it_ends_as_it_should_and_the_next_one_is_done(
 ) -> None:
     payload = {**one.payload, "path": str(tmp_path / "flag")} if "path" in one.payload else one.payload
     task = deeds.mesh.enqueue(f"{isolation}-{one.name}", payload)
-    if isinstance(one.becomes, tuple):
+    if (isolation, one.name) == ("rq", "writes-to-all-files"):
+        # Its answer goes by the server, and the agent skips the lines in its pipe that it does not know.
+        assert task.result(timeout=30) is None
+    elif isinstance(one.becomes, tuple):
         kind, said = one.becomes
         with pytest.raises(kind, match=f"(?s){said}"):
             task.result(timeout=30)

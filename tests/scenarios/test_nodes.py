@@ -96,7 +96,8 @@ async def test_what_killed_agents_ran_is_finished_by_others(mesh: Mesh, crowd: C
     assert await mesh.store.command("XLEN", mesh.keys.tasks("work")) == 0
     died = [one async for one in _feed(mesh) if one[0] == "died"]
     assert len(died) == 5
-    assert {reason for _, reason in died} == {"expired"}
+    # Agents that have been connected for some time are missed before their lease is over.
+    assert {reason for _, reason in died} <= {"expired", "vanished"}
 
 
 async def _feed(mesh: Mesh) -> AsyncIterator[tuple[str, str]]:
