@@ -399,7 +399,7 @@ class Agent:
         check_decorator("topic", name)
 
         def declared(function: _Function) -> _Function:
-            self.topics.append(DeclaredTopic.make(function, name))
+            self.topics.append(DeclaredTopic.make(function, name, self.topics))
             return function
 
         return declared

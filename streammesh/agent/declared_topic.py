@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha1
 from typing import Any
 
 from streammesh.client.mesh import Mesh
-from streammesh.errors import BroadcastGap, MeshError, StoreUnavailable
+from streammesh.errors import BroadcastGap, ConfigError, MeshError, StoreUnavailable
 from streammesh.functions.declared import Declaration, declared_below
 from streammesh.messaging.message import Message
 from streammesh.wire.lineage import lineage
@@ -34,9 +35,15 @@ class DeclaredTopic:
     target: Declaration
 
     @staticmethod
-    def make(function: Any, name: str) -> DeclaredTopic:
-        """Raises ConfigError for a function that was not declared before."""
-        return DeclaredTopic(check_name(name, "topic"), declared_below(function, "topic"))
+    def make(function: Any, name: str, others: Iterable[DeclaredTopic]) -> DeclaredTopic:
+        """Raises ConfigError for a function that was not declared before, or has the name of one of the ``others``."""
+        made = DeclaredTopic(check_name(name, "topic"), declared_below(function, "topic"))
+        if any((one.name, one.target.name) == (made.name, made.target.name) for one in others):
+            raise ConfigError(
+                f"the topic {made.name!r} starts something called {made.target.name!r} already, and a name gets each "
+                "message once; keep @agent.topic over one version of a workflow, and give a capability another name"
+            )
+        return made
 
     async def read(self, mesh: Mesh) -> None:
         """Start a task or run for each message, until cancelled. All agents share them, as a group that has the name of

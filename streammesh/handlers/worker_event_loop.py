@@ -1,28 +1,41 @@
 """The event loop of a worker process. It stays from task to task: a client at the top of a module has connections that
-belong to it."""
+belong to it, a cache has timers there, and an open ``asynccontextmanager`` its generator."""
 
 from __future__ import annotations
 
 import asyncio
 import atexit
+import gc
 import sys
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures.thread import _threads_queues
-from functools import cache
+from functools import cache, partial
 from typing import Any, cast
+from weakref import WeakSet
 
 from streammesh.functions.guarded_call import UNWINDS
 
-__all__ = ["allow_own_loop", "is_loop_lost", "run_on_loop"]
+__all__ = ["allow_own_loop", "close_dropped_generators", "has_timers", "is_loop_lost", "run_on_loop"]
+
+#: The async generators that have outlived a task.
+_kept: WeakSet[Any] = WeakSet()
 
 
 @cache
 def _loop() -> Any:
     loop = asyncio.new_event_loop()
-    atexit.register(loop.close)
+    atexit.register(_close, loop)
     return loop
+
+
+def _close(loop: Any) -> None:
+    if not loop.is_closed():
+        try:
+            loop.run_until_complete(asyncio.wait({loop.create_task(loop.shutdown_asyncgens())}, timeout=UNWINDS))
+        finally:
+            loop.close()
 
 
 def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
@@ -32,6 +45,8 @@ def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
     loop.set_default_executor(threads)
     try:
         asyncio.set_event_loop(loop)
+        # Timers that became due between two tasks: the handler finds the state that they leave.
+        loop.run_until_complete(asyncio.sleep(0))
         return loop.run_until_complete(work)
     finally:
         clean = False
@@ -40,14 +55,33 @@ def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
         finally:
             asyncio.set_event_loop(None)
             if not clean:
-                atexit.unregister(loop.close)
-                loop.close()
+                _close(loop)
             _end_threads(threads)
 
 
 def is_loop_lost() -> bool:
     """Whether a handler has left the loop in a state of no use: clients at the top of modules are lost with it."""
     return bool(_loop.cache_info().currsize and _loop().is_closed())
+
+
+def close_dropped_generators() -> None:
+    """After a task, once its error is gone: close the async generators that only this error or a cycle has held. They
+    may hold a lock or a transaction, and the loop stands still until the next task."""
+    if not _loop.cache_info().currsize or (loop := _loop()).is_closed():
+        return
+    begun = [one for one in getattr(loop, "_asyncgens", ()) if one.ag_frame is not None and one not in _kept]
+    _kept.update(begun)
+    if begun:
+        del begun
+        gc.collect()
+    # Python has asked the loop to close those that were freed.
+    if getattr(loop, "_ready", True) and not _clear(loop):
+        _close(loop)
+
+
+def has_timers() -> bool:
+    """Whether tasks have left timers, which fire beside the next one."""
+    return bool(_loop.cache_info().currsize and any(not one.cancelled() for one in getattr(_loop(), "_scheduled", ())))
 
 
 def allow_own_loop() -> None:
@@ -63,29 +97,42 @@ def _clear(loop: Any) -> bool:
     """End what a handler has left on the loop; False where the loop is of no use for the next one."""
     loop.set_task_factory(None)
     # A client whose tasks are cancelled would hang on this loop.
-    had_tasks = bool(asyncio.all_tasks(loop))
-    loop.run_until_complete(_end_tasks())
-    if had_tasks or asyncio.all_tasks(loop):
+    if loop.run_until_complete(_end_tasks()) or asyncio.all_tasks(loop):
         return False
     loop.set_exception_handler(None)
     if not hasattr(loop, "_scheduled"):
         # The application has chosen another loop than asyncio's own, which tells no more.
         return True
-    loop._asyncgens_shutdown_called = False
     for timer in loop._scheduled:
-        timer.cancel()
+        if not timer.cancelled() and getattr(timer._callback, "func", None) is not _of_an_earlier_task:
+            timer._callback = partial(_of_an_earlier_task, timer._callback)
     # Such as the socket of a server.
     watched = set(loop._selector.get_map()) - {loop._ssock.fileno(), *loop._transports}
-    return not (watched or loop._signal_handlers or loop._executor_shutdown_called)
+    return not (watched or loop._signal_handlers or loop._executor_shutdown_called or loop._asyncgens_shutdown_called)
 
 
-async def _end_tasks() -> None:
+def _of_an_earlier_task(callback: Callable[..., object], *args: Any) -> None:
+    """Call the callback of a timer. It may not end the task that is at work now, by an exit or by stopping the loop."""
+    loop: Any = asyncio.get_running_loop()
+    stopping = loop._stopping
+    try:
+        callback(*args)
+    except (SystemExit, KeyboardInterrupt) as error:
+        loop.call_exception_handler({"message": "A timer of an earlier task failed", "exception": error})
+    finally:
+        loop._stopping = stopping
+
+
+async def _end_tasks() -> bool:
+    """Cancel the tasks that are left; True where there were any. Those that close an async generator may finish."""
+    if closing := {task for task in asyncio.all_tasks() if type(task.get_coro()).__name__ == "async_generator_athrow"}:
+        await asyncio.wait(closing, timeout=UNWINDS)
     left = asyncio.all_tasks() - {asyncio.current_task()}
     for task in left:
         task.cancel()
     if left:
         await asyncio.wait(left, timeout=UNWINDS)
-    await asyncio.wait({asyncio.create_task(asyncio.get_running_loop().shutdown_asyncgens())}, timeout=UNWINDS)
+    return bool(left)
 
 
 def _end_threads(threads: ThreadPoolExecutor) -> None:

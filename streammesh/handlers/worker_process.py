@@ -50,13 +50,20 @@ from streammesh.handlers.process_state import (
 from streammesh.handlers.process_tree import end_marked, end_tree
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.worker_context import Outlet, rebuilt
-from streammesh.handlers.worker_event_loop import allow_own_loop, is_loop_lost, run_on_loop
+from streammesh.handlers.worker_event_loop import (
+    allow_own_loop,
+    close_dropped_generators,
+    has_timers,
+    is_loop_lost,
+    run_on_loop,
+)
+from streammesh.handlers.worker_log import log_as
 from streammesh.handlers.worker_output import flush_output, write_lines
 from streammesh.handlers.worker_script import load_script
 from streammesh.handlers.yielded_parts import collect, collect_async
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, reason_text, traceback_text
-from streammesh.wire.printable import OneLine, is_set_up, logger
+from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import truncated, utf8_safe
 
 __all__ = [
@@ -66,7 +73,6 @@ __all__ = [
     "UNHEARD",
     "error_head",
     "find",
-    "log_as",
     "main",
     "packed",
     "perform",
@@ -319,19 +325,6 @@ def settle_in(head: Head) -> None:
     logging.getLogger().setLevel(head["level"])
 
 
-def log_as(agent: str, task: str) -> None:
-    """Records of the handler's loggers name the task, unless the application has set up logging itself."""
-    root = logging.getLogger()
-    if not is_set_up(root):
-        own = logging.StreamHandler()
-        own.set_name(MARK)
-        root.addHandler(own)
-    for handler in root.handlers:
-        if handler.get_name() == MARK:
-            said = f"%(asctime)s %(levelname)s agent={agent} task={task} %(message)s"
-            handler.setFormatter(OneLine(said, datefmt="%H:%M:%S"))
-
-
 class _Desk:
     """The state of the worker process."""
 
@@ -429,7 +422,7 @@ class _Desk:
                     ", ".join(left),
                 )
         try:
-            threads_left = threading.active_count() > self.threads
+            threads_left = threading.active_count() > self.threads or has_timers()
             send(self.line, {**outcome, "last": self.spoilt, "threads": threads_left}, result)
         except OSError:
             # The handler has closed the socket. Only the exit code can still say why.
@@ -459,6 +452,7 @@ class _Desk:
         """Restore the process for the next task, as far as that is cheap."""
         signal.setitimer(signal.ITIMER_REAL, 0)
         stop_timers()
+        close_dropped_generators()
         with contextlib.suppress(OSError):
             os.chdir(self.folder)
         os.umask(self.mask)

@@ -33,11 +33,11 @@ from streammesh.handlers.handler import Handler
 from streammesh.handlers.process_pool import START
 from streammesh.handlers.process_state import sparing_files, stop_timers
 from streammesh.handlers.process_tree import end_descendants, end_marked, end_tree
+from streammesh.handlers.worker_log import log_as
 from streammesh.handlers.worker_output import flush_output, write_lines
 from streammesh.handlers.worker_process import (
     MARK,
     find,
-    log_as,
     perform,
     settle_in,
     stay_at_signals,
@@ -82,6 +82,8 @@ class Order(Job):
         except ConfigError as error:
             return {"head": {"end": "lost", "said": str(error)}, "body": ""}
         stay_at_signals()
+        # Once more: the import may have set up loggers.
+        log_as(self.said["agent"], given["task"])
         self._tell("began", done.began)
         with sparing_files():
             head, body = perform(handler, given["payload"], given["failures"], given["elapsed"])

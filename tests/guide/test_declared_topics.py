@@ -130,3 +130,16 @@ def test_topic_without_its_name_is_refused() -> None:
 
     with pytest.raises(ConfigError, match="topic"):
         Agent("a").topic(bill)  # type: ignore[arg-type]
+
+
+def test_two_functions_of_one_name_cannot_share_a_topic() -> None:
+    agent = Agent("shop")
+
+    async def bill(n: int) -> None: ...
+    async def flow(run: Run, n: int) -> None: ...
+
+    agent.topic("orders")(agent.capability("invoice")(bill))
+    declared = agent.workflow("invoice")(flow)
+    agent.topic("returns")(declared)
+    with pytest.raises(ConfigError, match="starts something called 'invoice' already"):
+        agent.topic("orders")(declared)

@@ -407,12 +407,12 @@ def test_a_memory_limit_that_cannot_be_meant_is_refused(memory: object, isolatio
         Agent("confused").capability("a", isolation=isolation, memory=memory)(where)  # type: ignore[arg-type]
 
 
-async def test_tasks_of_a_process_have_one_loop_without_the_timers_of_earlier_ones(mesh: Mesh) -> None:
+async def test_tasks_of_a_process_have_one_loop_with_the_timers_of_earlier_ones(mesh: Mesh) -> None:
     agent = Agent("here", slots=1)
     agent.capability("counts", isolation="process")(counts_loops)
     tasks = [await mesh.enqueue("counts") for _ in range(3)]
     await run_until_idle(mesh, agent)
-    assert await mesh.results(tasks) == [[1, 1, 0], [2, 1, 0], [3, 1, 0]]
+    assert await mesh.results(tasks) == [[1, 1, 0], [2, 1, 1], [3, 1, 2]]
 
 
 @pytest.mark.parametrize("leaves", ["a task", "a server"])

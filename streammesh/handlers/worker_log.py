@@ -1,0 +1,36 @@
+"""The log of a worker process or work-horse: it goes to stderr where nothing else would write it."""
+
+from __future__ import annotations
+
+import logging
+import threading
+
+from streammesh.wire.printable import OneLine, is_set_up
+
+__all__ = ["log_as"]
+
+
+class _Stderr(logging.StreamHandler):  # type: ignore[type-arg]
+    """The worker's own handler."""
+
+
+def log_as(agent: str, task: str) -> None:
+    """Records of the handler's loggers name the task, unless the application has set up logging itself."""
+    form = OneLine(f"%(asctime)s %(levelname)s agent={agent} task={task} %(message)s", datefmt="%H:%M:%S")
+    root = logging.getLogger()
+    apart = (one for one in [*root.manager.loggerDict.values()] if not getattr(one, "propagate", True))
+    for log in (root, *(one for one in apart if isinstance(one, logging.Logger))):
+        own = next((one for one in log.handlers if isinstance(one, _Stderr)), None)
+        if own is None and ((log is root and not is_set_up(root)) or any(map(_is_unread, log.handlers))):
+            log.addHandler(own := _Stderr())
+        if own is not None:
+            own.setFormatter(form)
+
+
+def _is_unread(handler: logging.Handler) -> bool:
+    """Whether it is a QueueHandler without a listener here: applications start that in their main process alone."""
+    queue = getattr(handler, "queue", None)
+    if queue is None or not any(base.__name__ == "QueueHandler" for base in type(handler).__mro__):
+        return False
+    listeners = (getattr(getattr(thread, "_target", None), "__self__", None) for thread in threading.enumerate())
+    return not any(getattr(listener, "queue", None) is queue for listener in listeners)

@@ -1,0 +1,120 @@
+"""A module keeps clients, caches and a queue for its log from task to task; in a warm process they go on to work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from streammesh.errors import TaskDead
+from tests.isolation.conftest import AtWork, at_work
+from tests.support.eventually import eventually_sync
+
+SCRIPT = """
+import asyncio, contextlib, logging.handlers, os, queue, sys
+from streammesh import Agent
+agent = Agent("script", slots=1)
+STACK, KEPT = contextlib.AsyncExitStack(), {}
+
+def note(word): print(word, file=open("notes", "a"), flush=True)
+
+@contextlib.asynccontextmanager
+async def client():
+    state = {"open": True}
+    try: yield state
+    finally: state["open"] = False
+
+@agent.capability("client", isolation="process")
+async def uses_a_client():
+    KEPT["client"] = KEPT.get("client") or await STACK.enter_async_context(client())
+    return [os.getpid(), KEPT["client"]["open"]]
+
+@agent.capability("cached", isolation="process")
+async def cached(value):
+    if "value" not in KEPT:
+        KEPT["value"] = value
+        asyncio.get_running_loop().call_later(0.01, KEPT.pop, "value")
+    return [os.getpid(), KEPT["value"]]
+
+@agent.capability("timer", isolation="process")
+async def timer(deed):
+    loop = asyncio.get_running_loop()
+    end = {"exit": sys.exit, "stop": lambda: loop.stop(), "die": lambda: os._exit(3)}[deed]
+    def fire(): end() if os.path.exists("next") else None
+    loop.call_later(0.5, fire)
+
+@agent.capability("next", isolation="process")
+async def next_one():
+    open("next", "w").close()
+    await asyncio.sleep(0.6)
+    return "done"
+
+async def rows():
+    try: yield 1
+    finally:
+        await asyncio.sleep(0.01)
+        note("closed")
+
+@agent.capability("drops", isolation="process", retries=0)
+async def drops(how):
+    found = rows()
+    async for _ in found:
+        if how == "raise": raise ValueError("no")
+        break
+    if how == "cycle":
+        cycle = [found]
+        cycle.append(cycle)
+
+RECORDS = queue.SimpleQueue()
+logging.getLogger().addHandler(logging.handlers.QueueHandler(RECORDS))
+logging.getLogger("apart").addHandler(logging.handlers.QueueHandler(RECORDS))
+logging.getLogger("apart").propagate = False
+
+def logs(name): logging.getLogger(name).error("said by %s", name)
+agent.capability("logs-process", isolation="process")(logs)
+agent.capability("logs-rq", isolation="rq")(logs)
+
+if __name__ == "__main__":
+    logging.handlers.QueueListener(RECORDS, logging.StreamHandler()).start()
+    agent.run()
+"""
+
+
+@pytest.fixture
+def agent(url: str, tmp_path: Path) -> Iterator[AtWork]:
+    (tmp_path / "app.py").write_text(SCRIPT)
+    with at_work(url, tmp_path, "app.py") as agent:
+        yield agent
+
+
+def test_a_client_stays_open_and_a_cache_expires(agent: AtWork) -> None:
+    process, is_open = agent.mesh.call("client", timeout=30)
+    assert is_open
+    assert agent.mesh.call("client", timeout=30) == [process, True]
+    assert agent.mesh.call("cached", value=1, timeout=30) == [process, 1]
+    eventually_sync(lambda: agent.mesh.call("cached", value=2, timeout=30) == [process, 2])
+
+
+@pytest.mark.parametrize("deed", ["exit", "stop", "die"])
+def test_a_timer_that_is_left_does_not_fail_the_next_task(agent: AtWork, deed: str) -> None:
+    agent.mesh.call("timer", deed=deed, timeout=30)
+    assert agent.mesh.call("next", timeout=30) == "done"
+
+
+def test_a_generator_that_nobody_keeps_is_closed_with_its_task(agent: AtWork, tmp_path: Path) -> None:
+    for count, how in enumerate(("break", "cycle"), 1):
+        agent.mesh.call("drops", how=how, timeout=30)
+        assert (tmp_path / "notes").read_text().count("closed") == count
+    with pytest.raises(TaskDead):
+        agent.mesh.call("drops", how="raise", timeout=30)
+    assert (tmp_path / "notes").read_text().count("closed") == 3
+    assert "left behind" not in agent.log
+
+
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_records_for_a_queue_that_nobody_reads_there_reach_the_log(agent: AtWork, isolation: str) -> None:
+    for name in ("shop", "apart"):
+        agent.mesh.call(f"logs-{isolation}", name=name, timeout=30)
+        agent.says(f"said by {name}")
+        assert agent.log.count(f"said by {name}") == 1
