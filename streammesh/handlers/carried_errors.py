@@ -17,10 +17,10 @@ from streammesh.functions.guarded_call import looked_at
 from streammesh.functions.value_builders import shape_of
 from streammesh.handlers.retry_delay import FromAnotherProcess
 from streammesh.wire import codec
-from streammesh.wire.error_text import error_text
+from streammesh.wire.error_text import error_text, traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
-__all__ = ["InItsProcess", "parts_of", "rebuilt"]
+__all__ = ["InItsProcess", "detail_of", "parts_of", "rebuilt"]
 
 #: The most bytes of JSON that are sent for an error's attributes.
 LONGEST_ATTRIBUTES = 64 * 1024
@@ -121,6 +121,13 @@ def rebuilt(head: Mapping[str, Any]) -> BaseException:
     return error
 
 
+def detail_of(error: BaseException) -> str:
+    """The traceback for the record of a task. Of an error from another process it is the one from there: a run keeps
+    only its end, and that would be the frames of the agent."""
+    theirs = vars(error).get("streammesh_detail") if issubclass(type(error), FromAnotherProcess) else None
+    return theirs or traceback_text(error)
+
+
 def _add(kinds: list[type], kind: Any) -> None:
     # A coroutine lets no StopIteration go: Python makes a RuntimeError of it.
     known = isinstance(kind, type) and issubclass(kind, Exception) and not issubclass(kind, _ENDS)
@@ -147,7 +154,7 @@ def _made(head: Mapping[str, Any], kinds: list[type]) -> BaseException:
             setattr(error, name, _unpacked(value))
     wait = head.get("wait", "failed")
     wait = wait if wait in ("failed", "attempts") else float(wait)
-    vars(error).update(streammesh_judged="wait" in head, streammesh_wait=wait)
+    vars(error).update(streammesh_judged="wait" in head, streammesh_wait=wait, streammesh_detail=head["detail"])
     if head.get("cause"):
         error.__cause__ = rebuilt({**head["cause"], "detail": head["detail"]})
     else:

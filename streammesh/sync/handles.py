@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from datetime import datetime, timedelta
@@ -337,15 +338,19 @@ class Subscription:
     def __init__(self, portal: Portal, subscription: AsyncSubscription) -> None:
         self._portal = portal
         self._subscription = subscription
+        self._process = os.getpid()
 
     def __enter__(self) -> Self:
         self._portal.wait(self._subscription.__aenter__)
+        self._process = os.getpid()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._portal.wait(self._subscription.__aexit__, kind, error, trace)
+        # A fork leaves the block too, and the subscription stays its parent's.
+        if os.getpid() == self._process:
+            self._portal.wait(self._subscription.__aexit__, kind, error, trace)
 
     def __iter__(self) -> Iterator[Message]:
         return self

@@ -66,6 +66,11 @@ async def drops(how):
         cycle = [found]
         cycle.append(cycle)
 
+@agent.workflow("asks")
+async def asks(run):
+    try: await run.call("drops", how="raise")
+    except Exception as error: return error.detail
+
 RECORDS = queue.SimpleQueue()
 logging.getLogger().addHandler(logging.handlers.QueueHandler(RECORDS))
 logging.getLogger("apart").addHandler(logging.handlers.QueueHandler(RECORDS))
@@ -118,3 +123,9 @@ def test_records_for_a_queue_that_nobody_reads_there_reach_the_log(agent: AtWork
         agent.mesh.call(f"logs-{isolation}", name=name, timeout=30)
         agent.says(f"said by {name}")
         assert agent.log.count(f"said by {name}") == 1
+
+
+def test_a_run_is_told_the_line_in_the_process(agent: AtWork) -> None:
+    detail = agent.mesh.start("asks").result(30)
+    assert 'raise ValueError("no")' in detail
+    assert "process_pool.py" not in detail

@@ -80,3 +80,24 @@ os.wait()
 def test_a_fork_that_has_closed_all_files_keeps_those_that_it_opens(script: Script) -> None:
     code, out, err = ended(script(DAEMON))
     assert (code, out) == (0, "50\n"), err
+
+
+SUBSCRIBED = """
+import os, threading
+from streammesh.sync import Mesh
+
+mesh = Mesh.connect(URL, namespace=SPACE)
+with mesh.subscribe("news") as messages:
+    if child := os.fork():
+        os.wait()
+        mesh.publish("news", "rain")
+        print(next(messages).payload)
+if not child:
+    print(threading.active_count(), flush=True)
+    os._exit(0)
+"""
+
+
+def test_a_fork_leaves_the_subscription_of_its_parent_alone(script: Script) -> None:
+    code, out, err = ended(script(SUBSCRIBED))
+    assert (code, out) == (0, "1\nrain\n"), err

@@ -40,6 +40,7 @@ from streammesh.functions.declaration_checks import forgotten
 from streammesh.functions.guarded_call import Raised, end_of, in_thread, on_loop, single_error
 from streammesh.functions.signature import written
 from streammesh.handlers.around import Around, Work
+from streammesh.handlers.carried_errors import detail_of
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.lifespan import Resources
@@ -47,7 +48,7 @@ from streammesh.handlers.process_pool import NOT_LOADED, Unfit, Workers, result_
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.yielded_parts import generate, generate_async
 from streammesh.rq.worker_pool import RqWorkers
-from streammesh.wire.error_text import error_text, reason_text, traceback_text
+from streammesh.wire.error_text import error_text, reason_text
 from streammesh.wire.lineage import lineage
 from streammesh.wire.reserved_entry_fields import ENTRY_FIELDS
 from streammesh.wire.retention import TASK_RETENTION
@@ -420,7 +421,7 @@ class Attempt:
             wait,
             said,
         )
-        return Fail(said, int(wait * 1000), traceback_text(error))
+        return Fail(said, int(wait * 1000), detail_of(error))
 
     def _dead(self, said: str, reason: str, error: BaseException | None = None) -> Outcome:
         """The task is dead: the log says so, with the traceback where code raised ``error``."""
@@ -428,7 +429,7 @@ class Attempt:
         if claim.over:
             return Release()
         log_dead(self._shared.me, claim.id, claim.capability, claim.attempt, reason, said, error)
-        return Dead(said, reason, traceback_text(error) if error is not None else "")
+        return Dead(said, reason, detail_of(error) if error is not None else "")
 
     def _age(self) -> float:
         """Seconds since the first attempt began, for policies that stop after a delay."""
