@@ -33,6 +33,8 @@ __all__ = [
 AUDIT = 2.0
 #: How long, in seconds, work on one shard may delay that on the others: its server may be away.
 AWAY = 0.25
+#: An agent is busy where a round trip takes longer than so many seconds.
+BUSY = 0.005
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -190,17 +192,24 @@ class Maintenance:
             _log.warning("agent=%s run=%s is mended: %s", self._me, run, what)
 
     async def _fire(self, shard: int) -> None:
-        fired = await self._mesh.timers.fire(shard)
-        self._counters.fired += fired.count
-        if fired.next_in is not None:
-            self._wakeup.within(fired.next_in)
-        for member in fired.others:
-            kind, _, id = member.partition(" ")
-            act = self._due_handlers.get(kind)
-            # If it fails, it stays due, and the next agent that checks tries again.
-            with self._going_on(f"act on {member}"):
-                if act is not None:
-                    await act(id)
+        """Fire what is due. A busy agent goes on at once where more is: the way through `loop` takes six turns of the
+        event loop, each as long as all the work that the last timers have woken."""
+        again, until = True, time.monotonic() + AWAY
+        while again:
+            began = time.monotonic()
+            fired = await self._mesh.timers.fire(shard)
+            self._counters.fired += fired.count
+            if fired.next_in is not None:
+                self._wakeup.within(fired.next_in)
+            more = fired.next_in is not None and fired.next_in < BUSY
+            again = more and began + BUSY < time.monotonic() < until
+            for member in fired.others:
+                kind, _, id = member.partition(" ")
+                act = self._due_handlers.get(kind)
+                # If it fails, it stays due, and the next agent that checks tries again.
+                with self._going_on(f"act on {member}"):
+                    if act is not None:
+                        await act(id)
 
     def sweep_now(self) -> None:
         """Sweep now, because an agent is gone. Many agents do not all sweep in the same moment."""
