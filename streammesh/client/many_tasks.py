@@ -26,8 +26,8 @@ __all__ = [
 Payloads = Iterable[Mapping[str, Any]]
 
 
-class _Shared(TypedDict, total=False):
-    """Options of many tasks, each as in `Mesh.enqueue`; ``ids``: one for each payload."""
+class ManyOptions(TypedDict, total=False):
+    """The options of `Mesh.enqueue_many`, each as in `Mesh.enqueue`; ``ids``: one for each payload."""
 
     ids: Iterable[str] | None
     deadline: float | timedelta | datetime | None
@@ -35,22 +35,17 @@ class _Shared(TypedDict, total=False):
     headers: Mapping[str, str] | None
     key: str | None
     cost: float | None
-
-
-class MapOptions(_Shared, total=False):
-    """The options of `Mesh.map`, beside ``raising``."""
-
-    limit: int
-    ordered: bool
-
-
-class ManyOptions(_Shared, total=False):
-    """The options of `Mesh.enqueue_many`."""
-
     delay: float | timedelta | None
     at: datetime | None
     to: str | None
     durability: str | None
+
+
+class MapOptions(ManyOptions, total=False):
+    """The options of `Mesh.map`, beside ``raising``."""
+
+    limit: int
+    ordered: bool
 
 
 def with_ids(inputs: Iterable[Any], ids: Iterable[str] | None) -> list[tuple[Any, str | None]]:

@@ -145,11 +145,12 @@ class Mesh(Services):
         raised when all others are enqueued, and its ``refused`` has the number and the error of each bad one.
         """
         name, payloads, built, own = given_many(capability, payloads, ManyOptions.__annotations__)
-        options = own | options
-        if options.get("to") is not None:
-            options["to"] = await self._addressee(options["to"])
+        options = await self._addressed(own | options)
         made = many_tasks.all_sent(await self.queue.enqueue_many(name, payloads, **options))
         return made if built is None else [one._built_by(built) if isinstance(one, Task) else one for one in made]
+
+    async def _addressed(self, options: dict[str, Any]) -> dict[str, Any]:
+        return options if options.get("to") is None else options | {"to": await self._addressee(options["to"])}
 
     async def _addressee(self, to: str) -> str:
         """The id of the live agent with the id or name ``to``, as `enqueue` takes it. Raises UnknownAgent."""
@@ -217,12 +218,12 @@ class Mesh(Services):
     ) -> AsyncIterator[Any]:
         """Run ``payloads`` with at most ``limit`` unfinished at once; yield results in order, or as they complete.
 
-        A failed task or bad payload raises its error in its turn, or is yielded as that with ``raising=False``. ``ids``
-        has one for each; ``deadline``, ``priority``, ``headers``, ``key`` and ``cost`` are as in `enqueue`.
+        A failed task or bad payload raises its error in its turn, or is yielded as that with ``raising=False``. The
+        other options are those of `enqueue_many`.
         """
         whole(limit, "limit", least=1, error=InvalidPayload)
         name, payloads, built, own = given_many(capability, payloads, MapOptions.__annotations__)
-        options, payloads = own | options, as_drawn(payloads)
+        options, payloads = await self._addressed(own | options), as_drawn(payloads)
         async for _, result in self.queue.map(name, payloads, limit=limit, ordered=ordered, ids=ids, **options):
             result = many_tasks.built_or_error(built, result)
             if raising and isinstance(result, MeshError):
@@ -486,7 +487,7 @@ class Mesh(Services):
         affinity: str | None = None,
         retries: int = 1,
         idempotent: bool = False,
-        capability: str | None = None,
+        capability: str | Callee[..., Any] | None = None,
         version: int | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> Any:

@@ -223,7 +223,8 @@ class _Making:
         if simple is not None:
             return Shape(simple)
         if issubclass(kind, (*_SCALARS[:2], float, OrderedDict)):
-            inner = self._class(kind, next(one for one in (str, int, float, dict) if issubclass(kind, one)), ())
+            base = next(one for one in (str, int, float, dict) if issubclass(kind, one))
+            inner = self._class(kind, base, _keys_and_values(kind, args) if base is dict else ())
             assert inner is not None
             return Shape(lambda value: _made(kind, inner.build(value)))
         raise self._no(annotation)
@@ -506,6 +507,19 @@ def _key(annotation: Any) -> Callable[[str], Any] | None:
         # type X = …, of Python 3.12.
         return _key(annotation.__value__)
     raise Unbuildable(f"no key of a JSON object stands for {name_of(annotation)}")
+
+
+def _keys_and_values(kind: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    """The types in ``OrderedDict[K, X]``, also where that is the base of ``kind``; () where nobody says them."""
+    for base in vars(kind).get("__orig_bases__", ()):
+        origin = typing.get_origin(base) or base
+        if isinstance(origin, type) and issubclass(origin, OrderedDict):
+            open: Any = getattr(kind, "__parameters__", None) or getattr(base, "__parameters__", ())
+            given = dict(zip(open, args, strict=False))
+            return _keys_and_values(origin, tuple(with_types(one, given) for one in typing.get_args(base)))
+    if kind is OrderedDict:
+        return args if len(args) == 2 else ()
+    return _keys_and_values(next(base for base in kind.__bases__ if issubclass(base, OrderedDict)), args)
 
 
 def _is_named_tuple(kind: Any) -> bool:

@@ -64,7 +64,8 @@ class Topics:
         """Publish on ``topic``; returns the message's id. Atomic, safe to repeat; errors as in `Messages.publish`."""
         mode = "require" if require_subscriber else ""
         extra = ("id", id) if id else ()
-        where = f"topic {check_name(topic, 'topic')}"
+        topic = check_name(topic, "topic")
+        where = f"topic {topic}"
         return await self.messages.publish(where, topic, payload, kept=TOPIC_LENGTH, mode=mode, extra=extra)
 
     async def open(self, topic: str, group: str, who: str, start: str) -> tuple[str, str, str]:
@@ -107,9 +108,7 @@ class Topics:
         """A subscription, not yet begun. ``who`` names the member; ``by_hand``: only ``message.done()`` acknowledges.
         Raises ConfigError.
         """
-        check_name(topic, "topic")
-        if group is not None:
-            check_name(group, "group")
+        topic, group = check_name(topic, "topic"), None if group is None else check_name(group, "group")
         if start not in ("tail", "head") and not start.replace("-", "", 1).isdecimal():
             raise ConfigError(
                 f"start={start!r} is not usable: expected 'tail', 'head', or an entry's id such as message.entry"

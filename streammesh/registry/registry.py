@@ -226,13 +226,13 @@ class Registry:
 
     async def pause(self, capability: str, *, by: str = "client") -> bool:
         """Stop agents from taking new tasks of a capability; running ones finish. False when it was paused already."""
-        check_name(capability, "capability")
+        capability = check_name(capability, "capability")
         check_text(by, "by")
         return bool(await self._store.run("capability_pause", self._shard0, [capability, "pause", by]))
 
     async def resume(self, capability: str, *, by: str = "client") -> bool:
         """Let agents take tasks of the capability again. False when it was not paused."""
-        check_name(capability, "capability")
+        capability = check_name(capability, "capability")
         check_text(by, "by")
         return bool(await self._store.run("capability_pause", self._shard0, [capability, "resume", by]))
 

@@ -34,6 +34,7 @@ from streammesh.registry.roster import Roster, why_none
 from streammesh.routing.peer_stats import PeerStats
 from streammesh.routing.strategies import STRATEGIES, affine, least_loaded, two_choices
 from streammesh.tasks.chosen_agent import Chosen
+from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import seconds_left, whole
 from streammesh.wire.text_checks import check_text
 
@@ -152,7 +153,7 @@ class Router:
         affinity: str | None,
         retries: int,
         idempotent: bool,
-        capability: str | None = None,
+        capability: Any = None,
         version: int | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> Any:
@@ -164,6 +165,7 @@ class Router:
             raise ConfigError("version= and metadata= are those of a capability: name it with capability=")
         nobody = f"no live agent can be asked {type!r}"
         if capability is not None:
+            capability = check_name(capability, "capability")
             nobody += f" among those that offer {_described(capability, version, metadata)}"
 
         def offers(peer: AgentInfo) -> bool:

@@ -235,7 +235,7 @@ class Run:
         )
         return await with_type(execution.outcome(path, (f"auction {id}",)))
 
-    async def agents(self, capability: str) -> list[str]:
+    async def agents(self, capability: str | Callee[..., Any]) -> list[str]:
         """The ids of the live agents that offer a capability, sorted; journaled: a replay returns the same ids."""
         path = self._execution.path(f"{check_name(capability, 'capability')}.agents")
         self._execution.local(path, "agents", self._asked, (capability, None), {}, False, 3)
@@ -246,10 +246,10 @@ class Run:
             raise ConfigError("this run is not executed by an agent: nobody can be found by name")
         return str((await self._resolve(to)).id)
 
-    async def _asked(self, capability: str, bidders: list[str] | None) -> list[str]:
+    async def _asked(self, capability: object, bidders: list[str] | None) -> list[str]:
         if self._eligible is None:
             raise ConfigError("this run is not executed by an agent: nobody can be asked for bids")
-        return await self._eligible(capability, bidders)
+        return await self._eligible(check_name(capability, "capability"), bidders)
 
     # -- steps here
 

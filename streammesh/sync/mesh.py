@@ -356,7 +356,7 @@ class Mesh:
         affinity: str | None = None,
         retries: int = 1,
         idempotent: bool = False,
-        capability: str | None = None,
+        capability: str | Callee[..., Any] | None = None,
         version: int | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> Any:

@@ -11,7 +11,7 @@ import pytest
 from pydantic import Field
 
 from streammesh import Agent, Debounce, Mesh, Run, Unique
-from streammesh.errors import ConfigError, InvalidPayload, MeshError, RunFailed, StepFailed
+from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshError, RunFailed, StepFailed
 from streammesh.testing import working
 from tests.guide.conftest import Serve
 
@@ -208,3 +208,28 @@ async def test_a_run_that_is_gone_begins_again_at_once(mesh: Mesh, serve: Serve)
         assert await (await mesh.start("sync", n=n, id="acme")).result(10) == n
         # As at the end of its retention.
         await mesh.store.command("DEL", mesh.keys.run("acme"), mesh.keys.journal("acme"))
+
+
+async def test_map_finds_its_addressee_as_enqueue_does(mesh: Mesh) -> None:
+    cpu, gpu = Agent("cpu"), Agent("gpu")
+    cpu.capability("who")(lambda: "cpu")
+    who = gpu.capability("who")(lambda: "gpu")
+    async with working(mesh, cpu, gpu):
+        assert [one async for one in mesh.map("who", [{}] * 20, to="gpu")] == ["gpu"] * 20
+        assert [one async for one in mesh.map(who.with_options(to="gpu"), [{}] * 20)] == ["gpu"] * 20
+        with pytest.raises(InvalidName):
+            await anext(mesh.map("who", [{}], to="gpu 1"))
+
+
+async def test_a_function_stands_for_its_name_where_agents_are_chosen(mesh: Mesh) -> None:
+    agent = Agent("shop")
+    render = agent.capability("render")(lambda: None)
+    agent.on("hello")(lambda _: "hi")
+
+    @agent.workflow("counts")
+    async def counts(run: Run) -> int:
+        return len(await run.agents(render))
+
+    async with working(mesh, agent):
+        assert await (await mesh.start(counts)).result(10) == 1
+        assert await mesh.request("hello", capability=render) == "hi"

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
+from decimal import Decimal
+from typing import Any, TypeVar, get_origin
+
 import pytest
 
 from streammesh import Agent, Mesh
+from streammesh.functions.value_builders import shape_of
 from tests.guide.conftest import Serve
 from tests.support.eventually import eventually
 
@@ -38,3 +43,24 @@ async def test_in_a_schedule(mesh: Mesh, serve: Serve) -> None:
     assert await mesh.store.command("HGET", mesh.keys.schedule("hourly"), "revision") == "1"
     await schedule.run_now()
     assert await eventually(lambda: seen) == [["z", "a"]]
+
+
+_Item = TypeVar("_Item")
+
+
+class Prices(OrderedDict[int, Decimal]): ...
+
+
+class ById(OrderedDict[int, _Item]): ...
+
+
+class Cheap(Prices): ...
+
+
+@pytest.mark.parametrize("kind", [OrderedDict[int, Decimal], Prices, Cheap, ById[Decimal]])
+def test_the_keys_and_values_of_an_ordered_dict_are_built(kind: Any) -> None:
+    shape = shape_of(kind)
+    assert shape is not None
+    built = shape.build({"7": "1.5", "2": "3"})
+    assert type(built) is (get_origin(kind) or kind)
+    assert [*built.items()] == [(7, Decimal("1.5")), (2, Decimal(3))]
