@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, KeysView, Mapping, MutableMapp
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
-from enum import Enum
 from types import FunctionType, UnionType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -45,7 +44,7 @@ REMEMBERED = 1000
 #: The return annotations of functions that yield: a result is the list of what they yielded.
 _YIELDING = frozenset(("AsyncGenerator", "AsyncIterable", "AsyncIterator", "Generator", "Iterator"))
 
-_NAMED = (Enum, tuple)
+_JSON = frozenset((type(None), bool, int, float, str, list, dict))
 #: In place of the shape of a result that has type variables.
 _OPEN = Shape(lambda value: value)
 
@@ -257,7 +256,7 @@ def written(
     One that would arrive at callers by function changed, or as an object of another class, is refused where the check
     is ``strict``. Else the work is done, callers by name get it whole, and the log says so.
     """
-    if shape is None and ("pydantic" in sys.modules or isinstance(result, _NAMED) or holds_classes(result)):
+    if shape is None and ("pydantic" in sys.modules or type(result) not in _JSON or holds_classes(result)):
         with suppress(Unbuildable):
             shape = returned(function)
     own_form = shape is not None and any(map(has_serializer, shape.pydantic))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
+from datetime import date, datetime, time
 from decimal import Decimal
 from pathlib import Path, PurePath
 from typing import Any
@@ -21,16 +22,22 @@ _known: ContextVar[dict[tuple[Any, int], tuple[Any, Any, str]] | None] = Context
 
 
 def unless_changed(kind: Any, build: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """``build`` of ``kind``, in a union with `str`: a URL is no Path, a digest no UUID and "007" no Decimal, though
-    each could be made one."""
+    """``build`` of ``kind``, in a union with `str`: a URL is no Path, a digest no UUID, "007" no Decimal and "1030" no
+    time, though each could be made one."""
 
     def as_it_is(value: Any) -> Any:
         built = build(value)
         if type(value) is str and isinstance(built, UUID | Decimal | PurePath) and str(built) != value:
             raise Misfit("it would be another text")
+        if type(value) is str and isinstance(built, date | time) and "-" not in value and ":" not in value:
+            raise Misfit("it has neither - nor :")
         return built
 
-    return as_it_is if any(one in (UUID, Decimal, Path, PurePath) for one in members(kind)) else build
+    return (
+        as_it_is
+        if any(one in (UUID, Decimal, Path, PurePath, date, datetime, time) for one in members(kind))
+        else build
+    )
 
 
 def memoized(build: Callable[[Any], Any]) -> Callable[[Any], Any]:

@@ -27,7 +27,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time
-from enum import Enum, EnumType
+from enum import Enum
 from functools import lru_cache, partial, reduce
 from operator import or_
 from pathlib import Path, PurePath
@@ -50,6 +50,7 @@ from streammesh.functions.unions import memoized, unless_changed
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
+from streammesh.wire.pydantic_models import fields_of
 
 __all__ = [
     "Build",
@@ -66,8 +67,8 @@ Build = Callable[[Any], Any]
 class Shape:
     """How a JSON value becomes one of the annotated type. A value of the type ``right`` already is one;
     ``plain`` means that values are only checked, not built. ``unresolved`` are the annotations inside it
-    whose names cannot be found, ``pydantic`` those that pydantic builds. ``unsure`` are the enums and named
-    tuples that may arrive as another value: they share a union with another one, or have a ``__new__`` of their own.
+    whose names cannot be found, ``pydantic`` those that pydantic builds. ``unsure`` are the classes without
+    fields that may arrive as another value: they share a union with another one, or have a constructor of their own.
     """
 
     build: Build
@@ -216,8 +217,7 @@ class _Making:
         if is_typed_dict(kind):
             return self._once(annotation, lambda: self._typed_dict(kind, args))
         if _is_named_tuple(kind):
-            if any("__new__" in vars(base) and "_fields" not in vars(base) for base in kind.__mro__[:-2]):
-                self._unsure.add(kind)
+            self._note_constructor(kind)
             return self._once(annotation, lambda: self._named_tuple(kind, args))
         simple = SIMPLE.get(kind) or (partial(of_text, kind.__name__, kind) if issubclass(kind, PurePath) else None)
         if simple is not None:
@@ -226,8 +226,14 @@ class _Making:
             base = next(one for one in (str, int, float, dict) if issubclass(kind, one))
             inner = self._class(kind, base, _keys_and_values(kind, args) if base is dict else ())
             assert inner is not None
+            self._note_constructor(kind)
             return Shape(lambda value: _made(kind, inner.build(value)))
         raise self._no(annotation)
+
+    def _note_constructor(self, kind: type) -> None:
+        own = (vars(base) for base in kind.__mro__ if base.__module__ not in ("builtins", "collections"))
+        if any("_fields" not in one and ("__new__" in one or "__init__" in one) for one in own):
+            self._unsure.add(kind)
 
     @staticmethod
     def _no(annotation: Any) -> Unbuildable:
@@ -313,7 +319,7 @@ class _Making:
         shapes = [(arg, self._shape(arg)) for arg in rest]
         if any(shape is None for _, shape in shapes):
             return None
-        named = [one for one in members(annotation) if isinstance(one, EnumType) or _is_named_tuple(one)]
+        named = [one for one in members(annotation) if _is_built_without_fields(one)]
         self._unsure.update(named if len(named) > 1 else ())
         texts = str in members(annotation)
         known = [(name_of(arg), unless_changed(arg, one.build) if texts else one.build) for arg, one in shapes if one]
@@ -524,6 +530,13 @@ def _keys_and_values(kind: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
 
 def _is_named_tuple(kind: Any) -> bool:
     return isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
+
+
+def _is_built_without_fields(kind: Any) -> bool:
+    """Such as an enum, a named tuple, a Path or a URL of pydantic."""
+    if not isinstance(kind, type) or kind in (*KINDS, tuple, set, frozenset):
+        return False
+    return fields_of(kind) is None and not is_typed_dict(kind)
 
 
 def _is_read_only(origin: Any) -> bool:

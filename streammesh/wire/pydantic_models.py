@@ -143,9 +143,10 @@ def way_to_write(value: Any) -> Mapping[str, bool]:
 def as_another(value: Any, again: Any, values: bool = False, unsure: frozenset[type] = frozenset()) -> str:
     """How ``again``, which was built from the JSON of ``value``, is of another class, in words; '' where it is not.
     JSON does not say which of two classes with the same fields it was, or which subclass. With ``values`` also how
-    it is another value of the same class. Enums and named tuples count where they are among ``unsure``."""
+    it is another value of the same class. Classes without fields count where they are among ``unsure``."""
     kind, other = type(value), type(again)
-    if kind in unsure and other in unsure and (said := _as_another_named(value, again)):
+    among = tuple(unsure)
+    if isinstance(value, among) and isinstance(again, among) and (said := _as_another_value(value, again)):
         return said
     fields = fields_of(kind)
     if fields is not None:
@@ -171,20 +172,34 @@ def as_another(value: Any, again: Any, values: bool = False, unsure: frozenset[t
     return ""
 
 
-def _as_another_named(value: Any, again: Any) -> str:
-    """The same for members of enums, and named tuples. Members that are equal, as of two StrEnums, pass."""
+def _as_another_value(value: Any, again: Any) -> str:
+    """The same for a class without fields. Texts that are equal, as members of two StrEnums, pass."""
     kind, other = type(value), type(again)
-    if kind is other:
-        with suppress(Exception):
-            if not isinstance(value, Enum) and not all(map(same, value, kind(*value))):
-                return f"a {kind.__name__} would arrive changed: its __new__ runs again there; convert in a classmethod"
+    if issubclass(kind, other) or issubclass(other, kind):
+        if kind is other and not isinstance(value, Enum) and _is_changed(value, again):
+            return (
+                f"a {kind.__name__} would arrive changed: its constructor runs again there, with its JSON alone; "
+                "convert in a classmethod, and use a dataclass for more than one value"
+            )
         return ""
-    if isinstance(value, Enum) and value == again:
+    if isinstance(value, str) and value == again:
         return ""
     return (
         f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give the "
         "types of the union values that differ in JSON"
     )
+
+
+def _is_changed(value: Any, again: Any) -> bool:
+    """Whether the constructor of a named tuple, or of a subclass of a number or text, has made another value."""
+    with suppress(Exception):
+        if isinstance(value, tuple):
+            # Not by ``again``: items without an annotation arrive as JSON.
+            return not all(map(same, value, type(value)(*value)))
+        if isinstance(value, int | float | str):
+            kept = getattr(again, "__dict__", {}).items()
+            return value != again or not all(same(getattr(value, name), one) for name, one in kept)
+    return False
 
 
 def makes_defaults(value: Any) -> bool:

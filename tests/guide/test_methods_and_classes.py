@@ -14,7 +14,7 @@ from email.message import Message
 from enum import Enum
 from errno import ENOENT
 from functools import lru_cache, partial
-from typing import Annotated, Any, Literal, NamedTuple, NotRequired, Protocol, Self, cast
+from typing import Annotated, Any, Literal, NotRequired, Protocol, Self, cast
 from urllib.error import HTTPError
 
 import pytest
@@ -492,64 +492,6 @@ async def test_a_result_is_made_of_parts_of_their_type(mesh: Mesh) -> None:
     async with working(mesh, agent):
         assert await mesh.call(bids) == Money(10)
         assert await mesh.call(days) == [date(2026, 12, 20)]
-
-
-class Tier(Enum):
-    GOLD = 1
-
-
-class Size(Enum):
-    SMALL = 1
-    LARGE = 2
-
-
-class Point(NamedTuple):
-    x: int
-    y: int
-
-
-class Span(NamedTuple):
-    start: int
-    end: int
-
-
-class Cents(Point):
-    def __new__(cls, x: int, y: int) -> Self:
-        return super().__new__(cls, x * 100, y)
-
-
-async def test_an_enum_or_named_tuple_does_not_arrive_as_another_one(mesh: Mesh) -> None:
-    agent = Agent("shop")
-
-    @agent.capability("name")
-    async def name(ones: list[Tier | Size | Point | Span | tuple]) -> list[str]:
-        return [type(one).__name__ for one in ones]
-
-    @agent.capability("pay")
-    async def pay(price: Cents | None) -> object:
-        return Cents(1, 2)
-
-    def small() -> Tier | Size:
-        return Size.SMALL
-
-    @agent.workflow("steps")
-    async def steps(run: Run) -> None:
-        await run.step(small)
-
-    async with working(mesh, agent):
-        assert await mesh.call(name, [Tier.GOLD, Size.LARGE, Point(1, 2)]) == ["Tier", "Size", "Point"]
-        assert await mesh.call(name, [(1, 2)]) == ["Point"]
-        assert await mesh.call(pay, None) == [100, 2]
-        with pytest.raises(InvalidPayload, match="its __new__ runs again"):
-            await mesh.call(pay, Cents(1, 2))
-        for one, said in (
-            (Size.SMALL, "a Size would arrive as Tier"),
-            (Span(1, 2), "a Span would arrive as Point"),
-        ):
-            with pytest.raises(InvalidPayload, match=said):
-                await mesh.call(name, [one])
-        with pytest.raises(RunFailed, match="a Size would arrive as Tier"):
-            await (await mesh.start(steps)).result(10)
 
 
 Day = typing_extensions.TypeAliasType("Day", date)

@@ -1,0 +1,122 @@
+"""A value that would arrive as another one is refused where the sender knows the annotation."""
+
+from __future__ import annotations
+
+from datetime import date, time
+from decimal import Decimal
+from enum import Enum, IntEnum, StrEnum
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+from uuid import UUID
+
+import pytest
+from pydantic import HttpUrl
+
+from streammesh import Agent, Mesh, Run
+from streammesh.errors import InvalidPayload, RunFailed
+from streammesh.testing import working
+
+pytestmark = pytest.mark.anyio
+
+Tier = Enum("Tier", "GOLD")
+Size = Enum("Size", "SMALL LARGE")
+Warn = IntEnum("Warn", "SLOW")
+Fatal = IntEnum("Fatal", "DISK")
+Order = StrEnum("Order", "OPEN")
+Payment = StrEnum("Payment", "OPEN")
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+class Span(NamedTuple):
+    start: int
+    end: int
+
+
+class Price(Point):
+    def __new__(cls, x: int, y: int) -> Self:
+        return super().__new__(cls, x * 100, y)
+
+
+class Cents(int):
+    def __new__(cls, euros: float) -> Self:
+        return super().__new__(cls, round(euros * 100))
+
+
+class Length(float):
+    def __new__(cls, value: float, unit: str = "m") -> Self:
+        made = super().__new__(cls, value)
+        vars(made)["unit"] = unit
+        return made
+
+
+class Lower(str):
+    def __new__(cls, text: str) -> Self:
+        return super().__new__(cls, text.lower())
+
+
+REFUSED = {
+    "enums": (Tier | Size, Size.SMALL, "a Size would arrive as Tier"),
+    "numbered-enums": (Warn | Fatal, Fatal.DISK, "a Fatal would arrive as Warn"),
+    "named-tuples": (list[Point | Span], [Span(1, 2)], "a Span would arrive as Point"),
+    "url": (Path | HttpUrl, HttpUrl("https://a.example/x"), "would arrive as PosixPath"),
+    "id": (Path | UUID, UUID(int=1), "a UUID would arrive as PosixPath"),
+    "decimal": (date | Decimal, Decimal(20240102), "a Decimal would arrive as date"),
+    "new-tuple": (Price | None, Price(1, 2), "its constructor runs again"),
+    "new-number": (dict[str, Cents], {"a": Cents(1.5)}, "its constructor runs again"),
+    "attribute": (Length, Length(2, "km"), "its constructor runs again"),
+}
+PASSED = {
+    "enum": (Tier | Size, Size.LARGE, Size.LARGE),
+    "equal-texts": (Order | Payment, Payment.OPEN, Order.OPEN),
+    "plain-tuple": (Point | tuple, (1, 2), Point(1, 2)),
+    "path-as-text": (str | Path | UUID, Path("a"), "a"),
+    "digits": (date | time | str, "1030", "1030"),
+    "more-digits": (date | str, "20240102", "20240102"),
+    "date": (date | Decimal | str, date(2024, 1, 2), date(2024, 1, 2)),
+    "same-again": (Lower, Lower("A"), Lower("a")),
+    "default-attribute": (Length, Length(2), Length(2)),
+    "not-looked-at": (Any, Price(1, 2), [100, 2]),
+}
+
+
+def shop(annotation: Any, value: Any, got: list[Any]) -> tuple[Agent, Any]:
+    """An agent whose capability takes the annotation, and whose workflow has a step that returns the value."""
+    agent = Agent("shop")
+
+    async def take(it: Any) -> None:
+        got.append(it)
+
+    def give() -> Any:
+        return value
+
+    take.__annotations__["it"] = give.__annotations__["return"] = annotation
+
+    @agent.workflow("steps")
+    async def steps(run: Run) -> None:
+        got.append(await run.step(give))
+
+    return agent, agent.capability("take")(take)
+
+
+@pytest.mark.parametrize(("annotation", "value", "said"), REFUSED.values(), ids=REFUSED)
+async def test_one_that_would_change_is_refused(mesh: Mesh, annotation: Any, value: Any, said: str) -> None:
+    agent, take = shop(annotation, value, [])
+    async with working(mesh, agent):
+        with pytest.raises(InvalidPayload, match=said):
+            await mesh.call(take, value)
+        with pytest.raises(RunFailed, match=said):
+            await (await mesh.start("steps")).result(10)
+
+
+@pytest.mark.parametrize(("annotation", "value", "arrives"), PASSED.values(), ids=PASSED)
+async def test_the_others_arrive(mesh: Mesh, annotation: Any, value: Any, arrives: Any) -> None:
+    got: list[Any] = []
+    agent, take = shop(annotation, value, got)
+    async with working(mesh, agent):
+        await mesh.call(take, value)
+        await (await mesh.start("steps")).result(10)
+    assert [(type(one), one) for one in got] == [(type(arrives), arrives)] * 2
