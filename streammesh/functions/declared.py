@@ -23,9 +23,9 @@ from typing import Any, Literal, ParamSpec, Protocol, TypedDict, TypeVar, Unpack
 
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, UnknownAgent
 from streammesh.functions.declaration_checks import signature_of
-from streammesh.functions.signature import Arguments, returned
+from streammesh.functions.signature import Arguments, for_callers
 from streammesh.functions.value_builders import Shape
-from streammesh.functions.value_errors import Misfit, Unbuildable
+from streammesh.functions.value_errors import Misfit
 from streammesh.wire import codec
 from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.names import check_name
@@ -145,9 +145,7 @@ class Declaration:
 
     def shape(self) -> Shape | None:
         """How its result is built from JSON, by its return annotation; None where it stays JSON."""
-        with suppress(Unbuildable):
-            return returned(self.makes or self.function)
-        return None
+        return for_callers(self.name, self.makes or self.function)
 
 
 def declared_below(function: Any, decorator: str) -> Declaration:

@@ -333,10 +333,16 @@ def _left_behind(before: Collection[Joinable]) -> frozenset[Joinable]:
 
 
 def _idle() -> set[Joinable]:
-    """The threads of pools that wait for work: they end with the program, and until then it may give them its own."""
+    """The threads and children of pools that wait for work: they end with the program, and until then it may give them
+    its own."""
     frames = sys._current_frames()
     waiting = {ident for ident, frame in frames.items() if frame.f_code is pool_thread._worker.__code__}
-    return {one for one in threading.enumerate() if one.ident in waiting}
+    idle: set[Joinable] = {one for one in threading.enumerate() if one.ident in waiting}
+    # Each ProcessPoolExecutor has one such thread.
+    for keeper in [*getattr(sys.modules.get("concurrent.futures.process"), "_threads_wakeups", ())]:
+        if keeper.is_alive() and not keeper.pending_work_items and not keeper.is_shutting_down():
+            idle.update([keeper, *keeper.processes.values()])
+    return idle
 
 
 def _followed(code: int) -> Callable[[], int]:

@@ -32,6 +32,8 @@ from streammesh.wire.pydantic_models import as_another, as_shown, holds_classes
 __all__ = [
     "Arguments",
     "annotation_of",
+    "asked_shape",
+    "for_callers",
     "injected",
     "returned",
     "written",
@@ -211,6 +213,27 @@ def _shape(where: str, name: str, annotation: Any) -> Shape | None:
     return shape
 
 
+def asked_shape(annotation: Any, what: str) -> Shape | None:
+    """The shape of ``annotation``, where a user asks for ``what`` to be built. Raises ConfigError, which names it."""
+    try:
+        shape = shape_of(annotation)
+    except Unbuildable as error:
+        raise ConfigError(f"{what} cannot be built: {error}") from None
+    for inner in shape.unresolved if shape is not None else ():
+        _warn(what, name_of(annotation), inner)
+    return shape
+
+
+def for_callers(name: str, function: Callable[..., Any]) -> Shape | None:
+    """As `returned`, for callers of the capability or workflow ``name``. Where nothing can be built they get JSON, and
+    the log says so: callers by name want no more."""
+    try:
+        return returned(function)
+    except Unbuildable as error:
+        _tell_once(f"the whole result of {name} arrives as plain JSON, since {error}; annotate that part otherwise")
+        return None
+
+
 def returned(function: Callable[..., Any], variables: Callable[[], dict[Any, Any]] = dict) -> Shape | None:
     """The shape that builds a function's result from its JSON, by its return annotation; None where it stays JSON.
 
@@ -221,7 +244,7 @@ def returned(function: Callable[..., Any], variables: Callable[[], dict[Any, Any
     if shape is not _OPEN:
         return shape
     annotation, given = _result(function), variables()
-    return _unless_plain(with_types(annotation, given) if given else annotation)
+    return _unless_plain(function, with_types(annotation, given) if given else annotation)
 
 
 def _shape_of_result(function: Callable[..., Any]) -> Shape | None:
@@ -373,11 +396,13 @@ def _returned(function: Callable[..., Any]) -> Shape | None:
         typing.get_origin(annotation) and getattr(annotation, "__parameters__", ())
     ):
         return _OPEN
-    return _unless_plain(annotation)
+    return _unless_plain(function, annotation)
 
 
-def _unless_plain(annotation: Any) -> Shape | None:
+def _unless_plain(function: Callable[..., Any], annotation: Any) -> Shape | None:
     shape = None if annotation is Any else shape_of(annotation)
+    for inner in shape.unresolved if shape is not None else ():
+        _warn(f"function {getattr(function, '__name__', '?')!r}", "return", inner)
     return None if shape is None or shape.plain else shape
 
 

@@ -34,7 +34,7 @@ from pathlib import Path, PurePath
 from typing import Any
 from uuid import UUID
 
-from streammesh.errors import ConfigError, PayloadError
+from streammesh.errors import PayloadError
 from streammesh.functions.annotations import (
     hints_of,
     is_typed_dict,
@@ -55,7 +55,6 @@ from streammesh.wire.pydantic_models import fields_of
 __all__ = [
     "Build",
     "Shape",
-    "asked_shape",
     "shape_of",
 ]
 
@@ -86,14 +85,6 @@ def shape_of(annotation: Any) -> Shape | None:
         return _cached(repr(annotation), annotation)
     except TypeError:
         return _Making().shape(annotation)
-
-
-def asked_shape(annotation: Any, what: str) -> Shape | None:
-    """The same where a user asks for ``what`` to be built. Raises ConfigError, which names it."""
-    try:
-        return shape_of(annotation)
-    except Unbuildable as error:
-        raise ConfigError(f"{what} cannot be built: {error}") from None
 
 
 @lru_cache(1024)

@@ -8,7 +8,8 @@ from typing import Any
 
 from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.functions.json_schema import schema_of
-from streammesh.functions.value_builders import Shape, asked_shape
+from streammesh.functions.signature import asked_shape
+from streammesh.functions.value_builders import Shape
 from streammesh.functions.value_errors import Misfit
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.execution import Execution

@@ -184,3 +184,10 @@ def test_ctrl_c_ends_a_call_with_130_and_says_that_the_task_goes_on(spawn: Spawn
     assert caller.ends() == 130
     assert "task patient goes on: streammesh task wait patient" in caller.err
     assert "Traceback" not in caller.err
+
+
+def test_a_line_of_a_file_that_is_not_utf_8_fails_alone(cli: Cli, tmp_path: Path) -> None:
+    (tmp_path / "lines").write_bytes(b'{"n": 1}\n{"n": "M\xfcller"}\n{"n": 3}\n')
+    outcome = cli("enqueue", "greet", "--lines", "-p", f"@{tmp_path / 'lines'}")
+    assert (outcome.code, len(outcome.lines)) == (2, 2)
+    assert "line 2: the payload is not UTF-8" in outcome.err

@@ -39,6 +39,11 @@ ENDS = {
     "a child before": ("multiprocessing.get_context('fork').Process(target=own).start()", "", 0),
     "a thread after": ("", "threading.Thread(target=own).start(); sys.exit(7)", 7),
     "the pool of a handler": ("", "pool.submit(own)", 0),
+    "the processes of a handler": (
+        "pool = concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context('fork'))",
+        "pool.submit(own)",
+        0,
+    ),
     "a pool after": ("", "concurrent.futures.ThreadPoolExecutor().submit(own); raise SystemExit('3 failed')", 1),
 }
 

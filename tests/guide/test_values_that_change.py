@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from dataclasses import dataclass
 from datetime import date, time
 from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
@@ -14,6 +16,7 @@ from pydantic import HttpUrl
 
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import InvalidPayload, RunFailed
+from streammesh.functions import signature
 from streammesh.testing import working
 
 pytestmark = pytest.mark.anyio
@@ -120,3 +123,40 @@ async def test_the_others_arrive(mesh: Mesh, annotation: Any, value: Any, arrive
         await mesh.call(take, value)
         await (await mesh.start("steps")).result(10)
     assert [(type(one), one) for one in got] == [(type(arrives), arrives)] * 2
+
+
+@dataclass
+class Parcel:
+    weight: Decimal
+    due: Any
+
+
+Parcel.__annotations__["due"] = "unknown.Day"
+
+
+async def test_the_log_names_a_result_that_stays_json(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+    agent = Agent("shop")
+    # Each is said once in a process.
+    signature._tell_once.cache_clear()
+    signature._warn.cache_clear()
+
+    @agent.capability("count-words")
+    def count() -> tuple[Decimal, Counter[str]]:
+        return Decimal(1), Counter("a")
+
+    def pack() -> Parcel:
+        return Parcel(Decimal(1), "today")
+
+    @agent.workflow("ships")
+    async def ships(run: Run) -> None:
+        await run.call(count)
+        await run.step(pack)
+        await run.signal("sent", as_type=Parcel)
+
+    async with working(mesh, agent):
+        run = await mesh.start(ships)
+        await run.signal("sent", pack())
+        await run.result(10)
+    assert "the whole result of count-words arrives as plain JSON, since nothing in JSON stands for" in caplog.text
+    assert "function 'pack': the annotation Parcel.due: unknown.Day" in caplog.text
+    assert "signal 'sent': the annotation Parcel.due: unknown.Day" in caplog.text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import io
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
@@ -197,9 +198,12 @@ def _ranges(numbers: list[int]) -> str:
 
 def _opened(source: str) -> Any:
     if source == "-":
+        if isinstance(sys.stdin, io.TextIOWrapper):
+            sys.stdin.reconfigure(errors="surrogateescape")
         return nullcontext(sys.stdin)
     try:
-        return open(source.removeprefix("@"), encoding="utf-8-sig")
+        # A line that is not UTF-8 is refused alone, by the codec.
+        return open(source.removeprefix("@"), encoding="utf-8-sig", errors="surrogateescape")
     except OSError as error:
         raise click.UsageError(f"{source.removeprefix('@')} cannot be read: {error.strerror}") from None
 
