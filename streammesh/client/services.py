@@ -115,13 +115,15 @@ class Services:
         self.spans = Spans() if tracing else None
         self._opened = False
         self._implied = False
+        self._embedded = Embedded.at(url) if url.startswith("embedded://") else None
         self._begin()
 
     def _begin(self) -> None:
         """Make new connections."""
         #: The agents that run on it: not those of another process or loop.
         self.at_work: set[AtWork] = set()
-        self._embedded = Embedded.at(self._given) if self._given.startswith("embedded://") else None
+        # By its folder, not by the URL once more: a fork may have changed its working folder.
+        self._embedded = self._embedded and Embedded(self._embedded.folder, port=self._embedded.port)
         self.url = self._embedded.url if self._embedded else self._given
         self.store = Store(
             self.url,

@@ -281,6 +281,7 @@ def end_with(
     go on in their own ``except``.
     """
     here, swallowing, left = os.getpid(), list(tasks), _left_behind(before)
+    pools = [one for one in _idle_process_pools() if one not in before]
     exit_code = _followed(code) if left or swallowing else lambda: code
 
     def hurry() -> None:
@@ -305,6 +306,8 @@ def end_with(
             _hard(exit_code(), [*going, *(task.get_name() for task in swallowing)])
         # Begun here, since a thread cannot begin any more when those functions run.
         threading.Thread(target=hurry, name="goodbye", daemon=True).start()
+        for pool in pools:
+            threading.Thread(target=_end_after_its_work, args=(pool,), daemon=True).start()
         if going:
             threading.Thread(target=end_the_rest, args=(at_work() - left,), daemon=True).start()
 
@@ -338,11 +341,23 @@ def _idle() -> set[Joinable]:
     frames = sys._current_frames()
     waiting = {ident for ident, frame in frames.items() if frame.f_code is pool_thread._worker.__code__}
     idle: set[Joinable] = {one for one in threading.enumerate() if one.ident in waiting}
-    # Each ProcessPoolExecutor has one such thread.
-    for keeper in [*getattr(sys.modules.get("concurrent.futures.process"), "_threads_wakeups", ())]:
-        if keeper.is_alive() and not keeper.pending_work_items and not keeper.is_shutting_down():
-            idle.update([keeper, *keeper.processes.values()])
-    return idle
+    return idle.union(*([pool, *pool.processes.values()] for pool in _idle_process_pools()))
+
+
+def _idle_process_pools() -> list[Any]:
+    """Of each ProcessPoolExecutor that has no work the thread that manages it."""
+    pools = [*getattr(sys.modules.get("concurrent.futures.process"), "_threads_wakeups", ())]
+    return [one for one in pools if one.is_alive() and not one.pending_work_items and not one.is_shutting_down()]
+
+
+def _end_after_its_work(pool: Any) -> None:
+    """The children of a pool end when their work is done, also where a handler's job has left a thread there."""
+    while pool.is_alive() and pool.pending_work_items:
+        pool.join(MOMENT)
+    pool.join(LAST)
+    for child in [*pool.processes.values()] if pool.is_alive() else ():
+        _log.warning("still at work, and ended with the process: %s", child.name)
+        child.terminate()
 
 
 def _followed(code: int) -> Callable[[], int]:

@@ -14,6 +14,7 @@ __all__ = [
     "AgentCoroutine",
     "agent_loop",
     "behind",
+    "cancel_in_its_body",
     "in_full",
     "in_workflow",
     "listed",
@@ -76,6 +77,16 @@ def unlisted(work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
     task = asyncio.Task(cast("Coroutine[Any, Any, _Result]", AgentCoroutine(work)), loop=asyncio.get_running_loop())
     unlist(task)
     return task
+
+
+def cancel_in_its_body(task: asyncio.Task[Any], why: str | None = None) -> None:
+    """Cancel a task; one that has not had its first step, right after that. Else asyncio would end it before its first
+    line, and no ``finally`` of it would free its slot."""
+    work: Any = task.get_coro()
+    if task.done() or work.cr_running or work.cr_suspended:
+        task.cancel(why)
+    else:
+        task.get_loop().call_soon(task.cancel, why)
 
 
 def behind(work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:

@@ -525,7 +525,7 @@ def _is_named_tuple(kind: Any) -> bool:
 
 def _is_built_without_fields(kind: Any) -> bool:
     """Such as an enum, a named tuple, a Path or a URL of pydantic."""
-    if not isinstance(kind, type) or kind in (*KINDS, tuple, set, frozenset):
+    if not isinstance(kind, type) or kind in (*KINDS, tuple, set, frozenset) or kind.__module__ == abc.__name__:
         return False
     return fields_of(kind) is None and not is_typed_dict(kind)
 

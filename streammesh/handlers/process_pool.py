@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import json
 import logging
 import os
@@ -143,7 +144,7 @@ class Workers:
             except _Gone as gone:
                 # A thread that an earlier task has left there may have ended it: the task starts again, once, where
                 # there is none, unless somebody has seen a part of its result.
-                fresh = gone.begun and worker.shared and not fresh and not given
+                fresh = gone.begun and worker.is_shared(handler) and not fresh and not given
                 if (gone.begun and not fresh) or not again:
                     raise WorkerDied(how_it_ended(gone.code, handler)) from None
                 # Else the worker ended before it received the task, so the task is not the cause.
@@ -151,7 +152,7 @@ class Workers:
             except BaseException:
                 await worker.end()
                 raise
-            worker.shared = head["threads"]
+            worker.threads, worker.timers = head["threads"], head.get("timers", False)
             if head["last"]:
                 worker.close()
             else:
@@ -251,8 +252,8 @@ class _Worker:
         #: Idle since then, by the loop's clock.
         self.rests = 0.0
         self.looked_after = self.started = False
-        #: Whether threads that its tasks have left run beside the next one.
-        self.shared = False
+        #: Whether its tasks have left threads, and timers on its loop.
+        self.threads = self.timers = False
         self._me = me
         self._loop = asyncio.get_running_loop()
         self._mark = mark
@@ -276,6 +277,11 @@ class _Worker:
                 start_new_session=True,
             )
         threading.Thread(target=self._see_off, name=f"{me} worker", daemon=True).start()
+
+    def is_shared(self, handler: Handler) -> bool:
+        """Whether code of earlier tasks runs beside that of ``handler``; timers do only beside an ``async def``."""
+        on_loop = inspect.iscoroutinefunction(handler.function) or inspect.isasyncgenfunction(handler.function)
+        return self.threads or (self.timers and on_loop)
 
     @property
     def alive(self) -> bool:

@@ -8,9 +8,10 @@ import atexit
 import gc
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures.thread import _threads_queues
+from contextlib import closing, contextmanager
 from functools import cache, partial
 from typing import Any, cast
 from weakref import WeakSet
@@ -32,31 +33,43 @@ def _loop() -> Any:
 
 def _close(loop: Any) -> None:
     if not loop.is_closed():
-        try:
+        with closing(loop), _in_use(loop):
             loop.run_until_complete(asyncio.wait({loop.create_task(loop.shutdown_asyncgens())}, timeout=UNWINDS))
-        finally:
-            loop.close()
+
+
+@contextmanager
+def _in_use(loop: Any) -> Iterator[None]:
+    """The loop is the current one, and has threads; these have a moment to end afterwards."""
+    threads = ThreadPoolExecutor(thread_name_prefix="asyncio")
+    loop.set_default_executor(threads)
+    asyncio.set_event_loop(loop)
+    try:
+        yield
+    finally:
+        asyncio.set_event_loop(None)
+        _end_threads(threads)
 
 
 def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
     """As `asyncio.run`, which would also wait for every task and thread that the handler has left behind. They have a
     moment to end; a thread that goes on after that is found by `busy_threads`."""
-    loop, threads = _loop(), ThreadPoolExecutor(thread_name_prefix="asyncio")
-    loop.set_default_executor(threads)
-    try:
-        asyncio.set_event_loop(loop)
-        # Timers that became due between two tasks: the handler finds the state that they leave.
-        loop.run_until_complete(asyncio.sleep(0))
-        return loop.run_until_complete(work)
-    finally:
-        clean = False
+    loop = _loop()
+    with _in_use(loop):
         try:
-            clean = _clear(loop)
+            # Timers that became due between two tasks: the handler finds the state that they leave.
+            loop.run_until_complete(asyncio.sleep(0))
+            return loop.run_until_complete(work)
         finally:
-            asyncio.set_event_loop(None)
-            if not clean:
-                _close(loop)
-            _end_threads(threads)
+            _clear_or_close(loop)
+
+
+def _clear_or_close(loop: Any) -> None:
+    clean = False
+    try:
+        clean = _clear(loop)
+    finally:
+        if not clean:
+            _close(loop)
 
 
 def is_loop_lost() -> bool:
@@ -75,8 +88,9 @@ def close_dropped_generators() -> None:
         del begun
         gc.collect()
     # Python has asked the loop to close those that were freed.
-    if getattr(loop, "_ready", True) and not _clear(loop):
-        _close(loop)
+    if getattr(loop, "_ready", True):
+        with _in_use(loop):
+            _clear_or_close(loop)
 
 
 def has_timers() -> bool:

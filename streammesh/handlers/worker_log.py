@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 
-from streammesh.wire.printable import OneLine, is_set_up
+from streammesh.wire.printable import OneLine
 
 __all__ = ["log_as"]
 
@@ -21,8 +21,13 @@ def log_as(agent: str, task: str) -> None:
     apart = (one for one in [*root.manager.loggerDict.values()] if not getattr(one, "propagate", True))
     for log in (root, *(one for one in apart if isinstance(one, logging.Logger))):
         own = next((one for one in log.handlers if isinstance(one, _Stderr)), None)
-        if own is None and ((log is root and not is_set_up(root)) or any(map(_is_unread, log.handlers))):
-            log.addHandler(own := _Stderr())
+        unread = next(filter(_is_unread, log.handlers), None) if own is None else None
+        # Some libraries give the root a NullHandler.
+        if unread or (log is root and all(type(one) is logging.NullHandler for one in log.handlers)):
+            own = _Stderr()
+            if unread:
+                own.level, own.filters = unread.level, unread.filters
+            log.addHandler(own)
         if own is not None:
             own.setFormatter(form)
 

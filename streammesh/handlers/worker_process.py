@@ -422,8 +422,8 @@ class _Desk:
                     ", ".join(left),
                 )
         try:
-            threads_left = threading.active_count() > self.threads or has_timers()
-            send(self.line, {**outcome, "last": self.spoilt, "threads": threads_left}, result)
+            beside = {"threads": threading.active_count() > self.threads, "timers": has_timers()}
+            send(self.line, {**outcome, "last": self.spoilt, **beside}, result)
         except OSError:
             # The handler has closed the socket. Only the exit code can still say why.
             os._exit(UNHEARD)

@@ -168,7 +168,14 @@ class Bridge:
     async def _cancel(self, dispatch: Awaitable[Job]) -> None:
         """Cancel or stop a job, once it is in its queue."""
         job = await dispatch
-        if not await in_own_thread(partial(self._stop, job)):
+        try:
+            stopped = await in_own_thread(partial(self._stop, job))
+        except Exception as error:
+            if not is_passing(error):
+                raise
+            # As soon as the server is back.
+            stopped = False
+        if not stopped:
             self._stopping[job] = time.monotonic() + CLOSELY
             self._look.set()
 

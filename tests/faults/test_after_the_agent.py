@@ -22,6 +22,8 @@ def own():
 
 pool = concurrent.futures.ThreadPoolExecutor(1)
 
+def hang(): threading.Thread(target=time.sleep, args=(600,), daemon=False).start()
+
 def tick(): threading.Timer(0.02, tick).start()
 
 @agent.capability("leave")
@@ -41,6 +43,11 @@ ENDS = {
     "the pool of a handler": ("", "pool.submit(own)", 0),
     "the processes of a handler": (
         "pool = concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context('fork'))",
+        "pool.submit(own)",
+        0,
+    ),
+    "a thread in those processes": (
+        "pool = concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context('fork'), initializer=hang)",
         "pool.submit(own)",
         0,
     ),

@@ -552,3 +552,27 @@ def test_a_private_server_is_a_warning_in_code_and_can_be_refused(
 def test_a_ready_file_that_cannot_be_written_is_refused_at_the_start(tmp_path: Path) -> None:
     with pytest.raises(errors.ConfigError, match="there is no folder"):
         _idle().run("redis://127.0.0.1:1", ready_file=tmp_path / "none" / "ready")
+
+
+@pytest.mark.full
+def test_a_fork_that_changes_its_folder_keeps_the_embedded_server(
+    script: Callable[..., subprocess.Popen[str]], tmp_path: Path
+) -> None:
+    program = script(
+        f"""
+import os
+from streammesh.sync import Mesh
+os.chdir({str(tmp_path)!r})
+os.mkdir("job")
+with Mesh.connect("embedded://data") as mesh:
+    if not os.fork():
+        os.chdir("job")
+        mesh.enqueue("x", id="of-the-fork")
+        mesh.close()
+        os._exit(0)
+    os.wait()
+    print(mesh.task("of-the-fork").record().state, os.listdir("job"))
+"""
+    )
+    code, out, err = ended(program)
+    assert (code, out) == (0, "queued []\n"), err

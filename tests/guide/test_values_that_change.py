@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, time
 from decimal import Decimal
@@ -76,6 +77,7 @@ PASSED = {
     "enum": (Tier | Size, Size.LARGE, Size.LARGE),
     "equal-texts": (Order | Payment, Payment.OPEN, Order.OPEN),
     "plain-tuple": (Point | tuple, (1, 2), Point(1, 2)),
+    "abstract": (Sequence | Mapping, (1, 2), [1, 2]),
     "path-as-text": (str | Path | UUID, Path("a"), "a"),
     "digits": (date | time | str, "1030", "1030"),
     "more-digits": (date | str, "20240102", "20240102"),

@@ -50,10 +50,15 @@ async def next_one():
     await asyncio.sleep(0.6)
     return "done"
 
+@agent.capability("crashes", isolation="process", retries=0)
+def crashes():
+    note("begun")
+    os._exit(3)
+
 async def rows():
     try: yield 1
     finally:
-        await asyncio.sleep(0.01)
+        await asyncio.to_thread(int)
         note("closed")
 
 @agent.capability("drops", isolation="process", retries=0)
@@ -105,6 +110,13 @@ def test_a_client_stays_open_and_a_cache_expires(agent: AtWork) -> None:
 def test_a_timer_that_is_left_does_not_fail_the_next_task(agent: AtWork, deed: str) -> None:
     agent.mesh.call("timer", deed=deed, timeout=30)
     assert agent.mesh.call("next", timeout=30) == "done"
+
+
+def test_a_plain_def_that_crashes_does_not_begin_again_because_of_a_timer(agent: AtWork, tmp_path: Path) -> None:
+    agent.mesh.call("timer", deed="exit", timeout=30)
+    with pytest.raises(TaskDead):
+        agent.mesh.call("crashes", timeout=30)
+    assert (tmp_path / "notes").read_text() == "begun\n"
 
 
 def test_a_generator_that_nobody_keeps_is_closed_with_its_task(agent: AtWork, tmp_path: Path) -> None:

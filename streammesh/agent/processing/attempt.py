@@ -187,6 +187,9 @@ class Attempt:
         claim, refused = self._claim, self._shared.refused
         if claim.flaw:
             return self._dead(claim.flaw, "invalid_payload")
+        if self._claim.stopping:
+            # Between its claim and this first step: the handler need not begin.
+            return self._stopped()
         suspects = self._shared.suspects
         try:
             try:

@@ -26,6 +26,7 @@ from streammesh.errors import (
     StoreUnavailable,
 )
 from streammesh.functions.guarded_call import Raised
+from streammesh.functions.protected_tasks import cancel_in_its_body
 from streammesh.handlers.around import Around
 from streammesh.runs.workflow import Workflow
 from streammesh.wire.error_text import error_text, exc_info
@@ -95,7 +96,7 @@ class RunExecutor:
             # The server handed out the run again, because it lost data or took this agent for dead: the former
             # activation is void.
             former.stopping = "lost"
-            former.work.cancel()
+            cancel_in_its_body(former.work)
         self._held[held.id] = held
         self.slots.begin(held, self._activate(held), partial(self._settler.forget, held))
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from streammesh.agent.processing.claim import Claim
 from streammesh.functions.guarded_call import UNWINDS
-from streammesh.functions.protected_tasks import listed, unlisted
+from streammesh.functions.protected_tasks import cancel_in_its_body, listed, unlisted
 
 __all__ = ["Slots"]
 
@@ -96,7 +96,7 @@ class Slots:
             return
         claim.stopping = why
         claim.on_stop()
-        claim.work.cancel(why)
+        cancel_in_its_body(claim.work, why)
         asyncio.get_running_loop().call_later(UNWINDS, self.give_up, claim)
 
     def give_up(self, claim: Claim) -> bool:

@@ -1,0 +1,67 @@
+"""Work that is stopped between its claim and its first step is settled, and its slot is free again."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any
+
+import pytest
+
+from streammesh import Agent, Mesh, Message, Run
+from streammesh.agent.processing.claim import Claim
+from streammesh.agent.processing.slots import Slots
+from streammesh.errors import TaskCancelled
+from streammesh.testing import working
+from tests.support.eventually import eventually
+
+pytestmark = pytest.mark.anyio
+
+
+def stop_the_next(monkeypatch: pytest.MonkeyPatch, why: str) -> list[Slots]:
+    """Stop the next claim in the turn in which it begins; the list gets its slots."""
+    begin, found = Slots.begin, list[Slots]()
+
+    def begin_and_stop(slots: Slots, claim: Claim, *rest: Any) -> None:
+        begin(slots, claim, *rest)
+        if not found:
+            found.append(slots)
+            slots.stop(claim, why)
+
+    monkeypatch.setattr(Slots, "begin", begin_and_stop)
+    return found
+
+
+@pytest.mark.parametrize("why", ["cancel", "release", "lost"])
+@pytest.mark.parametrize("kind", ["async", "thread", "batch", "run", "message"])
+async def test_its_slot_is_free_again(mesh: Mesh, monkeypatch: pytest.MonkeyPatch, kind: str, why: str) -> None:
+    agent, begun = Agent("shop", slots=1), list[str]()
+
+    async def inline() -> None:
+        begun.append("async")
+
+    async def batch(rows: list[dict[str, int]]) -> list[int]:
+        begun.append("batch")
+        return [1] * len(rows)
+
+    async def flow(run: Run) -> None: ...
+
+    async def message(_: Message) -> None:
+        await asyncio.sleep(0)
+
+    agent.capability("async")(inline)
+    agent.capability("thread")(lambda: begun.append("thread"))
+    agent.batch("batch", size=1)(batch)
+    agent.workflow("run")(flow)
+    agent.on("message")(message)
+    async with working(mesh, agent):
+        found = stop_the_next(monkeypatch, why)
+        send: Any = {"message": partial(mesh.send, "shop"), "run": mesh.start}.get(kind, mesh.enqueue)
+        handle = await send(kind)
+        await eventually(lambda: found and found[0].free == found[0].count)
+        if kind != "message" and why == "release":
+            await handle.result(10)
+        elif kind not in ("message", "run") and why == "cancel":
+            with pytest.raises(TaskCancelled):
+                await handle.result(10)
+            assert begun == []
