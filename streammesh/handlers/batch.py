@@ -27,7 +27,7 @@ from streammesh.functions.annotations import hints_of, is_typed_dict, members, n
 from streammesh.functions.declaration_checks import check_function, is_async, signature_of
 from streammesh.functions.declared import DeclaredFunction
 from streammesh.functions.guarded_call import UNWINDS, Raised, call_function
-from streammesh.functions.protected_tasks import listed, unlisted
+from streammesh.functions.protected_tasks import cancel_in_its_body, listed, unlisted
 from streammesh.functions.signature import annotation_of, injected
 from streammesh.functions.task_control_exceptions import Refuse, Reject
 from streammesh.functions.value_builders import shape_of
@@ -315,7 +315,7 @@ class _Gatherer:
 
         if not work.cancelling():
             self.loop.call_later(UNWINDS, look)
-        work.cancel()
+        cancel_in_its_body(work)
         listed(work)
 
 

@@ -12,6 +12,7 @@ from streammesh import Agent, Mesh, Message, Run
 from streammesh.agent.processing.claim import Claim
 from streammesh.agent.processing.slots import Slots
 from streammesh.errors import TaskCancelled
+from streammesh.handlers import batch
 from streammesh.testing import working
 from tests.support.eventually import eventually
 
@@ -40,7 +41,7 @@ async def test_its_slot_is_free_again(mesh: Mesh, monkeypatch: pytest.MonkeyPatc
     async def inline() -> None:
         begun.append("async")
 
-    async def batch(rows: list[dict[str, int]]) -> list[int]:
+    async def many(rows: list[dict[str, int]]) -> list[int]:
         begun.append("batch")
         return [1] * len(rows)
 
@@ -51,7 +52,7 @@ async def test_its_slot_is_free_again(mesh: Mesh, monkeypatch: pytest.MonkeyPatc
 
     agent.capability("async")(inline)
     agent.capability("thread")(lambda: begun.append("thread"))
-    agent.batch("batch", size=1)(batch)
+    agent.batch("batch", size=1)(many)
     agent.workflow("run")(flow)
     agent.on("message")(message)
     async with working(mesh, agent):
@@ -65,3 +66,24 @@ async def test_its_slot_is_free_again(mesh: Mesh, monkeypatch: pytest.MonkeyPatc
             with pytest.raises(TaskCancelled):
                 await handle.result(10)
             assert begun == []
+
+
+async def test_a_call_of_a_batch_that_is_given_up_at_once_frees_its_turn(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent, begin, stopped = Agent("shop"), batch._Gatherer._let, list[object]()
+
+    def let_and_give_up(gatherer: Any, group: Any) -> None:
+        begin(gatherer, group)
+        if not stopped:
+            stopped.append(group)
+            group.items[0].result.set_result(0)
+            gatherer._give_up(group, group.work)
+
+    @agent.batch("count", size=1, at_once=1)
+    async def count(rows: list[dict[str, int]]) -> list[int]:
+        return [1] * len(rows)
+
+    monkeypatch.setattr(batch._Gatherer, "_let", let_and_give_up)
+    async with working(mesh, agent):
+        assert [await mesh.call("count", timeout=10) for _ in range(2)] == [0, 1]
