@@ -23,6 +23,7 @@ from streammesh.errors import ConfigError, InvalidPayload, PayloadError
 from streammesh.functions.annotations import name_of, resolved, with_self, with_types
 from streammesh.functions.declaration_checks import signature_of
 from streammesh.functions.pydantic_builder import has_serializer, serialized
+from streammesh.functions.scalar_builders import KINDS
 from streammesh.functions.value_builders import Shape, shape_of
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
@@ -46,7 +47,6 @@ REMEMBERED = 1000
 #: The return annotations of functions that yield: a result is the list of what they yielded.
 _YIELDING = frozenset(("AsyncGenerator", "AsyncIterable", "AsyncIterator", "Generator", "Iterator"))
 
-_JSON = frozenset((type(None), bool, int, float, str, list, dict))
 #: In place of the shape of a result that has type variables.
 _OPEN = Shape(lambda value: value)
 
@@ -230,7 +230,10 @@ def for_callers(name: str, function: Callable[..., Any]) -> Shape | None:
     try:
         return returned(function)
     except Unbuildable as error:
-        _tell_once(f"the whole result of {name} arrives as plain JSON, since {error}; annotate that part otherwise")
+        _tell_once(
+            f"the whole result of {name} arrives as plain JSON, since {error}; annotate that part with dict, list, a "
+            "dataclass or Any, and the other parts are built"
+        )
         return None
 
 
@@ -279,7 +282,7 @@ def written(
     One that would arrive at callers by function changed, or as an object of another class, is refused where the check
     is ``strict``. Else the work is done, callers by name get it whole, and the log says so.
     """
-    if shape is None and ("pydantic" in sys.modules or type(result) not in _JSON or holds_classes(result)):
+    if shape is None and ("pydantic" in sys.modules or type(result) not in KINDS or holds_classes(result)):
         with suppress(Unbuildable):
             shape = returned(function)
     own_form = shape is not None and any(map(has_serializer, shape.pydantic))

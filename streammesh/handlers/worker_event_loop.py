@@ -139,8 +139,8 @@ def _of_an_earlier_task(callback: Callable[..., object], *args: Any) -> None:
 
 async def _end_tasks() -> bool:
     """Cancel the tasks that are left; True where there were any. Those that close an async generator may finish."""
-    if closing := {task for task in asyncio.all_tasks() if type(task.get_coro()).__name__ == "async_generator_athrow"}:
-        await asyncio.wait(closing, timeout=UNWINDS)
+    if ending := {task for task in asyncio.all_tasks() if type(task.get_coro()).__name__ == "async_generator_athrow"}:
+        await asyncio.wait(ending, timeout=UNWINDS)
     left = asyncio.all_tasks() - {asyncio.current_task()}
     for task in left:
         task.cancel()

@@ -71,7 +71,7 @@ def blocking_client(url: str, *, patient: bool = False) -> Any:
 
 def is_passing(error: BaseException) -> bool:
     """Whether an error of such a client says that its server cannot serve for now. A wrong password does not pass."""
-    return isinstance(error, (*_PASSING,)) and not isinstance(error, exceptions.AuthenticationError)
+    return isinstance(error, tuple(_PASSING)) and not isinstance(error, exceptions.AuthenticationError)
 
 
 def _options(url: str) -> dict[str, Any]:

@@ -192,8 +192,8 @@ class Maintenance:
             _log.warning("agent=%s run=%s is mended: %s", self._me, run, what)
 
     async def _fire(self, shard: int) -> None:
-        """Fire what is due. A busy agent goes on at once where more is: the way through `loop` takes six turns of the
-        event loop, each as long as all the work that the last timers have woken."""
+        """Fire what is due. A busy agent goes on at once where more is: the way through `loop` takes several turns of
+        the event loop, each as long as all the work that the last timers have woken."""
         again, until = True, time.monotonic() + AWAY
         while again:
             began = time.monotonic()

@@ -79,7 +79,7 @@ class Execution:
         self.read, self._heard, self.typed = 0, -1, False
         self.rested = RestingPlace()
         #: Whether a value that does not fit, and that no execution has read, is left to agents with other code.
-        self.leaves_misfits: Callable[[], bool] = bool
+        self.leaves_misfits: Callable[[], bool] = lambda: False
         self.records: list[dict[str, Any]] = []
         self.effects: list[Effect] = []
         self.starts: list[StepStart] = []
@@ -309,7 +309,7 @@ class Execution:
             self._end = self._end or self._ending()
 
     def _check_passed(self, asks: str = "") -> None:
-        if self.consumed <= self.rested.after and (why := astray(self, asks)):
+        if self.passed and (why := astray(self, asks)):
             self._break(why)
 
     def _check_given(self) -> None:
@@ -587,7 +587,7 @@ class Execution:
         # Nothing refers back to it from here on: it is freed at once, and the collector has no work with it.
         self.timers.close()
         self.loop.report_to(self._reporter())
-        self.leaves_misfits = bool
+        self.leaves_misfits = lambda: False
 
     def _reporter(self) -> Reporter:
         """An error that nothing awaits is reported once: not in a replay, nor where a parked run may still await it."""
