@@ -17,7 +17,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Never, TypeVar, Unpack
 
 import tenacity
 
@@ -33,7 +33,7 @@ from streammesh.functions.protected_tasks import in_full
 from streammesh.gates.limit import Limit
 from streammesh.handlers.around import Around, Work
 from streammesh.handlers.handler import BatchOptions, Handler, Isolation, Options, TaskDecorator
-from streammesh.handlers.lifespan import Lifespan
+from streammesh.handlers.lifespan import Lifespan, given_by
 from streammesh.messaging.messages import check_type
 from streammesh.registry.membership_events import Membership
 from streammesh.scheduling.schedules import ScheduleOptions
@@ -148,7 +148,7 @@ class Agent:
                 result=result,
                 limits=limits,
                 fair=fair,
-                gives=[one.gives for one in self.lifespans if one.gives is not None],
+                gives=given_by(self.lifespans),
             ).declared_by(self.name)
             return declare(function, Declaration("capability", name, version, function, handler.takes, makes=result))
 
@@ -182,7 +182,7 @@ class Agent:
 
         def declared(function: Any) -> Any:
             self._check_new(name)
-            gives = [one.gives for one in self.lifespans if one.gives is not None]
+            gives = given_by(self.lifespans)
             batch = Batch(name, function, size=size, wait=wait, at_once=at_once, by=by, timeout=timeout)
             handler = Handler.make(name, task := one_task(batch, gives), gives=gives, **given)
             self.handlers[name] = replace(handler, slots=batch.slots, timeout=batch.timeout)
@@ -367,7 +367,7 @@ class Agent:
 
     def every(
         self,
-        *,
+        *unnamed: Never,
         days: float = 0,
         hours: float = 0,
         minutes: float = 0,
@@ -376,7 +376,7 @@ class Agent:
         **options: Unpack[ScheduleOptions],
     ) -> Callable[[_Function], _Function]:
         """As `cron`, at an interval: ``@agent.every(minutes=5)``."""
-        return self._scheduled("every", name, {"every": interval(days, hours, minutes, seconds), **options})
+        return self._scheduled("every", name, {"every": interval(unnamed, days, hours, minutes, seconds), **options})
 
     def _scheduled(
         self, decorator: str, name: str | None, options: Mapping[str, Any]

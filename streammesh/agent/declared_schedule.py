@@ -26,8 +26,12 @@ def check_terms(decorator: str, options: Mapping[str, Any]) -> None:
     timing(**options)
 
 
-def interval(days: float, hours: float, minutes: float, seconds: float | timedelta) -> timedelta:
+def interval(
+    unnamed: tuple[object, ...], days: float, hours: float, minutes: float, seconds: float | timedelta
+) -> timedelta:
     """That of ``@agent.every``. Raises ConfigError."""
+    if unnamed:
+        raise ConfigError("@agent.every takes its interval by name: write @agent.every(minutes=5), or seconds=…")
     try:
         span = seconds if isinstance(seconds, timedelta) else timedelta(seconds=seconds)
         return timedelta(days=days, hours=hours, minutes=minutes) + span

@@ -48,7 +48,10 @@ def resolved(annotation: Any, function: Any) -> Any:
 
 
 def _looked_up(annotation: Any, scope: dict[str, Any], here: Mapping[str, Any] | None) -> Any:
-    holder = types.SimpleNamespace(__annotations__={"it": annotation})
+    body = {"__annotations__": {"it": annotation}}
+    # Python takes these two in a class alone.
+    of_a_field = isinstance(annotation, str) and annotation.partition("[")[0].endswith(("Final", "ClassVar"))
+    holder = type("Holder", (), body) if of_a_field else types.SimpleNamespace(**body)
     return typing.get_type_hints(holder, scope, dict(here) if here is not None else None, include_extras=True)["it"]
 
 

@@ -12,7 +12,7 @@ import types
 import typing
 from collections.abc import Mapping
 from datetime import date, datetime, time
-from enum import Enum
+from enum import Enum, Flag
 from typing import Any
 from uuid import UUID
 
@@ -74,6 +74,9 @@ def _schema(annotation: Any, named: dict[str, Any], inside: tuple[Any, ...]) -> 
     # A class that contains itself: the value is checked when it is built.
     if not isinstance(kind, type) or kind in inside:
         return {}
+    if issubclass(kind, Flag):
+        # Any of its members may be combined.
+        return {"type": "integer"}
     if issubclass(kind, Enum):
         return {"enum": codec.decode(codec.encode(list(kind)))}
     if dataclasses.is_dataclass(kind):

@@ -28,7 +28,7 @@ from streammesh.functions.value_builders import Shape, shape_of
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.printable import logger
-from streammesh.wire.pydantic_models import as_another, as_shown, holds_classes
+from streammesh.wire.pydantic_models import as_another, as_shown, fields_of, holds_classes
 
 __all__ = [
     "Arguments",
@@ -411,6 +411,8 @@ def _unless_plain(function: Callable[..., Any], annotation: Any) -> Shape | None
 
 def _result(function: Callable[..., Any]) -> Any:
     """The annotation of what a call of it gives in the end; Any where it has none."""
+    if isinstance(function, type) and fields_of(function) is not None:
+        return function
     if _home(function) is None:
         return Any
     try:

@@ -33,7 +33,7 @@ from streammesh.functions.task_control_exceptions import Refuse, Reject
 from streammesh.functions.value_builders import shape_of
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.handlers.context import TaskContext
-from streammesh.handlers.process_pool import Unfit
+from streammesh.handlers.process_pool import Unfit, written_result
 from streammesh.wire import option_checks
 from streammesh.wire.lineage import lineage
 from streammesh.wire.pydantic_models import as_another, fields_of
@@ -90,11 +90,12 @@ class BatchDecorator(Protocol):
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Item:
-    """A task in a batch: the fields of its payload, and the future of its result."""
+    """A task in a batch: the fields of its payload, and the future of its result, of which ``write`` makes JSON."""
 
     fields: dict[str, Any]
     context: TaskContext
-    result: asyncio.Future[Any]
+    write: Callable[[Any], bytes]
+    result: asyncio.Future[bytes]
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -154,12 +155,14 @@ class Batch:
             return as_another(payload, self.build(fields))
         return ""
 
-    async def add(self, fields: dict[str, Any], context: TaskContext, given: Mapping[str, Any]) -> Any:
-        """Put a task into a call, and wait for its result. Raises Raised."""
+    async def add(
+        self, fields: dict[str, Any], context: TaskContext, given: Mapping[str, Any], write: Callable[[Any], bytes]
+    ) -> bytes:
+        """Put a task into a call, and wait for its result, as ``write`` makes JSON of it. Raises Raised."""
         loop = asyncio.get_running_loop()
         if self._gatherer is None or self._gatherer.loop is not loop:
             self._gatherer = _Gatherer(self, loop)
-        return await self._gatherer.add(_Item(fields, context, loop.create_future()), given)
+        return await self._gatherer.add(_Item(fields, context, write, loop.create_future()), given)
 
 
 class _Gatherer:
@@ -179,7 +182,7 @@ class _Gatherer:
         self._behind: list[_Call] = []
         self._held = 0
 
-    async def add(self, item: _Item, given: Mapping[str, Any]) -> Any:
+    async def add(self, item: _Item, given: Mapping[str, Any]) -> bytes:
         """Wait for the result of a task. One with which an agent died goes alone: were it to blame, it would take the
         others along. Raises Refuse where no turn can come."""
         context = item.context
@@ -215,7 +218,7 @@ class _Gatherer:
                 self._let(one)
         return group
 
-    async def _result(self, item: _Item, group: _Group) -> Any:
+    async def _result(self, item: _Item, group: _Group) -> bytes:
         self._inside += 1
         try:
             return await item.result
@@ -256,9 +259,10 @@ class _Gatherer:
         # To build payloads may run the user's code: where the function does.
         work: Callable[[], Any] = call.on_loop if is_async(batch.function) else call.in_thread
         try:
-            results = await call_function(work, threads=self._threads, left=partial(self._left, call))
+            left = partial(self._left, call)
+            results = await call_function(work, threads=self._threads, left=left, finish=call.written)
             _fail_each(call.unfit)
-            _share_out(batch.capability, call.items, results)
+            _share_out(call.items, results)
         except BaseException as error:
             _fail_each(call.unfit)
             _fail(items, error if isinstance(error, Raised) else Raised(error))
@@ -356,6 +360,25 @@ class _Call:
         arguments = self._arguments()
         return await self._batch.function(**arguments) if self.items else []
 
+    def written(self, results: Any) -> list[bytes | BaseException]:
+        """For each task its place of what the function has returned, as JSON, or its error. At once: the next call may
+        fill the same objects anew. Raises Unfit."""
+        count = len(self.items)
+        if results is None:
+            results = [None] * count
+        if not isinstance(results, Sequence) or isinstance(results, str | bytes) or len(results) != count:
+            got = f"{len(results)} results" if isinstance(results, Sequence) else f"a {type(results).__name__}"
+            said = f"{self._batch.capability} returned {got} for {count} tasks; expected a list with one for each"
+            raise Unfit(f"{said}, or None", "invalid_result")
+        return list(map(_written_or_error, self.items, results))
+
+
+def _written_or_error(item: _Item, result: Any) -> bytes | BaseException:
+    try:
+        return result if isinstance(result, BaseException) else item.write(result)
+    except BaseException as error:
+        return error
+
 
 async def _note_turn(context: TaskContext, turn: Literal["later", "now"]) -> None:
     """Note whether the next death of this agent counts for the task."""
@@ -363,15 +386,7 @@ async def _note_turn(context: TaskContext, turn: Literal["later", "now"]) -> Non
         await context.mesh.queue.try_alone(context.agent, context.id, context.attempt, turn)
 
 
-def _share_out(capability: str, items: Sequence[_Item], results: Any) -> None:
-    """Give each task its place of what the function has returned."""
-    if results is None:
-        results = [None] * len(items)
-    if not isinstance(results, Sequence) or isinstance(results, str | bytes) or len(results) != len(items):
-        got = f"{len(results)} results" if isinstance(results, Sequence) else f"a {type(results).__name__}"
-        said = f"{capability} returned {got} for {len(items)} tasks; expected a list with one for each, or None"
-        _fail(items, Raised(Unfit(said, "invalid_result")))
-        return
+def _share_out(items: Sequence[_Item], results: list[bytes | BaseException]) -> None:
     for item, result in zip(items, results, strict=True):
         if item.result.done():
             continue
@@ -418,8 +433,8 @@ def _parameters(where: str, function: Callable[..., Any]) -> tuple[str, str]:
 
 
 def one_task(batch: Batch, gives: Collection[Any]) -> Callable[..., Any]:
-    """The function of one task: its parameters are the fields of a payload, as the batch's annotation says. Raises
-    ConfigError."""
+    """The function of one task: its parameters are the fields of a payload, as the batch's annotation says, and it
+    returns JSON. Raises ConfigError."""
     function, where = batch.function, f"batch {batch.capability!r}"
     shared, fields = [], batch.fields
     for one in signature_of(function).parameters.values():
@@ -432,9 +447,9 @@ def one_task(batch: Batch, gives: Collection[Any]) -> Callable[..., Any]:
             raise ConfigError(f"{where}: {one.name!r} is a parameter, and a field of the payloads; rename one of them")
         shared.append(inspect.Parameter(one.name, one.KEYWORD_ONLY, default=injected, annotation=annotation))
 
-    async def task(**given: Any) -> Any:
+    async def task(**given: Any) -> bytes:
         context, resources = given.pop(_CONTEXT), {one.name: given.pop(one.name) for one in shared}
-        return await batch.add(given, context, resources)
+        return await batch.add(given, context, resources, partial(written_result, task))
 
     context = inspect.Parameter(_CONTEXT, inspect.Parameter.KEYWORD_ONLY, annotation=TaskContext)
     result = _result(function)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from streammesh.errors import ConfigError
 from streammesh.functions.declaration_checks import signature_of
 from streammesh.functions.protected_tasks import unlisted
+from streammesh.functions.scalar_builders import KINDS
 from streammesh.functions.signature import annotation_of, injected
 from streammesh.handlers.handler import Handler
 from streammesh.wire.printable import logger
@@ -22,7 +23,7 @@ from streammesh.wire.printable import logger
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = ["Lifespan", "Resources", "StoppedOpening", "opened"]
+__all__ = ["Lifespan", "Resources", "StoppedOpening", "given_by", "opened"]
 
 _log = logger("streammesh.agent")
 
@@ -66,6 +67,13 @@ class Lifespan:
             else:
                 given[one.name] = mesh
         return partial(self.function, **given)
+
+
+def given_by(lifespans: Iterable[Lifespan]) -> list[Any]:
+    """The types that handlers get from them without the default `injected`. A parameter that is annotated with a type
+    of JSON, such as ``dict[str, Any]``, is a field of the payload."""
+    kinds = (one.gives for one in lifespans if one.gives is not None)
+    return [kind for kind in kinds if (typing.get_origin(kind) or kind) not in (*KINDS, Any)]
 
 
 class Resources:

@@ -25,8 +25,10 @@ from pathlib import Path
 from typing import Any
 
 from streammesh.errors import ConfigError, PayloadError, WorkerDied
+from streammesh.functions.declaration_checks import forgotten
 from streammesh.functions.guarded_call import FULL
 from streammesh.functions.protected_tasks import unlisted
+from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
 from streammesh.handlers.carried_errors import rebuilt
 from streammesh.handlers.context import TaskContext
@@ -52,6 +54,7 @@ __all__ = [
     "result_of_parts",
     "surroundings",
     "unpacked",
+    "written_result",
 ]
 
 
@@ -273,6 +276,7 @@ class _Worker:
                 command_for("streammesh.handlers.worker_process", str(theirs.fileno()), self._mark),
                 stdin=subprocess.DEVNULL,
                 stdout=log_of_the_agent(),
+                stderr=subprocess.STDOUT,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )
@@ -392,7 +396,7 @@ def unpacked(head: Mapping[str, Any], body: bytes) -> bytes:
         case "lost":
             raise Unfit(head["said"], NOT_LOADED)
         case "unfit":
-            raise Unfit(head["said"], head["reason"])
+            raise Unfit(head["said"], head["reason"]) from (rebuilt(head["cause"]) if head.get("cause") else None)
         case "reject":
             own: type[Reject] = type(head["name"], (Reject,), {}) if head["name"] else Reject
             raise own(head["reason"])
@@ -405,6 +409,14 @@ def unpacked(head: Mapping[str, Any], body: bytes) -> bytes:
         case "throttled":
             raise Throttled(head["limit"], float(head["after"]), head["reason"])
     raise rebuilt(head)
+
+
+def written_result(function: Callable[..., Any], result: Any) -> bytes:
+    """A result of ``function`` as JSON. Raises Unfit, and what the user's objects raise while they are written."""
+    try:
+        return written(function, result)
+    except PayloadError as error:
+        raise Unfit(forgotten(result) or truncated(str(error)), "invalid_result") from None
 
 
 def result_of_parts(handler: Handler, parts: bytes) -> bytes:
@@ -435,10 +447,13 @@ def how_it_ended(code: int | None, handler: Handler) -> str:
             "killed, or something called os._exit"
         )
     if code >= 0:
-        return (
-            f"its process ended with exit code {code} while it did this task: something called os._exit, or exit in "
-            "native code; raise an error instead"
-        )
+        said = f"its process ended with exit code {code} while it did this task"
+        if handler.memory is not None:
+            return (
+                f"{said}: it may have reached the memory limit of {handler.capability}, {handler.memory} bytes (the "
+                "agent's log says so then); else something called os._exit, or exit in native code"
+            )
+        return f"{said}: something called os._exit, or exit in native code; raise an error instead"
     number = -code
     name = signal.Signals(number).name if number in set(signal.Signals) else "a signal"
     said = f"its process was killed by {name} (signal {number}) while it did this task"
@@ -452,12 +467,12 @@ def how_it_ended(code: int | None, handler: Handler) -> str:
 
 
 def log_of_the_agent() -> int:
-    """The file for a handler's output: the agent's own stderr."""
+    """The file for a handler's output: the agent's own stderr. In a program that was started without one, a
+    connection may have its number: Python lets no child inherit those."""
     try:
-        os.fstat(2)
+        return 2 if os.get_inheritable(2) else subprocess.DEVNULL
     except OSError:
         return subprocess.DEVNULL
-    return 2
 
 
 def surroundings() -> dict[str, Any]:

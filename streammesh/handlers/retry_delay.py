@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from datetime import timedelta
 from typing import Any, Literal
 
 import tenacity
@@ -45,6 +46,8 @@ def next_delay(
     outcome.set_exception(error)
     state.outcome = outcome
     state.outcome_timestamp = elapsed
+    # The record does not keep the sum of the waits. A policy that stops by it stops a little early, and not never.
+    state.idle_for = elapsed if failures else 0.0
     # That one asks for it, whatever the policy says.
     verdict: Any = isinstance(error, tenacity.TryAgain) or policy.retry(state)
     if inspect.isawaitable(verdict):
@@ -53,5 +56,8 @@ def next_delay(
         raise TypeError("its predicate gave something to await; make it a plain def")
     if not verdict:
         return "failed"
-    state.upcoming_sleep = wait = float(policy.wait(state))
+    asked: Any = policy.wait(state)
+    wait = asked.total_seconds() if isinstance(asked, timedelta) else float(asked)
+    # A Retry-After may name a time that has passed.
+    state.upcoming_sleep = wait = 0.0 if wait < 0 else wait
     return "attempts" if policy.stop(state) else wait

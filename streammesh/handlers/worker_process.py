@@ -23,7 +23,7 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from importlib import import_module
 from types import FrameType
@@ -189,9 +189,9 @@ def _perform(
         try:
             arguments = handler.bind(codec.decode_object(payload))
         except PayloadError as error:
-            return {"end": "unfit", "reason": "invalid_payload", "said": truncated(str(error))}, b""
-        with _Memory(handler.memory):
-            result = _call(handler, arguments, context)
+            raised = None if error.__cause__ is None else _raised(None, looked_at(error.__cause__), 0, 0.0)
+            return {"end": "unfit", "reason": "invalid_payload", "said": truncated(str(error)), "cause": raised}, b""
+        result = _within_memory(handler.memory, partial(_call, handler, arguments, context))
         try:
             return {"end": "done"}, written(handler.function, result)
         except PayloadError as error:
@@ -270,28 +270,23 @@ def _raised(handler: Handler | None, error: BaseException, failures: int, elapse
     if handler is None:
         return head
     # If the policy raises here, the agent asks it again, and reports its error.
-    with contextlib.suppress(Exception):
+    with contextlib.suppress(BaseException):
         head["wait"] = str(next_delay(handler.policy, error, failures, elapsed))
     return head
 
 
-class _Memory:
-    """Limits the address space of the process to ``limit`` bytes within a block, on Linux. It is no generator: Python
-    would set the traceback of an error that leaves it, and a frozen dataclass refuses that."""
-
-    def __init__(self, limit: int | None) -> None:
-        self._limit = limit if sys.platform == "linux" else None
-
-    def __enter__(self) -> None:
-        if self._limit is not None:
-            self._before = resource.getrlimit(resource.RLIMIT_AS)
-            hard = self._before[1]
-            most = self._limit if hard == resource.RLIM_INFINITY else min(self._limit, hard)
-            resource.setrlimit(resource.RLIMIT_AS, (most, hard))
-
-    def __exit__(self, *_: object) -> None:
-        if self._limit is not None:
-            resource.setrlimit(resource.RLIMIT_AS, self._before)
+def _within_memory(limit: int | None, work: Callable[[], Any]) -> Any:
+    """``work()``, while the address space of the process is limited to ``limit`` bytes, on Linux."""
+    if limit is None or sys.platform != "linux":
+        return work()
+    before = resource.getrlimit(resource.RLIMIT_AS)
+    hard = before[1]
+    resource.setrlimit(resource.RLIMIT_AS, (limit if hard == resource.RLIM_INFINITY else min(limit, hard), hard))
+    try:
+        return work()
+    finally:
+        # This needs no memory. To leave a `with` does, and where there is none, Python tries that for ever.
+        resource.setrlimit(resource.RLIMIT_AS, before)
 
 
 # -- the process

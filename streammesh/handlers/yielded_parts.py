@@ -7,8 +7,9 @@ import time
 from contextlib import aclosing, closing, suppress
 from typing import Any
 
+from streammesh.errors import PayloadError
 from streammesh.functions.give_way import give_way
-from streammesh.functions.signature import returned
+from streammesh.functions.signature import returned, written
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
@@ -41,6 +42,7 @@ def collect(handler: Handler, context: TaskContext, arguments: dict[str, Any]) -
     """Run a plain generator to its end, and return its parts as they are after JSON. It ends between two parts where
     the task was asked to stop."""
     parts: list[Any] = []
+    kinds: set[type] = set()
     with closing(handler.function(**arguments)) as yielded:
         while not context.cancel_requested:
             try:
@@ -52,7 +54,7 @@ def collect(handler: Handler, context: TaskContext, arguments: dict[str, Any]) -
                     f"{handler.capability} yields, so its result is made of the parts, and it returned a "
                     f"{type(end.value).__name__} as well; yield that, or leave it out"
                 ) from None
-            parts.append(_give(context, part))
+            parts.append(_give(handler, context, part, kinds))
     raise asyncio.CancelledError
 
 
@@ -60,17 +62,23 @@ async def collect_async(handler: Handler, context: TaskContext, arguments: dict[
     """The same for an async generator; it waits at a ``yield`` while too much is unwritten, and lets others work on its
     loop where it has everything at hand."""
     parts: list[Any] = []
+    kinds: set[type] = set()
     since = time.monotonic()
     async with aclosing(handler.function(**arguments)) as yielded:
         async for part in yielded:
-            parts.append(_give(context, part))
+            parts.append(_give(handler, context, part, kinds))
             await context.drain()
             since = await give_way(since)
     return parts
 
 
-def _give(context: TaskContext, part: Any) -> Any:
-    """Give out a part, and return it as its readers get it: the generator may change the object afterwards."""
+def _give(handler: Handler, context: TaskContext, part: Any, kinds: set[type]) -> Any:
+    """Give out a part, and return it as its readers get it: the generator may change the object afterwards. The first
+    part of each class is checked as a result is; ``kinds`` are those that came before."""
     text = codec.encode(part, what="chunk", limit=codec.CHUNK_BYTES)
+    if type(part) not in kinds:
+        kinds.add(type(part))
+        with suppress(PayloadError):
+            written(handler.function, [part])
     context.chunks.give(context, text)
     return codec.decode(text)

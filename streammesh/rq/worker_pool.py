@@ -180,6 +180,7 @@ class RqWorkers:
                 command_for("streammesh.rq.work", self._queue, mark),
                 stdin=subprocess.PIPE,
                 stdout=log_of_the_agent(),
+                stderr=subprocess.STDOUT,
                 start_new_session=True,
                 pass_fds=(pipe,),
             )

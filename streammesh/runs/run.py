@@ -162,7 +162,9 @@ class Run:
                 "them out among children (run.child) of some 1,000 items each, or do some of them and go on with the "
                 "others by run.continue_as_new(…)"
             )
-        name, checked, built, options = given_many(capability, listed, cast(Any, TaskCalls.checked).__kwdefaults__)
+        # As in `Mesh.map`: with one of these two, all items would be one task.
+        taken = cast(Any, TaskCalls.checked).__kwdefaults__.keys() - {"unique", "debounce"}
+        name, checked, built, options = given_many(capability, listed, taken)
         if refused := next((item for item in checked if isinstance(item, InvalidPayload)), None):
             raise refused
         gate = asyncio.Semaphore(limit) if option_checks.whole(limit, "limit", error=InvalidPayload) else None

@@ -24,7 +24,7 @@ from inspect import getattr_static
 from numbers import Integral
 from pathlib import PurePath
 from types import MemberDescriptorType
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 from uuid import UUID
 
 import orjson
@@ -227,7 +227,9 @@ def _as_its_base(value: Any) -> Any:
         # The forms of Flask and Django keep a list for each key, and show one of its items.
         if any(type(one) is list and len(one) > 1 and type(shown.get(key)) is not list for key, one in stored.items()):
             raise TypeError("it has several values for a key; pass dict(value.lists()), or the values that are meant")
-        return shown
+        # A dataclass may be a dict as well; the outputs of some models have a key for each field that is not None.
+        fields = {name: getattr(value, name, None) for name in _fields_of(cast(Any, type(value))) or ()}
+        return shown | {name: one for name, one in fields.items() if name not in shown and not (shown and one is None)}
     if isinstance(value, list):
         try:
             # Django's list of errors keeps them elsewhere.

@@ -16,9 +16,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import MISSING, is_dataclass
 from dataclasses import fields as dataclass_fields
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time
+from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import cache, partial
 from itertools import islice, repeat
 from math import isfinite
 from pathlib import PurePath
@@ -127,7 +128,7 @@ def way_to_write(value: Any) -> Mapping[str, bool]:
             continue
         # A field may be an array of numpy, whose comparison has no truth value; an own `==` may look at ids alone.
         with suppress(Exception):
-            if kind.__eq__.__code__.co_filename.endswith(_COMPARING) and value == again:
+            if kind.__eq__.__code__.co_filename.endswith(_COMPARING) and not _may_hold_times(kind) and value == again:
                 # The usual case; pydantic compares the types, too.
                 return way
         changed = _changed(value, again, "")
@@ -138,6 +139,12 @@ def way_to_write(value: Any) -> Mapping[str, bool]:
         # The caller itself refuses a NaN or an infinity, and says where it is.
         return _WAYS[0]
     raise TypeError(lost)
+
+
+@cache
+def _may_hold_times(kind: Any) -> bool:
+    """Whether a model has a field for a time of day: one that has lost a zone such as Europe/Berlin is still equal."""
+    return "'type': 'time'" in str(getattr(kind, "__pydantic_core_schema__", ""))
 
 
 def as_another(value: Any, again: Any, values: bool = False, unsure: frozenset[type] = frozenset()) -> str:
@@ -311,6 +318,7 @@ def _changed(value: Any, again: Any, place: str) -> str:
         items = enumerate(zip(value, again, strict=True))
         return next((said for n, (one, other) in items if (said := _changed(one, other, f"{place}[{n}]"))), "")
     _check_lasts(value, place)
+    _check_scalar(value, place)
     if same(value, again):
         return ""
     if hasattr(kind, "get_secret_value"):
@@ -331,6 +339,14 @@ def _check_lasts(value: Any, place: str) -> None:
         raise TypeError(f"{place or 'it'} is an iterator, and would arrive empty; annotate it with list[…]")
 
 
+def _check_scalar(value: Any, place: str) -> None:
+    """Raise TypeError for a value that the codec refuses outside of a model, and that pydantic writes as a text."""
+    if isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None:
+        raise TypeError(f"the zone of {place} has an offset only on a given day, and would be lost; use a datetime")
+    if isinstance(value, Decimal) and not value.is_finite():
+        raise TypeError(f"{place} is {value}, which has no JSON; use null or a string")
+
+
 def _check_whole(value: Any) -> None:
     """Raise TypeError where a part of ``value`` is not written completely.
     A field of type Any gets JSON back, as everywhere without an annotation."""
@@ -343,6 +359,7 @@ def _check_whole(value: Any) -> None:
             _check_whole(one)
     else:
         check_secret(value)
+        _check_scalar(value, "a part of it")
 
 
 def fields_of(kind: Any) -> Mapping[str, Any] | None:

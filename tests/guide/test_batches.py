@@ -380,3 +380,16 @@ async def test_the_contexts_may_be_imported_for_type_checkers_alone(mesh: Mesh, 
     agent.batch("ids", size=1)(ids)
     await serve(agent)
     assert await mesh.call("ids", n=1, id="first", timeout=10) == "first"
+
+
+async def test_a_result_is_written_before_the_next_call_can_change_it(mesh: Mesh, serve: Serve) -> None:
+    agent, buffer, both = Agent("ann", lease=1.0), {"text": ""}, asyncio.Barrier(2)
+
+    @agent.batch("echo", size=1, at_once=2)
+    async def echo(texts: list[Text]) -> list[dict[str, str]]:
+        await both.wait()
+        buffer["text"] = texts[0].text
+        return [buffer]
+
+    await serve(agent)
+    assert [one["text"] async for one in mesh.map("echo", [{"text": "a"}, {"text": "b"}])] == ["a", "b"]

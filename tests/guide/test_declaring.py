@@ -251,6 +251,8 @@ def test_the_terms_of_a_schedule_are_checked_where_it_is_declared() -> None:
     agent = Agent("shop")
     with pytest.raises(ConfigError, match=r"@agent\.every takes numbers, such as minutes=5"):
         agent.every(minutes="5")  # type: ignore[arg-type]
+    with pytest.raises(ConfigError, match=r"@agent\.every takes its interval by name"):
+        agent.every(print)  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match=r"@agent\.cron takes no option jiter=; did you mean jitter=\?"):
         agent.cron("@daily", jiter=5)  # type: ignore[call-arg]
 

@@ -5,6 +5,7 @@ live through it.
 from __future__ import annotations
 
 import time
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -146,3 +147,22 @@ async def test_the_clock_of_a_policy_begins_with_the_first_attempt(
     with pytest.raises(TaskDead, match="no route") as caught:
         await task.result(timeout=20)
     assert 2 <= caught.value.attempts <= 6
+
+
+@pytest.mark.parametrize("wait", [timedelta(minutes=1), -5.0], ids=["timedelta", "in-the-past"])
+async def test_a_policy_may_say_its_wait_so(mesh: Mesh, wait: Any) -> None:
+    agent = Agent("fetcher")
+    policy = tenacity.Retrying(stop=tenacity.stop_after_attempt(3), wait=lambda _: wait)
+    agent.capability("fetch", retry=policy)(unreachable)
+    await mesh.enqueue("fetch")
+    assert (await run_until_idle(mesh, agent)).attempts == 3
+
+
+async def test_a_policy_may_stop_by_the_time_that_it_has_waited(mesh: Mesh, serve: Serve) -> None:
+    agent = Agent("fetcher")
+    policy = tenacity.Retrying(stop=lambda on: on.idle_for > 0.1 or on.attempt_number > 9, wait=lambda _: 0.1)
+    agent.capability("fetch", retry=policy)(unreachable)
+    await serve(agent)
+    with pytest.raises(TaskDead) as caught:
+        await mesh.call("fetch", timeout=20)
+    assert caught.value.attempts in (2, 3)

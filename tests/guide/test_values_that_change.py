@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, time
 from decimal import Decimal
-from enum import Enum, IntEnum, StrEnum
+from enum import Enum, Flag, IntEnum, StrEnum
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import HttpUrl
+from pydantic import BaseModel, HttpUrl
 
-from streammesh import Agent, Mesh, Run
+from streammesh import Agent, Mesh, Run, injected
 from streammesh.errors import InvalidPayload, RunFailed
 from streammesh.functions import signature
 from streammesh.testing import working
+from tests.support.eventually import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -62,7 +64,28 @@ class Lower(str):
         return super().__new__(cls, text.lower())
 
 
+class Opening(BaseModel):
+    at: time = time(9)
+    extra: Any = None
+
+
+@dataclass
+class Row(dict[str, int]):
+    count: int
+
+
+@dataclass
+class Dated:
+    day: Final[date]
+    note: Any
+
+
+Dated.__annotations__["note"] = "unknown.Note"
+NINE = time(9, tzinfo=ZoneInfo("Europe/Berlin"))
 REFUSED = {
+    "zone-in-a-model": (Opening, Opening(at=NINE), "the zone of at has an offset only on a given day"),
+    "zone-in-any": (Opening, Opening(extra=[NINE]), "has an offset only on a given day"),
+    "nan-in-any": (Opening, Opening(extra={"a": Decimal("NaN")}), "is NaN, which has no JSON"),
     "enums": (Tier | Size, Size.SMALL, "a Size would arrive as Tier"),
     "numbered-enums": (Warn | Fatal, Fatal.DISK, "a Fatal would arrive as Warn"),
     "named-tuples": (list[Point | Span], [Span(1, 2)], "a Span would arrive as Point"),
@@ -74,6 +97,9 @@ REFUSED = {
     "attribute": (Length, Length(2, "km"), "its constructor runs again"),
 }
 PASSED = {
+    "time-in-a-model": (Opening, Opening(at=time(8)), Opening(at=time(8))),
+    "dataclass-and-dict": (Row, Row(3), Row(3)),
+    "final-beside-unknown": (Dated, Dated(date(2024, 1, 2), ""), Dated(date(2024, 1, 2), "")),
     "enum": (Tier | Size, Size.LARGE, Size.LARGE),
     "equal-texts": (Order | Payment, Payment.OPEN, Order.OPEN),
     "plain-tuple": (Point | tuple, (1, 2), Point(1, 2)),
@@ -162,3 +188,73 @@ async def test_the_log_names_a_result_that_stays_json(mesh: Mesh, caplog: pytest
     assert "the whole result of count-words arrives as plain JSON, since nothing in JSON stands for" in caplog.text
     assert "function 'pack': the annotation Parcel.due: unknown.Day" in caplog.text
     assert "signal 'sent': the annotation Parcel.due: unknown.Day" in caplog.text
+
+
+@dataclass
+class Said:
+    text: str
+
+
+@dataclass
+class Thought:
+    text: str
+
+
+Rights = Flag("Rights", "READ WRITE")
+
+
+async def test_the_log_names_a_part_that_arrives_as_another_class(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+    agent = Agent("shop")
+    signature._tell_once.cache_clear()
+
+    @agent.capability("speak")
+    async def speak() -> AsyncIterator[Said | Thought]:
+        yield Said("a")
+        yield Thought("b")
+
+    async with working(mesh, agent):
+        await mesh.call(speak)
+    assert "a Thought would arrive as Said" in caplog.text
+
+
+async def test_a_class_as_a_step_gives_its_object_and_a_question_takes_combined_flags(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("grants")
+    async def grants(run: Run) -> list[Any]:
+        said = await run.step(Said, "Which rights?")
+        return [said.text, await run.ask(said.text, schema=Rights) is Rights(3)]
+
+    async with working(mesh, agent):
+        run = await mesh.start(grants)
+        (question,) = await eventually(mesh.inbox.questions)
+        await mesh.inbox.answer(question.id, 3)
+        assert await run.result(10) == ["Which rights?", True]
+
+
+async def test_a_lifespan_that_yields_a_dict_takes_no_field_of_a_payload(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.lifespan
+    async def opened() -> AsyncIterator[dict[str, Any]]:
+        yield {"pool": 1}
+
+    @agent.capability("both")
+    async def both(order: dict[str, Any], state: dict[str, Any] = injected) -> list[Any]:
+        return [order, state]
+
+    async with working(mesh, agent):
+        assert await mesh.call("both", order={"item": 2}) == [{"item": 2}, {"pool": 1}]
+
+
+@pytest.mark.parametrize("option", [{"unique": "a"}, {"debounce": 0.01}], ids=str)
+async def test_the_items_of_a_map_in_a_run_cannot_be_one_task(mesh: Mesh, option: dict[str, Any]) -> None:
+    agent, take = shop(int, 1, [])
+
+    @agent.workflow("maps")
+    async def maps(run: Run) -> None:
+        await run.map(take.with_options(**option), [{"it": 1}, {"it": 2}])
+
+    async with working(mesh, agent):
+        with pytest.raises(RunFailed, match=f"ConfigError.*{next(iter(option))}"):
+            await (await mesh.start(maps)).result(10)

@@ -36,15 +36,13 @@ from streammesh.agent.processing.suspects import SUSPECT, Suspects
 from streammesh.client.mesh import Mesh
 from streammesh.errors import BoundaryError, ConfigError, MeshError, PayloadError
 from streammesh.functions import task_control_exceptions
-from streammesh.functions.declaration_checks import forgotten
 from streammesh.functions.guarded_call import Raised, end_of, in_thread, on_loop, single_error
-from streammesh.functions.signature import written
 from streammesh.handlers.around import Around, Work
 from streammesh.handlers.carried_errors import detail_of
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.lifespan import Resources
-from streammesh.handlers.process_pool import NOT_LOADED, Unfit, Workers, result_of_parts
+from streammesh.handlers.process_pool import NOT_LOADED, Unfit, Workers, result_of_parts, written_result
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.yielded_parts import generate, generate_async
 from streammesh.rq.worker_pool import RqWorkers
@@ -368,6 +366,9 @@ class Attempt:
                 answer = await on_loop(generate_async, handler, self._context, arguments | given)
             else:
                 answer = await on_loop(handler.function, **arguments, **given)
+                if handler.slots:
+                    # A batch writes its results itself.
+                    return cast(bytes, answer)
         else:
             work = partial(_in_its_thread, handler, arguments, given, self._context)
             answer = await in_thread(work, self._shared.threads, self._leave)
@@ -376,7 +377,7 @@ class Attempt:
             # Such as a wrapper around an async def.
             answer = await on_loop(lambda: answer)
         try:
-            return _written(handler, answer)
+            return written_result(handler.function, answer)
         except BaseException as error:
             raise Raised(error) from None
 
@@ -478,17 +479,9 @@ def _in_its_thread(
         raise Unfit(str(error), "invalid_payload") from error.__cause__
     if handler.yields:
         assert context is not None
-        return _written(handler, generate(handler, context, arguments))
+        return written_result(handler.function, generate(handler, context, arguments))
     answer = handler.function(**arguments)
-    return answer if inspect.isawaitable(answer) else _written(handler, answer)
-
-
-def _written(handler: Handler, result: Any) -> bytes:
-    """A result as JSON. Raises Unfit, and what the user's objects raise while they are written."""
-    try:
-        return written(handler.function, result)
-    except PayloadError as error:
-        raise Unfit(forgotten(result) or truncated(str(error)), "invalid_result") from None
+    return answer if inspect.isawaitable(answer) else written_result(handler.function, answer)
 
 
 @cache

@@ -1,0 +1,80 @@
+"""A task that dies in another process is told its true cause."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from streammesh.errors import TaskDead
+from tests.isolation.conftest import AtWork, at_work
+from tests.support.servers import Server
+
+SCRIPT = """
+import dataclasses, sys, tenacity
+from streammesh import Agent
+agent = Agent("script", slots=1)
+
+@dataclasses.dataclass
+class Order:
+    count: int
+    def __post_init__(self): self.each = 10 / self.count
+
+def builds(order: Order): return order.each
+def fails(): raise ValueError("no")
+def prints(): print("a line"); return 1
+
+for how in ("process", "rq"):
+    agent.capability(f"builds-{how}", isolation=how)(builds)
+    agent.capability(f"prints-{how}", isolation=how)(prints)
+    exits = tenacity.Retrying(retry=tenacity.retry_if_exception(lambda error: sys.exit(3)))
+    agent.capability(f"judged-{how}", isolation=how, retry=exits)(fails)
+
+@agent.capability("grows", isolation="process", memory=256 * 1024**2)
+def grows(kept=[]):
+    while True: kept.append({"n": [len(kept)]})
+
+@agent.capability("grows-on-the-loop", isolation="process", memory=256 * 1024**2)
+async def grows_on_the_loop(): grows()
+
+if __name__ == "__main__":
+    agent.run()
+"""
+apart = pytest.mark.parametrize("isolation", ["process", "rq"])
+
+
+@pytest.fixture(scope="module")
+def agent(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[AtWork]:
+    folder = tmp_path_factory.mktemp("causes")
+    (folder / "app.py").write_text(SCRIPT)
+    with at_work(server.url, folder, "app.py") as agent:
+        yield agent
+
+
+@apart
+def test_the_error_of_a_constructor_has_its_traceback(agent: AtWork, isolation: str) -> None:
+    with pytest.raises(TaskDead, match="ZeroDivisionError") as caught:
+        agent.mesh.call(f"builds-{isolation}", order={"count": 0}, timeout=30)
+    assert caught.value.reason == "invalid_payload"
+    assert "10 / self.count" in caught.value.detail
+
+
+@apart
+def test_a_policy_that_exits_is_named(agent: AtWork, isolation: str) -> None:
+    with pytest.raises(TaskDead, match=r"the retry policy of \S+ failed, SystemExit: 3, on ValueError: no"):
+        agent.mesh.call(f"judged-{isolation}", timeout=30)
+
+
+@pytest.mark.parametrize("name", ["grows", "grows-on-the-loop"])
+def test_a_memory_limit_that_is_reached_in_small_steps_is_named(agent: AtWork, name: str) -> None:
+    with pytest.raises(TaskDead, match="memory limit of grows"):
+        agent.mesh.call(name, timeout=30)
+
+
+@apart
+def test_an_agent_without_stderr_has_workers_all_the_same(url: str, tmp_path: Path, isolation: str) -> None:
+    (tmp_path / "app.py").write_text(SCRIPT)
+    closed = "import os, sys; os.close(2); os.execv(sys.executable, [sys.executable, 'app.py'])"
+    with at_work(url, tmp_path, "-c", closed) as agent:
+        assert agent.mesh.call(f"prints-{isolation}", timeout=30) == 1
