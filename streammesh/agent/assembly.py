@@ -44,6 +44,7 @@ from streammesh.gates.limit import Limit, gates_word
 from streammesh.handlers.around import Around
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.lifespan import Lifespan, Resources
+from streammesh.handlers.process_pool import Workers
 from streammesh.registry.membership_events import Membership, Watchers
 from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import Workflow
@@ -159,8 +160,8 @@ def assemble(
     detection = DetectionLoop(mesh, id, declared.lease, counters)
     gossip = GossipLoop(mesh, id, declared.gossip, detection, card.now, beat_now.set)
     refused = RefusedTasks(mesh, id, declared.predicates, card.slots, clock, lanes.closed)
-    around = declared.resources, declared.around
-    task_executor = TaskExecutor(mesh, id, declared.handlers, tasks, refused, clock, wakeup, *around)
+    given = declared.resources, declared.around, Workers(id, declared.grace)
+    task_executor = TaskExecutor(mesh, id, declared.handlers, tasks, refused, clock, wakeup, *given)
     bidder = Bidder(mesh, id, declared.bids, lanes, tasks, task_executor.start, clock, wakeup, threads)
 
     def full_card() -> Any:

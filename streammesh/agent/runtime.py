@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -19,6 +19,7 @@ from streammesh.agent.agent_card import AgentCard
 from streammesh.agent.assembly import Declared, Parts, assemble
 from streammesh.agent.collaboration.builtin_messages import BUILTIN
 from streammesh.agent.liveness.heartbeat import Renewal
+from streammesh.agent.processing.claimer import Claimer
 from streammesh.agent.processing.server_clock import ServerClock
 from streammesh.agent.processing.slots import Slots
 from streammesh.agent.supervisor import run_supervised
@@ -328,11 +329,18 @@ class AgentRuntime:
         """Wait until a claim found nothing, nothing is held and nothing is unsettled; or until stopped."""
         idle = [one.settler.idle for one in parts.claimers]
 
+        def lost() -> list[Claimer]:
+            """Code that was left behind has the grace to free a slot."""
+            return [one for one in parts.claimers if (one.slots.lost_for or 0.0) > self._declared.grace]
+
         async def done() -> None:
-            while not all(one.is_set() for one in idle) or await self._find_waiting(parts):
+            while not all(one.is_set() for one in idle) or await self._find_waiting({*parts.claimers} - {*lost()}):
                 for one in idle:
                     await one.wait()
                 await asyncio.sleep(0.01)
+            if lost() and await self._find_waiting(lost()):
+                said = "agent=%s ends its burst, and work is left: code that was asked to stop has taken all its slots"
+                _log.error(said, parts.id)
 
         working, stopped = unlisted(done()), unlisted(self._stop.wait())
         try:
@@ -343,10 +351,10 @@ class AgentRuntime:
             working.cancel()
             stopped.cancel()
 
-    async def _find_waiting(self, parts: Parts) -> bool:
+    async def _find_waiting(self, claimers: Iterable[Claimer]) -> bool:
         """Whether something waits for this agent: a run that it has parked, say, goes on when its task has ended."""
         shards = range(self._mesh.keys.shards)
-        keys = [key for one in parts.claimers for shard in shards for key in one.lanes.order(shard).streams]
+        keys = [key for one in claimers for shard in shards for key in one.lanes.order(shard).streams]
         asked = [command for key in keys for command in (("XLEN", key), ("XPENDING", key, "agents"))]
         found = await self._mesh.store.commands(asked)
         # An error stands for a stream that is gone.

@@ -34,6 +34,7 @@ __all__ = [
     "at_work",
     "closed",
     "code_of",
+    "end_now",
     "end_when_held",
     "end_when_still",
     "end_with",
@@ -94,7 +95,7 @@ def watch(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> Callable[
                         "a handler holds the event loop, which cannot drain: the process ends, leases run out by "
                         "themselves"
                     )
-                    _hard(code)
+                    end_now(code)
             over.wait(0.2)
 
     def stop() -> None:
@@ -176,7 +177,7 @@ def end_when_still(loop: asyncio.AbstractEventLoop, seconds: float, pause: float
                 _log.critical(
                     "the event loop has stood still for %.0f s: the process ends, and its work goes to others", still
                 )
-                _hard(STILL)
+                end_now(STILL)
             if still == 0.0:
                 turned.clear()
                 with suppress(RuntimeError):
@@ -295,7 +296,7 @@ def end_with(
             one.join()
         # Idle threads end by themselves now, as those of an executor do.
         time.sleep(LAST)
-        _hard(exit_code(), [one.name for one in left if one.is_alive()])
+        end_now(exit_code(), [one.name for one in left if one.is_alive()])
 
     def over() -> None:
         # In the main thread, before Python begins to wait.
@@ -303,7 +304,7 @@ def end_with(
             return
         going = [one.name for one in left if one.is_alive()]
         if swallowing:
-            _hard(exit_code(), [*going, *(task.get_name() for task in swallowing)])
+            end_now(exit_code(), [*going, *(task.get_name() for task in swallowing)])
         # Begun here, since a thread cannot begin any more when those functions run.
         threading.Thread(target=hurry, name="goodbye", daemon=True).start()
         for pool in pools:
@@ -407,7 +408,7 @@ def flush_files() -> None:
                     one.flush()
 
 
-def _hard(code: int, left: Sequence[str] = ()) -> None:
+def end_now(code: int, left: Sequence[str] = ()) -> None:
     """End the process now, after the functions that the application registered with `atexit`."""
     if left:
         _log.warning("still at work, and ended with the process: %s", ", ".join(left))

@@ -64,7 +64,9 @@ START = 120.0
 STARTS = 3
 #: Seconds after which a worker without work is ended.
 IDLE = 300.0
-#: Seconds that the workers have to end by themselves when the agent leaves.
+#: Seconds after which the log names an import that a task waits for.
+SLOW = 10.0
+#: Seconds that the workers have to end by themselves when the agent leaves, beyond the time for `atexit`.
 LEAVE = 2.0
 #: In place of an exit code that the kernel tells nobody.
 UNTOLD = 1 << 16
@@ -72,6 +74,8 @@ UNTOLD = 1 << 16
 _flags: Callable[[], list[str]] = vars(subprocess)["_args_from_interpreter_flags"]
 #: Seconds to wait after a worker's end for the end of its socket, and the other way round.
 GAP = 0.5
+
+_log = logging.getLogger("streammesh.agent")
 
 _SENT = frozenset({-signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP})
 _CRASHES = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGABRT, signal.SIGSYS})
@@ -92,10 +96,12 @@ class Unfit(Exception):
 
 
 class Workers:
-    """The worker processes of the agent ``me``: as many as there are tasks at once."""
+    """The worker processes of the agent ``me``: as many as there are tasks at once. At its end each has ``grace``
+    seconds for its functions of `atexit`."""
 
-    def __init__(self, me: str) -> None:
+    def __init__(self, me: str, grace: float) -> None:
         self._me = me
+        self._grace = grace
         self._idle: list[_Worker] = []
         self._all: set[_Worker] = set()
         #: The beginning of the marks of all its workers.
@@ -200,7 +206,7 @@ class Workers:
         """A new worker. Raises Refuse where this machine or process has no room for one: others may."""
         self._killer = self._killer or OrphanKiller(command_for("streammesh.handlers.orphan_killer", self._mark))
         try:
-            worker = _Worker(self._me, f"{self._mark}-{secrets.token_hex(8)}")
+            worker = _Worker(self._me, f"{self._mark}-{secrets.token_hex(8)}", self._grace)
         except OSError as error:
             raise Refuse(f"no process could be started: {error_text(error)}", retry_after=FULL) from None
         self._all.add(worker)
@@ -232,7 +238,9 @@ class Workers:
         for worker in workers:
             worker.close()
         if workers:
-            await asyncio.wait([worker.ended for worker in workers], timeout=LEAVE)
+            _, going = await asyncio.wait([worker.ended for worker in workers], timeout=self._grace + LEAVE)
+            if going:
+                _log.warning("agent=%s %d worker processes did not end in time, and are killed", self._me, len(going))
             # A process that cannot be killed (it waits for a dead disk, say) does not delay the agent.
             await asyncio.wait([unlisted(worker.end()) for worker in workers], timeout=LEAVE)
         if self._killer is not None:
@@ -250,7 +258,7 @@ class _Gone(Exception):
 class _Worker:
     """One worker process; it and its child programs are found by ``mark``."""
 
-    def __init__(self, me: str, mark: str) -> None:
+    def __init__(self, me: str, mark: str, grace: float) -> None:
         self.loaded: set[str] = set()
         #: Idle since then, by the loop's clock.
         self.rests = 0.0
@@ -260,6 +268,7 @@ class _Worker:
         self._me = me
         self._loop = asyncio.get_running_loop()
         self._mark = mark
+        self._grace = grace
         self._lock = threading.Lock()
         self._reaped = False
         self._reader: asyncio.StreamReader | None = None
@@ -298,10 +307,17 @@ class _Worker:
             self._reader, self._writer = await asyncio.open_unix_connection(sock=self._line)
             await self.receive()
             self._begun, self.started = False, True
-            begin = {"do": "begin", "agent": self._me, **surroundings()}
+            begin = {"do": "begin", "agent": self._me, "grace": self._grace, **surroundings()}
             await self.send(begin)
         await self.send({"do": "load", **wanted(handler)})
-        head, _ = await self.receive()
+        said = "agent=%s a task of %s waits: its process has been importing %s for %.0f s"
+        slow = self._loop.call_later(
+            SLOW, _log.warning, said, self._me, handler.capability, place(handler.function), SLOW
+        )
+        try:
+            head, _ = await self.receive()
+        finally:
+            slow.cancel()
         self._begun = False
         if head["end"] == "lost":
             raise Unfit(head["said"], NOT_LOADED)
@@ -476,9 +492,11 @@ def log_of_the_agent() -> int:
 
 
 def surroundings() -> dict[str, Any]:
-    """The agent's settings that a worker takes over: modules, arguments, the main module, the level of its log."""
-    level = logging.getLogger().getEffectiveLevel()
-    return {"path": sys.path, "argv": sys.argv, "main": _main(), "level": level}
+    """The agent's settings that a worker takes over: modules, arguments, the main module, the levels of its log."""
+    root = logging.getLogger()
+    named = [one for one in [*root.manager.loggerDict.values()] if isinstance(one, logging.Logger) and one.level]
+    levels = {one.name: one.level for one in named}
+    return {"path": sys.path, "argv": sys.argv, "main": _main(), "level": root.level, "levels": levels}
 
 
 def _main() -> dict[str, str]:

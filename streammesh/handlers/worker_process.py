@@ -31,7 +31,7 @@ from typing import Any, BinaryIO
 
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.declaration_checks import forgotten
-from streammesh.functions.forced_exit import flush_files
+from streammesh.functions.forced_exit import end_now, end_with, flush_files
 from streammesh.functions.guarded_call import end_a_fork, looked_at, own_decimals, single_error
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
@@ -314,10 +314,13 @@ def _folder() -> str:
 
 
 def settle_in(head: Head) -> None:
-    """Use the agent's import path and arguments, and its level of logging."""
+    """Use the agent's import path and arguments, and its levels of logging."""
     sys.path[:] = head["path"]
     sys.argv[:] = head["argv"]
     logging.getLogger().setLevel(head["level"])
+    # An agent from before an upgrade of the package does not say them.
+    for name, level in head.get("levels", {}).items():
+        logging.getLogger(name).setLevel(level)
 
 
 class _Desk:
@@ -342,6 +345,8 @@ class _Desk:
         os.umask(self.mask)
         self.main: Head = {}
         self.agent = ""
+        #: Seconds that the functions of `atexit` have.
+        self.grace = 0.0
         self.declared: list[Handler] = []
         self.handlers: dict[str, tuple[Handler, bool]] = {}
         self.streams = (sys.stdin, sys.stdout, sys.stderr)
@@ -371,7 +376,7 @@ class _Desk:
 
     def begin(self, head: Head) -> None:
         settle_in(head)
-        self.main, self.agent = head["main"], head["agent"]
+        self.main, self.agent, self.grace = head["main"], head["agent"], head.get("grace", 0.0)
 
     def load(self, order: Head) -> None:
         # Those that earlier tasks have left do not count.
@@ -497,8 +502,10 @@ def main() -> None:
     desk.work()
     # The agent may have been killed; and programs without the mark are found only while they are its children.
     end_marked(mark)
+    # Now: a function of `atexit` may take so long that the process ends without it.
+    flush_output()
+    flush_files()
     if desk.held:
         # Without a wait for its threads: they would go on beside the tasks of others.
-        flush_output()
-        flush_files()
-        os._exit(0)
+        end_now(0)
+    end_with(0, desk.grace)

@@ -74,7 +74,6 @@ class Order(Job):
         return {"answer": answer, "proof": proof_of(self.said["secret"], f"end of {self.id}", answer)}
 
     def _answer(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        log_as(self.said["agent"], given["task"])
         # Those of RQ's worker are not for its fork to call.
         atexit._clear()
         try:
@@ -82,7 +81,7 @@ class Order(Job):
         except ConfigError as error:
             return {"head": {"end": "lost", "said": str(error)}, "body": ""}
         stay_at_signals()
-        # Once more: the import may have set up loggers.
+        # Only now: the import may set up the log itself, and `logging.basicConfig` does nothing the second time.
         log_as(self.said["agent"], given["task"])
         self._tell("began", done.began)
         with sparing_files():

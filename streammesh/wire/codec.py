@@ -298,7 +298,7 @@ def _ordered(values: Collection[Any]) -> list[Any]:
 def _may_hold_sets(kind: Any) -> bool:
     """Whether a model of pydantic's may hold a set, which pydantic writes in the order of this process."""
     schema = str(getattr(kind, "__pydantic_core_schema__", ""))
-    return any(f"'type': '{word}'" in schema for word in ("set", "frozenset", "any"))
+    return "'allow'" in schema or any(f"'type': '{word}'" in schema for word in ("set", "frozenset", "any"))
 
 
 def _as_python(model: Any, way: Mapping[str, bool]) -> Any:

@@ -32,7 +32,7 @@ _OF_TASKS_AND_MESSAGES = frozenset(
         "type",
     ]
 )
-#: Entry fields that the wire uses itself; they are not the user's headers.
+#: Fields of a message that the wire uses itself; they are not the user's headers.
 ENTRY_FIELDS = _OF_TASKS_AND_MESSAGES | {"request", "source"}
-#: Header names that the wire uses itself.
+#: The same of a task.
 HEADERS_TAKEN = _OF_TASKS_AND_MESSAGES | {"bounds"}

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 from pydantic import Field
 
-from streammesh import Agent, Debounce, Mesh, Run, Unique
+from streammesh import Agent, Debounce, Mesh, Run, TaskContext, Unique
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshError, RunFailed, StepFailed
 from streammesh.testing import working
 from tests.guide.conftest import Serve
@@ -233,3 +233,14 @@ async def test_a_function_stands_for_its_name_where_agents_are_chosen(mesh: Mesh
     async with working(mesh, agent):
         assert await (await mesh.start(counts)).result(10) == 1
         assert await mesh.request("hello", capability=render) == "hi"
+
+
+async def test_headers_with_the_names_of_fields_of_messages_reach_the_handler(mesh: Mesh, serve: Serve) -> None:
+    agent, headers = Agent("ann"), {"source": "web", "request": "r-1"}
+
+    @agent.capability("headers")
+    async def echo(ctx: TaskContext) -> dict[str, str]:
+        return dict(ctx.headers)
+
+    await serve(agent)
+    assert await mesh.call("headers", headers=headers) == headers

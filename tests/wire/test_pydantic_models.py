@@ -376,3 +376,8 @@ def test_a_text_that_a_str_with_rules_refuses_is_built() -> None:
     shape, text = shape_of(UUID | slug), "D41D8CD98F00B204E9800998ECF8427E"
     assert shape is not None
     assert (shape.build(text), shape.build("abc")) == (UUID(text), "abc")
+
+
+def test_a_set_in_an_extra_field_is_written_in_order() -> None:
+    model = pydantic.create_model("Open", __config__={"extra": "allow"})
+    assert codec.encode(model(tags={8, 1})) == b'{"tags":[1,8]}'

@@ -48,7 +48,7 @@ from streammesh.handlers.yielded_parts import generate, generate_async
 from streammesh.rq.worker_pool import RqWorkers
 from streammesh.wire.error_text import error_text, reason_text
 from streammesh.wire.lineage import lineage
-from streammesh.wire.reserved_entry_fields import ENTRY_FIELDS
+from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
 from streammesh.wire.retention import TASK_RETENTION
 from streammesh.wire.text_checks import truncated
 
@@ -453,7 +453,7 @@ class Attempt:
             claim.capability,
             claim.attempt,
             claim.failures,
-            {name: value for name, value in claim.fields.items() if name not in ENTRY_FIELDS},
+            {name: value for name, value in claim.fields.items() if name not in HEADERS_TAKEN},
             None if claim.deadline is None else int(claim.deadline),
             line.correlation,
             self._shared.mesh,

@@ -46,7 +46,7 @@ class Settler:
         self._flushers: list[asyncio.Task[None] | None] = [None for _ in shards]
         #: For each shard, whether its streams were empty at the last check.
         self.empty = [False for _ in shards]
-        #: Set while nothing is held, nothing is unsettled, and nothing more was found.
+        #: Set while nothing is held, nothing is unsettled, and nothing more was found, or can be begun.
         self.idle = asyncio.Event()
 
     def hold(self, claim: Claim) -> None:
@@ -163,7 +163,7 @@ class Settler:
 
     def look(self) -> None:
         """Check whether everything is done."""
-        if all(self.empty) and not self.held and not any(self._unsettled):
+        if not self.held and not any(self._unsettled) and (all(self.empty) or self._slots.lost_for is not None):
             self.idle.set()
         else:
             self.idle.clear()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Collection, Coroutine
 from typing import Any
 
@@ -25,6 +26,7 @@ class Slots:
         self.reserved = 0
         #: Attempts that are over, and whose code still runs: each takes its slot until it ends.
         self.behind: set[Claim] = set()
+        self._last_left = 0.0
         #: Whether no new work is begun any more.
         self.draining = False
         #: Set when a slot has become free, or the loops that wait for one should check again.
@@ -45,6 +47,11 @@ class Slots:
     def full(self) -> bool:
         """Whether every slot is in use, rather than reserved by a claim under way."""
         return self.free <= 0 and not self.reserved
+
+    @property
+    def lost_for(self) -> float | None:
+        """For how many seconds code that was left behind has taken all slots; None where it has not."""
+        return time.monotonic() - self._last_left if len(self.behind) >= self.count else None
 
     def reserve(self, count: int) -> None:
         """Reserve so many for a claim."""
@@ -108,6 +115,7 @@ class Slots:
         claim.on_give_up()
         claim.over = True
         self.behind.add(claim)
+        self._last_left = time.monotonic()
         listed(claim.work)
         return True
 

@@ -41,7 +41,7 @@ _log = logging.getLogger("streammesh.agent")
 
 class TaskExecutor:
     """Runs claimed tasks for the agent ``me``, and settles them by ``settler``; ``wakeup`` gets the time of each
-    retry."""
+    retry, ``workers`` are the processes of handlers with isolation="process"."""
 
     def __init__(
         self,
@@ -54,13 +54,14 @@ class TaskExecutor:
         wakeup: MaintenanceWakeup,
         resources: Resources,
         around: Around,
+        workers: Workers,
     ) -> None:
         self._mesh = mesh
         self._me = me
         self._slots = settler.slots
         self._threads = ThreadPoolExecutor(self._slots.count, thread_name_prefix=me)
-        #: The processes of handlers with isolation="process", and RQ's workers for those with isolation="rq".
-        self.workers = Workers(me)
+        self.workers = workers
+        #: RQ's workers, for handlers with isolation="rq".
         self.horses = RqWorkers(mesh, me, self._slots.count)
         self._progress: dict[str, tuple[TaskContext, Any]] = {}
         self._reporting: set[str] = set()

@@ -1,0 +1,91 @@
+"""The start and the end of a worker process: nothing is lost there, and the log says what takes long."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from streammesh import sync
+from tests.isolation.conftest import ROOT
+
+SCRIPT = """
+import atexit, logging, sys, threading, time
+from streammesh import Agent, TaskContext
+from streammesh.handlers import process_pool
+agent, buffer, rows = Agent("script", slots=1, grace={grace}), [], open("rows", "a")
+process_pool.SLOW = 0.5
+
+@atexit.register
+def upload():
+    if buffer:
+        time.sleep({takes})
+        print("uploaded", buffer, flush=True)
+
+def hang(): threading.Thread(target=time.sleep, args=(600,), daemon=False).start()
+
+@agent.capability("track", isolation={isolation!r}, timeout=1 if {isolation!r} == "thread" else None)
+def track():
+    buffer.append(1)
+    rows.write("row")
+    logging.getLogger("shop").info("tracked")
+    {deed}
+
+if __name__ == "__main__":
+    logging.getLogger("shop").setLevel("INFO")
+    logging.basicConfig()
+    agent.run(sys.argv[1], namespace=sys.argv[2], burst=True)
+else:
+    {imported}
+"""
+USUAL = {"grace": 30, "takes": 0, "isolation": "process", "deed": "pass", "imported": "pass"}
+
+
+def burst(url: str, namespace: str, folder: Path, tasks: int = 1, **given: object) -> str:
+    """The output of an agent that does so many tasks, and ends."""
+    (folder / "app.py").write_text(SCRIPT.format_map(USUAL | given))
+    with sync.Mesh.connect(url, namespace=namespace) as mesh:
+        mesh.enqueue_many("track", [{}] * tasks)
+    command, where = [sys.executable, "app.py", url, namespace], {"PYTHONPATH": str(ROOT)}
+    done = subprocess.run(command, cwd=folder, env=where, capture_output=True, text=True, timeout=25, check=True)
+    return done.stdout + done.stderr
+
+
+ENDS = {
+    "slow": ({"takes": 2.5}, "uploaded [1]"),
+    "too-slow": ({"takes": 600, "grace": 0.5}, "registered with atexit goes on"),
+    "thread-of-the-task": ({"deed": "hang()"}, "uploaded [1]"),
+    "thread-of-the-module": ({"imported": "hang()"}, "uploaded [1]"),
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("given", "said"), ENDS.values(), ids=ENDS)
+def test_files_and_atexit_of_a_worker(
+    url: str, namespace: str, tmp_path: Path, given: dict[str, object], said: str
+) -> None:
+    assert said in burst(url, namespace, tmp_path, 1, **given)
+    assert (tmp_path / "rows").read_text() == "row"
+
+
+def test_a_slow_import_is_named(url: str, namespace: str, tmp_path: Path) -> None:
+    assert "has been importing __main__:track" in burst(url, namespace, tmp_path, imported="time.sleep(1)")
+
+
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_the_level_of_a_logger_holds_there(url: str, namespace: str, tmp_path: Path, isolation: str) -> None:
+    assert "tracked" in burst(url, namespace, tmp_path, isolation=isolation)
+
+
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_a_module_may_set_up_the_log(url: str, namespace: str, tmp_path: Path, isolation: str) -> None:
+    burst(url, namespace, tmp_path, isolation=isolation, imported="logging.basicConfig(filename='log', level='INFO')")
+    assert "tracked" in (tmp_path / "log").read_text()
+
+
+@pytest.mark.parametrize("tasks", [1, 2])
+def test_a_burst_ends_where_threads_hang_in_all_slots(url: str, namespace: str, tmp_path: Path, tasks: int) -> None:
+    said = burst(url, namespace, tmp_path, tasks, isolation="thread", deed="time.sleep(600)", grace=0.5)
+    assert ("ends its burst, and work is left" in said) == (tasks == 2)
