@@ -290,7 +290,7 @@ class Run:
             ) from None
         execution = self._execution
         path = execution.path(name)
-        execution.local(path, name, function, args, kwargs, at_most_once, retries)
+        execution.local(path, name, function, args, kwargs, at_most_once, retries, shape)
         result = await execution.outcome(path)
 
         def refused(misfit: Misfit) -> StepFailed:
@@ -562,6 +562,7 @@ class Run:
         block that it leaves. A run ends when its sagas have ended: those that are
         open in other tasks when the workflow returns or raises are cancelled, as `asyncio.run` does it, and undone.
         """
+        stuck = option_checks.switch(stuck, "stuck")
         return open_saga(self._execution, self.call, self._calls.checked, self.step, stuck=stuck)
 
     def _chance(self, name: str) -> str:

@@ -26,7 +26,10 @@ def seconds(
     """A span in seconds, from a number or a timedelta. Raises ``error`` for anything else: text, NaN, a class, a bool,
     out of bounds.
     """
-    if isinstance(value, timedelta):
+    if type(value) is float:
+        # To ask whether something is a Real takes as long as all the rest.
+        span = value
+    elif isinstance(value, timedelta):
         span = value.total_seconds()
     elif type(value) is not bool and isinstance(value, Real):
         try:

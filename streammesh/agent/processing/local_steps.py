@@ -19,7 +19,6 @@ from streammesh.agent.processing.claim import RunClaim
 from streammesh.agent.processing.fatal_step_recorder import Witness
 from streammesh.errors import PayloadError
 from streammesh.functions.argument_copies import Tables, copied
-from streammesh.functions.generic_results import returned_by_call
 from streammesh.functions.give_way import give_way
 from streammesh.functions.guarded_call import Raised, call_function, on_loop
 from streammesh.functions.protected_tasks import listed, unlisted
@@ -375,8 +374,7 @@ def _stop(step: asyncio.Task[None]) -> None:
 
 def _replayed(start: StepStart, result: Any) -> Any:
     """The result as a replay reads it from the journal. Raises PayloadError, and what the user's objects raise."""
-    shape = returned_by_call(start.function, start.args, start.kwargs)
-    return codec.decode_own(written(start.function, result, "result of the step", strict=True, shape=shape))
+    return codec.decode_own(written(start.function, result, "result of the step", strict=True, shape=start.shape))
 
 
 def _unasked() -> BaseException:

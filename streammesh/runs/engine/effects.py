@@ -7,6 +7,7 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from typing import Any
 
+from streammesh.functions.value_builders import Shape
 from streammesh.wire.codec import CHUNK_BYTES
 from streammesh.wire.error_text import leaves_of
 
@@ -75,6 +76,7 @@ class StepStart:
     once: bool
     #: Goes into its record: the arguments, as far as they can be compared.
     given: dict[str, Any] = field(default_factory=dict)
+    shape: Shape | None = None
     #: The context variables as the workflow has set them.
     context: Context = field(default_factory=copy_context)
 

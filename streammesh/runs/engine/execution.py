@@ -23,6 +23,7 @@ from typing import Any, NoReturn
 
 from streammesh.errors import InvalidPayload, NonDeterminism, PayloadError, WorkflowRunaway
 from streammesh.functions.argument_copies import Tables, detached
+from streammesh.functions.value_builders import Shape
 from streammesh.runs.engine import asyncio_waits, journal_records
 from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.code_location import place
@@ -170,9 +171,9 @@ class Execution:
         except (TypeError, PayloadError) as error:
             # The input does not fit the workflow: that fails the run, as if its code had raised the error.
             work = self._refuse(error)
-        yield from self._settling(partial(self._start, work))
-        unfed = deque(told)
-        while unfed and self.loop.within(partial(self._feed_piece, unfed)):
+        # To enter the loop costs as much as a record does: once for each piece.
+        piece = partial(next, self._feeding_all(work, told), False)
+        while self.loop.within(piece):
             yield
         again = self._fork.again() if self._fork else None
         if again is not None:
@@ -202,19 +203,21 @@ class Execution:
     def _start(self, work: Coroutine[Any, Any, Any]) -> None:
         self._root = self.loop.create_task(work)
 
-    def _feed_piece(self, records: deque[dict[str, Any]]) -> bool:
-        """Feed the next records, fewer where the workflow computes between them. True where more are left."""
-        until = time.monotonic() + SLICE
-        for _ in range(min(PIECE, len(records))):
-            record = records.popleft()
+    def _feeding_all(self, work: Coroutine[Any, Any, Any], records: list[dict[str, Any]]) -> Iterator[bool]:
+        """Start the workflow, and feed the records; True after each piece, which is shorter where it computes."""
+        for _ in self._settling(partial(self._start, work)):
+            yield True
+        count, until = 0, time.monotonic() + SLICE
+        for record in records:
+            if count == PIECE or time.monotonic() > until:
+                yield True
+                count, until = 0, time.monotonic() + SLICE
+            count += 1
             for _ in self._feeding(record):
                 pass
             record.pop("result", None)
             if record["what"] == "signal":
                 del record["payload"]
-            if time.monotonic() > until:
-                break
-        return bool(records)
 
     def _feeding(self, record: dict[str, Any]) -> Iterator[None]:
         self.consumed += 1
@@ -475,8 +478,9 @@ class Execution:
         kwargs: dict[str, Any],
         once: bool,
         retries: int,
+        shape: Shape | None = None,
     ) -> None:
-        """A local step: run it now, unless the journal has its outcome."""
+        """A local step: run it now, unless the journal has its outcome. ``shape`` builds its result."""
         self._given.add(path)
         if self._over():
             return
@@ -493,7 +497,7 @@ class Execution:
         # Nobody sees changes that the function makes to them, as after a crash, when the step is not run again.
         owners = partial(Owners, self._root, self.loop, function)
         call = detached(function, args, kwargs, owners, f"{self.seed} {self.generation} {path}", tables=self._tables)
-        self.starts.append(StepStart(path, name, *call, self.consumed, retries, once, given))
+        self.starts.append(StepStart(path, name, *call, self.consumed, retries, once, given, shape))
 
     def step_done(
         self, start: StepStart, result: Any = None, error: str | None = None, at: str = "", **about: Any
@@ -527,7 +531,7 @@ class Execution:
     def asked(self) -> int:
         """How many commands the workflow has given, of which a journal holds a bounded number. Marks do not count:
         each update has one, and signals are bounded where they are sent."""
-        return len(self._given) - len(self._patches)
+        return len(self._given) - len(self._patches.answers)
 
     @property
     def done(self) -> bool:

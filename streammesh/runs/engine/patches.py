@@ -27,18 +27,15 @@ class Patches:
     """The answers that one execution has got."""
 
     def __init__(self) -> None:
-        self._answers: dict[str, bool] = {}
-
-    def __len__(self) -> int:
-        return len(self._answers)
+        self.answers: dict[str, bool] = {}
 
     def applies(self, execution: Journaled, id: str, passed: bool) -> bool:
         """Whether the patch ``id`` applies: it is recorded, or no earlier execution has come here (then it is recorded
         now). One has where the journal has more commands or an end, or where it has ``passed`` this place without
         any."""
-        if id not in self._answers:
-            self._answers[id] = _decide(execution, id, passed)
-        return self._answers[id]
+        if id not in self.answers:
+            self.answers[id] = _decide(execution, id, passed)
+        return self.answers[id]
 
 
 def _decide(execution: Journaled, id: str, passed: bool) -> bool:
