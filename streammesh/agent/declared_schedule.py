@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
 from streammesh.client.mesh import Mesh
-from streammesh.errors import ConfigError, PayloadError
+from streammesh.errors import ConfigError, PayloadError, ScheduleNotFound
 from streammesh.functions.declaration_checks import check_decorator
 from streammesh.functions.declared import Declaration, declared_below
+from streammesh.scheduling.record import ScheduleRecord
 from streammesh.scheduling.schedules import ScheduleTerms, task_options, timing
 from streammesh.wire import codec
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import known_only
+from streammesh.wire.printable import logger
 
 __all__ = ["DeclaredSchedule", "check_terms", "interval"]
+
+_log = logger("streammesh.agent")
 
 
 def check_terms(decorator: str, options: Mapping[str, Any]) -> None:
@@ -66,7 +71,24 @@ class DeclaredSchedule:
         return DeclaredSchedule(check_name(name or target.name, "schedule"), target, options)
 
     async def put(self, mesh: Mesh, agent: str) -> None:
-        """Make it, or change it to what is declared now. The same again changes nothing; a paused one stays paused."""
+        """Make it, or change it to what is declared now. The same again changes nothing; a paused one stays paused.
+        Raises ConfigError where a live agent of another name declares it for something else."""
         kind = "workflow" if self.target.kind == "workflow" else "task"
+        with suppress(ScheduleNotFound):
+            _, known = await mesh.schedules.read(self.name)
+            if known.fields.get("declared") != agent and (known.kind, known.target) != (kind, self.target.name):
+                await self._take_over(mesh, agent, known)
         options: dict[str, Any] = {kind: self.target.name, "version": self.target.version, **self.options}
         await mesh.schedules.put(self.name, **options, declared=agent)
+
+    async def _take_over(self, mesh: Mesh, agent: str, known: ScheduleRecord) -> None:
+        owner = known.fields.get("declared", "")
+        said = f"agent {agent} declares the schedule {self.name} for {self.target.name}"
+        was = f"{known.target}, as {f'agent {owner}' if owner else 'somebody'} has put it"
+        if any(
+            one.name == owner and self.name in one.fields.get("schedules", "").split() for one in await mesh.agents()
+        ):
+            raise ConfigError(
+                f"{said}, and it starts {was}; give one of them another name=, or end agent {owner} first"
+            )
+        _log.warning("%s; it no longer starts %s", said, was)

@@ -209,7 +209,11 @@ class AgentRuntime:
         card = self.card = AgentCard(declared.name, declared.lease, declared.handlers, slots, said)
         id, now = await mesh.registry.join(card.now())
         parts = assemble(mesh, id, ServerClock(now), declared, card, self._obey, self._on_beat)
-        await self._open(parts)
+        try:
+            await self._open(parts)
+        except ConfigError:
+            await shutdown.leave(mesh, parts, card.now(), declared.lease)
+            raise
         self.joined = parts
         card.state = "ready"
         parts.heartbeat.start()

@@ -20,7 +20,7 @@ from streammesh.store.reply_listener import ended
 from streammesh.store.store import BLOCK
 from streammesh.wire.error_text import error_text
 
-__all__ = ["Loops", "close", "drain"]
+__all__ = ["Loops", "close", "drain", "leave"]
 
 #: The claim loops of each claimer.
 Loops = Mapping[Claimer, Sequence[asyncio.Task[None]]]
@@ -115,7 +115,7 @@ async def _finish(me: str, claimer: Claimer, grace: float, what: str) -> None:
             await claimer.slots.unwound(late)
 
 
-async def _leave(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
+async def leave(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
     """Leave the registry first, so that nobody sends any more; then move on the entries that are still in the inbox."""
     try:
         async with asyncio.timeout(max(5.0, lease)):
@@ -133,7 +133,7 @@ async def close(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
     try:
         await in_own_thread(partial(parts.heartbeat.join, 5.0))
         if not mesh.store.closed:
-            await _leave(mesh, parts, card, lease)
+            await leave(mesh, parts, card, lease)
     finally:
         for one in parts.claimers:
             await one.close()

@@ -35,7 +35,7 @@ from streammesh.routing.peer_stats import PeerStats
 from streammesh.routing.strategies import STRATEGIES, affine, least_loaded, two_choices
 from streammesh.tasks.chosen_agent import Chosen
 from streammesh.wire.names import check_name
-from streammesh.wire.option_checks import seconds_left, whole
+from streammesh.wire.option_checks import seconds_left, switch, whole
 from streammesh.wire.text_checks import check_text
 
 __all__ = [
@@ -159,7 +159,7 @@ class Router:
     ) -> Any:
         """Ask one agent that understands ``type``, and up to ``retries`` others after it; see `Mesh.request`."""
         timeout = seconds_left(timeout, "timeout", least=0.001, error=InvalidPayload)
-        retries, type = whole(retries, "retries"), check_type(type)
+        retries, type, idempotent = whole(retries, "retries"), check_type(type), switch(idempotent, "idempotent")
         ends = asyncio.get_running_loop().time() + timeout
         if capability is None and (version is not None or metadata):
             raise ConfigError("version= and metadata= are those of a capability: name it with capability=")

@@ -8,10 +8,19 @@ from enum import Enum
 from typing import Any, cast
 
 import pytest
+import tenacity
 from pydantic import Field
 
 from streammesh import Agent, Debounce, Mesh, Run, TaskContext, Unique
-from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshError, RunFailed, StepFailed
+from streammesh.errors import (
+    ConfigError,
+    InvalidName,
+    InvalidPayload,
+    MeshError,
+    PayloadConflict,
+    RunFailed,
+    StepFailed,
+)
 from streammesh.testing import working
 from tests.guide.conftest import Serve
 
@@ -244,3 +253,34 @@ async def test_headers_with_the_names_of_fields_of_messages_reach_the_handler(me
 
     await serve(agent)
     assert await mesh.call("headers", headers=headers) == headers
+
+
+WRONG_POLICIES: dict[str, dict[str, Any]] = {
+    "expected a number": {"stop": tenacity.stop_after_attempt(cast(Any, "3")) | tenacity.stop_after_delay(5)},
+    "a class of errors": {"retry": tenacity.retry_if_exception_type(cast(Any, [OSError]))},
+    "such as tenacity.stop_after_attempt": {"stop": tenacity.wait_fixed(1)},
+}
+
+
+@pytest.mark.parametrize("said", WRONG_POLICIES)
+def test_a_policy_that_cannot_work_is_refused(said: str) -> None:
+    with pytest.raises(ConfigError, match=said):
+        Agent("ann").capability("x", retry=tenacity.Retrying(**WRONG_POLICIES[said]))(lambda: None)
+
+
+async def test_a_text_is_no_switch_and_an_ended_run_keeps_its_id(mesh: Mesh, serve: Serve) -> None:
+    agent, no = Agent("ann"), cast(bool, "no")
+
+    @agent.workflow("undoes")
+    async def undoes(run: Run) -> None:
+        run.saga(stuck=no)
+
+    await serve(agent)
+    with pytest.raises(RunFailed, match="stuck='no' is not usable"):
+        await (await mesh.start("undoes", id="one")).result(10)
+    with pytest.raises(PayloadConflict):
+        await mesh.start("other", id="one", on_conflict="again")
+    with pytest.raises(ConfigError, match="idempotent='no' is not usable"):
+        await mesh.request("ping", idempotent=no)
+    with pytest.raises(ConfigError, match="tracing='no' is not usable"):
+        Mesh.connect(mesh.url, tracing=no)

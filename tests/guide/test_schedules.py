@@ -12,8 +12,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from streammesh import Agent, Mesh, Run, RunState, TaskContext
-from streammesh.errors import InvalidSchedule, ScheduleNotFound
+from streammesh.errors import ConfigError, InvalidSchedule, ScheduleNotFound
 from streammesh.scheduling.schedules import Schedule
+from streammesh.testing import working
 from streammesh.testing.clock import MeshClock
 from tests.guide.conftest import Serve
 from tests.guide.library import library
@@ -277,3 +278,22 @@ async def test_each_may_start_a_little_later_the_same_for_everybody(
     assert all(0 <= one < 605 for one in late)
     assert max(late) > 5
     await schedule.remove()
+
+
+async def test_a_declared_schedule_is_not_taken_from_another_agent(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture
+) -> None:
+    def service(name: str) -> Agent:
+        agent = Agent(name)
+        agent.every(hours=1, name="nightly")(agent.capability(f"{name}-job")(lambda: None))
+        return agent
+
+    async with working(mesh, service("billing")):
+        with pytest.raises(ConfigError, match="it starts billing-job, as agent billing has put it; give one of them"):
+            await service("search").serve(mesh)
+        assert [one.target for one in await mesh.schedules.all()] == ["billing-job"]
+        assert [one.name for one in await mesh.agents()] == ["billing"]
+    async with working(mesh, service("index")):
+        assert [one.target for one in await mesh.schedules.all()] == ["index-job"]
+    assert "for index-job; it no longer starts billing-job" in caplog.text
+    await mesh.schedules.remove("nightly", "test")

@@ -38,12 +38,12 @@ end
 local finish_run
 local function start_run(id, workflow, version, input, policy, records_at, records, pairs_at, now, digest)
   local key = TAG .. 'run:' .. id
-  local had = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation')
+  local had = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability')
   if had.err then return 'unusable ' .. key end
   local state = had[1]
   if had[2] and had[2] == pair_of('made', pairs_at) then return 'ok' end
   local final = state == 'succeeded' or state == 'failed' or state == 'cancelled'
-  if policy == 'again' then policy = final and 'replace' or 'attach' end
+  if policy == 'again' then policy = final and had[5] == workflow and 'replace' or 'attach' end
   local stream = runs_of(workflow, version)
   if (not state or policy == 'replace') and not stream_kind(stream) then return 'unusable ' .. stream end
   -- How often it began anew: no question of a former one has the path of a later one.
