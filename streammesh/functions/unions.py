@@ -1,24 +1,82 @@
-"""Unions that need more than trying their types in turn: those with a text, and those that hold themselves."""
+"""Unions that need more than trying their types in turn: those with a text, those that hold themselves, and those with
+a class that could never arrive."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
+from dataclasses import MISSING, fields
 from datetime import date, datetime, time
 from decimal import Decimal
+from itertools import combinations
 from pathlib import Path, PurePath
-from typing import Any
+from types import UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
 from uuid import UUID
 
-from streammesh.functions.annotations import members
-from streammesh.functions.value_errors import Misfit
+from streammesh.errors import ConfigError
+from streammesh.functions.annotations import hints_of, members
+from streammesh.functions.value_errors import Misfit, Unbuildable
+from streammesh.wire.pydantic_models import fields_of
 
-__all__ = ["memoized", "unless_changed"]
+__all__ = ["check_distinct", "check_result", "memoized", "unless_changed"]
 
 #: The most characters of a misfit: it names those of all classes, and so would double as well.
 LONGEST = 600
 #: While the outermost union is built: (union, id of a part) -> the part, what was built of it, or why it does not fit.
 _known: ContextVar[dict[tuple[Any, int], tuple[Any, Any, str]] | None] = ContextVar("streammesh_unions", default=None)
+
+
+def check_distinct(kinds: list[Any]) -> None:
+    """Raise Unbuildable where the JSON of a dataclass or model always fits an earlier one of the union ``kinds``: a
+    Declined would arrive as Approved, whoever sends it."""
+    classes = [kind for kind in kinds if isinstance(kind, type) and fields_of(kind) is not None]
+    read = [(kind, found) for kind in classes if len(classes) > 1 and (found := _fields(kind)) is not None]
+    for (first, known), (other, given) in combinations(read, 2):
+        if (
+            first is not other
+            and all(name in given or not required for name, (required, _) in known.items())
+            and all(name in known and known[name][1] == rule for name, (_, rule) in given.items())
+        ):
+            raise Unbuildable(
+                f"nothing in JSON tells {other.__name__} from {first.__name__}, so it would arrive as that (give each "
+                "class a field such as kind: Literal[…])"
+            )
+
+
+def check_result(where: str, annotation: Any) -> None:
+    """The same for the unions in a return annotation; it builds nothing, since other names in it may be defined further
+    down. Raises ConfigError."""
+    origin, inner = get_origin(annotation), get_args(annotation)
+    try:
+        check_distinct(list(inner) if origin in (Union, UnionType) else [])
+    except Unbuildable as error:
+        raise ConfigError(f"{where}: its result cannot be built: {error}") from None
+    for one in inner if origin is not Annotated else ():
+        check_result(where, one)
+
+
+def _fields(kind: Any) -> dict[str, tuple[bool, Any]] | None:
+    """Name -> whether the field is required, and what it takes. None where code of the class may have a say."""
+    if hasattr(kind, "__post_init__") or getattr(kind, "__pydantic_post_init__", None):
+        return None
+    if hasattr(kind, "__pydantic_fields__"):
+        rules = kind.__pydantic_decorators__
+        own = kind.__pydantic_custom_init__ if hasattr(kind, "model_config") else True
+        if own or any(getattr(rules, one.name) for one in fields(rules)) or not kind.__pydantic_complete__:
+            return None
+        config = {name: one for name, one in kind.model_config.items() if name != "title"}
+        return {
+            name: (one.is_required(), (one.annotation, one.metadata, one.alias, one.validation_alias, config))
+            for name, one in kind.__pydantic_fields__.items()
+        }
+    hints, unresolved = hints_of(kind)
+    if unresolved or not kind.__dataclass_params__.init:
+        return None
+    return {
+        one.name: (one.init and one.default is MISSING and one.default_factory is MISSING, hints[one.name])
+        for one in fields(kind)
+    }
 
 
 def unless_changed(kind: Any, build: Callable[[Any], Any]) -> Callable[[Any], Any]:

@@ -18,6 +18,7 @@ from streammesh.errors import ConfigError
 from streammesh.functions.declaration_checks import check_function, is_async, is_generator, signature_of
 from streammesh.functions.declared import DeclaredFunction
 from streammesh.functions.signature import Arguments, annotation_of
+from streammesh.functions.unions import check_result
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.retry_delay import DEFAULT_WAIT
 from streammesh.registry.a2a_card import Skill
@@ -396,7 +397,9 @@ def _fits_apart(where: str, isolation: str, takes: Arguments, *, yields: bool) -
 
 
 def _check_result(where: str, function: Callable[..., Any]) -> None:
-    if annotation_of(function, signature_of(function).return_annotation) in (bytes, bytearray):
+    annotation = annotation_of(function, signature_of(function).return_annotation)
+    check_result(where, annotation)
+    if annotation in (bytes, bytearray):
         raise ConfigError(f"{where}: it returns bytes, which JSON has not; return base64.b64encode(…).decode()")
 
 

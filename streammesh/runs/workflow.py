@@ -20,6 +20,7 @@ from streammesh.functions.declared import DeclaredFunction
 from streammesh.functions.guarded_call import own_decimals
 from streammesh.functions.pydantic_builder import lapsing_check
 from streammesh.functions.signature import Arguments, annotation_of, written
+from streammesh.functions.unions import check_result
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.typed_journal_values import INPUT, INPUT_DEFAULTS, with_defaults
 from streammesh.runs.run import Run
@@ -78,6 +79,7 @@ class Workflow:
                 f"{getattr(function, '__name__', 'workflow')}(run: Run, …)"
             )
         takes = Arguments.of(f"workflow {name!r}", function, skip=1)
+        check_result(f"workflow {name!r}", annotation_of(function, signature_of(function).return_annotation))
         if takes.injected:
             raise ConfigError(
                 f"workflow {name!r}: {takes.injected[0][0]!r} is injected, and a workflow cannot have it: it would be "

@@ -27,7 +27,7 @@ from tests.guide.conftest import Serve
 
 @dataclass
 class Charge:
-    amount: int
+    amount: float
 
 
 @dataclass

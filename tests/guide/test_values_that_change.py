@@ -192,7 +192,7 @@ async def test_the_log_names_a_result_that_stays_json(mesh: Mesh, caplog: pytest
 
 @dataclass
 class Said:
-    text: str
+    text: str | None
 
 
 @dataclass
@@ -223,7 +223,7 @@ async def test_a_class_as_a_step_gives_its_object_and_a_question_takes_combined_
     @agent.workflow("grants")
     async def grants(run: Run) -> list[Any]:
         said = await run.step(Said, "Which rights?")
-        return [said.text, await run.ask(said.text, schema=Rights) is Rights(3)]
+        return [said.text, await run.ask(str(said.text), schema=Rights) is Rights(3)]
 
     async with working(mesh, agent):
         run = await mesh.start(grants)

@@ -1,0 +1,75 @@
+"""A union with a class that could never arrive is refused where it is declared."""
+
+from collections.abc import Callable
+from dataclasses import field, make_dataclass
+from typing import Any, Literal
+
+import pydantic
+import pytest
+
+from streammesh import Agent, Run
+from streammesh.errors import ConfigError
+
+Fields = dict[str, tuple[Any, Any]]
+BY: Fields = {"by": (str, ...)}
+
+
+def as_dataclass(name: str, fields: Fields) -> Any:
+    made = [(key, kind) if one is ... else (key, kind, field(default=one)) for key, (kind, one) in fields.items()]
+    return make_dataclass(name, made)
+
+
+def as_model(name: str, fields: dict[str, Any]) -> Any:
+    return pydantic.create_model(name, **fields)
+
+
+def declare(place: str, annotation: Any) -> None:
+    async def function(run: Run, it: Any = None) -> Any: ...
+
+    async def handler(it: Any = None) -> Any: ...
+
+    kind, _, name = place.partition(" ")
+    chosen = function if kind == "workflow" else handler
+    chosen.__annotations__[name] = annotation
+    getattr(Agent("shop"), kind)("decide")(chosen)
+
+
+makers = pytest.mark.parametrize("make", [as_dataclass, as_model])
+places = pytest.mark.parametrize("place", ["capability it", "capability return", "workflow it", "workflow return"])
+ALIKE: dict[str, tuple[Fields, Fields]] = {
+    "same": (BY, BY),
+    "empty": ({}, {}),
+    "fewer": (BY | {"note": (str, "")}, BY),
+    "defaults": ({"kind": (str, "yes")}, {"kind": (str, "no")}),
+}
+DISTINCT: dict[str, tuple[Fields, Fields]] = {
+    "literal": ({"kind": (Literal["yes"], "yes")}, {"kind": (Literal["no"], "no")}),
+    "more": (BY, BY | {"why": (str, "")}),
+    "required": (BY | {"note": (str, ...)}, BY),
+    "types": (BY, {"by": (int, ...)}),
+}
+
+
+@makers
+@places
+@pytest.mark.parametrize("case", ALIKE)
+def test_it_is_refused(make: Callable[[str, Fields], Any], place: str, case: str) -> None:
+    first, other = map(make, ("Approved", "Declined"), ALIKE[case])
+    with pytest.raises(ConfigError, match="nothing in JSON tells Declined from Approved"):
+        declare(place, list[first | other | None])  # type: ignore[valid-type]
+
+
+@makers
+@places
+@pytest.mark.parametrize("case", DISTINCT)
+def test_classes_that_differ_pass(make: Callable[[str, Fields], Any], place: str, case: str) -> None:
+    first, other = map(make, ("Approved", "Declined"), DISTINCT[case])
+    declare(place, first | other)
+
+
+def test_a_class_may_tell_by_its_own_code() -> None:
+    picky = make_dataclass("Approved", [("by", str)], namespace={"__post_init__": lambda self: None})
+    validators: Any = {"known": pydantic.field_validator("by")(lambda value: value)}
+    model = pydantic.create_model("Approved", by=(str, ...), __validators__=validators)
+    declare("capability it", picky | as_dataclass("Declined", BY))
+    declare("capability it", model | as_model("Declined", BY))
