@@ -365,6 +365,19 @@ async def test_a_coroutine_that_was_not_awaited_is_told(mesh: Mesh) -> None:
         await task.result()
 
 
+async def test_an_async_generator_behind_a_wrapper_is_told(mesh: Mesh) -> None:
+    agent = Agent("odd")
+
+    async def words() -> Any:
+        yield "one"
+
+    agent.capability("hidden")(lambda: words())
+    task = await mesh.enqueue("hidden")
+    await run_until_idle(mesh, agent)
+    with pytest.raises(TaskDead, match=r"the result is an async generator .*a decorator hides that a handler yields"):
+        await task.result()
+
+
 async def test_a_capability_that_is_declared_too_late_is_refused(mesh: Mesh) -> None:
     """Nobody would offer it: its tasks would wait for ever."""
     agent = Agent("early")

@@ -85,6 +85,10 @@ def test_a_module_may_set_up_the_log(url: str, namespace: str, tmp_path: Path, i
     assert "tracked" in (tmp_path / "log").read_text()
 
 
+def test_a_null_handler_of_a_library_is_no_log(url: str, namespace: str, tmp_path: Path) -> None:
+    assert "tracked" in burst(url, namespace, tmp_path, imported="logging.root.addHandler(logging.NullHandler())")
+
+
 @pytest.mark.parametrize("tasks", [1, 2])
 def test_a_burst_ends_where_threads_hang_in_all_slots(url: str, namespace: str, tmp_path: Path, tasks: int) -> None:
     said = burst(url, namespace, tmp_path, tasks, isolation="thread", deed="time.sleep(600)", grace=0.5)
