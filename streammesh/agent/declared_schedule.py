@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -74,21 +73,32 @@ class DeclaredSchedule:
         """Make it, or change it to what is declared now. The same again changes nothing; a paused one stays paused.
         Raises ConfigError where a live agent of another name declares it for something else."""
         kind = "workflow" if self.target.kind == "workflow" else "task"
-        with suppress(ScheduleNotFound):
-            _, known = await mesh.schedules.read(self.name)
-            if known.fields.get("declared") != agent and (known.kind, known.target) != (kind, self.target.name):
-                await self._take_over(mesh, agent, known)
+        known = await self._of_another(mesh, agent)
+        if known is not None and (known.kind, known.target) != (kind, self.target.name):
+            await self._check_free(mesh, agent, known)
         options: dict[str, Any] = {kind: self.target.name, "version": self.target.version, **self.options}
         await mesh.schedules.put(self.name, **options, declared=agent)
+        if known is not None and _terms((await mesh.schedules.read(self.name))[1]) != _terms(known):
+            said = "agent=%s has changed the schedule %s, which started %s as %s had put it"
+            _log.warning(said, agent, self.name, known.target, known.fields.get("declared", "somebody"))
 
-    async def _take_over(self, mesh: Mesh, agent: str, known: ScheduleRecord) -> None:
-        owner = known.fields.get("declared", "")
-        said = f"agent {agent} declares the schedule {self.name} for {self.target.name}"
-        was = f"{known.target}, as {f'agent {owner}' if owner else 'somebody'} has put it"
-        if any(
-            one.name == owner and self.name in one.fields.get("schedules", "").split() for one in await mesh.agents()
-        ):
-            raise ConfigError(
-                f"{said}, and it starts {was}; give one of them another name=, or end agent {owner} first"
-            )
-        _log.warning("%s; it no longer starts %s", said, was)
+    async def _of_another(self, mesh: Mesh, agent: str) -> ScheduleRecord | None:
+        """The schedule of this name, where somebody else than ``agent`` has put it."""
+        try:
+            _, known = await mesh.schedules.read(self.name)
+        except ScheduleNotFound:
+            return None
+        return known if known.fields.get("declared") != agent else None
+
+    async def _check_free(self, mesh: Mesh, agent: str, known: ScheduleRecord) -> None:
+        owner = known.fields.get("declared")
+        for one in await mesh.agents():
+            if one.name == owner and self.name in one.fields.get("schedules", "").split():
+                raise ConfigError(
+                    f"agent {agent} declares the schedule {self.name} for {self.target.name}, and agent {owner} does "
+                    f"for {known.target}; give one of them another name=, or end agent {owner} first"
+                )
+
+
+def _terms(record: ScheduleRecord) -> list[Any]:
+    return [record.kind, record.target, record.input, *map(record.fields.get, ("cron", "every", "tz"))]

@@ -343,8 +343,10 @@ class AgentRuntime:
                     await one.wait()
                 await asyncio.sleep(0.01)
             if lost() and await self._find_waiting(lost()):
-                said = "agent=%s ends its burst, and work is left: code that was asked to stop has taken all its slots"
-                _log.error(said, parts.id)
+                raise MeshError(
+                    f"agent {parts.id} has ended its burst, and work is left: code that was asked to stop has taken "
+                    "all its slots; give that code a time limit of its own, or isolation='process'"
+                )
 
         working, stopped = unlisted(done()), unlisted(self._stop.wait())
         try:

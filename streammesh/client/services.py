@@ -170,7 +170,7 @@ class Services:
             name=name,
             unsafe=unsafe,
             durability=durability,
-            tracing=switch(tracing, "tracing") or settings.tracing,
+            tracing=switch(tracing or False, "tracing") or settings.tracing,
         )
         made._implied = settings.implied and not url
         return made

@@ -13,6 +13,8 @@ import typing
 from collections.abc import Mapping
 from datetime import date, datetime, time
 from enum import Enum, Flag
+from functools import reduce
+from operator import or_
 from typing import Any
 from uuid import UUID
 
@@ -76,7 +78,10 @@ def _schema(annotation: Any, named: dict[str, Any], inside: tuple[Any, ...]) -> 
         return {}
     if issubclass(kind, Flag):
         # Any of its members may be combined.
-        return {"type": "integer"}
+        whole = reduce(or_, (one.value for one in kind), 0)
+        return (
+            {"enum": [one for one in range(whole + 1) if one | whole == whole]} if whole < 256 else _PLAIN[int].copy()
+        )
     if issubclass(kind, Enum):
         return {"enum": codec.decode(codec.encode(list(kind)))}
     if dataclasses.is_dataclass(kind):

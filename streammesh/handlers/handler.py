@@ -267,8 +267,6 @@ def _policy(where: str, retries: int, retry: tenacity.BaseRetrying | None) -> te
 _NO_HOOK = (None, tenacity.before_nothing, tenacity.after_nothing)
 _PARTS = {"stop": "stop_after_attempt(3)", "wait": "wait_fixed(5)", "retry": "retry_if_exception_type(OSError)"}
 
-_KINDS = {"stop": tenacity.stop.stop_base, "wait": tenacity.wait.wait_base, "retry": tenacity.retry_base}
-
 
 def _check_policy(where: str, retry: Any) -> None:
     cure = "give retry=tenacity.Retrying(stop=…, wait=…, retry=…), or retries=N for N more attempts"
@@ -287,7 +285,7 @@ def _check_policy(where: str, retry: Any) -> None:
         )
     for name, example in _PARTS.items():
         part = getattr(retry, name)
-        misplaced = isinstance(part, tuple(_KINDS.values())) and not isinstance(part, _KINDS[name])
+        misplaced = _is_of_tenacity(part) and isinstance(part, tenacity.wait.wait_base) != (name == "wait")
         if isinstance(part, type) or not callable(part) or misplaced:
             raise ConfigError(f"{where}: retry= has {name}={part!r:.80}; expected one such as tenacity.{example}")
     waiting: list[Any] = [retry.retry, retry.stop, retry.wait]
@@ -310,10 +308,10 @@ def _check_policy(where: str, retry: Any) -> None:
 def _check_arguments(where: str, part: Any) -> None:
     """tenacity takes any, such as a text from the environment, and would fail with the first task that does."""
     name = type(part).__name__
-    if isinstance(count := getattr(part, "max_attempt_number", 0), str | None):
+    if isinstance(count := getattr(part, "max_attempt_number", getattr(part, "max_delay", 0)), str | None):
         raise ConfigError(f"{where}: retry= has {name}({count!r:.80}); expected a number, as by int(…)")
     try:
-        isinstance(None, getattr(part, "exception_types", ()))
+        isinstance(None, getattr(part, "exception_types", getattr(part, "exception_cause_types", ())))
     except TypeError:
         raise ConfigError(f"{where}: {name} of retry= takes a class of errors, or a tuple of them") from None
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial, wraps
-from types import FunctionType
+from types import FunctionType, UnionType
 from typing import TYPE_CHECKING, Any
 
 from streammesh.errors import ConfigError
@@ -72,8 +72,12 @@ class Lifespan:
 def given_by(lifespans: Iterable[Lifespan]) -> list[Any]:
     """The types that handlers get from them without the default `injected`. A parameter that is annotated with a type
     of JSON, such as ``dict[str, Any]``, is a field of the payload."""
-    kinds = (one.gives for one in lifespans if one.gives is not None)
-    return [kind for kind in kinds if (typing.get_origin(kind) or kind) not in (*KINDS, Any)]
+    return [one.gives for one in lifespans if one.gives is not None and not _is_json(one.gives)]
+
+
+def _is_json(kind: Any) -> bool:
+    inner = typing.get_args(kind)
+    return (typing.get_origin(kind) or kind) in (*KINDS, Any, UnionType, typing.Union) and all(map(_is_json, inner))
 
 
 class Resources:

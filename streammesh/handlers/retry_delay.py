@@ -46,7 +46,7 @@ def next_delay(
     outcome.set_exception(error)
     state.outcome = outcome
     state.outcome_timestamp = elapsed
-    # The record does not keep the sum of the waits. A policy that stops by it stops a little early, and not never.
+    # The record does not keep the sum of the waits. A policy that stops by it stops early, rather than never.
     state.idle_for = elapsed if failures else 0.0
     # That one asks for it, whatever the policy says.
     verdict: Any = isinstance(error, tenacity.TryAgain) or policy.retry(state)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Mapping
 
 from streammesh.wire.printable import OneLine
 
-__all__ = ["log_as"]
+__all__ = ["log_as", "take_levels"]
 
 
 class _Stderr(logging.StreamHandler):  # type: ignore[type-arg]
@@ -30,6 +31,14 @@ def log_as(agent: str, task: str) -> None:
             log.addHandler(own)
         if own is not None:
             own.setFormatter(form)
+
+
+def take_levels(levels: Mapping[str, int]) -> None:
+    """After an import: give its loggers, and those above them, the levels that they have in the agent. No other one is
+    made: a later import may want a class of its own for it, or switch off all that are there."""
+    for name in levels.keys() & logging.getLogger().manager.loggerDict.keys():
+        if not (log := logging.getLogger(name)).level:
+            log.setLevel(levels[name])
 
 
 def _is_unread(handler: logging.Handler) -> bool:

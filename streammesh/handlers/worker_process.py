@@ -57,7 +57,7 @@ from streammesh.handlers.worker_event_loop import (
     is_loop_lost,
     run_on_loop,
 )
-from streammesh.handlers.worker_log import log_as
+from streammesh.handlers.worker_log import log_as, take_levels
 from streammesh.handlers.worker_output import flush_output, write_lines
 from streammesh.handlers.worker_script import load_script
 from streammesh.handlers.yielded_parts import collect, collect_async
@@ -314,13 +314,10 @@ def _folder() -> str:
 
 
 def settle_in(head: Head) -> None:
-    """Use the agent's import path and arguments, and its levels of logging."""
+    """Use the agent's import path and arguments, and its level of logging."""
     sys.path[:] = head["path"]
     sys.argv[:] = head["argv"]
     logging.getLogger().setLevel(head["level"])
-    # An agent from before an upgrade of the package does not say them.
-    for name, level in head.get("levels", {}).items():
-        logging.getLogger(name).setLevel(level)
 
 
 class _Desk:
@@ -347,6 +344,7 @@ class _Desk:
         self.agent = ""
         #: Seconds that the functions of `atexit` have.
         self.grace = 0.0
+        self.levels: Mapping[str, int] = {}
         self.declared: list[Handler] = []
         self.handlers: dict[str, tuple[Handler, bool]] = {}
         self.streams = (sys.stdin, sys.stdout, sys.stderr)
@@ -377,6 +375,7 @@ class _Desk:
     def begin(self, head: Head) -> None:
         settle_in(head)
         self.main, self.agent, self.grace = head["main"], head["agent"], head.get("grace", 0.0)
+        self.levels = head.get("levels", {})
 
     def load(self, order: Head) -> None:
         # Those that earlier tasks have left do not count.
@@ -387,6 +386,7 @@ class _Desk:
             send(self.line, {"end": "lost", "said": truncated(str(error))})
         else:
             stay_at_signals()
+            take_levels(self.levels)
             self.standing, self.surroundings = standing(), Surroundings()
             # The module may have wrapped them anew, as for another encoding.
             self.streams = (sys.stdin, sys.stdout, sys.stderr)
@@ -421,6 +421,8 @@ class _Desk:
                     head["task"],
                     ", ".join(left),
                 )
+        # Before the agent knows: it may close the socket at once, and then this process is to end in order.
+        self.busy = False
         try:
             beside = {"threads": threading.active_count() > self.threads, "timers": has_timers()}
             send(self.line, {**outcome, "last": self.spoilt, **beside}, result)
@@ -506,6 +508,6 @@ def main() -> None:
     flush_output()
     flush_files()
     if desk.held:
-        # Without a wait for its threads: they would go on beside the tasks of others.
+        # Without a wait for its threads: they go on beside the tasks of others, for the time of `atexit` alone.
         end_now(0)
     end_with(0, desk.grace)

@@ -33,7 +33,7 @@ from streammesh.handlers.handler import Handler
 from streammesh.handlers.process_pool import START
 from streammesh.handlers.process_state import sparing_files, stop_timers
 from streammesh.handlers.process_tree import end_descendants, end_marked, end_tree
-from streammesh.handlers.worker_log import log_as
+from streammesh.handlers.worker_log import log_as, take_levels
 from streammesh.handlers.worker_output import flush_output, write_lines
 from streammesh.handlers.worker_process import (
     MARK,
@@ -74,6 +74,8 @@ class Order(Job):
         return {"answer": answer, "proof": proof_of(self.said["secret"], f"end of {self.id}", answer)}
 
     def _answer(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        # Before the import: there `logging.basicConfig` would open the agent's file anew for each task.
+        log_as(self.said["agent"], given["task"])
         # Those of RQ's worker are not for its fork to call.
         atexit._clear()
         try:
@@ -81,7 +83,8 @@ class Order(Job):
         except ConfigError as error:
             return {"head": {"end": "lost", "said": str(error)}, "body": ""}
         stay_at_signals()
-        # Only now: the import may set up the log itself, and `logging.basicConfig` does nothing the second time.
+        # Once more: the import may have set up loggers.
+        take_levels(self.said.get("levels", {}))
         log_as(self.said["agent"], given["task"])
         self._tell("began", done.began)
         with sparing_files():

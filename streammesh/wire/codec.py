@@ -227,9 +227,9 @@ def _as_its_base(value: Any) -> Any:
         # The forms of Flask and Django keep a list for each key, and show one of its items.
         if any(type(one) is list and len(one) > 1 and type(shown.get(key)) is not list for key, one in stored.items()):
             raise TypeError("it has several values for a key; pass dict(value.lists()), or the values that are meant")
-        # A dataclass may be a dict as well; the outputs of some models have a key for each field that is not None.
-        fields = {name: getattr(value, name, None) for name in _fields_of(cast(Any, type(value))) or ()}
-        return shown | {name: one for name, one in fields.items() if name not in shown and not (shown and one is None)}
+        # A dataclass may be a dict as well, and have nothing but its fields.
+        names = None if shown else _fields_of(cast(Any, type(value)))
+        return shown if names is None else _of_dataclass(value, names)
     if isinstance(value, list):
         try:
             # Django's list of errors keeps them elsewhere.
@@ -298,13 +298,13 @@ def _ordered(values: Collection[Any]) -> list[Any]:
 def _may_hold_sets(kind: Any) -> bool:
     """Whether a model of pydantic's may hold a set, which pydantic writes in the order of this process."""
     schema = str(getattr(kind, "__pydantic_core_schema__", ""))
-    return "'allow'" in schema or any(f"'type': '{word}'" in schema for word in ("set", "frozenset", "any"))
+    return any(f"'type': '{word}'" in schema for word in ("set", "frozenset", "any"))
 
 
 def _as_python(model: Any, way: Mapping[str, bool]) -> Any:
     """A model as dicts and lists, with its sets."""
     try:
-        return model.__pydantic_serializer__.to_python(model, **way)
+        return model.__pydantic_serializer__.to_python(model, warnings=False, **way)
     except TypeError:
         # A set of models, of which pydantic would make a set of dicts.
         return vars(model)

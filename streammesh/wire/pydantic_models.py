@@ -23,7 +23,7 @@ from functools import cache, partial
 from itertools import islice, repeat
 from math import isfinite
 from pathlib import PurePath
-from typing import Any
+from typing import Any, cast, get_args
 
 from streammesh.wire.error_text import error_text
 
@@ -128,7 +128,11 @@ def way_to_write(value: Any) -> Mapping[str, bool]:
             continue
         # A field may be an array of numpy, whose comparison has no truth value; an own `==` may look at ids alone.
         with suppress(Exception):
-            if kind.__eq__.__code__.co_filename.endswith(_COMPARING) and not _may_hold_times(kind) and value == again:
+            if (
+                kind.__eq__.__code__.co_filename.endswith(_COMPARING)
+                and value == again
+                and not _loses_a_zone(value, again)
+            ):
                 # The usual case; pydantic compares the types, too.
                 return way
         changed = _changed(value, again, "")
@@ -141,10 +145,28 @@ def way_to_write(value: Any) -> Mapping[str, bool]:
     raise TypeError(lost)
 
 
+def _loses_a_zone(value: Any, again: Any) -> bool:
+    """Whether a time of day has lost a zone such as Europe/Berlin: it is equal all the same."""
+    if isinstance(value, time):
+        return isinstance(again, time) and value.tzinfo is not None and again.tzinfo is None
+    if isinstance(value, dict):
+        return any(map(_loses_a_zone, value.values(), again.values()))
+    if isinstance(value, ARRAYS):
+        return any(map(_loses_a_zone, value, again))
+    return any(
+        _loses_a_zone(getattr(value, name), getattr(again, name)) for name in _with_times(cast(Any, type(value)))
+    )
+
+
 @cache
-def _may_hold_times(kind: Any) -> bool:
-    """Whether a model has a field for a time of day: one that has lost a zone such as Europe/Berlin is still equal."""
-    return "'type': 'time'" in str(getattr(kind, "__pydantic_core_schema__", ""))
+def _with_times(kind: Any) -> tuple[str, ...]:
+    """The fields of a model that may hold a time of day."""
+
+    def has(annotation: Any) -> bool:
+        schema = getattr(annotation, "__pydantic_core_schema__", "") if isinstance(annotation, type) else ""
+        return annotation is time or "'type': 'time'" in str(schema) or any(map(has, get_args(annotation)))
+
+    return tuple(name for name, one in (fields_of(kind) or {}).items() if has(getattr(one, "annotation", None)))
 
 
 def as_another(value: Any, again: Any, values: bool = False, unsure: frozenset[type] = frozenset()) -> str:
@@ -318,7 +340,8 @@ def _changed(value: Any, again: Any, place: str) -> str:
         items = enumerate(zip(value, again, strict=True))
         return next((said for n, (one, other) in items if (said := _changed(one, other, f"{place}[{n}]"))), "")
     _check_lasts(value, place)
-    _check_scalar(value, place)
+    if isinstance(value, time) and _loses_a_zone(value, again):
+        _check_scalar(value, place)
     if same(value, again):
         return ""
     if hasattr(kind, "get_secret_value"):

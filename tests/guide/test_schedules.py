@@ -289,11 +289,11 @@ async def test_a_declared_schedule_is_not_taken_from_another_agent(
         return agent
 
     async with working(mesh, service("billing")):
-        with pytest.raises(ConfigError, match="it starts billing-job, as agent billing has put it; give one of them"):
+        with pytest.raises(ConfigError, match="for search-job, and agent billing does for billing-job; give one of"):
             await service("search").serve(mesh)
         assert [one.target for one in await mesh.schedules.all()] == ["billing-job"]
         assert [one.name for one in await mesh.agents()] == ["billing"]
     async with working(mesh, service("index")):
         assert [one.target for one in await mesh.schedules.all()] == ["index-job"]
-    assert "for index-job; it no longer starts billing-job" in caplog.text
+    assert "has changed the schedule nightly, which started billing-job as billing had put it" in caplog.text
     await mesh.schedules.remove("nightly", "test")

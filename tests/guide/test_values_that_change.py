@@ -239,8 +239,13 @@ async def test_a_lifespan_that_yields_a_dict_takes_no_field_of_a_payload(mesh: M
     async def opened() -> AsyncIterator[dict[str, Any]]:
         yield {"pool": 1}
 
+    @agent.lifespan
+    async def connected() -> AsyncIterator[dict[str, Mesh]]:
+        yield {"main": mesh}
+
     @agent.capability("both")
-    async def both(order: dict[str, Any], state: dict[str, Any] = injected) -> list[Any]:
+    async def both(order: dict[str, Any], clients: dict[str, Mesh], state: dict[str, Any] = injected) -> list[Any]:
+        assert clients == {"main": mesh}
         return [order, state]
 
     async with working(mesh, agent):

@@ -18,27 +18,29 @@ from streammesh.handlers import process_pool
 agent, buffer, rows = Agent("script", slots=1, grace={grace}), [], open("rows", "a")
 process_pool.SLOW = 0.5
 
+def hang(): threading.Thread(target=time.sleep, args=(600,), daemon=False).start()
+
+if __name__ != "__main__":
+    {imported}
+log = logging.getLogger("shop.orders")
+
 @atexit.register
 def upload():
     if buffer:
         time.sleep({takes})
         print("uploaded", buffer, flush=True)
 
-def hang(): threading.Thread(target=time.sleep, args=(600,), daemon=False).start()
-
 @agent.capability("track", isolation={isolation!r}, timeout=1 if {isolation!r} == "thread" else None)
 def track():
     buffer.append(1)
     rows.write("row")
-    logging.getLogger("shop").info("tracked")
+    log.info("tracked")
     {deed}
 
 if __name__ == "__main__":
     logging.getLogger("shop").setLevel("INFO")
     logging.basicConfig()
     agent.run(sys.argv[1], namespace=sys.argv[2], burst=True)
-else:
-    {imported}
 """
 USUAL = {"grace": 30, "takes": 0, "isolation": "process", "deed": "pass", "imported": "pass"}
 
@@ -49,8 +51,8 @@ def burst(url: str, namespace: str, folder: Path, tasks: int = 1, **given: objec
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
         mesh.enqueue_many("track", [{}] * tasks)
     command, where = [sys.executable, "app.py", url, namespace], {"PYTHONPATH": str(ROOT)}
-    done = subprocess.run(command, cwd=folder, env=where, capture_output=True, text=True, timeout=25, check=True)
-    return done.stdout + done.stderr
+    done = subprocess.run(command, cwd=folder, env=where, capture_output=True, text=True, timeout=60, check=False)
+    return f"{done.stdout}{done.stderr}exit code {done.returncode}"
 
 
 ENDS = {
@@ -70,19 +72,22 @@ def test_files_and_atexit_of_a_worker(
     assert (tmp_path / "rows").read_text() == "row"
 
 
+@pytest.mark.full
+def test_each_of_many_workers_that_end_after_one_task_writes_its_files(
+    url: str, namespace: str, tmp_path: Path
+) -> None:
+    assert burst(url, namespace, tmp_path, 8, deed="hang()").endswith("exit code 0")
+    assert (tmp_path / "rows").read_text() == "row" * 8
+
+
 def test_a_slow_import_is_named(url: str, namespace: str, tmp_path: Path) -> None:
     assert "has been importing __main__:track" in burst(url, namespace, tmp_path, imported="time.sleep(1)")
 
 
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 def test_the_level_of_a_logger_holds_there(url: str, namespace: str, tmp_path: Path, isolation: str) -> None:
-    assert "tracked" in burst(url, namespace, tmp_path, isolation=isolation)
-
-
-@pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_a_module_may_set_up_the_log(url: str, namespace: str, tmp_path: Path, isolation: str) -> None:
-    burst(url, namespace, tmp_path, isolation=isolation, imported="logging.basicConfig(filename='log', level='INFO')")
-    assert "tracked" in (tmp_path / "log").read_text()
+    imported = "import logging.config; logging.config.dictConfig({'version': 1})"
+    assert "tracked" in burst(url, namespace, tmp_path, isolation=isolation, imported=imported)
 
 
 def test_a_null_handler_of_a_library_is_no_log(url: str, namespace: str, tmp_path: Path) -> None:
@@ -92,4 +97,5 @@ def test_a_null_handler_of_a_library_is_no_log(url: str, namespace: str, tmp_pat
 @pytest.mark.parametrize("tasks", [1, 2])
 def test_a_burst_ends_where_threads_hang_in_all_slots(url: str, namespace: str, tmp_path: Path, tasks: int) -> None:
     said = burst(url, namespace, tmp_path, tasks, isolation="thread", deed="time.sleep(600)", grace=0.5)
-    assert ("ends its burst, and work is left" in said) == (tasks == 2)
+    assert ("has ended its burst, and work is left" in said) == (tasks == 2)
+    assert said.endswith(f"exit code {tasks - 1}")

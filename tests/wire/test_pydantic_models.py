@@ -7,12 +7,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import date
+from datetime import date, time
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, NewType
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pydantic
@@ -378,6 +379,10 @@ def test_a_text_that_a_str_with_rules_refuses_is_built() -> None:
     assert (shape.build(text), shape.build("abc")) == (UUID(text), "abc")
 
 
-def test_a_set_in_an_extra_field_is_written_in_order() -> None:
-    model = pydantic.create_model("Open", __config__={"extra": "allow"})
-    assert codec.encode(model(tags={8, 1})) == b'{"tags":[1,8]}'
+def test_a_model_may_write_the_zone_of_a_time_itself() -> None:
+    def read(text: Any) -> Any:
+        return time.fromisoformat(text[:8]).replace(tzinfo=ZoneInfo(text[9:])) if isinstance(text, str) else text
+
+    write = pydantic.PlainSerializer(lambda at: f"{at} {at.tzinfo}")
+    model = pydantic.create_model("Opening", at=(Annotated[time, pydantic.BeforeValidator(read), write], ...))
+    assert codec.encode(model(at="09:00:00 Europe/Berlin")) == b'{"at":"09:00:00 Europe/Berlin"}'
