@@ -194,8 +194,10 @@ async def in_own_task(work: Coroutine[Any, Any, Any]) -> Any:
     except asyncio.CancelledError:
         task.cancel()
         task.add_done_callback(lambda task: task.cancelled() or task.exception())
-        await asyncio.wait({task}, timeout=UNWINDS)
-        listed(task)
+        try:
+            await asyncio.wait({task}, timeout=UNWINDS)
+        finally:
+            listed(task)
         raise
     try:
         return task.result()

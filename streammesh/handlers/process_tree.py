@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["end_descendants", "end_marked", "end_tree"]
+__all__ = ["end_descendants", "end_marked", "end_tree", "programs_at_work"]
 
 #: How often the processes of a worker are searched while they are killed, and seconds between two searches.
 ROUNDS, PAUSE = 200, 0.01
@@ -44,6 +44,17 @@ def end_marked(mark: str) -> None:
 def end_descendants() -> None:
     """Kill the descendants of this process."""
     _kill(_with_descendants([os.getpid()]))
+
+
+def programs_at_work() -> list[str]:
+    """The names of the descendants of this process, without those by which `multiprocessing` does its own work."""
+    names = []
+    for pid in _with_descendants([os.getpid()]):
+        with suppress(OSError):
+            words = Path(f"/proc/{pid}/cmdline").read_bytes()
+            if b"multiprocessing.resource_tracker" not in words and b"multiprocessing.forkserver" not in words:
+                names.append(Path(f"/proc/{pid}/comm").read_text(errors="replace").strip())
+    return names
 
 
 def _kill(pids: Iterable[int]) -> None:

@@ -8,10 +8,10 @@ import atexit
 import gc
 import sys
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures.thread import _threads_queues
-from contextlib import closing, contextmanager
+from contextlib import closing
 from functools import cache, partial
 from typing import Any, cast
 from weakref import WeakSet
@@ -33,28 +33,32 @@ def _loop() -> Any:
 
 def _close(loop: Any) -> None:
     if not loop.is_closed():
-        with closing(loop), _in_use(loop):
+        with closing(loop), _InUse(loop):
             loop.run_until_complete(asyncio.wait({loop.create_task(loop.shutdown_asyncgens())}, timeout=UNWINDS))
 
 
-@contextmanager
-def _in_use(loop: Any) -> Iterator[None]:
-    """The loop is the current one, and has threads; these have a moment to end afterwards."""
-    threads = ThreadPoolExecutor(thread_name_prefix="asyncio")
-    loop.set_default_executor(threads)
-    asyncio.set_event_loop(loop)
-    try:
-        yield
-    finally:
+class _InUse:
+    """Within it the loop is the current one, and has threads; these have a moment to end afterwards. It is no
+    generator: Python would set the traceback of an error that leaves it, and a frozen dataclass refuses that."""
+
+    def __init__(self, loop: Any) -> None:
+        self._loop = loop
+        self._threads = ThreadPoolExecutor(thread_name_prefix="asyncio")
+
+    def __enter__(self) -> None:
+        self._loop.set_default_executor(self._threads)
+        asyncio.set_event_loop(self._loop)
+
+    def __exit__(self, *_: object) -> None:
         asyncio.set_event_loop(None)
-        _end_threads(threads)
+        _end_threads(self._threads)
 
 
 def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
     """As `asyncio.run`, which would also wait for every task and thread that the handler has left behind. They have a
     moment to end; a thread that goes on after that is found by `busy_threads`."""
     loop = _loop()
-    with _in_use(loop):
+    with _InUse(loop):
         try:
             # Timers that became due between two tasks: the handler finds the state that they leave.
             loop.run_until_complete(asyncio.sleep(0))
@@ -89,7 +93,7 @@ def close_dropped_generators() -> None:
         gc.collect()
     # Python has asked the loop to close those that were freed.
     if getattr(loop, "_ready", True):
-        with _in_use(loop):
+        with _InUse(loop):
             _clear_or_close(loop)
 
 

@@ -32,7 +32,7 @@ from streammesh.functions.forced_exit import LAST, flush_files
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.process_pool import START
 from streammesh.handlers.process_state import sparing_files, stop_timers
-from streammesh.handlers.process_tree import end_descendants, end_marked, end_tree
+from streammesh.handlers.process_tree import end_descendants, end_marked, end_tree, programs_at_work
 from streammesh.handlers.worker_log import log_as, take_levels
 from streammesh.handlers.worker_output import flush_output, write_lines
 from streammesh.handlers.worker_process import (
@@ -47,11 +47,14 @@ from streammesh.rq.job_authentication import proof_of
 from streammesh.store.blocking_client import blocking_client
 from streammesh.store.connections import URLInFile
 from streammesh.wire import codec
+from streammesh.wire.printable import logger
 
 __all__ = ["main"]
 
-#: Seconds after which a function of `atexit` is interrupted.
+#: Seconds after which a function of `atexit`, or the wait for the jobs of pools, is interrupted.
 GOODBYE = 10.0
+
+_log = logger("streammesh.worker")
 
 
 class Order(Job):
@@ -93,7 +96,7 @@ class Order(Job):
         self._tell("returned", done.returned)
         if not declared:
             head.pop("wait", None)
-        _end_in_order()
+        _end_in_order(given["task"])
         return {"head": head, "body": body.decode()}
 
     def _tell(self, state: str, by_the_server: Callable[[Job, Any], None]) -> None:
@@ -199,13 +202,20 @@ class Horses(Worker):
                 self.handle_job_failure(job, queue=queue, exc_string=said, execution=execution)
 
 
-def _end_in_order() -> None:
-    """RQ ends a work-horse by `os._exit`: call the functions of `atexit`, write what files hold back, and end the
-    programs that are left."""
+def _end_in_order(task: str) -> None:
+    """RQ ends a work-horse by `os._exit`: let pools finish their jobs, call the functions of `atexit`, write what files
+    hold back, and end the programs that are left. The log names what is cut off."""
+    for of_a_pool in reversed(vars(threading)["_threading_atexits"]):
+        _bounded(of_a_pool, GOODBYE)
     # That of `multiprocessing` waits for all children: it comes last, when they have ended.
     of_children = getattr(sys.modules.get("multiprocessing.util"), "_exit_function", lambda: None)
     atexit.unregister(of_children)
     _bounded(atexit._run_exitfuncs, GOODBYE)
+    threads = (one for one in threading.enumerate() if not one.daemon and one is not threading.current_thread())
+    left = [*(f"the thread {one.name}" for one in threads), *(f"the program {one}" for one in programs_at_work())]
+    if left:
+        said = "task %s left behind %s; its work-horse ends, and they do too: wait for them in the handler"
+        _log.warning(said, task, ", ".join(left[:5]))
     flush_files()
     flush_output()
     end_descendants()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 from collections.abc import Callable
 
 import pytest
@@ -68,3 +69,35 @@ def test_the_script_ends_as_it_would_without_the_agent(
     # An interpreter of its own: a fork of a prepared one ends in another way.
     found, out, err = ended(script(f"import os, sys\nos.execv(sys.executable, [sys.executable, '-c', {code!r}])"))
     assert (found, out) == (wanted, "finished\n"), err
+
+
+WATCHES = """
+import asyncio, os, signal
+from streammesh import Agent
+agent, newcomer = Agent("watches", grace=0.5), Agent("newcomer")
+for one in (agent, newcomer): one.capability("nothing")(lambda: None)
+
+@agent.on_join
+async def joined(member):
+    os.kill(os.getpid(), signal.SIGTERM)
+    while True:
+        try: await asyncio.sleep(0.1)
+        except BaseException: pass
+
+@agent.lifespan
+async def other(mesh):
+    async def later():
+        while not agent.serving: await asyncio.sleep(0.01)
+        await newcomer.serve(mesh, burst=True)
+    task = asyncio.create_task(later())
+    yield
+    await task
+
+raise SystemExit(agent.run({url!r}, namespace={namespace!r}))
+"""
+
+
+def test_a_watcher_that_swallows_its_cancellation_does_not_keep_the_process(url: str, namespace: str) -> None:
+    code = WATCHES.format(url=url, namespace=namespace)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
+    assert done.returncode == 143, done.stderr

@@ -11,14 +11,17 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import streammesh
-from streammesh import Agent, Mesh, Retry
+from streammesh import Agent, Mesh, Retry, Run
 from streammesh.errors import TaskDead
+from streammesh.testing import run_until_idle
 from streammesh.wire.printable import OneLine, logger
 from tests.guide.conftest import Serve
 from tests.support.eventually import eventually
@@ -331,3 +334,21 @@ async def test_a_constructor_that_refuses_a_payload_has_its_traceback(
     assert "self.share = 1 / self.count" in dead.value.detail
     assert "self.share = 1 / self.count" in caplog.text
     assert "hunter2" not in caplog.text + dead.value.detail
+
+
+async def test_a_run_that_leaks_a_cancellation_within_around_is_one_line(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture
+) -> None:
+    agent = Agent("ann")
+
+    @agent.around
+    async def traced(work: Any) -> AsyncIterator[None]:
+        yield
+
+    @agent.workflow("leaks")
+    async def leaks(run: Run) -> None:
+        raise asyncio.CancelledError
+
+    await mesh.start("leaks")
+    await run_until_idle(mesh, agent)
+    assert len([one for one in caplog.records if one.levelname == "ERROR"]) == 1

@@ -23,11 +23,17 @@ class Order:
 
 def builds(order: Order): return order.each
 def fails(): raise ValueError("no")
+@dataclasses.dataclass(frozen=True)
+class Declined(Exception):
+    code: int
+
+async def declines(): raise Declined(51)
 def prints(): print("a line"); return 1
 
 for how in ("process", "rq"):
     agent.capability(f"builds-{how}", isolation=how)(builds)
     agent.capability(f"prints-{how}", isolation=how)(prints)
+    agent.capability(f"declines-{how}", isolation=how)(declines)
     exits = tenacity.Retrying(retry=tenacity.retry_if_exception(lambda error: sys.exit(3)))
     agent.capability(f"judged-{how}", isolation=how, retry=exits)(fails)
 
@@ -58,6 +64,12 @@ def test_the_error_of_a_constructor_has_its_traceback(agent: AtWork, isolation: 
         agent.mesh.call(f"builds-{isolation}", order={"count": 0}, timeout=30)
     assert caught.value.reason == "invalid_payload"
     assert "10 / self.count" in caught.value.detail
+
+
+@apart
+def test_a_frozen_error_of_an_async_def_arrives(agent: AtWork, isolation: str) -> None:
+    with pytest.raises(TaskDead, match="Declined: 51"):
+        agent.mesh.call(f"declines-{isolation}", timeout=30)
 
 
 @apart

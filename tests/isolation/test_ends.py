@@ -80,6 +80,23 @@ def test_each_of_many_workers_that_end_after_one_task_writes_its_files(
     assert (tmp_path / "rows").read_text() == "row" * 8
 
 
+LEFT = {
+    "pool": (
+        "from concurrent.futures import ThreadPoolExecutor as P; P().submit(lambda: time.sleep(0.3) or print('sent'))",
+        "sent",
+    ),
+    "thread": ("hang()", "left behind the thread"),
+    "program": ("import subprocess; subprocess.Popen(['sleep', '600'])", "left behind the program sleep"),
+}
+
+
+@pytest.mark.parametrize(("deed", "said"), LEFT.values(), ids=LEFT)
+def test_a_work_horse_cuts_off_nothing_in_silence(
+    url: str, namespace: str, tmp_path: Path, deed: str, said: str
+) -> None:
+    assert said in burst(url, namespace, tmp_path, isolation="rq", deed=deed).replace(deed, "")
+
+
 def test_a_slow_import_is_named(url: str, namespace: str, tmp_path: Path) -> None:
     assert "has been importing __main__:track" in burst(url, namespace, tmp_path, imported="time.sleep(1)")
 

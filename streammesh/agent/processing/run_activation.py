@@ -243,7 +243,7 @@ class RunActivation:
         try:
             await self._a.around.outside(Work("run", held.capability, self._id, held.attempt, held.traceparent), live)
         except BaseException as error:
-            if error is not committed:
+            if (error.error if isinstance(error, Raised) else error) is not committed:
                 raise
 
     async def _live(self) -> None:
