@@ -38,6 +38,7 @@ __all__ = [
     "end_when_held",
     "end_when_still",
     "end_with",
+    "finish_files",
     "flush_files",
     "held_for",
     "keep_threads",
@@ -408,6 +409,18 @@ def flush_files() -> None:
                     one.flush()
 
 
+def finish_files() -> None:
+    """The last act of a process that ends by `os._exit`: a compressed file cannot be read unless it was closed."""
+    flush_files()
+    known = (("gzip", "GzipFile"), ("bz2", "BZ2File"), ("lzma", "LZMAFile"), ("zipfile", "ZipFile"))
+    kinds = tuple(kind for module, name in known if (kind := getattr(sys.modules.get(module), name, None)))
+    if found := [one for one in gc.get_objects() if issubclass(type(one), kinds)]:
+        for one in found:
+            with suppress(Exception):
+                one.close()
+        flush_files()
+
+
 def end_now(code: int, left: Sequence[str] = ()) -> None:
     """End the process now, after the functions that the application registered with `atexit`."""
     if left:
@@ -422,6 +435,6 @@ def end_now(code: int, left: Sequence[str] = ()) -> None:
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()
-    flush_files()
+    finish_files()
     # If an error ended the program, exit code 1 says more than the agent's own.
     os._exit(1 if getattr(sys, "last_value", None) is not None else code)

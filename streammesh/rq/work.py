@@ -28,7 +28,7 @@ from rq import Queue, Worker
 from rq.job import Job
 
 from streammesh.errors import ConfigError, RqJobFailed
-from streammesh.functions.forced_exit import LAST, flush_files
+from streammesh.functions.forced_exit import LAST, finish_files
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.process_pool import START
 from streammesh.handlers.process_state import sparing_files, stop_timers
@@ -216,7 +216,7 @@ def _end_in_order(task: str) -> None:
     if left:
         said = "task %s left behind %s; its work-horse ends, and they do too: wait for them in the handler"
         _log.warning(said, task, ", ".join(left[:5]))
-    flush_files()
+    finish_files()
     flush_output()
     end_descendants()
     _bounded(of_children, LAST)

@@ -5,6 +5,7 @@ without a word of setup.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import logging.config
 import os
@@ -352,3 +353,28 @@ async def test_a_run_that_leaks_a_cancellation_within_around_is_one_line(
     await mesh.start("leaks")
     await run_until_idle(mesh, agent)
     assert len([one for one in caplog.records if one.levelname == "ERROR"]) == 1
+
+
+async def test_a_step_that_swallows_its_cancellation_is_named(
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
+    agent, begun, over = Agent("ann"), asyncio.Event(), asyncio.Event()
+
+    async def goes_on() -> None:
+        begun.set()
+        while not over.is_set():
+            with contextlib.suppress(asyncio.CancelledError):
+                await over.wait()
+
+    @agent.workflow("steps")
+    async def steps(run: Run) -> None:
+        await run.step(goes_on)
+
+    await serve(agent)
+    run = await mesh.start("steps")
+    await begun.wait()
+    await run.cancel()
+    try:
+        await eventually(lambda: "a step was cancelled, and goes on" in caplog.text)
+    finally:
+        over.set()

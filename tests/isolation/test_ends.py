@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import subprocess
 import sys
 from pathlib import Path
@@ -95,6 +96,13 @@ def test_a_work_horse_cuts_off_nothing_in_silence(
     url: str, namespace: str, tmp_path: Path, deed: str, said: str
 ) -> None:
     assert said in burst(url, namespace, tmp_path, isolation="rq", deed=deed).replace(deed, "")
+
+
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_a_compressed_file_can_be_read_afterwards(url: str, namespace: str, tmp_path: Path, isolation: str) -> None:
+    imported = "import gzip; packed = gzip.open('rows.gz', 'at')"
+    burst(url, namespace, tmp_path, isolation=isolation, imported=imported, deed="packed.write('row'); hang()")
+    assert gzip.decompress((tmp_path / "rows.gz").read_bytes()) == b"row"
 
 
 def test_a_slow_import_is_named(url: str, namespace: str, tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from streammesh.agent.processing.fatal_step_recorder import Witness
 from streammesh.errors import PayloadError
 from streammesh.functions.argument_copies import Tables, copied
 from streammesh.functions.give_way import give_way
-from streammesh.functions.guarded_call import Raised, call_function, on_loop
+from streammesh.functions.guarded_call import UNWINDS, Raised, call_function, on_loop
 from streammesh.functions.protected_tasks import listed, unlisted
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Reject
@@ -51,6 +51,8 @@ LONGEST_WAIT = 60.0
 SUSPECTED = 3600.0
 #: The most characters of a step's traceback that the journal keeps, as in lua/lib/replies.lua.
 DETAIL = 1000
+
+_GOES_ON = "agent=%s run=%s a step was cancelled, and goes on: nobody waits for it any more"
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -231,14 +233,14 @@ class LocalSteps:
         """Stop the steps that nobody waits for any more: an async one is cancelled, a thread goes on."""
         given_up, self._execution.given_up = self._execution.given_up, set()
         for path in given_up & self.tasks.keys():
-            _stop(self.tasks.pop(path))
+            self._stop(self.tasks.pop(path))
 
     def take_back_queued(self) -> None:
         """Leave steps that wait for a thread to the next agent; not those that may run once at most, of which the
         journal says that they have begun."""
         for path, start in self._queued.items():
             if not start.once and path in self.tasks:
-                _stop(self.tasks.pop(path))
+                self._stop(self.tasks.pop(path))
                 self._execution.starts.append(start)
 
     async def move(self) -> list[StepStart]:
@@ -275,7 +277,14 @@ class LocalSteps:
         """Stop all steps: nobody waits for them."""
         tasks, self.tasks = self.tasks, {}
         for step in tasks.values():
-            _stop(step)
+            self._stop(step)
+
+    def _stop(self, step: asyncio.Task[None]) -> None:
+        """Cancel a step that nobody waits for; it may go on for as long as it likes."""
+        step.cancel()
+        listed(step)
+        timer = step.get_loop().call_later(UNWINDS, _log.warning, _GOES_ON, self._me, self._id)
+        step.add_done_callback(lambda _: timer.cancel())
 
     def _ended(self, start: StepStart, step: asyncio.Task[None]) -> None:
         self._queued.pop(start.path, None)
@@ -364,12 +373,6 @@ def blocking_step(frame: FrameType | None) -> tuple[str, str] | None:
     while frame is not None and frame.f_code is not LocalSteps._step.__code__:
         frame = frame.f_back
     return (frame.f_locals["run"], place) if frame is not None and place else None
-
-
-def _stop(step: asyncio.Task[None]) -> None:
-    """Cancel a step that nobody waits for; it may go on for as long as it likes."""
-    step.cancel()
-    listed(step)
 
 
 def _replayed(start: StepStart, result: Any) -> Any:
