@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,9 @@ __all__ = ["AgentProcess", "check_start"]
 DRAINING = (signal.SIGTERM, signal.SIGINT)
 #: Files that an agent keeps for its own end; and the seconds without a free file or thread after which it ends.
 SPARE, PATIENCE = 32, 3
+#: Seconds in which another signal is the first one again: systemd and the terminal send theirs to all processes, and a
+#: parent, such as that of `--processes`, passes its own on as well.
+ECHO = 0.5
 
 _log = logger("streammesh.agent")
 
@@ -74,7 +78,7 @@ class AgentProcess:
         self._before = forced_exit.at_work()
         self._loop = _loop(name)
         self._loop.set_default_executor(LoopThreads())
-        self._caught, self._drained = 0, False
+        self._caught, self._caught_at, self._drained = 0, 0.0, False
         self._running: asyncio.Task[None] | None = None
 
     def run(self) -> int:
@@ -193,6 +197,8 @@ class AgentProcess:
 
     def _on_signal(self, number: int, _: Any) -> None:
         if self._caught:
+            if time.monotonic() - self._caught_at < ECHO:
+                return
             said = "agent=%s second signal: stopping at once, leases run out by themselves"
             # Not in this thread: the interrupted code may hold a lock of the log.
             teller = threading.Thread(target=_log.warning, args=(said, self._name), daemon=True)
@@ -201,7 +207,7 @@ class AgentProcess:
                 teller.join(0.5)
             os._exit(128 + number)
         else:
-            self._caught = number
+            self._caught_at, self._caught = time.monotonic(), number
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._drain)
             self._end_watch = forced_exit.watch(self._loop, self._grace, 128 + number)
@@ -235,6 +241,14 @@ def _loop(name: str) -> asyncio.AbstractEventLoop:
         from uvloop import Loop as Kind
     except ImportError:
         Kind = asyncio.SelectorEventLoop  # type: ignore[misc, assignment]
+    if (gevent := sys.modules.get("gevent.monkey")) is not None and gevent.is_module_patched("threading"):
+        # uvloop does not find the main thread then.
+        Kind = asyncio.SelectorEventLoop  # type: ignore[misc, assignment]
+        _log.warning(
+            "agent=%s gevent has patched the threads: a handler that computes holds up all others, and the heartbeat; "
+            "call monkey.patch_all() in the web server alone, not in a module that the agent imports",
+            name,
+        )
 
     class Loop(Kind):  # type: ignore[misc, valid-type, unused-ignore]
         #: By `forced_exit.through`: it needs nothing of `host_loop`.

@@ -12,6 +12,7 @@ decision is made in one atomic script.
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -321,8 +322,11 @@ class Auctions:
 
 
 async def _asked(score: Scorer, bids: Sequence[BidderAnswer]) -> Sequence[float]:
-    scores = score(bids)
-    return scores if isinstance(scores, Sequence) else await scores
+    given = score(bids)
+    scores = await given if inspect.isawaitable(given) else given
+    if not isinstance(scores, Iterable):
+        raise TypeError(f"it gets the list of all bids, and gave a {type(scores).__name__}; return a score for each")
+    return list(scores)
 
 
 def _able(one: AgentInfo, capability: str) -> bool:

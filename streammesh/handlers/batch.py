@@ -367,7 +367,7 @@ class _Call:
         if results is None:
             results = [None] * count
         if not isinstance(results, Sequence) or isinstance(results, str | bytes) or len(results) != count:
-            got = f"{len(results)} results" if isinstance(results, Sequence) else f"a {type(results).__name__}"
+            got = f"{len(results)} results" if isinstance(results, list | tuple) else f"a {type(results).__name__}"
             said = f"{self._batch.capability} returned {got} for {count} tasks; expected a list with one for each"
             raise Unfit(f"{said}, or None", "invalid_result")
         return list(map(_written_or_error, self.items, results))

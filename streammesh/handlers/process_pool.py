@@ -161,11 +161,10 @@ class Workers:
             except BaseException:
                 await worker.end()
                 raise
-            worker.threads, worker.timers = head["threads"], head.get("timers", False)
             if head["last"]:
                 worker.close()
             else:
-                self._rest(worker)
+                self._rest(worker, key, head)
             return unpacked(head, body)
         raise AssertionError
 
@@ -173,9 +172,7 @@ class Workers:
         """A worker that has loaded the handler; ``fresh``: one that has done no task."""
         starts = 0
         while True:
-            while self._idle and not self._idle[-1].alive:
-                self._idle.pop().close()
-            worker = self._idle.pop() if self._idle and not fresh else self._start()
+            worker = (None if fresh else self._take_idle(key)) or self._start()
             if key in worker.loaded:
                 return worker
             warm = bool(worker.loaded)
@@ -202,6 +199,16 @@ class Workers:
                 raise
             return worker
 
+    def _take_idle(self, key: str) -> _Worker | None:
+        """The warmest one that is kept for this handler, else the warmest one that is for all."""
+        for only in (key, ""):
+            for worker in reversed([one for one in self._idle if one.only == only]):
+                self._idle.remove(worker)
+                if worker.alive:
+                    return worker
+                worker.close()
+        return None
+
     def _start(self) -> _Worker:
         """A new worker. Raises Refuse where this machine or process has no room for one: others may."""
         self._killer = self._killer or OrphanKiller(command_for("streammesh.handlers.orphan_killer", self._mark))
@@ -213,7 +220,10 @@ class Workers:
         worker.ended.add_done_callback(lambda _: self._all.discard(worker))
         return worker
 
-    def _rest(self, worker: _Worker) -> None:
+    def _rest(self, worker: _Worker, key: str, head: Mapping[str, Any]) -> None:
+        """Keep it for the next task; ``head`` says what those of the handler ``key`` have left there."""
+        worker.threads, worker.timers = head["threads"], head.get("timers", False)
+        worker.only = key if head.get("looping") else ""
         self._idle.append(worker)
         worker.rests = asyncio.get_running_loop().time()
         if not worker.looked_after:
@@ -265,6 +275,8 @@ class _Worker:
         self.looked_after = self.started = False
         #: Whether its tasks have left threads, and timers on its loop.
         self.threads = self.timers = False
+        #: The handler that has left a loop running, as the sync client of Playwright does: no other could begin one.
+        self.only = ""
         self._me = me
         self._loop = asyncio.get_running_loop()
         self._mark = mark

@@ -46,11 +46,15 @@ class _InUse:
         self._threads = ThreadPoolExecutor(thread_name_prefix="asyncio")
 
     def __enter__(self) -> None:
+        # The module may have left one running, as the sync client of Playwright does.
+        self._other = asyncio._get_running_loop()
+        asyncio._set_running_loop(None)
         self._loop.set_default_executor(self._threads)
         asyncio.set_event_loop(self._loop)
 
     def __exit__(self, *_: object) -> None:
         asyncio.set_event_loop(None)
+        asyncio._set_running_loop(self._other)
         _end_threads(self._threads)
 
 

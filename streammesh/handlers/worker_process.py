@@ -8,6 +8,8 @@ this process ends with all processes that it started.
 
 from __future__ import annotations
 
+import asyncio
+import atexit
 import contextlib
 import contextvars
 import faulthandler
@@ -425,6 +427,7 @@ class _Desk:
         self.busy = False
         try:
             beside = {"threads": threading.active_count() > self.threads, "timers": has_timers()}
+            beside["looping"] = asyncio._get_running_loop() is not None
             send(self.line, {**outcome, "last": self.spoilt, **beside}, result)
         except OSError:
             # The handler has closed the socket. Only the exit code can still say why.
@@ -498,12 +501,14 @@ def main() -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.register_at_fork(after_in_child=partial(_cut, number))
     write_lines()
+    # The agent may have been killed; and programs without the mark are found only while they are its children. After
+    # the other functions of `atexit`, which may talk to their programs, as that of a pool does.
+    atexit.register(end_marked, mark)
+    os.register_at_fork(after_in_child=partial(atexit.unregister, end_marked))
     desk = _Desk(socket.socket(fileno=number), mark)
     threading.Thread(target=desk.watch, name="agent", daemon=True).start()
     send(desk.line, {"end": "ready"})
     desk.work()
-    # The agent may have been killed; and programs without the mark are found only while they are its children.
-    end_marked(mark)
     # Now: a function of `atexit` may take so long that the process ends without it.
     flush_output()
     flush_files()

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from streammesh.errors import ConfigError, MeshError, PayloadError
 from streammesh.functions.argument_copies import snapshot
-from streammesh.functions.declaration_checks import is_async
+from streammesh.functions.declaration_checks import check_options, is_async
 from streammesh.functions.declared import Callee, given
 from streammesh.functions.generator_context import generator_context
 from streammesh.runs.engine.asyncio_tasks import RunTask
@@ -30,7 +30,7 @@ __all__ = [
     "open_saga",
 ]
 
-_CHECKED = "undo-checked"
+_CHECKED, _FITS = "undo-checked", "undo-fits"
 _NOT_UNDONE = "what was done could not be undone as a whole"
 
 _log = logging.getLogger("streammesh.agent")
@@ -123,18 +123,23 @@ class Saga:
                 "got "
                 f'a {type(later).__name__}. Write saga.undo("refund", payment=p), or saga.undo(give_back, 5)'
             )
-        if _is_step(later, (*args, *kwargs.values()), self._outlives):
+        as_step = _is_step(later, (*args, *kwargs.values()), self._outlives)
+        self._refusing(partial(_check_arguments, later, args, kwargs, as_step=as_step), _FITS)
+        if as_step:
             self._store(_as_now(self._mark, self._step, later, args, kwargs))
             return
         self._store(lambda: later(*args, **kwargs))
 
     def _check(self, capability: str, /, *args: Any, **fields: Any) -> None:
+        self._refusing(partial(self._verb, capability, *args, **fields), _CHECKED)
+
+    def _refusing(self, check: Callable[[], object], mark: str) -> None:
         """Refuse now what the call would refuse, on the day of a failure."""
         try:
-            self._verb(capability, *args, **fields)
+            check()
         except MeshError:
             # Runs from before have gone on with it.
-            if self._mark(_CHECKED):
+            if self._mark(mark):
                 raise
 
     def _store(self, undo: Callable[[], Any]) -> None:
@@ -291,6 +296,22 @@ def _as_now(
         return verb(step, *kept[0], **kept[1])
 
     return undo
+
+
+def _check_arguments(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, as_step: bool) -> None:
+    """Raise ConfigError where the function does not take them."""
+    options = kwargs.keys() & {"at_most_once", "retries"} if as_step else set()
+    check_options("saga.undo", function, args, options)
+    try:
+        # A decorator may give arguments of its own.
+        signature = inspect.signature(function, follow_wrapped=False)
+    except Exception:
+        return
+    try:
+        signature.bind(*args, **{name: one for name, one in kwargs.items() if name not in options})
+    except TypeError as error:
+        name = getattr(function, "__name__", "its function")
+        raise ConfigError(f"saga.undo(…) could not call {name} with these arguments: {error}") from None
 
 
 def _is_step(function: Any, given: tuple[Any, ...], outlives: Callable[[Any, Any], bool]) -> bool:

@@ -197,8 +197,27 @@ def test_a_second_signal_stops_at_once(cli: Cli, spawn: Spawner) -> None:
     eventually_sync(lambda: cli.state("t") == "running")
     parent.send(signal.SIGINT)
     parent.says("draining: 1 tasks")
-    parent.send(signal.SIGINT)
-    assert parent.ends() == 130
+
+    def again() -> bool:
+        parent.send(signal.SIGINT)
+        return "second signal" in parent.err
+
+    eventually_sync(again)
+    assert parent.ends() in (130, -signal.SIGINT)
+
+
+def test_one_signal_to_all_processes_of_a_service_drains(cli: Cli, spawn: Spawner) -> None:
+    """As systemd sends it: a child gets it from there, and from its parent."""
+    parent = spawn("agent", "--app", APP, "--processes", "2")
+    parent.says(" ready ", 2)
+    children = [int(one["pid"]) for one in cli.ok("agents", "ls", "--json").objects]
+    cli.ok("enqueue", "hold", "seconds:=2", "--id", "t", "-q")
+    eventually_sync(lambda: cli.state("t") == "running")
+    for child in children:
+        os.kill(child, signal.SIGTERM)
+    parent.send(signal.SIGTERM)
+    assert parent.ends() == 143
+    assert cli.state("t") == "succeeded"
 
 
 APP_SOURCE = """from streammesh import Agent

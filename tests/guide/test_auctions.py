@@ -40,11 +40,12 @@ async def test_the_best_bid_wins_and_its_agent_does_the_work(mesh: Mesh, serve: 
     assert (await mesh.task(record.task).record()).agent == fast
 
 
-async def test_the_initiator_may_score_by_a_function_of_its_own(mesh: Mesh, serve: Serve) -> None:
+@pytest.mark.parametrize("several", [list, iter])
+async def test_the_initiator_may_score_by_a_function_of_its_own(mesh: Mesh, serve: Serve, several: Any) -> None:
     await serve(summarizer("fast", eta=1, cost=9))
     await serve(summarizer("cheap", eta=9, cost=1))
-    auction = await mesh.auction("summarize", text="hello", score=lambda bids: [-(one.cost or 0) for one in bids])
-    assert await auction.result(timeout=10) == "cheap: hello"
+    auction = await mesh.auction("summarize", text="a", score=lambda bids: several(-(one.cost or 0) for one in bids))
+    assert await auction.result(timeout=10) == "cheap: a"
 
 
 async def test_a_scorer_that_fails_does_not_hold_the_auction_up(mesh: Mesh, serve: Serve) -> None:

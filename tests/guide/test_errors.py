@@ -24,7 +24,7 @@ from streammesh.errors import (
     TaskFailed,
 )
 from streammesh.store import reply_listener
-from streammesh.testing.until_idle import run_until_idle
+from streammesh.testing.until_idle import run_until_idle, working
 from tests.guide.conftest import Serve
 from tests.support.eventually import eventually
 
@@ -334,3 +334,20 @@ async def test_a_long_text_leaves_room_for_the_place_where_a_step_failed(mesh: M
 
     await serve(agent)
     assert "in verbose" in await (await mesh.start("w")).result(10)
+
+
+async def test_a_long_text_leaves_room_for_the_place_in_the_detail_of_a_step(mesh: Mesh) -> None:
+    agent = Agent("ann")
+
+    @agent.capability("fails")
+    async def fails_here() -> None:
+        raise ValueError("é" * 1500)
+
+    @agent.workflow("asks")
+    async def asks(run: Run) -> str:
+        with pytest.raises(StepFailed) as caught:
+            await run.call("fails")
+        return caught.value.detail
+
+    async with working(mesh, agent):
+        assert "in fails_here" in await (await mesh.start("asks")).result(10)

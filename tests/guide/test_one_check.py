@@ -284,3 +284,24 @@ async def test_a_text_is_no_switch_and_an_ended_run_keeps_its_id(mesh: Mesh, ser
         await mesh.request("ping", idempotent=no)
     with pytest.raises(ConfigError, match="tracing='no' is not usable"):
         Mesh.connect(mesh.url, tracing=no)
+
+
+def give_back(amount: int, retries: int = 0) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("given", "said"), [({"amout": 1}, "could not call give_back"), ({"amount": 1, "retries": 3}, "is an option of")]
+)
+async def test_the_arguments_of_an_undo_are_checked_when_it_is_stored(
+    mesh: Mesh, serve: Serve, given: dict[str, int], said: str
+) -> None:
+    agent = Agent("ann")
+
+    @agent.workflow("order")
+    async def order(run: Run) -> None:
+        async with run.saga() as saga:
+            saga.undo(give_back, **given)
+
+    await serve(agent)
+    with pytest.raises(RunFailed, match=said):
+        await (await mesh.start("order")).result(10)

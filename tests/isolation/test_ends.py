@@ -60,6 +60,7 @@ ENDS = {
     "slow": ({"takes": 2.5}, "uploaded [1]"),
     "too-slow": ({"takes": 600, "grace": 0.5}, "registered with atexit goes on"),
     "thread-of-the-task": ({"deed": "hang()"}, "uploaded [1]"),
+    "pool": ({"deed": "import multiprocessing; track.pool = multiprocessing.Pool(2)"}, "uploaded [1]"),
     "thread-of-the-module": ({"imported": "hang()"}, "uploaded [1]"),
 }
 

@@ -50,6 +50,14 @@ async def next_one():
     await asyncio.sleep(0.6)
     return "done"
 
+@agent.capability("browses", isolation="process")
+def browses():
+    if "loop" not in KEPT: asyncio._set_running_loop(KEPT.setdefault("loop", asyncio.new_event_loop()))
+    return [os.getpid(), asyncio.get_running_loop() is KEPT["loop"]]
+
+@agent.capability("runs-a-loop", isolation="process")
+def runs_a_loop(): return asyncio.run(asyncio.sleep(0, "done"))
+
 @agent.capability("crashes", isolation="process", retries=0)
 def crashes():
     note("begun")
@@ -110,6 +118,13 @@ def test_a_client_stays_open_and_a_cache_expires(agent: AtWork) -> None:
 def test_a_timer_that_is_left_does_not_fail_the_next_task(agent: AtWork, deed: str) -> None:
     agent.mesh.call("timer", deed=deed, timeout=30)
     assert agent.mesh.call("next", timeout=30) == "done"
+
+
+def test_a_loop_that_is_kept_running_stays_with_its_handler(agent: AtWork) -> None:
+    first = agent.mesh.call("browses", timeout=30)
+    assert agent.mesh.call("runs-a-loop", timeout=30) == "done"
+    assert agent.mesh.call("client", timeout=30)[1]
+    assert agent.mesh.call("browses", timeout=30) == first
 
 
 def test_a_plain_def_that_crashes_does_not_begin_again_because_of_a_timer(agent: AtWork, tmp_path: Path) -> None:
