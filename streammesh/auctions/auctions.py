@@ -323,8 +323,8 @@ class Auctions:
 
 async def _asked(score: Scorer, bids: Sequence[BidderAnswer]) -> Sequence[float]:
     given = score(bids)
-    scores = await given if inspect.isawaitable(given) else given
-    if not isinstance(scores, Iterable):
+    scores: object = await given if inspect.isawaitable(given) else given
+    if not isinstance(scores, Iterable) or isinstance(scores, Mapping):
         raise TypeError(f"it gets the list of all bids, and gave a {type(scores).__name__}; return a score for each")
     return list(scores)
 

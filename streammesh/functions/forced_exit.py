@@ -415,6 +415,11 @@ def finish_files() -> None:
     known = (("gzip", "GzipFile"), ("bz2", "BZ2File"), ("lzma", "LZMAFile"), ("zipfile", "ZipFile"))
     kinds = tuple(kind for module, name in known if (kind := getattr(sys.modules.get(module), name, None)))
     if found := [one for one in gc.get_objects() if issubclass(type(one), kinds)]:
+        texts = (one for one in gc.get_objects() if issubclass(type(one), io.TextIOWrapper))
+        for one in texts:
+            with suppress(Exception):
+                if isinstance(one.buffer, kinds):
+                    one.flush()
         for one in found:
             with suppress(Exception):
                 one.close()

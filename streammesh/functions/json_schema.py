@@ -78,9 +78,11 @@ def _schema(annotation: Any, named: dict[str, Any], inside: tuple[Any, ...]) -> 
         return {}
     if issubclass(kind, Flag):
         # Any of its members may be combined.
-        whole = reduce(or_, (one.value for one in kind), 0)
+        whole = reduce(or_, (one.value for one in kind.__members__.values()), 0)
         return (
-            {"enum": [one for one in range(whole + 1) if one | whole == whole]} if whole < 256 else _PLAIN[int].copy()
+            {"enum": [one for one in range(whole + 1) if one | whole == whole]}
+            if 0 <= whole < 256
+            else _PLAIN[int].copy()
         )
     if issubclass(kind, Enum):
         return {"enum": codec.decode(codec.encode(list(kind)))}

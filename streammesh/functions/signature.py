@@ -24,6 +24,7 @@ from streammesh.functions.annotations import name_of, resolved, with_self, with_
 from streammesh.functions.declaration_checks import signature_of
 from streammesh.functions.pydantic_builder import has_serializer, serialized
 from streammesh.functions.scalar_builders import KINDS
+from streammesh.functions.unions import look_alikes
 from streammesh.functions.value_builders import Shape, shape_of
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
@@ -34,6 +35,7 @@ __all__ = [
     "Arguments",
     "annotation_of",
     "asked_shape",
+    "check_unions",
     "for_callers",
     "injected",
     "returned",
@@ -213,6 +215,16 @@ def _shape(where: str, name: str, annotation: Any) -> Shape | None:
     return shape
 
 
+def check_unions(where: str, function: Callable[..., Any], takes: Arguments) -> None:
+    """Raise ConfigError where a field of its payload, or its result, has a class that could never arrive. It builds
+    nothing: other names in a return annotation may be defined further down."""
+    signature = signature_of(function)
+    named = {f"the parameter {name!r}": signature.parameters[name].annotation for name, _ in takes.shapes}
+    for what, written in (named | {"its result": signature.return_annotation}).items():
+        if said := look_alikes(annotation_of(function, written)):
+            raise ConfigError(f"{where}: {what} cannot be built: {said}")
+
+
 def asked_shape(annotation: Any, what: str) -> Shape | None:
     """The shape of ``annotation``, where a user asks for ``what`` to be built. Raises ConfigError, which names it."""
     try:
@@ -221,6 +233,9 @@ def asked_shape(annotation: Any, what: str) -> Shape | None:
         raise ConfigError(f"{what} cannot be built: {error}") from None
     for inner in shape.unresolved if shape is not None else ():
         _warn(what, name_of(annotation), inner)
+    # No error: runs are on their way with it.
+    if shape is not None and not shape.plain and (said := look_alikes(annotation)):
+        _tell_once(f"{what}: {said}")
     return shape
 
 

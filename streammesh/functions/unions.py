@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import MISSING, fields
+from dataclasses import MISSING, fields, is_dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
 from itertools import combinations
@@ -14,12 +14,11 @@ from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 from uuid import UUID
 
-from streammesh.errors import ConfigError
 from streammesh.functions.annotations import hints_of, members
-from streammesh.functions.value_errors import Misfit, Unbuildable
+from streammesh.functions.value_errors import Misfit
 from streammesh.wire.pydantic_models import fields_of
 
-__all__ = ["check_distinct", "check_result", "memoized", "unless_changed"]
+__all__ = ["look_alikes", "memoized", "unless_changed"]
 
 #: The most characters of a misfit: it names those of all classes, and so would double as well.
 LONGEST = 600
@@ -27,33 +26,32 @@ LONGEST = 600
 _known: ContextVar[dict[tuple[Any, int], tuple[Any, Any, str]] | None] = ContextVar("streammesh_unions", default=None)
 
 
-def check_distinct(kinds: list[Any]) -> None:
-    """Raise Unbuildable where the JSON of a dataclass or model always fits an earlier one of the union ``kinds``: a
-    Declined would arrive as Approved, whoever sends it."""
+def look_alikes(annotation: Any, seen: set[type] | None = None) -> str:
+    """Words for a union, anywhere in ``annotation``, with a dataclass or model whose JSON always fits an earlier one: a
+    Declined would arrive as Approved, whoever sends it. '' where there is none."""
+    origin, inner, seen = get_origin(annotation), get_args(annotation), set() if seen is None else seen
+    if origin is Annotated:
+        # pydantic may be told how to choose.
+        return ""
+    if origin in (Union, UnionType) and (said := _first_alike(inner)):
+        return said
+    if isinstance(annotation, type) and is_dataclass(annotation) and not hasattr(annotation, "__pydantic_fields__"):
+        inner = () if annotation in seen else tuple(hints_of(annotation)[0].values())
+        seen.add(annotation)
+    return next(filter(None, (look_alikes(one, seen) for one in inner)), "")
+
+
+def _first_alike(kinds: tuple[Any, ...]) -> str:
     classes = [kind for kind in kinds if isinstance(kind, type) and fields_of(kind) is not None]
     read = [(kind, found) for kind in classes if len(classes) > 1 and (found := _fields(kind)) is not None]
     for (first, known), (other, given) in combinations(read, 2):
-        if (
-            first is not other
-            and all(name in given or not required for name, (required, _) in known.items())
-            and all(name in known and known[name][1] == rule for name, (_, rule) in given.items())
-        ):
-            raise Unbuildable(
-                f"nothing in JSON tells {other.__name__} from {first.__name__}, so it would arrive as that (give each "
-                "class a field such as kind: Literal[…])"
+        complete = all(name in given for name, (required, _) in known.items() if required)
+        if complete and all(name in known and known[name][1] == rule for name, (_, rule) in given.items()):
+            return (
+                f"nothing in JSON tells {other.__name__} from {first.__name__}, so it would arrive as that; give each "
+                "class a field such as kind: Literal[…]"
             )
-
-
-def check_result(where: str, annotation: Any) -> None:
-    """The same for the unions in a return annotation; it builds nothing, since other names in it may be defined further
-    down. Raises ConfigError."""
-    origin, inner = get_origin(annotation), get_args(annotation)
-    try:
-        check_distinct(list(inner) if origin in (Union, UnionType) else [])
-    except Unbuildable as error:
-        raise ConfigError(f"{where}: its result cannot be built: {error}") from None
-    for one in inner if origin is not Annotated else ():
-        check_result(where, one)
+    return ""
 
 
 def _fields(kind: Any) -> dict[str, tuple[bool, Any]] | None:

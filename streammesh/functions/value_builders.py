@@ -46,7 +46,7 @@ from streammesh.functions.annotations import (
 )
 from streammesh.functions.pydantic_builder import by_pydantic, is_bare_model, is_pydantic
 from streammesh.functions.scalar_builders import KINDS, SIMPLE, exactly, expected, member_key, of_text, whole_key
-from streammesh.functions.unions import check_distinct, memoized, unless_changed
+from streammesh.functions.unions import memoized, unless_changed
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
@@ -299,7 +299,6 @@ class _Making:
     def _union(self, annotation: Any, args: tuple[Any, ...]) -> Shape | None:
         rest = [arg for arg in args if arg is not type(None)]
         optional = len(rest) < len(args)
-        check_distinct(rest)
         if {date, datetime} <= {*rest} and rest.index(datetime) < rest.index(date):
             # A text without a time is a date, though a datetime could be made of it.
             one, other = rest.index(datetime), rest.index(date)

@@ -17,8 +17,7 @@ import tenacity
 from streammesh.errors import ConfigError
 from streammesh.functions.declaration_checks import check_function, is_async, is_generator, signature_of
 from streammesh.functions.declared import DeclaredFunction
-from streammesh.functions.signature import Arguments, annotation_of
-from streammesh.functions.unions import check_result
+from streammesh.functions.signature import Arguments, annotation_of, check_unions
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.retry_delay import DEFAULT_WAIT
 from streammesh.registry.a2a_card import Skill
@@ -167,6 +166,7 @@ class Handler:
         skill = _skill(where, version, metadata or {})
         takes = Arguments.of(where, function, context=TaskContext, gives=gives)
         _check_result(where, function)
+        check_unions(where, function, takes)
         if isolation == "rq" and find_spec("rq") is None:
             raise ConfigError(f"{where}: isolation='rq' needs RQ: pip install 'streammesh[rq]'")
         if isolation in ("process", "rq"):
@@ -286,6 +286,7 @@ def _check_policy(where: str, retry: Any) -> None:
     for name, example in _PARTS.items():
         part = getattr(retry, name)
         misplaced = _is_of_tenacity(part) and isinstance(part, tenacity.wait.wait_base) != (name == "wait")
+        misplaced |= name == "retry" and isinstance(part, tenacity.stop.stop_base)
         if isinstance(part, type) or not callable(part) or misplaced:
             raise ConfigError(f"{where}: retry= has {name}={part!r:.80}; expected one such as tenacity.{example}")
     waiting: list[Any] = [retry.retry, retry.stop, retry.wait]
@@ -395,9 +396,7 @@ def _fits_apart(where: str, isolation: str, takes: Arguments, *, yields: bool) -
 
 
 def _check_result(where: str, function: Callable[..., Any]) -> None:
-    annotation = annotation_of(function, signature_of(function).return_annotation)
-    check_result(where, annotation)
-    if annotation in (bytes, bytearray):
+    if annotation_of(function, signature_of(function).return_annotation) in (bytes, bytearray):
         raise ConfigError(f"{where}: it returns bytes, which JSON has not; return base64.b64encode(…).decode()")
 
 

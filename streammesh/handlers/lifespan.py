@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial, wraps
-from types import FunctionType, UnionType
+from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 from streammesh.errors import ConfigError
@@ -17,6 +17,8 @@ from streammesh.functions.declaration_checks import signature_of
 from streammesh.functions.protected_tasks import unlisted
 from streammesh.functions.scalar_builders import KINDS
 from streammesh.functions.signature import annotation_of, injected
+from streammesh.functions.value_builders import shape_of
+from streammesh.functions.value_errors import Unbuildable
 from streammesh.handlers.handler import Handler
 from streammesh.wire.printable import logger
 
@@ -76,8 +78,11 @@ def given_by(lifespans: Iterable[Lifespan]) -> list[Any]:
 
 
 def _is_json(kind: Any) -> bool:
-    inner = typing.get_args(kind)
-    return (typing.get_origin(kind) or kind) in (*KINDS, Any, UnionType, typing.Union) and all(map(_is_json, inner))
+    try:
+        shape_of(kind)
+    except Unbuildable:
+        return False
+    return (typing.get_origin(kind) or kind) in (*KINDS, Any)
 
 
 class Resources:

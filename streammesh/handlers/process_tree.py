@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["end_descendants", "end_marked", "end_tree", "programs_at_work"]
+__all__ = ["end_descendants", "end_marked", "end_marked_in", "end_tree", "programs_at_work"]
 
 #: How often the processes of a worker are searched while they are killed, and seconds between two searches.
 ROUNDS, PAUSE = 200, 0.01
@@ -39,6 +40,14 @@ def end_marked(mark: str) -> None:
         if none == 2:
             break
         time.sleep(PAUSE)
+
+
+def end_marked_in(seconds: float, mark: str) -> None:
+    """Kill the programs that have ``mark`` now, and their descendants, if this process lives so long."""
+    if found := _with_descendants(_marked(mark)):
+        timer = threading.Timer(seconds, _kill, (found,))
+        timer.daemon = True
+        timer.start()
 
 
 def end_descendants() -> None:

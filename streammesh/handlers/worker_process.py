@@ -33,7 +33,7 @@ from typing import Any, BinaryIO
 
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.declaration_checks import forgotten
-from streammesh.functions.forced_exit import end_now, end_with, flush_files
+from streammesh.functions.forced_exit import LAST, end_now, end_with, flush_files
 from streammesh.functions.guarded_call import end_a_fork, looked_at, own_decimals, single_error
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
@@ -49,7 +49,7 @@ from streammesh.handlers.process_state import (
     standing,
     stop_timers,
 )
-from streammesh.handlers.process_tree import end_marked, end_tree
+from streammesh.handlers.process_tree import end_marked, end_marked_in, end_tree
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.worker_context import Outlet, rebuilt
 from streammesh.handlers.worker_event_loop import (
@@ -509,6 +509,8 @@ def main() -> None:
     threading.Thread(target=desk.watch, name="agent", daemon=True).start()
     send(desk.line, {"end": "ready"})
     desk.work()
+    # A function of `atexit` may wait for a program that does not end.
+    end_marked_in(LAST, mark)
     # Now: a function of `atexit` may take so long that the process ends without it.
     flush_output()
     flush_files()

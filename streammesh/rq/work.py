@@ -21,8 +21,9 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Mapping
+from concurrent.futures.thread import _threads_queues
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from rq import Queue, Worker
 from rq.job import Job
@@ -205,6 +206,10 @@ class Horses(Worker):
 def _end_in_order(task: str) -> None:
     """RQ ends a work-horse by `os._exit`: let pools finish their jobs, call the functions of `atexit`, write what files
     hold back, and end the programs that are left. The log names what is cut off."""
+    for thread in [*_threads_queues]:
+        # The handler has said that it does not wait for the jobs of a pool that it has shut down.
+        if getattr(getattr(thread, "_args", [lambda: None])[0](), "_shutdown", False):
+            cast("dict[Any, Any]", _threads_queues).pop(thread)
     for of_a_pool in reversed(vars(threading)["_threading_atexits"]):
         _bounded(of_a_pool, GOODBYE)
     # That of `multiprocessing` waits for all children: it comes last, when they have ended.

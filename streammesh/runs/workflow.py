@@ -19,8 +19,7 @@ from streammesh.functions.declaration_checks import check_function, signature_of
 from streammesh.functions.declared import DeclaredFunction
 from streammesh.functions.guarded_call import own_decimals
 from streammesh.functions.pydantic_builder import lapsing_check
-from streammesh.functions.signature import Arguments, annotation_of, written
-from streammesh.functions.unions import check_result
+from streammesh.functions.signature import Arguments, annotation_of, check_unions, written
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.typed_journal_values import INPUT, INPUT_DEFAULTS, with_defaults
 from streammesh.runs.run import Run
@@ -79,7 +78,7 @@ class Workflow:
                 f"{getattr(function, '__name__', 'workflow')}(run: Run, …)"
             )
         takes = Arguments.of(f"workflow {name!r}", function, skip=1)
-        check_result(f"workflow {name!r}", annotation_of(function, signature_of(function).return_annotation))
+        check_unions(f"workflow {name!r}", function, takes)
         if takes.injected:
             raise ConfigError(
                 f"workflow {name!r}: {takes.injected[0][0]!r} is injected, and a workflow cannot have it: it would be "

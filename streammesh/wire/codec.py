@@ -227,9 +227,10 @@ def _as_its_base(value: Any) -> Any:
         # The forms of Flask and Django keep a list for each key, and show one of its items.
         if any(type(one) is list and len(one) > 1 and type(shown.get(key)) is not list for key, one in stored.items()):
             raise TypeError("it has several values for a key; pass dict(value.lists()), or the values that are meant")
-        # A dataclass may be a dict as well, and have nothing but its fields.
-        names = None if shown else _fields_of(cast(Any, type(value)))
-        return shown if names is None else _of_dataclass(value, names)
+        # A dataclass may be a dict as well; the outputs of some models have a key for each field that is not None.
+        names = (name for name in _fields_of(cast(Any, type(value))) or () if name not in shown)
+        fields = {name: getattr(value, name, None) for name in names}
+        return shown | {name: one for name, one in fields.items() if not shown or not (one is None or name[0] == "_")}
     if isinstance(value, list):
         try:
             # Django's list of errors keeps them elsewhere.

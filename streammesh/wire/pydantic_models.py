@@ -23,7 +23,8 @@ from functools import cache, partial
 from itertools import islice, repeat
 from math import isfinite
 from pathlib import PurePath
-from typing import Any, cast, get_args
+from types import UnionType
+from typing import Any, Union, cast, get_args, get_origin
 
 from streammesh.wire.error_text import error_text
 
@@ -160,13 +161,16 @@ def _loses_a_zone(value: Any, again: Any) -> bool:
 
 @cache
 def _with_times(kind: Any) -> tuple[str, ...]:
-    """The fields of a model that may hold a time of day."""
+    """The fields of a model or dataclass that may hold a time of day."""
+    found = (fields_of(kind) or {}) if _may_hold_a_time(kind) else {}
+    return tuple(name for name, one in found.items() if _may_hold_a_time(getattr(one, "annotation", Any)))
 
-    def has(annotation: Any) -> bool:
-        schema = getattr(annotation, "__pydantic_core_schema__", "") if isinstance(annotation, type) else ""
-        return annotation is time or "'type': 'time'" in str(schema) or any(map(has, get_args(annotation)))
 
-    return tuple(name for name, one in (fields_of(kind) or {}).items() if has(getattr(one, "annotation", None)))
+def _may_hold_a_time(annotation: Any) -> bool:
+    if isinstance(annotation, type) and hasattr(annotation, "__pydantic_core_schema__"):
+        return "'type': 'time'" in str(annotation.__pydantic_core_schema__)
+    plain = (get_origin(annotation) or annotation) in (*_JSON, Union, UnionType)
+    return not plain or any(map(_may_hold_a_time, get_args(annotation)))
 
 
 def as_another(value: Any, again: Any, values: bool = False, unsure: frozenset[type] = frozenset()) -> str:

@@ -64,7 +64,13 @@ class Lower(str):
         return super().__new__(cls, text.lower())
 
 
+@dataclass
+class Hours:
+    begin: time
+
+
 class Opening(BaseModel):
+    hours: list[Hours] = []
     at: time = time(9)
     extra: Any = None
 
@@ -84,6 +90,7 @@ Dated.__annotations__["note"] = "unknown.Note"
 NINE = time(9, tzinfo=ZoneInfo("Europe/Berlin"))
 REFUSED = {
     "zone-in-a-model": (Opening, Opening(at=NINE), "the zone of at has an offset only on a given day"),
+    "zone-deeper": (Opening, Opening(hours=[Hours(NINE)]), "has an offset only on a given day"),
     "zone-in-any": (Opening, Opening(extra=[NINE]), "has an offset only on a given day"),
     "nan-in-any": (Opening, Opening(extra={"a": Decimal("NaN")}), "is NaN, which has no JSON"),
     "enums": (Tier | Size, Size.SMALL, "a Size would arrive as Tier"),

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import gzip
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -60,6 +60,10 @@ ENDS = {
     "slow": ({"takes": 2.5}, "uploaded [1]"),
     "too-slow": ({"takes": 600, "grace": 0.5}, "registered with atexit goes on"),
     "thread-of-the-task": ({"deed": "hang()"}, "uploaded [1]"),
+    "waited-for": (
+        {"deed": "import subprocess; atexit.register(subprocess.Popen(['sleep', '600']).wait)"},
+        "uploaded [1]",
+    ),
     "pool": ({"deed": "import multiprocessing; track.pool = multiprocessing.Pool(2)"}, "uploaded [1]"),
     "thread-of-the-module": ({"imported": "hang()"}, "uploaded [1]"),
 }
@@ -100,10 +104,21 @@ def test_a_work_horse_cuts_off_nothing_in_silence(
 
 
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_a_compressed_file_can_be_read_afterwards(url: str, namespace: str, tmp_path: Path, isolation: str) -> None:
-    imported = "import gzip; packed = gzip.open('rows.gz', 'at')"
+@pytest.mark.parametrize("kind", ["gzip", "bz2"])
+def test_a_compressed_file_can_be_read_afterwards(
+    url: str, namespace: str, tmp_path: Path, isolation: str, kind: str
+) -> None:
+    imported = f"import {kind}; packed = {kind}.open('packed', 'at')"
     burst(url, namespace, tmp_path, isolation=isolation, imported=imported, deed="packed.write('row'); hang()")
-    assert gzip.decompress((tmp_path / "rows.gz").read_bytes()) == b"row"
+    assert import_module(kind).decompress((tmp_path / "packed").read_bytes()) == b"row"
+
+
+def test_a_work_horse_does_not_wait_for_a_pool_that_is_shut_down(url: str, namespace: str, tmp_path: Path) -> None:
+    job = "lambda: time.sleep(8) or print('SENT'.lower())"
+    deed = f"track.pool = futures.ThreadPoolExecutor(); track.pool.submit({job}); track.pool.shutdown(wait=False)"
+    said = burst(url, namespace, tmp_path, isolation="rq", imported="from concurrent import futures", deed=deed)
+    assert "left behind the thread" in said
+    assert "sent" not in said
 
 
 def test_a_slow_import_is_named(url: str, namespace: str, tmp_path: Path) -> None:

@@ -56,7 +56,7 @@ DISTINCT: dict[str, tuple[Fields, Fields]] = {
 def test_it_is_refused(make: Callable[[str, Fields], Any], place: str, case: str) -> None:
     first, other = map(make, ("Approved", "Declined"), ALIKE[case])
     with pytest.raises(ConfigError, match="nothing in JSON tells Declined from Approved"):
-        declare(place, list[first | other | None])  # type: ignore[valid-type]
+        declare(place, make_dataclass("Report", [("events", list[first | other | None])]))  # type: ignore[valid-type]
 
 
 @makers
