@@ -58,6 +58,8 @@ class AgentRuntime:
         self._loop = asyncio.get_running_loop()
         #: Done when the lifespans should have closed long ago.
         self._overdue: asyncio.Future[None] = self._loop.create_future()
+        #: Whether it has left in order, and only its lifespans are still to close.
+        self._served = False
         self.joined: Parts | None = None
 
     @property
@@ -99,7 +101,17 @@ class AgentRuntime:
             self._mesh.at_work.discard(self)
             self.ended.set()
         if work.done():
+            self._raise_from(work)
+
+    def _raise_from(self, work: asyncio.Task[None]) -> None:
+        """Raise the error of ``work``. Nobody here has cancelled it: a cancellation comes out of a lifespan."""
+        try:
             work.result()
+        except asyncio.CancelledError as error:
+            said = f"a lifespan of agent {self._declared.name} has let out a cancellation that nobody asked for"
+            if not self._served:
+                raise RuntimeError(f"{said}, as a library does whose connection has failed") from error
+            _log.warning("%s, while it closed", said, exc_info=exc_info(error))
 
     async def _end_of(self, work: asyncio.Task[None]) -> None:
         """Wait for the end of ``work``. Where a lifespan goes on though it is cancelled, nobody waits for it."""
@@ -149,6 +161,7 @@ class AgentRuntime:
                 )
                 try:
                     await self._serve_apart(burst=burst)
+                    self._served = True
                 finally:
                     self._give_up_later()
         except StoppedOpening:

@@ -319,6 +319,14 @@ def end_with(
     atexit.unregister(flush_files)
     atexit.register(flush_files)
     atexit.register(_begun.set)
+    atexit.register(_bound_finalizers, max(grace, GOODBYE) + SILENT)
+
+
+def _bound_finalizers(seconds: float) -> None:
+    """When Python frees the modules, no thread of ours runs any more, and a `__del__` or a `finally` may wait for ever.
+    A thread in C ends the process then, with the code 1 and the tracebacks."""
+    with suppress(Exception):
+        faulthandler.dump_traceback_later(seconds, exit=True, file=2)
 
 
 def _left_behind(before: Collection[Joinable]) -> frozenset[Joinable]:

@@ -164,7 +164,7 @@ class Workers:
             if head["last"]:
                 worker.close()
             else:
-                self._rest(worker, key, head)
+                self._rest(worker, head, key if handler.memory or head.get("looping") else "")
             return unpacked(head, body)
         raise AssertionError
 
@@ -172,7 +172,7 @@ class Workers:
         """A worker that has loaded the handler; ``fresh``: one that has done no task."""
         starts = 0
         while True:
-            worker = (None if fresh else self._take_idle(key)) or self._start()
+            worker = (None if fresh else self._take_idle(key, shares=handler.memory is None)) or self._start()
             if key in worker.loaded:
                 return worker
             warm = bool(worker.loaded)
@@ -199,9 +199,9 @@ class Workers:
                 raise
             return worker
 
-    def _take_idle(self, key: str) -> _Worker | None:
-        """The warmest one that is kept for this handler, else the warmest one that is for all."""
-        for only in (key, ""):
+    def _take_idle(self, key: str, *, shares: bool) -> _Worker | None:
+        """The warmest one that is kept for this handler; else, if it ``shares``, the warmest one that is for all."""
+        for only in (key, "") if shares else (key,):
             for worker in reversed([one for one in self._idle if one.only == only]):
                 self._idle.remove(worker)
                 if worker.alive:
@@ -220,10 +220,9 @@ class Workers:
         worker.ended.add_done_callback(lambda _: self._all.discard(worker))
         return worker
 
-    def _rest(self, worker: _Worker, key: str, head: Mapping[str, Any]) -> None:
-        """Keep it for the next task; ``head`` says what those of the handler ``key`` have left there."""
-        worker.threads, worker.timers = head["threads"], head.get("timers", False)
-        worker.only = key if head.get("looping") else ""
+    def _rest(self, worker: _Worker, head: Mapping[str, Any], only: str) -> None:
+        """Keep it for the next task; ``head`` says what tasks have left there."""
+        worker.threads, worker.timers, worker.only = head["threads"], head.get("timers", False), only
         self._idle.append(worker)
         worker.rests = asyncio.get_running_loop().time()
         if not worker.looked_after:
@@ -275,7 +274,8 @@ class _Worker:
         self.looked_after = self.started = False
         #: Whether its tasks have left threads, and timers on its loop.
         self.threads = self.timers = False
-        #: The handler that has left a loop running, as the sync client of Playwright does: no other could begin one.
+        #: The one handler that it is kept for: what others keep would count for its limit of memory; or it has left
+        #: a loop running, as the sync client of Playwright does, and no other could begin one.
         self.only = ""
         self._me = me
         self._loop = asyncio.get_running_loop()

@@ -145,6 +145,8 @@ class RunExplainer:
     async def _parked(self, run: RunSteps, now: int) -> tuple[str, str]:
         if begins := run.head.fields.get("begins"):
             return "timer", f"it begins in {duration(max(0.0, number(begins) - now) / 1000)}"
+        if (left := number(run.head.fields.get("retry_at")) - now) > 0:
+            return "timer", f"the code around it has failed (see the log); it is tried again in {duration(left / 1000)}"
         if not run.waits:
             return "idle", "it waits for nothing that could come: only a signal or a cancellation moves it"
         if run.waits[0].kind == "idle":

@@ -3,8 +3,9 @@
 -- Uses list_updates, journal
 -- KEYS 1 prefix of the shard
 -- ARGV 1 agent  2 run id  3 attempt  4 why, in words  5 misfit (the agent's code does not fit the journal: others may
---      have what does) | failed (anything else)  6 after so many times it is stuck
--- Returns 'queued' | 'stuck' | 'fenced' (no longer this attempt's run; nothing was changed)
+--      have what does) | failed (anything else)  6 after so many times it is stuck  7 the longest wait, in ms: it is
+--      parked for two seconds, and twice as long each time (may be left out: it is queued at once)
+-- Returns 'queued' | 'parked' | 'stuck' | 'fenced' (no longer this attempt's run; nothing was changed)
 -- Fence: the head is running, owned by this agent, in this attempt. A second call is 'fenced'. A commit with records
 -- begins the count anew.
 -- Called by runs.run_store.Journal.give_up
@@ -30,6 +31,12 @@ if ARGV[5] == 'misfit' then
     redis.call('HSET', key, 'misfits', misfits .. (misfits == '' and '' or ' ') .. me)
     event('run.misfit', 'run', id, 'workflow', r[5], 'agent', me, 'msg', why, 'at', iso(now))
   end
+end
+local wait = math.min(tonumber(ARGV[7]) or 0, 1000 * 2 ^ tries)
+if wait > 0 and soft('ZADD', TAG .. 'due', text(now + wait), 'wake ' .. id) then
+  redis.call('HSET', key, 'state', 'parked', 'retry_at', text(now + wait))
+  count_run(id, stream, nil, 'parked', now)
+  return 'parked'
 end
 wake(id, r[5], r[6], now)
 return 'queued'

@@ -333,15 +333,14 @@ class Journal:
             batches = self._commits[agent] = [self._committing(shard, agent) for shard in range(self._keys.shards)]
         return await batches[self._keys.shard_of(commit.id)].put(commit)
 
-    async def give_up(self, agent: str, id: str, attempt: int, why: str, kind: str, most: int) -> str:
+    async def give_up(self, agent: str, id: str, attempt: int, why: str, kind: str, most: int, wait: float = 0) -> str:
         """Hand back a run that could not be executed here: its code does not fit ('misfit'), or something else
-        'failed'.
+        'failed'. It waits up to ``wait`` seconds, longer each time.
 
-        Returns 'queued', 'stuck' (it was the last of ``most`` attempts) or 'fenced'.
+        Returns 'queued', 'parked', 'stuck' (it was the last of ``most`` attempts) or 'fenced'.
         """
-        word: str = await self._store.run(
-            "run_give_up", [self._keys.prefix(self._keys.shard_of(id))], [agent, id, attempt, why, kind, most]
-        )
+        given = [agent, id, attempt, why, kind, most, int(wait * 1000)]
+        word: str = await self._store.run("run_give_up", [self._keys.prefix(self._keys.shard_of(id))], given)
         return word
 
     async def try_alone(self, agent: str, id: str, attempt: int) -> None:

@@ -44,6 +44,12 @@ def grows(kept=[]):
 @agent.capability("grows-on-the-loop", isolation="process", memory=256 * 1024**2)
 async def grows_on_the_loop(): grows()
 
+@agent.capability("caches", isolation="process")
+def caches(kept=[]): kept.append(bytes(300 * 1024**2))
+
+@agent.capability("small", isolation="process", memory=256 * 1024**2)
+def small(): return len(bytes(20 * 1024**2))
+
 if __name__ == "__main__":
     agent.run()
 """
@@ -82,6 +88,12 @@ def test_a_policy_that_exits_is_named(agent: AtWork, isolation: str) -> None:
 def test_a_memory_limit_that_is_reached_in_small_steps_is_named(agent: AtWork, name: str) -> None:
     with pytest.raises(TaskDead, match="memory limit of grows"):
         agent.mesh.call(name, timeout=30)
+
+
+def test_a_memory_limit_does_not_count_the_cache_of_another_handler(agent: AtWork) -> None:
+    for _ in range(2):
+        agent.mesh.call("caches", timeout=30)
+        assert agent.mesh.call("small", timeout=30)
 
 
 @apart

@@ -135,6 +135,14 @@ def test_a_null_handler_of_a_library_is_no_log(url: str, namespace: str, tmp_pat
     assert "tracked" in burst(url, namespace, tmp_path, imported="logging.root.addHandler(logging.NullHandler())")
 
 
+@pytest.mark.full
+def test_a_finalizer_that_hangs_does_not_keep_the_agent(url: str, namespace: str, tmp_path: Path) -> None:
+    deed = "buffer.append(type('Hangs', (), {'__del__': lambda _, sleep=time.sleep: sleep(600)})())"
+    said = burst(url, namespace, tmp_path, isolation="thread", deed=deed, grace=0.5)
+    assert "in <lambda>" in said
+    assert said.endswith("exit code 1")
+
+
 @pytest.mark.parametrize("tasks", [1, 2])
 def test_a_burst_ends_where_threads_hang_in_all_slots(url: str, namespace: str, tmp_path: Path, tasks: int) -> None:
     said = burst(url, namespace, tmp_path, tasks, isolation="thread", deed="time.sleep(600)", grace=0.5)

@@ -406,6 +406,13 @@ def test_commits_of_many_runs_with_a_fenced_one_in_the_middle(runs: Runs) -> Non
 # -- run_give_up
 
 
+def test_a_run_that_is_given_up_for_a_while_is_parked(runs: Runs) -> None:
+    one = runs.running()
+    assert runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it failed", "failed", 3, 30_000) == "parked"
+    assert runs.state() == "parked"
+    assert runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it failed", "failed", 3, 30_000) == "fenced"
+
+
 def test_a_run_that_is_given_up_is_queued_and_in_the_end_stuck(runs: Runs) -> None:
     for number in range(1, 4):
         one = runs.running() if number == 1 else runs.take()

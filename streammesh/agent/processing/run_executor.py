@@ -43,6 +43,8 @@ LINGER = 0.2
 READING, ROOM = 4, 32 * 1024 * 1024
 #: Interrupted activations after which a run is stuck, where the server was not the cause; or the code around runs was.
 TRIES, TRIES_AROUND = 3, 100
+#: The longest wait, in seconds, of a run around which code has failed.
+LONGEST_WAIT = 30.0
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -86,8 +88,6 @@ class RunExecutor:
         )
         self._held: dict[str, RunClaim] = {}
         self._active: dict[RunClaim, RunActivation] = {}
-        #: How often the code around runs has failed in a row.
-        self._in_vain = 0
 
     def start(self, held: RunClaim) -> None:
         """Begin an activation."""
@@ -148,19 +148,20 @@ class RunExecutor:
             _log.error(
                 "agent=%s run=%s interrupted, it begins anew from its journal", self._me, run, exc_info=exc_info(error)
             )
-        # A server that is full, or away, is not asked again at once; nor is what the code around a run needs, such as a
-        # database.
-        self._in_vain = self._in_vain + 1 if around else 0
-        with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.sleep(min(30.0, 2.0 ** min(self._in_vain, 5)) if around else 1.0)
+        if not around:
+            # A server that is full, or away, is not asked again at once.
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(1.0)
         try:
             # A key that holds another type is put right by an operator; the run waits for that.
             waits = isinstance(error, StoreUnavailable) or (isinstance(error, MeshError) and "WRONGTYPE" in str(error))
-            if not waits and not held.stopping:
-                tries = TRIES_AROUND if around else TRIES
+            if (around or not waits) and not held.stopping:
+                # The code around it may need a database that is away. It waits in the server: here it would take the
+                # place of runs that need none.
+                tries, wait = (TRIES_AROUND, LONGEST_WAIT) if around else (TRIES, 0.0)
                 failed = "the code around it (@agent.around) failed" if around else "it could not be executed"
                 why = f"{failed} {tries} times: {error_text(error)}"
-                if await self._mesh.journal.give_up(self._me, run, held.attempt, why, "failed", tries) == "stuck":
+                if await self._mesh.journal.give_up(self._me, run, held.attempt, why, "failed", tries, wait) == "stuck":
                     _log.error("agent=%s run=%s is stuck: %s", self._me, run, why)
                 self._settler.forget(held)
                 return
