@@ -107,6 +107,14 @@ class Workers:
         #: The beginning of the marks of all its workers.
         self._mark = f"streammesh-worker-{secrets.token_hex(8)}"
         self._killer: OrphanKiller | None = None
+        self._log_blocks = log_of_the_agent() == 2 and sys.platform != "win32" and os.get_blocking(2)
+
+    def restore_log(self) -> None:
+        """After a task in any other process: a program that was killed may have left the log non-blocking, where the
+        process could not have one of its own (see `own_pipe`)."""
+        if self._log_blocks:
+            with contextlib.suppress(OSError):
+                os.set_blocking(2, True)
 
     async def run(
         self,

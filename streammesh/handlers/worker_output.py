@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
+import os
+import stat
 import sys
 from contextlib import suppress
 from functools import cache
 from typing import Any
 
-__all__ = ["flush_output", "write_lines"]
+__all__ = ["flush_output", "own_pipe", "write_lines"]
+
+
+def own_pipe() -> None:
+    """Open the log anew, where it is a pipe, on Linux. Programs such as Node set it to non-blocking, and that holds for
+    all who have inherited it: their output would be cut off."""
+    with suppress(OSError):
+        if stat.S_ISFIFO(os.fstat(2).st_mode):
+            # It would wait for a reader that is gone.
+            pipe = os.open("/proc/self/fd/2", os.O_WRONLY | os.O_NONBLOCK)
+            os.set_blocking(pipe, True)
+            for number in (1, 2):
+                os.dup2(pipe, number)
+            os.close(pipe)
 
 
 def write_lines() -> None:

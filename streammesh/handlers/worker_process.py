@@ -60,7 +60,7 @@ from streammesh.handlers.worker_event_loop import (
     run_on_loop,
 )
 from streammesh.handlers.worker_log import log_as, take_levels
-from streammesh.handlers.worker_output import flush_output, write_lines
+from streammesh.handlers.worker_output import flush_output, own_pipe, write_lines
 from streammesh.handlers.worker_script import load_script
 from streammesh.handlers.yielded_parts import collect, collect_async
 from streammesh.wire import codec
@@ -500,6 +500,7 @@ def main() -> None:
     # A handler of the agent may have it ignored: then programs have no exit code.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.register_at_fork(after_in_child=partial(_cut, number))
+    own_pipe()
     write_lines()
     # The agent may have been killed; and programs without the mark are found only while they are its children. After
     # the other functions of `atexit`, which may talk to their programs, as that of a pool does.

@@ -35,7 +35,7 @@ from streammesh.handlers.process_pool import START
 from streammesh.handlers.process_state import sparing_files, stop_timers
 from streammesh.handlers.process_tree import end_descendants, end_marked, end_tree, programs_at_work
 from streammesh.handlers.worker_log import log_as, take_levels
-from streammesh.handlers.worker_output import flush_output, write_lines
+from streammesh.handlers.worker_output import flush_output, own_pipe, write_lines
 from streammesh.handlers.worker_process import (
     MARK,
     find,
@@ -78,6 +78,7 @@ class Order(Job):
         return {"answer": answer, "proof": proof_of(self.said["secret"], f"end of {self.id}", answer)}
 
     def _answer(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        own_pipe()
         # Before the import: there `logging.basicConfig` would open the agent's file anew for each task.
         log_as(self.said["agent"], given["task"])
         # Those of RQ's worker are not for its fork to call.

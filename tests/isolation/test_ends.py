@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import socket
 import subprocess
 import sys
+from collections.abc import Callable, Sequence
 from importlib import import_module
 from pathlib import Path
 
@@ -148,3 +151,38 @@ def test_a_burst_ends_where_threads_hang_in_all_slots(url: str, namespace: str, 
     said = burst(url, namespace, tmp_path, tasks, isolation="thread", deed="time.sleep(600)", grace=0.5)
     assert ("has ended its burst, and work is left" in said) == (tasks == 2)
     assert said.endswith(f"exit code {tasks - 1}")
+
+
+BLOCKS = """
+import os, sys
+from streammesh import Agent
+agent = Agent("script")
+
+@agent.capability("track", isolation=sys.argv[3])
+def track():
+    os.set_blocking(2, False)
+    os._exit(3)
+
+if __name__ == "__main__":
+    agent.run(sys.argv[1], namespace=sys.argv[2], burst=True)
+    print(os.get_blocking(2))
+"""
+
+
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+@pytest.mark.parametrize(
+    "pair", [os.pipe, lambda: [one.detach() for one in socket.socketpair()]], ids=["pipe", "socket"]
+)
+def test_the_log_blocks_again_after_a_process_has_died(
+    url: str, namespace: str, tmp_path: Path, isolation: str, pair: Callable[[], Sequence[int]]
+) -> None:
+    (tmp_path / "app.py").write_text(BLOCKS)
+    with sync.Mesh.connect(url, namespace=namespace) as mesh:
+        mesh.enqueue("track")
+    reading, log = pair()
+    with open(reading, "rb"), open(log, "wb"):
+        command = [sys.executable, "app.py", url, namespace, isolation]
+        assert (
+            subprocess.check_output(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT)}, stderr=log, timeout=60)
+            == b"True\n"
+        )

@@ -360,7 +360,10 @@ class Attempt:
         """The result of the handler's function as JSON, wherever it runs. ``given`` has the arguments that are no part
         of the payload."""
         if handler.apart:
-            return cast(bytes, await on_loop(self._elsewhere, handler, begun))
+            try:
+                return cast(bytes, await on_loop(self._elsewhere, handler, begun))
+            finally:
+                self._shared.workers.restore_log()
         if handler.isolation == "inline":
             if handler.yields:
                 answer = await on_loop(generate_async, handler, self._context, arguments | given)
