@@ -16,11 +16,13 @@ import signal
 import threading
 from collections.abc import Callable
 from concurrent.futures.thread import _threads_queues
+from contextlib import suppress
 from typing import Any, cast
+from weakref import WeakKeyDictionary
 
 from streammesh.functions.protected_tasks import agent_loop
 
-__all__ = ["not_in_forks"]
+__all__ = ["close_in_forks", "not_in_forks"]
 
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
@@ -53,3 +55,25 @@ def _as_usual() -> None:
 
 
 os.register_at_fork(before=_hold, after_in_parent=_let_go, after_in_child=_as_usual)
+
+
+#: Owner -> number and inode of its file.
+_files: WeakKeyDictionary[object, tuple[int, int]] = WeakKeyDictionary()
+
+
+def close_in_forks(owner: object, number: int) -> None:
+    """Let no fork keep the pipe or socket ``number`` open: the process at its other end waits for it to close."""
+    _files[owner] = number, os.fstat(number).st_ino
+
+
+def _close_files() -> None:
+    for number, inode in [*_files.values()]:
+        with suppress(OSError):
+            if os.fstat(number).st_ino == inode:
+                # The number stays taken: its object in the fork closes it later.
+                nothing = os.open(os.devnull, os.O_RDWR)
+                os.dup2(nothing, number, inheritable=False)
+                os.close(nothing)
+
+
+os.register_at_fork(after_in_child=_close_files)

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from contextlib import suppress
 
+from streammesh.functions.user_forks import close_in_forks
 from streammesh.handlers.process_tree import end_marked
 
 __all__ = ["OrphanKiller", "main"]
@@ -34,6 +35,8 @@ class OrphanKiller:
                     cwd="/",
                     start_new_session=True,
                 )
+                assert self._process.stdin
+                close_in_forks(self, self._process.stdin.fileno())
 
     def close(self) -> None:
         """End the shell: the agent has ended its workers itself."""

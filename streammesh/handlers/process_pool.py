@@ -30,6 +30,7 @@ from streammesh.functions.guarded_call import FULL
 from streammesh.functions.protected_tasks import unlisted
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
+from streammesh.functions.user_forks import close_in_forks
 from streammesh.handlers.carried_errors import rebuilt
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler, place
@@ -300,6 +301,7 @@ class _Worker:
         # The application may have called `socket.setdefaulttimeout`.
         theirs.settimeout(None)
         self._line = ours
+        close_in_forks(self, ours.fileno())
         with theirs:
             self._process = subprocess.Popen(
                 command_for("streammesh.handlers.worker_process", str(theirs.fileno()), self._mark),

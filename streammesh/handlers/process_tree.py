@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["end_descendants", "end_marked", "end_marked_in", "end_tree", "programs_at_work"]
+__all__ = ["end_descendants", "end_marked", "end_tree", "end_with_programs", "programs_at_work"]
 
 #: How often the processes of a worker are searched while they are killed, and seconds between two searches.
 ROUNDS, PAUSE = 200, 0.01
@@ -42,12 +42,14 @@ def end_marked(mark: str) -> None:
         time.sleep(PAUSE)
 
 
-def end_marked_in(seconds: float, mark: str) -> None:
-    """Kill the programs that have ``mark`` now, and their descendants, if this process lives so long."""
-    if found := _with_descendants(_marked(mark)):
-        timer = threading.Timer(seconds, _kill, (found,))
-        timer.daemon = True
-        timer.start()
+def end_with_programs(mark: str) -> None:
+    """From a thread: kill this process, which leads its group, and its programs at one stroke. Code that saw its
+    programs die would take that for their failure, and act on it."""
+    found = _with_descendants([os.getpid(), *_marked(mark)])
+    # No other thread gets a turn in between.
+    sys.setswitchinterval(60.0)
+    _kill(found)
+    os.killpg(os.getpid(), signal.SIGKILL)
 
 
 def end_descendants() -> None:

@@ -33,11 +33,11 @@ from typing import Any, BinaryIO
 
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.declaration_checks import forgotten
-from streammesh.functions.forced_exit import LAST, end_now, end_with, flush_files
+from streammesh.functions.forced_exit import end_now, end_with, flush_files
 from streammesh.functions.guarded_call import end_a_fork, looked_at, own_decimals, single_error
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
-from streammesh.functions.user_forks import not_in_forks
+from streammesh.functions.user_forks import close_in_forks, not_in_forks
 from streammesh.handlers.carried_errors import parts_of
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import SHADOWED, Handler, declaring, is_shadowed, place
@@ -49,7 +49,7 @@ from streammesh.handlers.process_state import (
     standing,
     stop_timers,
 )
-from streammesh.handlers.process_tree import end_marked, end_marked_in, end_tree
+from streammesh.handlers.process_tree import end_marked, end_with_programs
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.worker_context import Outlet, rebuilt
 from streammesh.handlers.worker_event_loop import (
@@ -358,8 +358,8 @@ class _Desk:
         poll = select.poll()
         poll.register(self.line, 0)
         poll.poll()
-        while self.busy:
-            end_tree(os.getpid(), self.mark)
+        if self.busy:
+            end_with_programs(self.mark)
 
     def work(self) -> None:
         stream = self.line.makefile("rb")
@@ -482,14 +482,6 @@ class _Desk:
         return True
 
 
-def _cut(number: int) -> None:
-    """In a fork: close the socket, which belongs to the worker. It must close when the worker ends, even if forks go
-    on."""
-    nothing = os.open(os.devnull, os.O_RDWR)
-    os.dup2(nothing, number, inheritable=False)
-    os.close(nothing)
-
-
 def main() -> None:
     """Serve the agent at the other end of the socket whose number is the first argument; the second is the mark."""
     number, mark = int(sys.argv[1]), sys.argv[2]
@@ -499,7 +491,6 @@ def main() -> None:
     stay_at_signals()
     # A handler of the agent may have it ignored: then programs have no exit code.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    os.register_at_fork(after_in_child=partial(_cut, number))
     own_pipe()
     write_lines()
     # The agent may have been killed; and programs without the mark are found only while they are its children. After
@@ -507,11 +498,11 @@ def main() -> None:
     atexit.register(end_marked, mark)
     os.register_at_fork(after_in_child=partial(atexit.unregister, end_marked))
     desk = _Desk(socket.socket(fileno=number), mark)
+    # It must close when the worker ends, even if forks go on.
+    close_in_forks(desk, number)
     threading.Thread(target=desk.watch, name="agent", daemon=True).start()
     send(desk.line, {"end": "ready"})
     desk.work()
-    # A function of `atexit` may wait for a program that does not end.
-    end_marked_in(LAST, mark)
     # Now: a function of `atexit` may take so long that the process ends without it.
     flush_output()
     flush_files()

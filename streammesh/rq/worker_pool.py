@@ -22,6 +22,7 @@ from typing import Any
 from streammesh.client.mesh import Mesh
 from streammesh.errors import RqJobFailed, WorkerDied
 from streammesh.functions.protected_tasks import unlisted
+from streammesh.functions.user_forks import close_in_forks
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.process_pool import (
     LEAVE,
@@ -185,6 +186,7 @@ class RqWorkers:
                 pass_fds=(pipe,),
             )
             assert worker.stdin
+            close_in_forks(worker, worker.stdin.fileno())
             said = {"url": self._mesh.url, "secret": self._secret, "agent": self._me, **surroundings()}
             if isinstance(self._mesh.url, URLInFile):
                 said["file"] = str(self._mesh.url.file.absolute())

@@ -77,7 +77,7 @@ async def test_a_call_of_a_batch_that_is_given_up_at_once_frees_its_turn(
         begin(gatherer, group)
         if not stopped:
             stopped.append(group)
-            group.items[0].result.set_result(0)
+            group.items[0].result.set_result(b"0")
             gatherer._give_up(group, group.work)
 
     @agent.batch("count", size=1, at_once=1)

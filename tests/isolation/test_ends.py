@@ -63,9 +63,9 @@ ENDS = {
     "slow": ({"takes": 2.5}, "uploaded [1]"),
     "too-slow": ({"takes": 600, "grace": 0.5}, "registered with atexit goes on"),
     "thread-of-the-task": ({"deed": "hang()"}, "uploaded [1]"),
-    "waited-for": (
-        {"deed": "import subprocess; atexit.register(subprocess.Popen(['sleep', '600']).wait)"},
-        "uploaded [1]",
+    "program": (
+        {"deed": "import subprocess; atexit.register(subprocess.Popen('sleep 2; expr 99 + 7000', shell=True).wait)"},
+        "7099",
     ),
     "pool": ({"deed": "import multiprocessing; track.pool = multiprocessing.Pool(2)"}, "uploaded [1]"),
     "thread-of-the-module": ({"imported": "hang()"}, "uploaded [1]"),

@@ -1,0 +1,73 @@
+"""An agent ends while it has worker processes: they learn of it, and take it for no failure of their programs."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.isolation.conftest import AtWork, at_work
+from tests.support.eventually import eventually_sync
+
+SCRIPT = """
+import atexit, os, pathlib, subprocess, time
+from streammesh import Agent
+agent = Agent("script")
+
+@agent.capability("warm", isolation="process")
+def warm(): atexit.register(pathlib.Path("ended").touch)
+
+def checks():
+    pathlib.Path("pid").write_text(str(os.getpid()))
+    while True:
+        if subprocess.run(["sleep", "600"]).returncode: pathlib.Path("broken").touch()
+
+for how in ("process", "rq"): agent.capability(f"checks-{how}", isolation=how)(checks)
+
+@agent.capability("forks")
+def forks():
+    if not (child := os.fork()): time.sleep(600)
+    return child
+
+if __name__ == "__main__":
+    agent.run()
+"""
+
+
+@pytest.fixture
+def agent(url: str, tmp_path: Path) -> Iterator[AtWork]:
+    (tmp_path / "app.py").write_text(SCRIPT)
+    with at_work(url, tmp_path, "app.py") as agent:
+        yield agent
+        # Its fork is in its group.
+        with suppress(ProcessLookupError):
+            os.killpg(agent.process.pid, signal.SIGKILL)
+
+
+def test_a_fork_of_the_agent_does_not_keep_a_worker_from_its_end(agent: AtWork, tmp_path: Path) -> None:
+    agent.mesh.call("warm", timeout=30)
+    agent.mesh.call("forks", timeout=30)
+    agent.process.terminate()
+    eventually_sync((tmp_path / "ended").exists)
+
+
+@pytest.mark.parametrize("forks", [False, True])
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_a_handler_dies_with_its_programs(agent: AtWork, tmp_path: Path, isolation: str, forks: bool) -> None:
+    agent.mesh.enqueue(f"checks-{isolation}")
+    pid = eventually_sync(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text(), timeout=30)
+    if forks:
+        agent.mesh.call("forks", timeout=30)
+    agent.process.kill()
+
+    def has_ended() -> bool:
+        with suppress(OSError):
+            return not Path(f"/proc/{pid}/cmdline").read_bytes()
+        return True
+
+    eventually_sync(has_ended)
+    assert not (tmp_path / "broken").exists()
