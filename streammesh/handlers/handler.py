@@ -311,6 +311,8 @@ def _check_arguments(where: str, part: Any) -> None:
     name = type(part).__name__
     if isinstance(count := getattr(part, "max_attempt_number", getattr(part, "max_delay", 0)), str | None):
         raise ConfigError(f"{where}: retry= has {name}({count!r:.80}); expected a number, as by int(…)")
+    if isinstance(kind := getattr(part, "predicate", None), type) and issubclass(kind, BaseException):
+        raise ConfigError(f"{where}: {name} of retry= takes a function; write retry_if_exception_type({kind.__name__})")
     try:
         isinstance(None, getattr(part, "exception_types", getattr(part, "exception_cause_types", ())))
     except TypeError:

@@ -36,6 +36,9 @@ def log_as(agent: str, task: str) -> None:
 def take_levels(levels: Mapping[str, int]) -> None:
     """After an import: give its loggers, and those above them, the levels that they have in the agent. No other one is
     made: a later import may want a class of its own for it, or switch off all that are there."""
+    if "__main__" in levels:
+        # The name of a script in a worker.
+        levels = {"__mp_main__": levels["__main__"], **levels}
     for name in levels.keys() & logging.getLogger().manager.loggerDict.keys():
         if not (log := logging.getLogger(name)).level:
             log.setLevel(levels[name])

@@ -94,6 +94,8 @@ FRAME = b"\0\rframe\n"
 #: The exit code of a worker whose handler has closed its socket.
 UNHEARD = 97
 
+ALONE = "; it imports that module alone, which has to set up what it needs, as by django.setup()"
+
 _log = logger("streammesh.worker")
 
 Head = Mapping[str, Any]
@@ -155,7 +157,8 @@ def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handl
             found = getattr(found, part)
         return Handler.make(capability, found, isolation="process", memory=order["memory"]), False
     except BaseException as error:
-        raise ConfigError(f"its process cannot load {where}: {error_text(error)}") from error
+        alone = "" if module in ("__main__", "__mp_main__") else ALONE
+        raise ConfigError(f"its process cannot load {where}: {error_text(error)}{alone}") from error
     finally:
         declaring.reset(token)
 

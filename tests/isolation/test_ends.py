@@ -26,7 +26,7 @@ def hang(): threading.Thread(target=time.sleep, args=(600,), daemon=False).start
 
 if __name__ != "__main__":
     {imported}
-log = logging.getLogger("shop.orders")
+log, own = logging.getLogger("shop.orders"), logging.getLogger(__name__)
 
 @atexit.register
 def upload():
@@ -39,10 +39,12 @@ def track():
     buffer.append(1)
     rows.write("row")
     log.info("tracked")
+    own.info("by the script")
     {deed}
 
 if __name__ == "__main__":
     logging.getLogger("shop").setLevel("INFO")
+    own.setLevel("INFO")
     logging.basicConfig()
     agent.run(sys.argv[1], namespace=sys.argv[2], burst=True)
 """
@@ -131,7 +133,9 @@ def test_a_slow_import_is_named(url: str, namespace: str, tmp_path: Path) -> Non
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 def test_the_level_of_a_logger_holds_there(url: str, namespace: str, tmp_path: Path, isolation: str) -> None:
     imported = "import logging.config; logging.config.dictConfig({'version': 1})"
-    assert "tracked" in burst(url, namespace, tmp_path, isolation=isolation, imported=imported)
+    said = burst(url, namespace, tmp_path, isolation=isolation, imported=imported)
+    assert "tracked" in said
+    assert "by the script" in said
 
 
 def test_a_null_handler_of_a_library_is_no_log(url: str, namespace: str, tmp_path: Path) -> None:

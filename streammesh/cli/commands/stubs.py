@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import redirect_stdout
 from typing import TYPE_CHECKING
 
 import click
@@ -29,7 +31,9 @@ def stubs(session: Session, app: str | None) -> None:
     if app:
         from streammesh.cli.app_loader import find_agent
 
-        text = module_text(app, _declared(find_agent(app, verbose=bool(session.verbose))))
+        # The import of the app may print, and stdout becomes a module.
+        with redirect_stdout(sys.stderr):
+            text = module_text(app, _declared(find_agent(app, verbose=bool(session.verbose))))
     else:
         text = session.run(_live, looking=True)
     click.echo(text, nl=False)
