@@ -14,13 +14,14 @@ from typing import Any
 from uuid import UUID
 
 from streammesh.functions.guarded_call import looked_at
+from streammesh.functions.task_control_exceptions import Reject
 from streammesh.functions.value_builders import shape_of
-from streammesh.handlers.retry_delay import FromAnotherProcess
+from streammesh.handlers.retry_delay import JUDGED
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
-__all__ = ["InItsProcess", "detail_of", "parts_of", "rebuilt"]
+__all__ = ["InItsProcess", "as_its_class", "detail_of", "parts_of", "rebuilt"]
 
 #: The most bytes of JSON that are sent for an error's attributes.
 LONGEST_ATTRIBUTES = 64 * 1024
@@ -58,8 +59,10 @@ def _described(cause: BaseException, causes: int) -> dict[str, Any]:
 
 def _members_of(error: BaseException) -> Iterator[tuple[str, Any]]:
     for kind in type(error).__mro__[:-1]:
-        for name, member in vars(kind).items() if kind.__module__ == "builtins" else ():
-            if name[:2] != "__" and name != "args" and inspect.isdatadescriptor(member):
+        # Of other classes their slots, and no properties.
+        is_kept = inspect.isdatadescriptor if kind.__module__ == "builtins" else inspect.ismemberdescriptor
+        for name, member in vars(kind).items():
+            if name[:2] != "__" and name != "args" and is_kept(member):
                 with suppress(Exception):
                     yield name, getattr(error, name)
 
@@ -102,7 +105,7 @@ def _loaded(module: str, path: str) -> Any:
 
 
 def rebuilt(head: Mapping[str, Any]) -> BaseException:
-    """An error of another process: of the same name, text and kind, as far as its classes are loaded here.
+    """An error of another process: of the same name, text and class, as far as its classes are loaded here.
 
     Nothing is imported, and no constructor of an error is called: attributes are copied where they are JSON, bytes or
     of a simple type, and are None else.
@@ -110,7 +113,8 @@ def rebuilt(head: Mapping[str, Any]) -> BaseException:
     kinds: list[type] = []
     for module, path in head["kinds"]:
         _add(kinds, _loaded(module, path))
-    error = _made(head, kinds)
+    error = _of_its_class(head, kinds)
+    error = _made(head, kinds) if error is None else error
     while kinds and looked_at(error) is not error:
         # A class that cannot be without what its constructor makes: its bases may.
         bases = [base for kind in kinds for base in kind.__bases__]
@@ -118,14 +122,44 @@ def rebuilt(head: Mapping[str, Any]) -> BaseException:
         for base in bases:
             _add(kinds, base)
         error = _made(head, kinds)
+    vars(error).pop(JUDGED, None)
+    if wait := head.get("wait"):
+        vars(error)[JUDGED] = wait if wait in ("failed", "attempts") else float(wait)
+    vars(error)["streammesh_detail"] = detail = head["detail"]
+    cause = rebuilt({**head["cause"], "detail": detail}) if head.get("cause") else InItsProcess(f"\n{detail}")
+    BaseException.__setattr__(error, "__cause__", cause)
     return error
+
+
+def _of_its_class(head: Mapping[str, Any], kinds: list[type]) -> BaseException | None:
+    """An error of the very class; None where that is not loaded, or would say something else than the original."""
+    with suppress(Exception):
+        if kinds[0] is _loaded(*head["kinds"][0]) and error_text(error := _filled(kinds[0], head)) == head["said"]:
+            return error
+    return None
+
+
+def as_its_class(word: BaseException, parts: Mapping[str, Any] | None) -> BaseException:
+    """A word to the agent, such as a Reject, as the user's subclass of which these are the ``parts``; as it is where
+    that is not loaded."""
+    with suppress(Exception):
+        if parts and issubclass(kind := _loaded(*parts["kinds"][0]), _word_class(word)):
+            own = _filled(kind, parts)
+            BaseException.__setattr__(own, "args", word.args)
+            vars(own).update(vars(word))
+            if all(getattr(own, name) == value for name, value in vars(word).items()):
+                return own if looked_at(own) is own else word
+    return word
+
+
+def _word_class(word: BaseException) -> type:
+    return next(kind for kind in type(word).__mro__ if kind.__module__ == Reject.__module__)
 
 
 def detail_of(error: BaseException) -> str:
     """The traceback for the record of a task. Of an error from another process it is the one from there: a run keeps
     only its end, and that would be the frames of the agent."""
-    theirs = vars(error).get("streammesh_detail") if issubclass(type(error), FromAnotherProcess) else None
-    return theirs or traceback_text(error)
+    return vars(error).get("streammesh_detail") or traceback_text(error)
 
 
 def _add(kinds: list[type], kind: Any) -> None:
@@ -136,27 +170,31 @@ def _add(kinds: list[type], kind: Any) -> None:
 
 
 def _made(head: Mapping[str, Any], kinds: list[type]) -> BaseException:
+    """An error of a class that is made here, with these ``kinds`` as its bases, and says what the original said."""
     name, said = head["name"], head["said"]
     text = said.removeprefix(name).removeprefix(": ")
-    # A frozen dataclass would refuse what Python itself sets, such as its traceback.
-    body = {"__str__": lambda _: text, "__module__": head["kinds"][0][0], "__setattr__": BaseException.__setattr__}
-    error: BaseException
+    body = {
+        "__str__": lambda _: text,
+        "__module__": head["kinds"][0][0],
+        # A frozen dataclass would refuse what Python itself sets, such as its traceback.
+        "__setattr__": BaseException.__setattr__,
+        # Some logs pickle their records, and no module has this class.
+        "__reduce__": lambda _: (rebuilt, (head,)),
+    }
     try:
-        made: Any = type(name, (FromAnotherProcess, *kinds), body)
-        error = made.__new__(made)
+        return _filled(type(name, tuple(kinds) or (Exception,), body), head)
     except Exception:
         # An exception group, or a class with rules of its own for its subclasses.
-        error = type(name, (FromAnotherProcess, Exception), body)()
-    error.args = tuple(map(_unpacked, head["args"]))
+        return _filled(type(name, (Exception,), body), head)
+
+
+def _filled(kind: Any, head: Mapping[str, Any]) -> BaseException:
+    error: BaseException = kind.__new__(kind)
     vars(error).update({name: _unpacked(value) for name, value in head["attributes"].items()})
     for name, value in head["members"].items():
         with suppress(Exception):
-            setattr(error, name, _unpacked(value))
-    wait = head.get("wait", "failed")
-    wait = wait if wait in ("failed", "attempts") else float(wait)
-    vars(error).update(streammesh_judged="wait" in head, streammesh_wait=wait, streammesh_detail=head["detail"])
-    if head.get("cause"):
-        error.__cause__ = rebuilt({**head["cause"], "detail": head["detail"]})
-    else:
-        error.__cause__ = InItsProcess(f"\n{head['detail']}")
+            # An OSError shows a file name that was set to None.
+            if (member := _unpacked(value)) is not None or not hasattr(error, name):
+                BaseException.__setattr__(error, name, member)
+    BaseException.__setattr__(error, "args", tuple(map(_unpacked, head["args"])))
     return error

@@ -31,7 +31,7 @@ from streammesh.functions.protected_tasks import unlisted
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
 from streammesh.functions.user_forks import close_in_forks
-from streammesh.handlers.carried_errors import rebuilt
+from streammesh.handlers.carried_errors import as_its_class, rebuilt
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler, place
 from streammesh.handlers.orphan_killer import OrphanKiller
@@ -435,18 +435,23 @@ def unpacked(head: Mapping[str, Any], body: bytes) -> bytes:
             raise Unfit(head["said"], NOT_LOADED)
         case "unfit":
             raise Unfit(head["said"], head["reason"]) from (rebuilt(head["cause"]) if head.get("cause") else None)
+        case "raised":
+            raise rebuilt(head)
+    raise as_its_class(_word(head), head.get("own"))
+
+
+def _word(head: Mapping[str, Any]) -> BaseException:
+    match head["end"]:
         case "reject":
             own: type[Reject] = type(head["name"], (Reject,), {}) if head["name"] else Reject
-            raise own(head["reason"])
+            return own(head["reason"])
         case "retry":
-            raise Retry(float(head["after"]), head["reason"])
+            return Retry(float(head["after"]), head["reason"])
         case "refuse":
-            raise Refuse(head["reason"], None if head["after"] is None else float(head["after"]))
+            return Refuse(head["reason"], None if head["after"] is None else float(head["after"]))
         case "defer":
-            raise Defer(float(head["after"]), head["reason"])
-        case "throttled":
-            raise Throttled(head["limit"], float(head["after"]), head["reason"])
-    raise rebuilt(head)
+            return Defer(float(head["after"]), head["reason"])
+    return Throttled(head["limit"], float(head["after"]), head["reason"])
 
 
 def written_result(function: Callable[..., Any], result: Any) -> bytes:

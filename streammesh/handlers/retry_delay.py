@@ -9,7 +9,7 @@ from typing import Any, Literal
 import tenacity
 
 __all__ = [
-    "FromAnotherProcess",
+    "JUDGED",
     "next_delay",
 ]
 
@@ -18,12 +18,8 @@ __all__ = [
 DEFAULT_WAIT = tenacity.wait_random_exponential(multiplier=1.0, max=60.0)
 
 
-class FromAnotherProcess(BaseException):
-    """A base class of errors that a handler raised in a process of its own: ``streammesh_judged`` says that its
-    retry policy was asked there, ``streammesh_wait`` is the answer, as of `next_delay`."""
-
-    streammesh_judged: bool
-    streammesh_wait: float | Literal["failed", "attempts"]
+#: The attribute of an error from another process, where its retry policy was asked there: the answer of `next_delay`.
+JUDGED = "streammesh_wait"
 
 
 def next_delay(
@@ -35,8 +31,9 @@ def next_delay(
     The arithmetic is tenacity's, asked once per failure with the counters of the record: nothing waits in this process.
     ``elapsed`` is seconds since its first attempt began.
     """
-    if isinstance(error, FromAnotherProcess) and error.streammesh_judged:
-        return error.streammesh_wait
+    judged: float | Literal["failed", "attempts"] | None = vars(error).get(JUDGED)
+    if judged is not None:
+        return judged
     if policy is None:
         return "failed"
     state = tenacity.RetryCallState(retry_object=policy, fn=None, args=(), kwargs={})

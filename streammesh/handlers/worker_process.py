@@ -213,7 +213,9 @@ def error_head(
     """The message about an exception, from which `process_pool.unpacked` raises it again; with the delay that the
     handler's policy wants, if given."""
     try:
-        return _said(single_error(error)) or _raised(handler, error, failures, elapsed)
+        if (said := _said(word := single_error(error))) is None:
+            return _raised(handler, error, failures, elapsed)
+        return said if type(word).__module__ == Reject.__module__ else {**said, "own": parts_of(word, 0)}
     except Exception as fault:
         # Such as a Retry of a subclass that does not call its `__init__`.
         return _raised(handler, fault, failures, elapsed)

@@ -1,0 +1,67 @@
+"""An error of another process arrives as an object of its own class, which a log can pickle."""
+
+from __future__ import annotations
+
+import json
+import pickle  # noqa: TID251
+from typing import Any
+
+import pytest
+
+from streammesh import Reject, Retry
+from streammesh.handlers.process_pool import unpacked
+from streammesh.handlers.worker_process import error_head
+
+
+class Coded(Exception):
+    code = 0
+
+    def __init_subclass__(cls, code: int) -> None:
+        cls.code = code
+
+
+class Quota(Coded, code=429):
+    __slots__ = ("left",)
+    left: int
+
+
+class OutOfStock(Reject):
+    def __init__(self, item: str) -> None:
+        super().__init__(f"no {item}")
+        self.item = item
+
+
+class Busy(Retry): ...
+
+
+class Refused(Exception):
+    """Its text needs something that does not travel."""
+
+    def __str__(self) -> str:
+        return type(self.args[0]).__name__
+
+
+def carried(error: BaseException) -> Any:
+    with pytest.raises(BaseException) as caught:
+        unpacked(json.loads(json.dumps(error_head(error))), b"")
+    return caught.value
+
+
+@pytest.mark.parametrize("error", [KeyError("a"), FileNotFoundError(2, "no", "x"), Quota("no"), Busy(5)], ids=repr)
+def test_it_has_its_class_and_its_text(error: BaseException) -> None:
+    assert (type(carried(error)), str(carried(error))) == (type(error), str(error))
+
+
+def test_it_has_its_attributes() -> None:
+    quota = Quota("no")
+    quota.left = 3
+    assert (carried(quota).code, carried(quota).left) == (429, 3)
+    own = carried(OutOfStock("pen"))
+    assert (type(own), own.item, own.reason) == (OutOfStock, "pen", "no pen")
+
+
+@pytest.mark.parametrize("error", [KeyError("a"), Refused(object())], ids=["exact", "look-alike"])
+def test_a_log_can_pickle_it(error: BaseException) -> None:
+    again = pickle.loads(pickle.dumps(carried(error)))  # noqa: S301
+    assert isinstance(again, type(error))
+    assert str(again) == str(error)
