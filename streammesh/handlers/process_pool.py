@@ -163,9 +163,7 @@ class Workers:
                 # A thread that an earlier task has left there may have ended it: the task starts again, once, where
                 # there is none, unless somebody has seen a part of its result.
                 fresh = gone.begun and worker.is_shared(handler) and not fresh and not given
-                if (gone.begun and not fresh) or not again:
-                    raise WorkerDied(how_it_ended(gone.code, handler)) from None
-                # Else the worker ended before it received the task, so the task is not the cause.
+                self._lost(task, handler, gone, again=bool(again) and (fresh or not gone.begun))
                 continue
             except BaseException:
                 await worker.end()
@@ -176,6 +174,16 @@ class Workers:
                 self._rest(worker, head, key if handler.memory or head.get("looping") else "")
             return unpacked(head, body)
         raise AssertionError
+
+    def _lost(self, task: str, handler: Handler, gone: _Gone, *, again: bool) -> None:
+        """The worker of a task has ended. Raises WorkerDied, unless the task begins ``again``."""
+        said = how_it_ended(gone.code, handler)
+        if not again:
+            raise WorkerDied(said) from None
+        if gone.begun:
+            _log.warning(
+                "agent=%s task=%s begins once more, as an earlier one may be to blame: %s", self._me, task, said
+            )
 
     async def _ready(self, handler: Handler, key: str, *, fresh: bool) -> _Worker:
         """A worker that has loaded the handler; ``fresh``: one that has done no task."""

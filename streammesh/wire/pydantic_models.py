@@ -25,8 +25,10 @@ from math import isfinite
 from pathlib import PurePath
 from types import UnionType
 from typing import Any, Union, cast, get_args, get_origin
+from weakref import WeakSet
 
 from streammesh.wire.error_text import error_text
+from streammesh.wire.printable import logger
 
 __all__ = [
     "ARRAYS",
@@ -65,6 +67,8 @@ _JSON = (str, int, dict, list, float, bool, type(None))
 _EMPTY = (None, MISSING, list, dict, set, tuple, frozenset, deque)
 #: In the text of an annotation: a value of any type, or a type variable.
 _ANYTHING = re.compile(r"\b(Any|object)\b|~")
+_told: WeakSet[type] = WeakSet()
+_log = logger("streammesh")
 _AS_SHOWN = "or pass .model_dump(mode='json') if what pydantic shows of it is enough"
 
 
@@ -135,15 +139,24 @@ def way_to_write(value: Any) -> Mapping[str, bool]:
                 and not _loses_a_zone(value, again)
             ):
                 # The usual case; pydantic compares the types, too.
-                return way
+                return _chosen(kind, way, lost)
         changed = _changed(value, again, "")
         if not changed:
-            return way
+            return _chosen(kind, way, lost)
         lost = changed
     if holds_no_number(kind.__pydantic_serializer__.to_python(value, mode="json", warnings=False)):
         # The caller itself refuses a NaN or an infinity, and says where it is.
         return _WAYS[0]
     raise TypeError(lost)
+
+
+def _chosen(kind: Any, way: Mapping[str, bool], why: str) -> Mapping[str, bool]:
+    """``way``; the log says once where it leaves out computed fields, since an earlier way has failed so."""
+    if way.get("round_trip") and kind not in _told:
+        _told.add(kind)
+        if "'computed-field'" in str(getattr(kind, "__pydantic_core_schema__", "")):
+            _log.warning("%s is written without its computed fields, since with them %s", kind.__name__, why)
+    return way
 
 
 def _loses_a_zone(value: Any, again: Any) -> bool:

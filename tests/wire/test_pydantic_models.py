@@ -386,3 +386,16 @@ def test_a_model_may_write_the_zone_of_a_time_itself() -> None:
     write = pydantic.PlainSerializer(lambda at: f"{at} {at.tzinfo}")
     model = pydantic.create_model("Opening", at=(Annotated[time, pydantic.BeforeValidator(read), write], ...))
     assert codec.encode(model(at="09:00:00 Europe/Berlin")) == b'{"at":"09:00:00 Europe/Berlin"}'
+
+
+def test_the_log_names_computed_fields_that_are_left_out(caplog: pytest.LogCaptureFixture) -> None:
+    class Line(pydantic.BaseModel):
+        count: int
+
+        @pydantic.computed_field
+        def each(self) -> int:
+            return 6 // self.count
+
+    assert (codec.encode(Line(count=2)), caplog.text) == (b'{"count":2,"each":3}', "")
+    assert codec.encode(Line(count=0)) == b'{"count":0}'
+    assert "Line is written without its computed fields" in caplog.text
