@@ -78,11 +78,13 @@ def given_by(lifespans: Iterable[Lifespan]) -> list[Any]:
 
 
 def _is_json(kind: Any) -> bool:
+    if (typing.get_origin(kind) or kind) not in (*KINDS, Any):
+        return False
     try:
         shape_of(kind)
     except Unbuildable:
         return False
-    return (typing.get_origin(kind) or kind) in (*KINDS, Any)
+    return True
 
 
 class Resources:

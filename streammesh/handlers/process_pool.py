@@ -22,7 +22,7 @@ import sys
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from streammesh.errors import ConfigError, PayloadError, WorkerDied
 from streammesh.functions.declaration_checks import forgotten
@@ -531,7 +531,9 @@ def surroundings() -> dict[str, Any]:
     root = logging.getLogger()
     named = [one for one in [*root.manager.loggerDict.values()] if isinstance(one, logging.Logger) and one.level]
     levels = {one.name: one.level for one in named}
-    return {"path": sys.path, "argv": sys.argv, "main": _main(), "level": root.level, "levels": levels}
+    # Applications put a Path into both; imports pass over that.
+    path, argv = [one for one in cast("list[object]", sys.path) if isinstance(one, str)], [*map(str, sys.argv)] or [""]
+    return {"path": path, "argv": argv, "main": _main(), "level": root.level, "levels": levels}
 
 
 def _main() -> dict[str, str]:

@@ -12,7 +12,7 @@ from tests.isolation.conftest import AtWork, at_work
 from tests.support.servers import Server
 
 SCRIPT = """
-import dataclasses, sys, tenacity
+import dataclasses, pathlib, sys, tenacity
 from streammesh import Agent
 agent = Agent("script", slots=1)
 
@@ -51,6 +51,9 @@ def caches(kept=[]): kept.append(bytes(300 * 1024**2))
 def small(): return len(bytes(20 * 1024**2))
 
 if __name__ == "__main__":
+    # Each test meets these.
+    sys.path.append(pathlib.Path.cwd())
+    sys.argv.clear()
     agent.run()
 """
 apart = pytest.mark.parametrize("isolation", ["process", "rq"])
