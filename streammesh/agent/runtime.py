@@ -110,7 +110,8 @@ class AgentRuntime:
         except asyncio.CancelledError as error:
             said = f"a lifespan of agent {self._declared.name} has let out a cancellation that nobody asked for"
             if not self._served:
-                raise RuntimeError(f"{said}, as a library does whose connection has failed") from error
+                cure = "its traceback shows the call: check the address and the state of the service that it opens"
+                raise RuntimeError(f"{said}, as a library does whose connection has failed; {cure}") from error
             _log.warning("%s, while it closed", said, exc_info=exc_info(error))
 
     async def _end_of(self, work: asyncio.Task[None]) -> None:

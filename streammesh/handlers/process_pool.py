@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import json
 import logging
 import os
@@ -97,8 +96,8 @@ class Unfit(Exception):
 
 
 class Workers:
-    """The worker processes of the agent ``me``: as many as there are tasks at once. At its end each has ``grace``
-    seconds for its functions of `atexit`."""
+    """The worker processes of the agent ``me``: one for each task that runs, and idle ones. At its end each has
+    ``grace`` seconds for its functions of `atexit`."""
 
     def __init__(self, me: str, grace: float) -> None:
         self._me = me
@@ -323,8 +322,7 @@ class _Worker:
 
     def is_shared(self, handler: Handler) -> bool:
         """Whether code of earlier tasks runs beside that of ``handler``; timers do only beside an ``async def``."""
-        on_loop = inspect.iscoroutinefunction(handler.function) or inspect.isasyncgenfunction(handler.function)
-        return self.threads or (self.timers and on_loop)
+        return self.threads or (self.timers and handler.asynchronous)
 
     @property
     def alive(self) -> bool:
@@ -501,8 +499,8 @@ def how_it_ended(code: int | None, handler: Handler) -> str:
         said = f"its process ended with exit code {code} while it did this task"
         if handler.memory is not None:
             return (
-                f"{said}: it may have reached the memory limit of {handler.capability}, {handler.memory} bytes (the "
-                "agent's log says so then); else something called os._exit, or exit in native code"
+                f"{said}: it may have reached the memory limit of {handler.capability}, {handler.memory} bytes: "
+                "raise memory=; else something called os._exit, or exit in native code"
             )
         return f"{said}: something called os._exit, or exit in native code; raise an error instead"
     number = -code

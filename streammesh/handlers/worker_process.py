@@ -94,6 +94,7 @@ FRAME = b"\0\rframe\n"
 #: The exit code of a worker whose handler has closed its socket.
 UNHEARD = 97
 
+#: The end of the error of an import that fails in a worker, though it has passed in the agent.
 ALONE = "; it imports that module alone, which has to set up what it needs, as by django.setup()"
 
 _log = logger("streammesh.worker")

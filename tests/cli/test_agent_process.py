@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from streammesh.agent.process import ECHO
 from tests.cli.conftest import APP, ROOT, Cli, Process, Spawner
 from tests.support.eventually import eventually_sync
 
@@ -197,13 +198,11 @@ def test_a_second_signal_stops_at_once(cli: Cli, spawn: Spawner) -> None:
     eventually_sync(lambda: cli.state("t") == "running")
     parent.send(signal.SIGINT)
     parent.says("draining: 1 tasks")
-
-    def again() -> bool:
-        parent.send(signal.SIGINT)
-        return "second signal" in parent.err
-
-    eventually_sync(again)
-    assert parent.ends() in (130, -signal.SIGINT)
+    # An earlier one would count as the first, once more.
+    later = time.monotonic() + 2 * ECHO
+    eventually_sync(lambda: time.monotonic() > later)
+    parent.send(signal.SIGINT)
+    assert parent.ends() == 130
 
 
 def test_one_signal_to_all_processes_of_a_service_drains(cli: Cli, spawn: Spawner) -> None:

@@ -190,3 +190,33 @@ def test_the_log_blocks_again_after_a_process_has_died(
             subprocess.check_output(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT)}, stderr=log, timeout=60)
             == b"True\n"
         )
+
+
+BESIDE = """
+import os, sys
+from streammesh import Agent
+agent = Agent("script")
+
+@agent.capability("track", isolation=sys.argv[3])
+def track(agent_pid: int = int(os.environ.setdefault("AGENT_PID", str(os.getpid())))):
+    os.set_blocking(2, False)
+    with open(f"/proc/{agent_pid}/fdinfo/2") as info:
+        return not int(info.read().split("flags:")[1].split()[0], 8) & os.O_NONBLOCK
+
+if __name__ == "__main__":
+    agent.run(sys.argv[1], namespace=sys.argv[2], burst=True)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux opens a pipe anew")
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_a_pipe_blocks_for_the_agent_while_a_task_has_it_non_blocking(
+    url: str, namespace: str, tmp_path: Path, isolation: str
+) -> None:
+    (tmp_path / "app.py").write_text(BESIDE)
+    with sync.Mesh.connect(url, namespace=namespace) as mesh:
+        task = mesh.enqueue("track")
+        command = [sys.executable, "app.py", url, namespace, isolation]
+        env = {"PYTHONPATH": str(ROOT)}
+        subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, timeout=60, check=True)
+        assert task.result(timeout=5) is True

@@ -12,11 +12,11 @@ end
 
 -- The `record` of a failure in the journal of a run, with `more` fields and the end of the traceback `detail`.
 local function with_detail(record, more, detail)
-  -- Whole lines, and so whole characters.
   if #detail > 1000 then
     -- Not a long text of the error, which the record has already: it would leave no room for the place.
     detail = string.gsub(detail, '[^\n]+', function(line) return #line > 400 and '...' or line end)
   end
+  -- Whole lines, and so whole characters.
   if #detail > 1000 then detail = string.match(string.sub(detail, -1000), '\n(.*)$') or '' end
   local before, at = string.match(record, '^(.*)(,"at":"[^"]*"})$')
   return before .. more .. ',"detail":' .. cjson.encode(detail) .. at
