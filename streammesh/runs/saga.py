@@ -17,7 +17,7 @@ from streammesh.functions.declaration_checks import check_options, is_async
 from streammesh.functions.declared import Callee, given
 from streammesh.functions.generator_context import generator_context
 from streammesh.runs.engine.asyncio_tasks import RunTask
-from streammesh.runs.engine.asyncio_waits import cancel_again
+from streammesh.runs.engine.asyncio_waits import cancel_again, take_cancellation
 from streammesh.runs.engine.effects import Effect, asked_again
 from streammesh.runs.engine.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
@@ -227,7 +227,7 @@ async def open_saga(
             await done
 
     # It came while another saga was undone.
-    await execution.take_cancellation()
+    await take_cancellation(execution.mark)
 
     def mark(id: str) -> bool:
         # An earlier execution may have stored that undo and then waited for a signal, which leaves no record.

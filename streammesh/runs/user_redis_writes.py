@@ -12,7 +12,7 @@ from enum import Enum
 from typing import Any
 
 from streammesh.errors import InvalidPayload
-from streammesh.runs.engine.asyncio_waits import cancel_again
+from streammesh.runs.engine.asyncio_waits import cancel_again, take_cancellation
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.input_digest import digested
@@ -37,7 +37,7 @@ MOST, MOST_BYTES, MOST_WORDS = 100, 256 * 1024, 1000
 async def write(execution: Execution, prefix: str, writes: Sequence[Sequence[Any]]) -> list[Any]:
     """Commit writes to keys that begin with ``prefix``, and return their replies; see `Run.redis`."""
     words, task = checked(writes, prefix), asyncio.current_task()
-    await execution.take_cancellation()
+    await take_cancellation(execution.mark)
     path = execution.path("redis")
     # Without the name of the mesh: a journal is also replayed elsewhere.
     given = digested([word.replace(prefix, "") for word in words])

@@ -77,6 +77,8 @@ class RunTask(asyncio.Task[Any]):
 class RunFuture(asyncio.Future[Any]):
     """A future with a number for a hash, like RunTask."""
 
+    __slots__ = ("_number",)
+
     def __init__(self, loop: asyncio.AbstractEventLoop, number: int) -> None:
         self._number = number
         super().__init__(loop=loop)

@@ -22,8 +22,8 @@ from streammesh.runs.engine.event_loop import RunLoop
 __all__ = [
     "cancel_again",
     "install",
-    "is_cancelled_next",
     "missed_cancellation",
+    "take_cancellation",
     "waited_for",
 ]
 
@@ -133,7 +133,15 @@ def cancel_again(task: asyncio.Task[Any], mark: Callable[[str], bool] | None = N
     task.get_loop().call_soon(again)
 
 
-def is_cancelled_next(task: asyncio.Task[Any]) -> bool:
+async def take_cancellation(mark: Callable[[str], bool]) -> None:
+    """Raise a cancellation that is on its way to the current task. Whatever puts it off calls this before: a loop
+    would put it off for ever. ``mark`` says whether a patch applies."""
+    task = asyncio.current_task()
+    if task is not None and _is_cancelled_next(task) and mark("cancelled-first"):
+        await task.get_loop().create_future()
+
+
+def _is_cancelled_next(task: asyncio.Task[Any]) -> bool:
     """Whether a cancellation is on its way that the task gets where it waits next, or would have got."""
     return task in _on_its_way and bool(task.cancelling())
 
@@ -141,7 +149,7 @@ def is_cancelled_next(task: asyncio.Task[Any]) -> bool:
 def missed_cancellation(task: asyncio.Task[Any]) -> bool:
     """Whether a task has ended before a cancellation that was put off could reach it."""
     # From Python 3.13 on, asyncio's own TaskGroup puts one off in the second way.
-    return task.done() and (is_cancelled_next(task) or task._must_cancel)  # type: ignore[attr-defined]
+    return task.done() and (_is_cancelled_next(task) or task._must_cancel)  # type: ignore[attr-defined]
 
 
 _aexit: Any = asyncio.TaskGroup.__aexit__

@@ -138,16 +138,10 @@ class RunLoop(asyncio.AbstractEventLoop):
     def driving(self, first: Callable[[], object]) -> Iterator[None]:
         """The same in pieces of SLICE seconds, for callers that have other work to do in between."""
         turns = self._turns(first)
-        while True:
-            if asyncio._get_running_loop() is self:
-                # For the watchdog: the loop came this far.
-                self.drives += 1
-                more = next(turns, False)
-                self._check()
-            else:
-                more = self.within(partial(next, turns, False))
-            if not more:
-                return
+        return turns if asyncio._get_running_loop() is self else self._entering(turns)
+
+    def _entering(self, turns: Iterator[None]) -> Iterator[None]:
+        while self.within(partial(next, turns, False)) is None:
             yield
 
     def _check(self) -> None:
@@ -157,8 +151,10 @@ class RunLoop(asyncio.AbstractEventLoop):
             failure, self._failure = self._failure, None
             raise RuntimeError(f"asyncio could not step a task of the run: {failure}") from failure
 
-    def _turns(self, first: Callable[[], object]) -> Iterator[bool]:
-        """Yields True after each SLICE seconds."""
+    def _turns(self, first: Callable[[], object]) -> Iterator[None]:
+        """Yields after each SLICE seconds."""
+        # For the watchdog: the loop came this far.
+        self.drives += 1
         until = time.monotonic() + SLICE
         first()
         turns, ready = 0, self._ready
@@ -192,14 +188,17 @@ class RunLoop(asyncio.AbstractEventLoop):
                 # be logged at a random time.
                 handle._callback = None  # type: ignore[attr-defined]
             if time.monotonic() > until:
-                yield True
+                self._check()
+                yield
+                self.drives += 1
                 until = time.monotonic() + SLICE
-        ready.extend(put_off)
+        ready += put_off
         if len(self._tasks) <= KEPT or len(self._tasks) > self._most:
             if any(map(RunTask.done, self._tasks)):
                 self._failed += [ref(task) for task in self._tasks if task.unawaited is not None]
                 self._tasks = [task for task in self._tasks if not task.done()]
             self._most = max(KEPT, 2 * len(self._tasks))
+        self._check()
 
     def _at_rest(self) -> bool:
         """Nothing is ready: wake the next task that has waited for that."""

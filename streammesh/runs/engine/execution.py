@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from datetime import datetime
 from functools import partial
 from operator import itemgetter
@@ -52,6 +52,14 @@ __all__ = [
 
 #: Records of a journal that are read without a pause.
 PIECE = 20
+#: Slots: Python reads the attributes of an object slowly where its dict has more than 30.
+_ATTRIBUTES = (
+    "_begin", "_broken", "_cancel", "_end", "_expected", "_fork", "_given", "_heard", "_patches", "_report", "_root",
+    "_settled", "_tables", "_write", "compares", "consumed", "doubts", "effects", "ended_after", "failure",
+    "generation", "given_up", "holds", "id", "known", "late_cancel", "leaves_misfits", "life", "loop", "pending",
+    "read", "records", "rested", "sagas", "seed", "seen", "signals", "starts", "status", "timers", "typed", "updates",
+    "version", "winding_up", "workflow",
+)  # fmt: skip
 asyncio_waits.install()
 
 
@@ -60,6 +68,8 @@ class Execution:
 
     ``report`` gets each error that nothing awaits; ``write`` makes JSON of the result.
     """
+
+    __slots__ = _ATTRIBUTES
 
     def __init__(
         self,
@@ -124,10 +134,7 @@ class Execution:
 
     def load(self, texts: list[str]) -> None:
         """Read the whole journal, run the coroutine through it, and put everything new into records, effects and
-        starts.
-
-        Raises NonDeterminism when the code does not fit the journal.
-        """
+        starts. Raises NonDeterminism when the code does not fit the journal."""
         for _ in self.loading(texts):
             pass
 
@@ -219,7 +226,7 @@ class Execution:
             if record["what"] == "signal":
                 del record["payload"]
 
-    def _feeding(self, record: dict[str, Any]) -> Iterator[None]:
+    def _feeding(self, record: dict[str, Any]) -> Iterable[None]:
         self.consumed += 1
         self._clock(record)
         if self._fork and "of" in record:
@@ -229,8 +236,8 @@ class Execution:
             self.signals.deliver(record["name"], record["payload"])
             self._check_given()
             self._check_passed()
-        else:
-            yield from self._settling(partial(self._late if self.done else self._take, record))
+            return ()
+        return self._settling(partial(self._late if self.done else self._take, record))
 
     def _take(self, record: dict[str, Any]) -> None:
         match record["what"]:
@@ -446,13 +453,6 @@ class Execution:
             saga.await_end(end)
         self.effect("stop", path, task)
         return True
-
-    async def take_cancellation(self) -> None:
-        """Raise a cancellation that is on its way to the current task. Whatever puts it off calls this before: a loop
-        would put it off for ever."""
-        task = asyncio.current_task()
-        if task is not None and asyncio_waits.is_cancelled_next(task) and self.mark("cancelled-first"):
-            await self.loop.create_future()
 
     def effect(self, verb: str, path: str, args: tuple[Any, ...]) -> None:
         """Send an effect without a record; not again where the journal shows that it was committed."""

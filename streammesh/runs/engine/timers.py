@@ -36,6 +36,8 @@ class Commands(Protocol):
 class Timers:
     """The open timers of one execution, by their paths."""
 
+    __slots__ = ("_commands", "_open", "_paths")
+
     def __init__(self, commands: Commands) -> None:
         self._commands = commands
         self._open: dict[str, asyncio.TimerHandle] = {}
@@ -79,7 +81,8 @@ class Timers:
     def close(self) -> None:
         """Forget them all, and the execution: its loop is closed, and sets no more."""
         self.clear()
-        self.__dict__.pop("_commands", None)
+        if hasattr(self, "_commands"):
+            del self._commands
 
 
 async def sleep_until(when: datetime) -> None:

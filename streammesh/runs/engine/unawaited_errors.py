@@ -15,7 +15,7 @@ __all__ = ["Report", "Reporter"]
 Report = Callable[[str, BaseException | None, int], None]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Reporter:
     """The exception handler of a run's loop, for one state of the execution: ``report`` is None while nothing is to
     be reported, ``again`` says that the run goes on as new. It does not refer to the execution, which it may outlive.
