@@ -39,6 +39,7 @@ from rich.table import Table
 from ops.lost_or_doubled import Tale
 from streammesh import Chunk, Mesh, MeshError, RunHandle
 from streammesh.registry.agent_info import AgentInfo
+from streammesh.tasks.record import POISON
 from tests.support.topologies import Cluster, Sentinels
 
 AGENTS = 4
@@ -162,6 +163,7 @@ class Demo:
                 try:
                     # Twice: what it had sent before it stopped has arrived by the second look.
                     held = bool(await self.holders([agent], victim) and await self.holders([agent], victim))
+                    held = held and not await self.holds_survivor(agent)
                 finally:
                     os.kill(pid, signal.SIGKILL if held else signal.SIGCONT)
                 if held:
@@ -171,6 +173,11 @@ class Demo:
                     self.start_agent()
                     return
             await asyncio.sleep(0.005)
+
+    async def holds_survivor(self, agent: AgentInfo) -> bool:
+        """Whether it runs a task that has lost two agents: after one more the mesh may take that task for poison."""
+        running = await self.mesh.tasks(state="running", limit=200)
+        return any(one.agent == agent.id and one.attempt >= POISON for one in running)
 
     def pid(self, agent: AgentInfo) -> int:
         """Its process, if it is one of ours and alive, else 0."""
