@@ -73,11 +73,15 @@ class DeclaredSchedule:
         """Make it, or change it to what is declared now. The same again changes nothing; a paused one stays paused.
         Raises ConfigError where a live agent of another name declares it for something else."""
         kind = "workflow" if self.target.kind == "workflow" else "task"
-        known = await self._of_another(mesh, agent)
-        if known is not None and (known.kind, known.target) != (kind, self.target.name):
-            await self._check_free(mesh, agent, known)
         options: dict[str, Any] = {kind: self.target.name, "version": self.target.version, **self.options}
-        await mesh.schedules.put(self.name, **options, declared=agent)
+        # Once more where another agent has put it since the look: services start in the same moment.
+        while True:
+            known = await self._of_another(mesh, agent)
+            if known is not None and (known.kind, known.target) != (kind, self.target.name):
+                await self._check_free(mesh, agent, known)
+            other = known.fields.get("declared", "") if known else ""
+            if (await mesh.schedules.put(self.name, **options, declared=agent, replaces=other)).verdict != "taken":
+                break
         if known is not None and _terms((await mesh.schedules.read(self.name))[1]) != _terms(known):
             said = "agent=%s has changed the schedule %s, which started %s as %s had put it"
             _log.warning(said, agent, self.name, known.target, known.fields.get("declared", "somebody"))

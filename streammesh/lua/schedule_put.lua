@@ -3,8 +3,9 @@
 -- but for the order of the keys of its input.
 -- KEYS 1 prefix of the shard
 -- ARGV 1 name  2 first occurrence, ms since 1970 ('' when there is none)  3 when that is due, ms  4 what an interval
---      counts from, ms then the definition as pairs, always all of them ('' for what is not given)
--- Returns 'created' | 'changed' | 'unchanged'
+--      counts from, ms  5 the other agent whose declared schedule an agent may replace, or ''
+--      then the definition as pairs, always all of them ('' for what is not given)
+-- Returns 'created' | 'changed' | 'unchanged' | 'taken' (a third agent has declared it meanwhile: nothing is changed)
 -- Called by scheduling.schedules.Schedules.put
 local wrong = amiss('due', 'zset', 'schedules', 'set')
 if wrong then return wrong end
@@ -12,18 +13,22 @@ local now = clock()
 local name = ARGV[1]
 local key = TAG .. 'schedule:' .. name
 local known = fields(redis.call('HGETALL', key))
-local same, input = known.state, nil
+local same, input, declared = known.state, nil, ''
 -- The digest of the input is the same for keys in any order. Earlier schedules have none.
 local ignored = known.digest and 'input' or 'digest'
-for i = 5, #ARGV, 2 do
+for i = 6, #ARGV, 2 do
   if ARGV[i] == 'input' then input = ARGV[i + 1] end
+  if ARGV[i] == 'declared' then declared = ARGV[i + 1] end
   if ARGV[i] ~= ignored and (known[ARGV[i]] or '') ~= ARGV[i + 1] then same = false end
+end
+if declared ~= '' and known.declared and known.declared ~= declared and known.declared ~= ARGV[5] then
+  return 'taken'
 end
 if same then
   if input and input ~= known.input then redis.call('HSET', key, 'input', input) end
   return 'unchanged'
 end
-for i = 5, #ARGV, 2 do
+for i = 6, #ARGV, 2 do
   if ARGV[i + 1] == '' then
     redis.call('HDEL', key, ARGV[i])
   else

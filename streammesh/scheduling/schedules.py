@@ -156,8 +156,10 @@ class Schedules:
         unique: str | Unique | None = None,
         debounce: float | timedelta | Debounce | None = None,
         declared: str = "",
+        replaces: str = "",
     ) -> Schedule:
-        """Make a schedule, or change it; see `Mesh.schedule`. ``declared`` names the agent that declares it."""
+        """Make a schedule, or change it; see `Mesh.schedule`. ``declared`` names the agent that declares it. Where
+        another agent than ``replaces`` has done that before, nothing changes, and the verdict is 'taken'."""
         name = check_name(name, "schedule")
         target = _target(workflow, task, version, input)
         rhythm, rules, jitter = timing(
@@ -186,6 +188,7 @@ class Schedules:
                 name,
                 *_timed(name, rhythm.first_after(now), jitter),
                 rhythm.anchor,
+                replaces,
                 *(part for pair in definition.items() for part in pair),
             ],
         )

@@ -13,7 +13,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run, RunState, TaskContext
 from streammesh.errors import ConfigError, InvalidSchedule, ScheduleNotFound
-from streammesh.scheduling.schedules import Schedule
+from streammesh.scheduling.schedules import Schedule, Schedules
 from streammesh.testing import working
 from streammesh.testing.clock import MeshClock
 from tests.guide.conftest import Serve
@@ -280,14 +280,35 @@ async def test_each_may_start_a_little_later_the_same_for_everybody(
     await schedule.remove()
 
 
+def service(name: str) -> Agent:
+    agent = Agent(name)
+    agent.every(hours=1, name="nightly")(agent.capability(f"{name}-job")(lambda: None))
+    return agent
+
+
+async def test_one_of_two_agents_that_start_together_gets_the_schedule(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    both, put = asyncio.Barrier(2), Schedules.put
+
+    async def after_both_have_looked(*args: Any, **options: Any) -> Schedule:
+        await both.wait()
+        return await put(*args, **options)
+
+    monkeypatch.setattr(Schedules, "put", after_both_have_looked)
+    agents = {asyncio.create_task(one.serve(mesh)): one for one in (service("billing"), service("search"))}
+    refused, serving = await asyncio.wait(agents, return_when=asyncio.FIRST_COMPLETED, timeout=20)
+    for one in agents.values():
+        one.stop()
+    await asyncio.gather(*serving)
+    assert [type(one.exception()) for one in refused] == [ConfigError]
+    assert [one.target for one in await mesh.schedules.all()] == [f"{agents[one].name}-job" for one in serving]
+    await mesh.schedules.remove("nightly", "test")
+
+
 async def test_a_declared_schedule_is_not_taken_from_another_agent(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def service(name: str) -> Agent:
-        agent = Agent(name)
-        agent.every(hours=1, name="nightly")(agent.capability(f"{name}-job")(lambda: None))
-        return agent
-
     async with working(mesh, service("billing")):
         with pytest.raises(ConfigError, match="for search-job, and agent billing does for billing-job; give one of"):
             await service("search").serve(mesh)

@@ -23,9 +23,9 @@ AT = 1_000_000
 NEXT = AT + 60_000
 
 
-def put(shard: Shard, definition: dict[str, str], first: int | str = AT) -> str:
-    pairs = [part for name in NAMES for part in (name, definition.get(name, ""))]
-    return str(shard.run("schedule_put", "s", first, first, 0, *pairs))
+def put(shard: Shard, definition: dict[str, str], first: int | str = AT, replaces: str = "") -> str:
+    pairs = [part for name in (*NAMES, "declared") for part in (name, definition.get(name, ""))]
+    return str(shard.run("schedule_put", "s", first, first, 0, replaces, *pairs))
 
 
 def fire(
@@ -46,6 +46,18 @@ def record(shard: Shard) -> dict[str, str]:
 
 def due(shard: Shard) -> dict[str, float]:
     return dict(shard.redis.zrange(shard.key("due"), 0, -1, withscores=True))
+
+
+def test_an_agent_replaces_only_the_declaration_that_it_has_seen(shard: Shard) -> None:
+    assert put(shard, RUN) == "created"
+    assert put(shard, {**RUN, "declared": "billing"}) == "changed"
+    before = shard.dump()
+    for seen in ("", "index"):
+        assert put(shard, {**TASK, "declared": "search"}, replaces=seen) == "taken"
+    assert shard.dump() == before
+    assert put(shard, {**TASK, "declared": "search"}, replaces="billing") == "changed"
+    assert put(shard, {**TASK, "declared": "search"}, replaces="billing") == "unchanged"
+    assert put(shard, RUN) == "changed"
 
 
 def test_it_is_made_changed_or_left_alone(shard: Shard) -> None:
