@@ -117,6 +117,15 @@ def test_threads_that_a_module_has_started_keep_no_command_alive(spawn: Spawner,
     assert "ended with the process: metrics" in process.err
 
 
+def test_an_app_that_gevent_has_patched_is_served_with_a_warning(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
+    patched = STARTED.replace("agent.run()", "")
+    (tmp_path / "green.py").write_text(f"from gevent import monkey; monkey.patch_all(){patched}")
+    cli.ok("enqueue", "x", "--id", "t", "-q")
+    process = spawn("agent", "--app", "green:agent", "--burst", cwd=tmp_path)
+    assert (process.ends(), cli.state("t")) == (0, "succeeded")
+    assert "gevent has patched the threads" in process.err
+
+
 def test_a_burst_ends_when_nothing_waits(cli: Cli, spawn: Spawner) -> None:
     for n in range(20):
         cli.ok("enqueue", "greet", "name=x", "--id", f"t{n}", "-q")

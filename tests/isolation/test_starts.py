@@ -44,6 +44,22 @@ def test_a_module_takes_its_time_and_keeps_its_lines(url: str, tmp_path: Path, i
 
 
 @pytest.mark.full
+def test_a_module_that_needs_the_setup_of_another_one_is_told_so(url: str, tmp_path: Path) -> None:
+    (tmp_path / "rows.py").write_text("import django.contrib.contenttypes.models\ndef count(): return 1\n")
+    (tmp_path / "shop.py").write_text(
+        "import django, django.conf, streammesh\n"
+        "django.conf.settings.configure(INSTALLED_APPS=['django.contrib.contenttypes']); django.setup()\n"
+        "import rows\nagent = streammesh.Agent('shop')\n"
+        "agent.capability('count', isolation='process', retries=0)(rows.count)\n"
+    )
+    with (
+        at_work(url, tmp_path, "-m", "streammesh", "agent", "--app", "shop:agent") as agent,
+        pytest.raises(TaskDead, match=r"cannot load rows.count: ImproperlyConfigured.*as by django.setup"),
+    ):
+        agent.mesh.call("count", timeout=30)
+
+
+@pytest.mark.full
 async def test_no_worker_imports_a_file_of_the_current_folder(
     mesh: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

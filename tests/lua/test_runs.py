@@ -407,10 +407,15 @@ def test_commits_of_many_runs_with_a_fenced_one_in_the_middle(runs: Runs) -> Non
 
 
 def test_a_run_that_is_given_up_for_a_while_is_parked(runs: Runs) -> None:
-    one = runs.running()
+    one, began = runs.running(), runs.shard.now()
     assert runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it failed", "failed", 3, 30_000) == "parked"
     assert runs.state() == "parked"
     assert runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it failed", "failed", 3, 30_000) == "fenced"
+    due = runs.shard.redis.zscore(runs.shard.key("due"), "wake r")
+    assert due is not None
+    assert began + 2000 <= due <= runs.shard.now() + 2000
+    runs.shard.fire(ahead=2000)
+    assert runs.state() == "queued"
 
 
 def test_a_run_that_is_given_up_is_queued_and_in_the_end_stuck(runs: Runs) -> None:

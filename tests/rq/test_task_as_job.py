@@ -16,12 +16,13 @@ import pytest
 import tenacity
 from redis import Redis
 from rq import Queue
+from rq.job import Job
 
 from streammesh import Agent, Mesh
 from streammesh.errors import ConfigError, TaskCancelled, TaskDead, TaskExpired, TaskFailed
 from streammesh.rq.task_as_job import job_id
 from tests.rq.reports import heavy
-from tests.support.eventually import eventually
+from tests.support.eventually import eventually, eventually_sync
 from tests.support.servers import Server
 from tests.support.serving import serving
 
@@ -171,6 +172,26 @@ async def test_cancelling_the_task_stops_the_job(mesh: Mesh, namespace: str, wor
             await task.result(timeout=20)
         # The worker is free again.
         assert await mesh.call("note", {"path": str(tmp_path / "log"), "word": "next"}, timeout=20) == "next"
+
+
+async def test_a_job_that_begins_while_it_is_cancelled_is_stopped(
+    mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cancel, log = Job.cancel, tmp_path / "log"
+
+    def too_late(job: Job) -> None:
+        workers(namespace)
+        eventually_sync(log.exists, timeout=20)
+        cancel(job)
+
+    monkeypatch.setattr(Job, "cancel", too_late)
+    async with serving_agent(mesh, bridge(namespace, "endless", "note")):
+        task = await mesh.enqueue("endless", path=str(log))
+        await eventually(lambda: mesh.store.command("EXISTS", f"rq:job:{job_id(task.id, 0)}"))
+        await task.cancel()
+        await eventually(log.exists, timeout=20)
+        # The only worker is free again.
+        assert await mesh.call("note", {"path": str(log), "word": "next"}, timeout=20) == "next"
 
 
 async def test_cancelling_before_a_worker_comes_takes_the_job_away(

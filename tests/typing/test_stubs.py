@@ -25,9 +25,9 @@ ROOT = Path(__file__).resolve().parents[2]
 T = TypeVar("T")
 
 
-def _stubs(*options: str) -> str:
+def _stubs(*options: str, folder: Path = ROOT) -> str:
     said = [sys.executable, "-m", "streammesh", "stubs", *options]
-    return subprocess.run(said, cwd=ROOT, capture_output=True, text=True, timeout=60, check=True).stdout
+    return subprocess.run(said, cwd=folder, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
 def _module(text: str, path: Path) -> ModuleType:
@@ -109,3 +109,11 @@ async def test_stubs_keep_the_kinds_of_enums_and_read_generic_models(mesh: Mesh,
         found, rights = await mesh.call(stubs.page)
     assert (found.items, found.status, found.took) == ([1], "paid", "PT1M30S")
     assert rights == stubs.Right.READ | stubs.Right.WRITE
+
+
+def test_lines_that_the_app_prints_are_no_part_of_the_module(tmp_path: Path) -> None:
+    (tmp_path / "loud.py").write_text(
+        "import streammesh\nprint('settings are read')\nagent = streammesh.Agent('loud')\n"
+        "agent.capability('ping')(lambda: 1)\n"
+    )
+    assert _module(_stubs("--app", "loud:agent", folder=tmp_path), tmp_path / "quiet.py").ping

@@ -7,8 +7,9 @@ from typing import Any, Literal
 import pydantic
 import pytest
 
-from streammesh import Agent, Run
+from streammesh import Agent, Mesh, Run
 from streammesh.errors import ConfigError
+from streammesh.testing import working
 
 Fields = dict[str, tuple[Any, Any]]
 BY: Fields = {"by": (str, ...)}
@@ -73,3 +74,17 @@ def test_a_class_may_tell_by_its_own_code() -> None:
     model = pydantic.create_model("Approved", by=(str, ...), __validators__=validators)
     declare("capability it", picky | as_dataclass("Declined", BY))
     declare("capability it", model | as_model("Declined", BY))
+
+
+async def test_the_type_of_a_signal_gets_a_warning(url: str, namespace: str, caplog: pytest.LogCaptureFixture) -> None:
+    agent, answer = Agent("shop"), as_dataclass("Yes", BY) | as_dataclass("No", BY)
+
+    @agent.workflow("decide")
+    async def decide(run: Run) -> str:
+        return type(await run.signal("answer", as_type=answer)).__name__
+
+    async with Mesh.connect(url, namespace=namespace) as mesh, working(mesh, agent):
+        run = await mesh.start("decide")
+        await run.signal("answer", {"by": "ada"})
+        assert await run.result(timeout=20) == "Yes"
+    assert "the payload of signal 'answer': nothing in JSON tells No from Yes" in caplog.text

@@ -1,0 +1,32 @@
+"""A busy agent fires the next timers at once, for a bounded time; an idle one leaves them to its loop."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest.mock import Mock
+
+import pytest
+
+from streammesh.agent.liveness import maintenance
+from streammesh.agent.liveness.maintenance import AWAY, BUSY, Maintenance
+
+
+@pytest.mark.parametrize(
+    ("round_trip", "next_in", "calls"),
+    [(AWAY / 4, 0.0, 4), (BUSY / 2, 0.0, 1), (AWAY / 4, 2 * BUSY, 1), (AWAY / 4, None, 1)],
+)
+async def test_how_often_it_fires_in_a_row(
+    monkeypatch: pytest.MonkeyPatch, round_trip: float, next_in: float | None, calls: int
+) -> None:
+    shards: list[int] = []
+
+    async def fire(shard: int) -> Any:
+        shards.append(shard)
+        assert len(shards) < 100
+        return SimpleNamespace(count=1, next_in=next_in, others=[])
+
+    monkeypatch.setattr(maintenance, "time", SimpleNamespace(monotonic=lambda: len(shards) * round_trip))
+    mesh, counters = Mock(timers=SimpleNamespace(fire=fire)), cast(Any, SimpleNamespace(fired=0))
+    await Maintenance(mesh, "ann.1", [], 10.0, Mock(), Mock(), counters, {}, Mock())._fire(2)
+    assert (shards, counters.fired) == ([2] * calls, calls)
