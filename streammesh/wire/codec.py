@@ -299,7 +299,8 @@ def _ordered(values: Collection[Any]) -> list[Any]:
 def _may_hold_sets(kind: Any) -> bool:
     """Whether a model of pydantic's may hold a set, which pydantic writes in the order of this process."""
     schema = str(getattr(kind, "__pydantic_core_schema__", ""))
-    return any(f"'type': '{word}'" in schema for word in ("set", "frozenset", "any"))
+    named = any(f"'type': '{word}'" in schema for word in ("set", "frozenset", "any"))
+    return named or "'extra_fields_behavior': 'allow'" in schema
 
 
 def _as_python(model: Any, way: Mapping[str, bool]) -> Any:

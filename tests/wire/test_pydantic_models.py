@@ -175,6 +175,11 @@ def test_a_set_of_models_is_written_in_one_order() -> None:
     assert codec.decode(codec.encode(blog)) == {"posts": [{"tags": [{"name": name} for name in "abcdefgh"]}]}
 
 
+def test_a_set_in_an_extra_field_is_written_in_one_order() -> None:
+    post = pydantic.create_model("Post", __config__={"extra": "allow"})(tags=set("abcdefgh"))
+    assert codec.decode(codec.encode(post)) == {"tags": list("abcdefgh")}
+
+
 def test_a_model_in_a_field_of_any_type_is_json() -> None:
     assert codec.decode(codec.encode(Bag(of=Cage(holds=Animal(name="leo"))))) == {
         "of": {"holds": {"name": "leo"}, "others": []}
