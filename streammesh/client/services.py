@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import threading
 from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
@@ -451,3 +453,13 @@ class Services:
 
 def _made_later() -> list[str]:
     return [name for name, member in vars(Services).items() if isinstance(member, cached_property)]
+
+
+def _unlock_services() -> None:
+    """In a fork: on Python 3.11 a `cached_property` has a lock, and the thread that held it is not there."""
+    for one in vars(Services).values():
+        if isinstance(one, cached_property) and "lock" in vars(one):
+            vars(one)["lock"] = threading.RLock()
+
+
+os.register_at_fork(after_in_child=_unlock_services)

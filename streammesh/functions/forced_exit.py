@@ -288,26 +288,26 @@ def end_with(
 
     def hurry() -> None:
         _begun.wait()
-        time.sleep(max(grace, GOODBYE))
-        _log.warning("a function that is registered with atexit goes on: the process ends without it")
-        os._exit(exit_code())
+        _cut_off(max(grace, GOODBYE), exit_code)
 
     def end_the_rest(own: Iterable[Joinable]) -> None:
         for one in own:
             one.join()
         # Idle threads end by themselves now, as those of an executor do.
         time.sleep(LAST)
-        end_now(exit_code(), [one.name for one in left if one.is_alive()])
+        _leave(exit_code(), [one.name for one in left if one.is_alive()])
 
     def over() -> None:
         # In the main thread, before Python begins to wait.
         if os.getpid() != here:
             return
         going = [one.name for one in left if one.is_alive()]
-        if swallowing:
-            end_now(exit_code(), [*going, *(task.get_name() for task in swallowing)])
-        # Begun here, since a thread cannot begin any more when those functions run.
+        # Now, to be the first of those functions.
+        atexit.register(_begin_goodbyes)
+        # Begun here, since a thread cannot begin any more when they run.
         threading.Thread(target=hurry, name="goodbye", daemon=True).start()
+        if swallowing:
+            _leave(exit_code(), [*going, *(task.get_name() for task in swallowing)])
         for pool in pools:
             threading.Thread(target=_end_after_its_work, args=(pool,), daemon=True).start()
         if going:
@@ -318,7 +318,6 @@ def end_with(
     # Python may close a file before its buffer, where the collector frees the application's module.
     atexit.unregister(flush_files)
     atexit.register(flush_files)
-    atexit.register(_begun.set)
     atexit.register(_bound_finalizers, max(grace, GOODBYE) + SILENT)
 
 
@@ -402,8 +401,28 @@ def _children() -> list[Any]:
     return [child for child in made.active_children() if not child.daemon] if made else []
 
 
-#: Set when Python itself calls the functions that are registered with `atexit`.
-_begun = threading.Event()
+#: Set when a thread begins to call the functions that are registered with `atexit`; it keeps the lock.
+_begun, _goodbyes = threading.Event(), threading.RLock()
+
+
+def _begin_goodbyes() -> None:
+    """A second thread waits here until the process ends: it would call them again, or end them in the middle."""
+    _goodbyes.acquire()
+    _begun.set()
+
+
+def _cut_off(seconds: float, code: Callable[[], int]) -> None:
+    time.sleep(seconds)
+    # Not in this thread: that function may hold a lock of the log.
+    said = "a function that is registered with atexit goes on after %.0f s: the process ends without it and the rest"
+    teller = threading.Thread(target=_log.warning, args=(said, seconds), daemon=True)
+    try:
+        teller.start()
+        teller.join(LAST)
+    except RuntimeError:
+        # From Python 3.12 on no thread begins while the interpreter ends.
+        _log.warning(said, seconds)
+    os._exit(code())
 
 
 def flush_files() -> None:
@@ -434,17 +453,21 @@ def finish_files() -> None:
         flush_files()
 
 
-def end_now(code: int, left: Sequence[str] = ()) -> None:
-    """End the process now, after the functions that the application registered with `atexit`."""
+def end_now(code: int) -> None:
+    """End the process now; the functions that the application registered with `atexit` have GOODBYE seconds."""
+    threading.Thread(target=_cut_off, args=(GOODBYE, lambda: code), name="goodbye", daemon=True).start()
+    _leave(code, ())
+
+
+def _leave(code: int, left: Sequence[str]) -> None:
+    """End the process without the threads, children and tasks ``left``, after the functions of `atexit`."""
     if left:
         _log.warning("still at work, and ended with the process: %s", ", ".join(left))
     for child in _children():
         child.terminate()
-    timer = threading.Timer(GOODBYE, os._exit, (code,))
-    timer.start()
-    if not _begun.is_set():
-        with suppress(Exception):
-            atexit._run_exitfuncs()
+    _begin_goodbyes()
+    with suppress(Exception):
+        atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()

@@ -123,11 +123,12 @@ class Workers:
         payload: str,
         failures: int,
         elapsed: float,
-        begun: Callable[[], None],
+        begun: Callable[..., None],
         context: TaskContext | None = None,
     ) -> bytes:
         """Run a task in a worker, and return its result as JSON; ``begun`` is called when the handler's function is
-        about to run. ``context`` is for a handler that takes one, or yields: it gets the chunks and the progress.
+        about to run, and ``begun(seconds)`` where it needs a process anew, for so long at most. ``context`` is for a
+        handler that takes one, or yields: it gets the chunks and the progress.
 
         Raises the handler's exception (a class of the same name and kind), Unfit, ConfigError when the function cannot
         be loaded there, WorkerDied. When it is cancelled, it kills the worker and all processes that the worker started
@@ -137,15 +138,13 @@ class Workers:
         order = {"do": "run", "key": key, "task": task, "failures": failures, "elapsed": elapsed}
         if context is not None:
             order["context"] = described(context)
-        fresh = known = given = False
+        fresh = given = False
         for again in reversed(range(STARTS)):
             worker = await self._ready(handler, key, fresh=fresh)
             try:
                 await worker.send(order, payload.encode())
                 head, _ = await worker.receive()
-                if not known:
-                    begun()
-                    known = True
+                begun()
                 head, body = await worker.receive()
                 while context is not None and head["end"] in ("chunk", "progress", "spent"):
                     given = True
@@ -163,6 +162,8 @@ class Workers:
                 # there is none, unless somebody has seen a part of its result.
                 fresh = gone.begun and worker.is_shared(handler) and not fresh and not given
                 self._lost(task, handler, gone, again=bool(again) and (fresh or not gone.begun))
+                # The start of the next process is not its time either.
+                begun(START)
                 continue
             except BaseException:
                 await worker.end()

@@ -20,6 +20,7 @@ import os
 import signal
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Mapping
 from concurrent.futures.thread import _threads_queues
 from pathlib import Path
@@ -81,8 +82,7 @@ class Order(Job):
         own_pipe()
         # Before the import: there `logging.basicConfig` would open the agent's file anew for each task.
         log_as(self.said["agent"], given["task"])
-        # Those of RQ's worker are not for its fork to call.
-        atexit._clear()
+        _forget_goodbyes()
         try:
             handler, declared = self._loaded(given)
         except ConfigError as error:
@@ -204,6 +204,15 @@ class Horses(Worker):
                 self.handle_job_failure(job, queue=queue, exc_string=said, execution=execution)
 
 
+def _forget_goodbyes() -> None:
+    """The functions of `atexit` that RQ's worker has are not for its fork to call; nor are its finalizers."""
+    atexit._clear()
+    finalize: Any = weakref.finalize
+    for one in [*finalize._registry]:
+        one.atexit = False
+    finalize._registered_with_atexit = False
+
+
 def _end_in_order(task: str) -> None:
     """RQ ends a work-horse by `os._exit`: let pools finish their jobs, call the functions of `atexit`, write what files
     hold back, and end the programs that are left. The log names what is cut off."""
@@ -222,6 +231,8 @@ def _end_in_order(task: str) -> None:
     if left:
         said = "task %s left behind %s; its work-horse ends, and they do too: wait for them in the handler"
         _log.warning(said, task, ", ".join(left[:5]))
+    # Handlers may hold records back, as a MemoryHandler does.
+    _bounded(logging.shutdown, GOODBYE)
     finish_files()
     flush_output()
     end_descendants()

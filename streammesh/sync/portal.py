@@ -8,12 +8,14 @@ import os
 import selectors
 import sys
 import threading
+import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
+from importlib import resources
 from typing import Any, TypeVar
 
 import anyio
@@ -57,8 +59,13 @@ def _begin_anew() -> None:
 
 
 def _hold_beginnings() -> None:
-    """Before a fork: a loop that begins imports anyio's backend, and the fork would wait for that import for ever."""
+    """Before a fork: a loop imports modules when it begins, and a part of this package at the first call that needs it.
+    The fork would wait for such an import for ever."""
+    until = time.monotonic() + GOODBYE
     _own.holds = _beginning.acquire(timeout=GOODBYE)
+    importing = getattr(sys.modules.get("_frozen_importlib"), "_module_locks", ())
+    while any(name.startswith("streammesh.") for name in [*importing]) and time.monotonic() < until:
+        time.sleep(0.001)
 
 
 def _allow_beginnings() -> None:
@@ -216,6 +223,9 @@ class Portal:
                 raise ConfigError("the mesh is not open any more; use it inside its `with`, or open() it once more")
             if self._loop is not None:
                 self._end(self._loop)
+            # Under the lock: else Python imports modules for these while the client connects.
+            "".encode("idna")
+            resources.files("streammesh")
             loop = _Loop(self)
             loop.opening = loop.portal.start_task_soon(self._mesh.open)
             self._goodbye = weakref.finalize(self, _end, loop, self._mesh)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -19,9 +20,10 @@ def batches(
 ) -> Iterator[list[tuple[str, bytes] | MeshError]]:
     """(id, payload as JSON) of many tasks, as many together as one round trip may have; an error stands in the place of
     a bad id or payload. ``new_id`` makes the ids that are not given. Raises InvalidPayload where there is not one id
-    for each payload."""
+    for each payload; and the error of ``payloads`` itself, with a note, after all that came before it."""
     named = iter(several(ids, "ids", error=InvalidPayload)) if ids is not None else None
-    source = iter(several(payloads, "payloads", error=InvalidPayload))
+    raised: list[Exception] = []
+    source = _until_error(several(payloads, "payloads", error=InvalidPayload), raised)
     names, bodies, sent = length(ids), length(payloads), 0
     if names is not None and bodies is not None and names != bodies:
         raise InvalidPayload(f"{names} ids are given for {bodies} payloads; give one id for each; nothing was sent")
@@ -51,7 +53,20 @@ def batches(
             break
         yield batch
         sent += len(batch)
+    if raised:
+        with suppress(Exception):
+            raised[0].add_note(f"the {sent} payloads before this error are enqueued")
+        raise raised.pop()
     if names is not None and names > sent:
         raise InvalidPayload(
             f"{names} ids are given for {sent} payloads, which came one by one and are enqueued; give one id for each"
         )
+
+
+def _until_error(payloads: Iterable[Any], raised: list[Exception]) -> Iterator[Any]:
+    try:
+        # Not `yield from`, which would close the caller's generator or file when this one is dropped.
+        for payload in payloads:  # noqa: UP028
+            yield payload
+    except Exception as error:
+        raised.append(error)

@@ -83,6 +83,40 @@ def test_files_and_atexit_of_a_worker(
     assert (tmp_path / "rows").read_text() == "row"
 
 
+AT_WORK = {
+    "thread": "hang()",
+    "thread that ends meanwhile": "threading.Timer(2.5, int).start()",
+    "thread that ends before": "threading.Timer(0.7, int).start()",
+    "timeout": "time.sleep(600)",
+    "child": "import multiprocessing as m; m.get_context('fork').Process(target=time.sleep, args=(600,)).start()",
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("deed", AT_WORK.values(), ids=AT_WORK)
+def test_atexit_of_an_agent_has_the_grace_whatever_is_left(url: str, namespace: str, tmp_path: Path, deed: str) -> None:
+    said = burst(url, namespace, tmp_path, isolation="thread", takes=3, deed=deed)
+    assert (said.count("uploaded [1]"), said[-11:]) == (1, "exit code 0"), said
+
+
+@pytest.mark.full
+def test_atexit_of_an_agent_is_cut_off_with_a_word(url: str, namespace: str, tmp_path: Path) -> None:
+    said = burst(url, namespace, tmp_path, isolation="thread", takes=600, grace=0.5, deed="hang()")
+    assert (said.count("registered with atexit goes on"), said[-11:]) == (1, "exit code 0"), said
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_records_that_a_log_holds_back_are_written_and_finalizers_run(
+    url: str, namespace: str, tmp_path: Path, isolation: str
+) -> None:
+    held = "logging.handlers.MemoryHandler(99, target=logging.FileHandler('audit'))"
+    deed = f"import logging.handlers, weakref; log.addHandler({held}); log.info('paid')"
+    deed += "; weakref.finalize(log, print, 7000 + 99)"
+    assert "7099" in burst(url, namespace, tmp_path, isolation=isolation, deed=deed)
+    assert (tmp_path / "audit").read_text() == "paid\n"
+
+
 @pytest.mark.full
 def test_each_of_many_workers_that_end_after_one_task_writes_its_files(
     url: str, namespace: str, tmp_path: Path

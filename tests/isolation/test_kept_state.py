@@ -50,6 +50,14 @@ async def next_one():
     await asyncio.sleep(0.6)
     return "done"
 
+@agent.capability("next-in-time", isolation="process", timeout=3, retries=0)
+async def in_time():
+    await asyncio.sleep(2)
+    if not os.path.exists("next"):
+        open("next", "w").close()
+        os._exit(3)
+    return "done"
+
 @agent.capability("browses", isolation="process")
 def browses():
     if "loop" not in KEPT: asyncio._set_running_loop(KEPT.setdefault("loop", asyncio.new_event_loop()))
@@ -119,6 +127,12 @@ def test_a_timer_that_is_left_does_not_fail_the_next_task(agent: AtWork, deed: s
     agent.mesh.call("timer", deed=deed, timeout=30)
     assert agent.mesh.call("next", timeout=30) == "done"
     assert ("begins once more" in agent.log) == (deed == "die")
+
+
+def test_a_task_that_begins_once_more_has_its_whole_time(agent: AtWork) -> None:
+    agent.mesh.call("timer", deed="stop", timeout=30)
+    assert agent.mesh.call("next-in-time", timeout=30) == "done"
+    assert "begins once more" in agent.log
 
 
 def test_a_loop_that_is_kept_running_stays_with_its_handler(agent: AtWork) -> None:

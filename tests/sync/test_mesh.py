@@ -523,26 +523,35 @@ logging.getLogger("shop").error("the payment service is down")
     assert "StoreUnavailable" in out
 
 
-def test_a_fork_in_the_first_call_of_another_thread_works(script: Callable[..., subprocess.Popen[str]]) -> None:
+@pytest.mark.parametrize(
+    "module", ["anyio._backends._asyncio", "stringprep", "_itertools", "task_listing", "all_records"]
+)
+def test_a_fork_in_the_first_call_of_another_thread_works(
+    script: Callable[..., subprocess.Popen[str]], module: str
+) -> None:
     code = """
-import os, sys, threading, time
+import os, signal, sys, threading, time
 from streammesh.sync import Mesh
 mesh, importing = Mesh.connect(sys.argv[1], namespace=sys.argv[2]), threading.Event()
 
-class Telling:
-    def find_spec(self, name, *rest):
-        if name == "anyio._backends._asyncio":
-            importing.set()
+def telling(event, said):
+    # Before the lock of a module is taken, and under the locks of those that import it.
+    if event == "import" and said[0].endswith(sys.argv[3]) and not importing.is_set():
+        importing.set()
+        time.sleep(0.2)
 
-sys.meta_path.insert(0, Telling())
-first = threading.Thread(target=lambda: mesh.enqueue("x"))
+sys.addaudithook(telling)
+first = threading.Thread(target=lambda: (mesh.enqueue("x"), mesh.tasks(), importing.set()))
 first.start()
 assert importing.wait(30)
 if child := os.fork():
     first.join()
     sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
-os._exit(0 if mesh.enqueue("x").created else 1)
+signal.alarm(20)
+os._exit(0 if mesh.enqueue("x").created and mesh.tasks() else 1)
 """
     # An interpreter of its own: a prepared one has imported everything.
-    program = script(f"import os, sys\nos.execv(sys.executable, [sys.executable, '-c', {code!r}, URL, SPACE])")
+    program = script(
+        f"import os, sys\nos.execl(sys.executable, sys.executable, '-c', {code!r}, URL, SPACE, {module!r})"
+    )
     assert program.wait(40) == 0

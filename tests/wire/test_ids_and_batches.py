@@ -310,6 +310,17 @@ async def test_a_generator_may_fill_one_list_again_and_again(mesh: Mesh) -> None
         assert await (await mesh.start("load")).result(20) == [[0], [1], [2]]
 
 
+@pytest.mark.parametrize("count", [0, 3, 1500])
+async def test_payloads_before_an_error_of_their_generator_are_enqueued(mesh: Mesh, count: int) -> None:
+    def rows() -> Iterator[dict[str, int]]:
+        yield from ({"n": n} for n in range(count))
+        raise KeyError("n")
+
+    with pytest.raises(KeyError, match=f"the {count} payloads before this error are enqueued"):
+        await mesh.enqueue_many("load", rows())
+    assert await mesh.store.command("XLEN", mesh.keys.tasks("load", "normal", 0)) == count
+
+
 async def test_the_id_of_a_message_is_one_of_its_topic(mesh: Mesh) -> None:
     for topic in ("created", "paid", "paid"):
         await mesh.publish(topic, id="order-7")

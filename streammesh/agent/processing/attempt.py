@@ -269,12 +269,12 @@ class Attempt:
         self, handler: Handler, arguments: dict[str, Any], given: dict[str, Any], timers: list[asyncio.TimerHandle]
     ) -> Outcome:
         """Call the handler within its timeout, and within the code around it. All ``timers`` end with it."""
-        claim = self._claim
+        claim, others = self._claim, len(timers)
 
         def begun(longer: float = 0.0) -> None:
             """The handler's time begins; or begins again, and is ``longer``, for what is left when it has returned."""
             if handler.timeout is not None:
-                if longer:
+                if len(timers) > others:
                     timers.pop().cancel()
                 seconds = handler.timeout + longer
                 timers.append(self._shared.loop.call_later(seconds, self._slots.stop, claim, "timeout"))
