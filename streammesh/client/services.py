@@ -104,7 +104,7 @@ class Services:
         self._given = url
         if shards is not None and shards not in range(1, MOST_SHARDS + 1):
             raise ConfigError(f"shards={shards!r} is not usable: expected 1 to {MOST_SHARDS}")
-        self._shards = shards
+        self._shards = None if shards is None else int(shards)
         #: When the mesh was created, as it says: another time means that the server has lost it meanwhile.
         self.created_at = ""
         self._unsafe = switch(unsafe, "unsafe")

@@ -34,17 +34,19 @@ def resolved(annotation: Any, function: Any) -> Any:
     if (module := sys.modules.get(getattr(annotation, "__forward_module__", None) or "")) is not None:
         # A TypedDict has the annotations of its bases as its own, and each says where it was written.
         scope = vars(module)
-    text = getattr(annotation, "__forward_arg__", annotation)
+    text, nested = getattr(annotation, "__forward_arg__", annotation), _nested_in(function)
     try:
-        return _looked_up(text, scope, None)
+        return _looked_up(text, scope, nested or None)
     except Exception:
         here = _locals_around(getattr(function, "__qualname__", ""), scope)
-        if isinstance(function, type):
-            # The classes that are nested in it.
-            here = {**(here or {}), **{name: one for name, one in vars(function).items() if isinstance(one, type)}}
         if here is None:
             raise
-        return _looked_up(text, scope, here)
+        return _looked_up(text, scope, {**here, **nested})
+
+
+def _nested_in(kind: Any) -> dict[str, type]:
+    """The classes in the body of a class: there they hide those of its module."""
+    return {name: one for name, one in vars(kind).items() if isinstance(one, type)} if isinstance(kind, type) else {}
 
 
 def _looked_up(annotation: Any, scope: dict[str, Any], here: Mapping[str, Any] | None) -> Any:
@@ -111,7 +113,7 @@ def members(annotation: Any, levels: int = 10) -> list[Any]:
 def hints_of(kind: Any) -> tuple[dict[str, Any], list[str]]:
     """Name -> annotation, of a class and its bases; and the annotations that could not be resolved."""
     with suppress(Exception):
-        return typing.get_type_hints(kind, include_extras=True), []
+        return typing.get_type_hints(kind, include_extras=True) | _of_other_scopes(kind), []
     hints: dict[str, Any] = {}
     unresolved = []
     for base in reversed(kind.__mro__):
@@ -124,6 +126,18 @@ def hints_of(kind: Any) -> tuple[dict[str, Any], list[str]]:
                 hints[name] = cast(Any, typing.NotRequired)[Any] if optional else Any
                 unresolved.append(f"{kind.__name__}.{name}: {text}")
     return hints, unresolved
+
+
+def _of_other_scopes(kind: Any) -> dict[str, Any]:
+    """The annotations for which `typing` would prefer a class of the same name in the module of ``kind``: to a nested
+    one, and to one in the module of the base of a TypedDict."""
+    fields = {name: (base, one) for base in reversed(kind.__mro__) for name, one in _written_on(base).items()}
+    found = {}
+    for name, (base, written) in fields.items():
+        if _nested_in(base) or getattr(written, "__forward_module__", None):
+            with suppress(Exception):
+                found[name] = resolved(written, base)
+    return found
 
 
 def _written_on(base: type) -> Mapping[str, Any]:

@@ -102,7 +102,10 @@ class Arguments:
         required, allowed = set[str](), set[str]()
         shapes: list[tuple[str, Shape]] = []
         given: list[tuple[str, Any]] = []
-        parameters = list(signature_of(function).parameters.values())[skip:]
+        try:
+            parameters = list(signature_of(function).parameters.values())[skip:]
+        except ValueError:
+            raise ConfigError(f"{where}: its parameters cannot be read; declare a def that calls it") from None
         bound = function.keywords if isinstance(function, functools.partial) else ()
         for parameter in parameters:
             name = parameter.name

@@ -137,7 +137,8 @@ class Inbox:
     async def question(self, id: str) -> Question:
         """The open question of that id; that of its run will do where the run asks only one. Raises QuestionNotFound,
         QuestionClosed (it says who has answered it)."""
-        run, _, path = check_text(id, "id of the question").rpartition("/")
+        id = check_text(id, "id of the question")
+        run, _, path = id.rpartition("/")
         if not run:
             return await self._of_run(id)
         known_id(run, "run id")

@@ -95,6 +95,8 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
 def _word(value: Any) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         raise InvalidPayload(f"{value!r} is neither text nor a number; encode it, for example as JSON")
+    if value != value:
+        raise InvalidPayload("NaN is no number that run.redis can write; use text, or delete the key")
     text = str(value.value if isinstance(value, Enum) else value)
     try:
         text.encode()

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar, cast
 
 from streammesh.errors import (
     ConfigError,
@@ -414,8 +414,8 @@ class Tasks:
                     items[shard].append(item)
                     order.append((len(out), *one, shard, self._replies.expect(one[0]) if wait else None))
                 out.append(one)
-            sends = (self._send(shard, some, level) if some else _nothing() for shard, some in enumerate(items))
-            verdicts = await asyncio.gather(*map(behind, sends))
+            sends = (self._send(at, some, level) if some else asyncio.sleep(0, []) for at, some in enumerate(items))
+            verdicts: list[Any] = await asyncio.gather(*map(behind, sends))
             unsure += sum(isinstance(verdict, Unsure) for some in verdicts for verdict in some)
             streams = [iter(some) for some in verdicts]
             for place, id, body, shard, told in order:
@@ -594,7 +594,7 @@ async def _outcome(task: Task[Any] | MeshError) -> Any:
         return task if isinstance(task, MeshError) else await task.result()
     except TaskError as error:
         return error
-
-
-async def _nothing() -> list[str]:
-    return []
+    except MeshError:
+        # A script may end without another look at its iterator: asyncio would report each of these.
+        cast("asyncio.Task[Any]", asyncio.current_task()).add_done_callback(asyncio.Task.exception)
+        raise

@@ -134,6 +134,11 @@ def test_parameters_without_a_name_are_refused(isolation: Any) -> None:
             Agent("confused").capability("x", isolation=isolation)(function)
 
 
+def test_a_function_without_a_signature_is_refused() -> None:
+    with pytest.raises(ConfigError, match="its parameters cannot be read; declare a def that calls it"):
+        Agent("confused").capability("x")(max)
+
+
 def test_a_workflow_takes_the_run_first() -> None:
     async def nothing() -> None: ...
     def plain(run: Run) -> None: ...

@@ -153,13 +153,13 @@ async def test_a_run_and_its_step(mesh: Mesh, serve: Serve) -> None:
     @agent.workflow("calls")
     async def calls(run: Run, how: str) -> None:
         try:
-            await (run.call("boom") if how == "task" else run.step(boom))
+            await (run.step(boom) if how == "step" else run.call("boom") if how == "task" else run.auction("boom"))
         except StepFailed as error:
             seen.append((error.reason, error.error_type, error.path, error.attempts, "in boom" in error.detail))
             raise
 
     await serve(agent)
-    for how in ("task", "step"):
+    for how in ("task", "step", "auction"):
         run = await mesh.start("calls", how=how)
         with pytest.raises(RunFailed) as failed:
             await run.result(10)

@@ -12,6 +12,7 @@ from redis.asyncio import Redis
 from streammesh import Agent, Mesh, MeshError, Run
 from streammesh.errors import InvalidPayload, NonDeterminism, RunCancelled, StepFailed
 from streammesh.runs.replay import replay
+from streammesh.runs.user_redis_writes import checked
 from streammesh.runs.workflow import Workflow
 from streammesh.testing.replay import assert_replays
 from tests.guide.conftest import Serve
@@ -64,6 +65,11 @@ async def test_a_journal_with_a_key_of_its_own_fits_elsewhere(mesh: Mesh, serve:
     run = await mesh.start("named", id="named-1")
     assert "MILK" in (await run.result(10))[1]
     assert_replays(agent, await run.history(), id="named-1")
+
+
+def test_nan_is_not_written() -> None:
+    with pytest.raises(InvalidPayload, match="NaN is no number"):
+        checked([("SET", "own:stock", float("nan"))], "own:")
 
 
 @pytest.mark.parametrize(

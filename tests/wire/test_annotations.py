@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, NotRequired
 from uuid import UUID
 
@@ -52,6 +54,37 @@ def test_a_nested_class_is_found_beside_a_name_that_is_not() -> None:
     shape = shape_of(Outer)
     assert shape is not None
     assert shape.build({"kind": "a", "price": 1}).kind is Outer.Kind.A
+
+
+class Status(Enum):
+    OPEN = "open"
+
+
+@dataclass
+class Invoice:
+    class Status(Enum):
+        PAID = "paid"
+
+    status: Status
+
+
+def test_a_nested_class_hides_that_of_the_module() -> None:
+    shape = shape_of(Invoice)
+    assert shape is not None
+    assert shape.build({"status": "paid"}).status is Invoice.Status.PAID
+
+
+def test_the_keys_of_a_base_have_the_types_of_its_own_module(monkeypatch: pytest.MonkeyPatch) -> None:
+    sources = {
+        "bills": "from decimal import Decimal as Price\nclass Bill(typing.TypedDict): net: 'Price'",
+        "orders": "import bills\nPrice = str\nclass Order(bills.Bill): shown: 'Price'",
+    }
+    for name, source in sources.items():
+        monkeypatch.setitem(sys.modules, name, module := ModuleType(name))
+        exec(compile(f"import typing\n{source}", name, "exec", dont_inherit=True), vars(module))  # noqa: S102
+    shape = shape_of(sys.modules["orders"].Order)
+    assert shape is not None
+    assert shape.build({"net": "1.5", "shown": "1.5"}) == {"net": Decimal("1.5"), "shown": "1.5"}
 
 
 @dataclass

@@ -347,3 +347,14 @@ async def test_a_known_id_with_another_input_is_a_conflict_for_forks_and_votes(m
                 await run.fork("int.0", id="f", input=other)
         with pytest.raises(VoteConflict):
             await mesh.vote("Good?", ["yes", "no"], topic="taste", id="v", payload=2)
+
+
+async def test_a_map_that_is_left_open_reports_no_errors_of_its_closed_client(url: str, namespace: str) -> None:
+    async with Mesh.connect(url, namespace=namespace) as mesh:
+        results: Any = mesh.map("load", [{"n": float("nan")}, {}, {}], raising=False)
+        await anext(results)
+        waiting: list[Any] = [one for one in asyncio.all_tasks() if "_outcome" in repr(one.get_coro())]
+    await asyncio.wait(waiting)
+    # asyncio logs the error of such a task when the interpreter frees it.
+    assert [one._log_traceback for one in waiting] == [False, False]
+    await results.aclose()

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -19,6 +19,7 @@ from streammesh import Agent, Defer, Mesh, Refuse, Retry, Run, TaskContext, erro
 from streammesh.errors import ConfigError, MeshError, RunFailed
 from streammesh.testing.until_idle import working
 from streammesh.wire.option_checks import seconds, sent_headers, whole
+from tests.support.eventually import eventually
 
 BAD_SECONDS = ["5m", "5", math.nan, math.inf, -math.inf, 1e12, True, object(), int, lambda: 5, [5], {}]
 BAD_WHOLE = ["2", 1.5, 0, -1, None, True, math.nan, int, object()]
@@ -386,6 +387,21 @@ class Text(str):
 
     def __format__(self, _: str) -> str:
         return "something else"
+
+
+@pytest.mark.anyio
+async def test_members_of_enums_name_a_question_and_count_shards(url: str, namespace: str) -> None:
+    agent, counts = Agent("asks"), cast(Any, enum.Enum)("Counts", {"TWO": 2}, type=int)
+
+    @agent.workflow("flow")
+    async def flow(run: Run) -> Any:
+        return await run.ask("go on?")
+
+    async with Mesh.connect(url, namespace=namespace, shards=counts.TWO) as mesh, working(mesh, agent):
+        run = await mesh.start("flow", id=Name.ID)
+        await eventually(mesh.inbox.questions)
+        await mesh.inbox.answer(Name.ID, "yes")
+        assert (await run.result(30), mesh.keys.shards) == ("yes", 2)
 
 
 @pytest.mark.anyio

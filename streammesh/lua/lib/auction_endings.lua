@@ -56,8 +56,10 @@ local function end_auction(id, state, value, now, reason)
   event('auction.ended', 'auction', id, 'capability', r.capability, 'state', word, 'agent', r.winner or '',
     'correlation',
     r.correlation, 'causation', id, 'at', at)
-  if r.run then tell_run(r.run, r.step, outcome(r.step, well and 'succeeded' or word, value, at), now, 'auction ' ..
-    id) end
+  if r.run then
+    local record = outcome_of_task(id .. '/work', r.step, well and 'succeeded' or word, value, now)
+    tell_run(r.run, r.step, record, now, 'auction ' .. id)
+  end
   notify_waiters('auction ' .. id, {waiters = r.waiters}, word, value, now)
 end
 
