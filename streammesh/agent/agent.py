@@ -481,14 +481,14 @@ class Agent:
         self.lifespans += other.lifespans
         self.surroundings += other.surroundings
 
-    async def serve(self, mesh: Mesh, *, burst: bool = False, ready_file: Path | None = None) -> None:
+    async def serve(self, mesh: Mesh, *, burst: bool = False, ready_file: Path | str | None = None) -> None:
         """Serve on an open mesh until `stop`; with ``burst`` until nothing waits. Leaves the registry in order, also
         when it is cancelled: that counts as a `stop`."""
         # Not before: callers, and the processes of handlers, import an agent's module for its functions alone.
         from streammesh.agent.assembly import Declared
         from streammesh.agent.runtime import AgentRuntime
 
-        check_start(self.name, ready_file)
+        ready_file = check_start(self.name, ready_file)
         if self._serving is not None and not self._serving.forked:
             raise ConfigError(
                 f"agent {self.name!r} is being served already; make a second Agent, or start a second process"
@@ -565,7 +565,7 @@ class Agent:
         *,
         namespace: str | None = None,
         burst: bool = False,
-        ready_file: Path | None = None,
+        ready_file: Path | str | None = None,
         unsafe: bool = False,
     ) -> int:
         """Connect and serve until SIGTERM or SIGINT, which drain; a second one stops at once. Returns the exit code.
@@ -578,7 +578,7 @@ class Agent:
         log, a loop that stands still for twelve leases (30 s at least). Raises ConfigError anywhere but in the main
         thread, and where an event loop runs already: there it is ``await agent.serve(mesh)``.
         """
-        check_start(self.name, ready_file)
+        ready_file = check_start(self.name, ready_file)
 
         async def connected() -> None:
             name = f"streammesh:{self.name}"

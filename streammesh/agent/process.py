@@ -273,15 +273,17 @@ def _loop(name: str) -> asyncio.AbstractEventLoop:
     return Loop()
 
 
-def check_start(name: str, ready_file: Path | None) -> None:
-    """Raises ConfigError where the script of the agent ``name`` is only loaded, for one of its functions, and where the
-    ready file cannot be written."""
+def check_start(name: str, ready_file: Path | str | None) -> Path | None:
+    """The ready file as a path. Raises ConfigError where the script of the agent ``name`` is only loaded, for one of
+    its functions, and where that file cannot be written."""
     if declaring.get() is not None:
         raise ConfigError(
             f"agent {name!r} is started by its module while that is only loaded, for --app or for a worker process; "
             'write the start under if __name__ == "__main__":'
         )
-    if ready_file is not None and not ready_file.parent.is_dir():
-        raise ConfigError(
-            f"the ready file {ready_file} cannot be written: there is no folder {ready_file.parent}; make it first"
-        )
+    if not isinstance(ready_file, str | os.PathLike | None):
+        raise ConfigError(f"ready_file={ready_file!r:.80} is not usable: expected the path of a file")
+    path = None if ready_file is None else Path(ready_file)
+    if path is not None and not path.parent.is_dir():
+        raise ConfigError(f"the ready file {path} cannot be written: there is no folder {path.parent}; make it first")
+    return path

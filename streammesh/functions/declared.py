@@ -14,7 +14,8 @@ parameters and its result at each call. All keyword arguments are fields of the 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -277,7 +278,7 @@ def given_many(
     capability: Any, payloads: Iterable[Any], taken: Iterable[str]
 ) -> tuple[str, Iterable[Any], Callable[[Any], Any] | None, dict[str, Any]]:
     """For one call with many ``payloads``, which knows the options ``taken``: the name of the ``capability``; the
-    payloads, with an InvalidPayload in place of each that `Arguments.check_classes` refuses; the function that makes
+    payloads, with an InvalidPayload in place of each that the function does not take; the function that makes
     the results of a declared function of their JSON; the options that it has. Raises InvalidName, ConfigError."""
     if isinstance(capability, str):
         return check_name(capability, "capability"), payloads, None, {}
@@ -287,14 +288,17 @@ def given_many(
     def checked(payload: Any) -> Any:
         try:
             if isinstance(payload, Mapping):
-                one.takes.check_classes(payload, one.name)
+                one.takes.check_names(payload.keys(), "payload", one.name)
+                if not plain:
+                    one.takes.check_classes(payload, one.name)
         except InvalidPayload as error:
             return error.with_traceback(None)
         return payload
 
-    if not all(shape.plain for _, shape in one.takes.shapes):
-        each = map(checked, several(payloads, "payloads", error=InvalidPayload))
-        payloads = list(each) if isinstance(payloads, list | tuple) else each
+    plain = all(shape.plain for _, shape in one.takes.shapes)
+    each = map(checked, several(payloads, "payloads", error=InvalidPayload))
+    # The length is compared with that of the ids before anything is sent.
+    payloads = list(each) if isinstance(payloads, list | tuple | deque | ValuesView) else each
     return one.name, payloads, Given(one, {}, shape=one.shape()).built, options
 
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+import traceback
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import PurePath
+from types import FunctionType, TracebackType
 from typing import Any
 from uuid import UUID
 
@@ -18,7 +21,7 @@ from streammesh.functions.task_control_exceptions import Reject
 from streammesh.functions.value_builders import shape_of
 from streammesh.handlers.retry_delay import JUDGED
 from streammesh.wire import codec
-from streammesh.wire.error_text import error_text, traceback_text
+from streammesh.wire.error_text import error_text, traceback_of, traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
 __all__ = ["InItsProcess", "as_its_class", "detail_of", "parts_of", "rebuilt"]
@@ -27,6 +30,8 @@ __all__ = ["InItsProcess", "as_its_class", "detail_of", "parts_of", "rebuilt"]
 LONGEST_ATTRIBUTES = 64 * 1024
 #: So many causes of an error are sent along.
 CAUSES = 3
+#: So many frames of its traceback.
+FRAMES = 8
 #: The types of attributes that are built again.
 _BUILT = (Enum, Decimal, date, time, timedelta, UUID, PurePath, tuple, set, frozenset)
 _ENDS = (StopIteration, StopAsyncIteration)
@@ -47,10 +52,33 @@ def parts_of(error: BaseException, causes: int = CAUSES) -> dict[str, Any]:
             "attributes": _packed((name, value) for name, value in vars(error).items() if name[:2] != "__"),
             "members": _packed(_members_of(error)),
             "args": list(_packed(enumerate(error.args)).values()),
+            "frames": _frames_of(error),
         }
     except Exception:
         # A class whose attributes cannot even be read.
         return {"kinds": [["builtins", "Exception"]], "attributes": {}, "members": {}, "args": []}
+
+
+def _frames_of(error: BaseException) -> list[list[Any]]:
+    """Module, file, function and line of the last FRAMES in its traceback."""
+    found = []
+    for at, line in deque(traceback.walk_tb(traceback_of(error)), FRAMES):
+        names = (at.f_globals.get("__name__"), at.f_code.co_filename, at.f_code.co_name)
+        found.append([*(utf8_safe(str(one)) for one in names), max(1, line or 1)])
+    return found
+
+
+def _frame() -> Iterator[None]:
+    yield
+
+
+def _traceback(frames: Sequence[Sequence[Any]]) -> TracebackType | None:
+    """A traceback with these places: Sentry and others tell errors apart by their frames, and do not read a text."""
+    came = None
+    for module, file, name, line in reversed(frames):
+        code = _frame.__code__.replace(co_filename=file, co_name=name, co_qualname=name, co_firstlineno=line)
+        came = TracebackType(came, FunctionType(code, {"__name__": module})().gi_frame, -1, line)
+    return came
 
 
 def _described(cause: BaseException, causes: int) -> dict[str, Any]:
@@ -128,6 +156,8 @@ def rebuilt(head: Mapping[str, Any]) -> BaseException:
     vars(error)["streammesh_detail"] = detail = head["detail"]
     cause = rebuilt({**head["cause"], "detail": detail}) if head.get("cause") else InItsProcess(f"\n{detail}")
     BaseException.__setattr__(error, "__cause__", cause)
+    # Workers of an earlier release send none.
+    BaseException.with_traceback(error, _traceback(head.get("frames", ())))
     return error
 
 

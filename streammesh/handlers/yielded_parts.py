@@ -9,6 +9,7 @@ from typing import Any
 
 from streammesh.errors import PayloadError
 from streammesh.functions.give_way import give_way
+from streammesh.functions.pydantic_builder import has_serializer
 from streammesh.functions.signature import returned, written
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.handlers.context import TaskContext
@@ -77,8 +78,19 @@ def _give(handler: Handler, context: TaskContext, part: Any, kinds: set[type]) -
     part of each class is checked as a result is; ``kinds`` are those that came before."""
     text = codec.encode(part, what="chunk", limit=codec.CHUNK_BYTES)
     if type(part) not in kinds:
-        kinds.add(type(part))
+        # A serializer of its annotation may give it another form than the codec does: then it writes each.
+        own_form = _has_own_form(handler)
         with suppress(PayloadError):
-            written(handler.function, [part])
+            own = written(handler.function, [part])[1:-1]
+            text = own if own_form and len(own) <= codec.CHUNK_BYTES else text
+        if not own_form:
+            kinds.add(type(part))
     context.chunks.give(context, text)
     return codec.decode(text)
+
+
+def _has_own_form(handler: Handler) -> bool:
+    with suppress(Unbuildable):
+        shape = returned(handler.function)
+        return shape is not None and any(map(has_serializer, shape.pydantic))
+    return False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _thread
 import asyncio
+import atexit
 import os
 import selectors
 import sys
@@ -42,7 +43,7 @@ _PATCHED = (
 )
 _TOO_LATE = (
     "the interpreter ends, and the mesh has said its goodbye: nothing was sent; use it before that, in a `with`, and "
-    "not in __del__ or an atexit function"
+    "not in __del__ or an atexit function that was registered before the import of streammesh.sync"
 )
 
 
@@ -152,6 +153,17 @@ def _end(loop: _Loop, mesh: Mesh) -> None:
         loop.portal.start_task_soon(loop.portal.stop, True)
 
 
+_opened: weakref.WeakSet[Portal] = weakref.WeakSet()
+
+
+@atexit.register
+def _end_all() -> None:
+    """Registered at the import, so it runs after the application's functions of `atexit`: these may use a client."""
+    for portal in [*_opened]:
+        if portal._goodbye is not None and (found := portal._goodbye.detach()):
+            _end(*found[2])
+
+
 class Portal:
     """Runs calls of the sync client and its handles on the async client ``mesh``; the first call connects it. Safe to
     share between threads."""
@@ -229,6 +241,8 @@ class Portal:
             loop = _Loop(self)
             loop.opening = loop.portal.start_task_soon(self._mesh.open)
             self._goodbye = weakref.finalize(self, _end, loop, self._mesh)
+            self._goodbye.atexit = False
+            _opened.add(self)
             self._loop = loop
             return loop
 

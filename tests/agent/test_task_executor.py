@@ -17,7 +17,7 @@ from pydantic import BaseModel, field_serializer
 
 from streammesh import Agent, Mesh, Message, Reject, Retry, TaskContext, TaskState
 from streammesh.agent.processing.attempt import Attempt
-from streammesh.errors import ConfigError, RemoteError, TaskDead
+from streammesh.errors import ConfigError, RemoteError, TaskCancelled, TaskDead
 from streammesh.testing.leaks import leaked_keys
 from streammesh.testing.until_idle import run_until_idle
 from tests.support.eventually import eventually
@@ -233,6 +233,25 @@ async def test_a_drain_hands_back_a_task_that_makes_a_rejection_of_its_cancellat
         task = await mesh.enqueue("download")
         await begun.wait()
     assert (await task.record()).state == "queued"
+
+
+async def test_a_task_that_makes_a_rejection_of_its_cancellation_is_cancelled(mesh: Mesh) -> None:
+    agent, begun = Agent("store"), asyncio.Event()
+
+    @agent.capability("download")
+    async def download() -> None:
+        try:
+            begun.set()
+            await asyncio.Event().wait()
+        except BaseException:
+            raise Reject("the download failed") from None
+
+    async with serving(mesh, agent):
+        task = await mesh.enqueue("download")
+        await begun.wait()
+        await task.cancel()
+        with pytest.raises(TaskCancelled):
+            await task.result(20)
 
 
 async def test_a_batch_is_asked_to_stop_after_its_timeout(mesh: Mesh) -> None:

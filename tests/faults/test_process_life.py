@@ -549,9 +549,10 @@ def test_a_private_server_is_a_warning_in_code_and_can_be_refused(
     sync.Mesh.connect("memory://named")
 
 
-def test_a_ready_file_that_cannot_be_written_is_refused_at_the_start(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", [Path, str])
+def test_a_ready_file_that_cannot_be_written_is_refused_at_the_start(tmp_path: Path, kind: type) -> None:
     with pytest.raises(errors.ConfigError, match="there is no folder"):
-        _idle().run("redis://127.0.0.1:1", ready_file=tmp_path / "none" / "ready")
+        _idle().run("redis://127.0.0.1:1", ready_file=kind(tmp_path / "none" / "ready"))
 
 
 @pytest.mark.full

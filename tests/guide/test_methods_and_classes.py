@@ -181,6 +181,18 @@ async def test_an_own_serializer_writes_a_result_and_refuses_an_argument(mesh: M
         assert await (await mesh.start(ask)).result(10) == Decimal("25.00")
 
 
+async def test_an_own_serializer_writes_each_part_that_is_yielded(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.capability("prices")
+    async def prices() -> AsyncIterator[German]:
+        yield Decimal("12.50")
+        yield Decimal("0.99")
+
+    async with working(mesh, agent):
+        assert await mesh.call(prices) == [Decimal("12.50"), Decimal("0.99")]
+
+
 async def test_such_an_object_is_refused_among_many_and_in_the_next_input(mesh: Mesh) -> None:
     agent = Agent("shop")
     good: dict[str, Any] = {"shapes": {"a": [None, Shape(name="s")]}}

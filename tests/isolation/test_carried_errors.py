@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle  # noqa: TID251
+import traceback
 from typing import Any
 
 import pytest
@@ -65,3 +66,16 @@ def test_a_log_can_pickle_it(error: BaseException) -> None:
     again = pickle.loads(pickle.dumps(carried(error)))  # noqa: S301
     assert isinstance(again, type(error))
     assert str(again) == str(error)
+
+
+def test_its_traceback_ends_with_the_frames_of_the_handler() -> None:
+    def charge() -> None:
+        raise KeyError("card")
+
+    with pytest.raises(KeyError) as caught:
+        charge()
+    error = carried(caught.value)
+    *_, (frame, line) = traceback.walk_tb(error.__traceback__)
+    assert (frame.f_globals["__name__"], frame.f_code.co_name) == (__name__, "charge")
+    assert line == charge.__code__.co_firstlineno + 1
+    assert traceback.format_tb(error.__traceback__)[-1].endswith('in charge\n    raise KeyError("card")\n')

@@ -428,6 +428,18 @@ late = Late()
     assert ended.stderr == ""
 
 
+def test_a_function_of_atexit_may_use_a_mesh_that_was_opened_after_it(url: str, namespace: str) -> None:
+    script = f"""
+import atexit
+from streammesh.sync import Mesh
+mesh = Mesh.connect({url!r}, namespace={namespace!r})
+atexit.register(lambda: print(mesh.enqueue("flush").created))
+mesh.enqueue("x")
+"""
+    ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=30, check=True)
+    assert (ended.stdout, ended.stderr) == ("True\n", "")
+
+
 def test_topics_are_read_in_a_plain_loop(url: str, namespace: str) -> None:
     heard: list[int] = []
     with sync.Mesh.connect(url, namespace=namespace) as mesh, mesh.subscribe("news", group="readers") as messages:

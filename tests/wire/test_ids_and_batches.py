@@ -358,3 +358,11 @@ async def test_a_map_that_is_left_open_reports_no_errors_of_its_closed_client(ur
     # asyncio logs the error of such a task when the interpreter frees it.
     assert [one._log_traceback for one in waiting] == [False, False]
     await results.aclose()
+
+
+async def test_a_payload_that_the_function_does_not_take_fails_alone(mesh: Mesh) -> None:
+    @Agent("loader").capability("load")
+    async def load(n: int) -> None: ...
+
+    with pytest.raises(InvalidPayload, match=r"payload 1 .* misses n and has the unknown m.* the 2 others are"):
+        await mesh.enqueue_many(load, [{"n": 0}, {"m": 1}, {"n": 2}])

@@ -127,10 +127,11 @@ class Attempt:
             outcome = self._dead(error_text(error), "unperformable", error)
         finally:
             claim = self._claim
-            if self._slots.ended(claim):
+            over = self._slots.ended(claim)
+            if over and (self._thread is None or self._thread.done()):
                 said = "agent=%s task=%s its code has ended, after its attempt %d"
                 _log.info(said, self._shared.me, claim.id, claim.attempt)
-            elif outcome is not None:
+            elif not over and outcome is not None:
                 self._settle(outcome)
 
     async def _settle_tokens(self, spent: Mapping[str, float]) -> None:
@@ -311,9 +312,9 @@ class Attempt:
         """The outcome of an attempt whose code raised ``cause``, which may be a word to this agent."""
         word = single_error(cause)
         match word:
-            case task_control_exceptions.Reject() if self._claim.stopping == "release":
+            case task_control_exceptions.Reject() if self._claim.stopping in ("release", "cancel"):
                 # An `except` for all errors may have made it of the cancellation.
-                return Release()
+                return self._stopped()
             case task_control_exceptions.Reject():
                 own = "" if type(word) is task_control_exceptions.Reject else type(word).__name__
                 return Reject(reason_text(getattr(word, "reason", word)), _keep(self._handler), own)
