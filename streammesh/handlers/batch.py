@@ -334,9 +334,12 @@ class _Call:
         self.over = self.held = False
         #: Tasks whose payloads do not fit, and why; the others are done without them.
         self.unfit: list[tuple[_Item, BaseException]] = []
+        #: The list that the function gets, and its payloads in the order of the tasks.
+        self._payloads: list[Any] = []
+        self._in_order: list[Any] = []
 
     def _arguments(self) -> dict[str, Any]:
-        batch, payloads, fit = self._batch, [], []
+        batch, payloads, fit = self._batch, self._payloads, []
         for item in self.items:
             try:
                 payloads.append(batch.build(item.fields))
@@ -345,7 +348,7 @@ class _Call:
                 self.unfit.append((item, Unfit(f"the payload does not fit: {misfit}", "invalid_payload")))
             except BaseException as error:
                 self.unfit.append((item, error))
-        self.items = fit
+        self.items, self._in_order = fit, [*payloads]
         contexts = {batch.contexts: [one.context for one in fit]} if batch.contexts else {}
         return {batch.payloads: payloads, **contexts, **self._given}
 
@@ -365,11 +368,18 @@ class _Call:
         fill the same objects anew. Raises Unfit."""
         count = len(self.items)
         if results is None:
-            results = [None] * count
+            return list(map(_written_or_error, self.items, [None] * count))
         if not isinstance(results, Sequence) or isinstance(results, str | bytes) or len(results) != count:
             got = f"{len(results)} results" if isinstance(results, list | tuple) else f"a {type(results).__name__}"
             said = f"{self._batch.capability} returned {got} for {count} tasks; expected a list with one for each"
             raise Unfit(f"{said}, or None", "invalid_result")
+        given, now = [*map(id, self._in_order)], [*map(id, self._payloads)]
+        if given != now and sorted(given) == sorted(now):
+            raise Unfit(
+                f"{self._batch.capability} has changed the order of its list, so a task may get the result of another; "
+                "sort a copy, and return the results in the order in which the payloads came",
+                "invalid_result",
+            )
         return list(map(_written_or_error, self.items, results))
 
 

@@ -227,7 +227,13 @@ class Workers:
         return None
 
     def _start(self) -> _Worker:
-        """A new worker. Raises Refuse where this machine or process has no room for one: others may."""
+        """A new worker. Raises Refuse where this machine or process has no room for one: others may. Raises
+        ConfigError under gevent."""
+        if (gevent := sys.modules.get("gevent.monkey")) is not None and gevent.is_module_patched("threading"):
+            raise ConfigError(
+                'isolation="process" needs threads, and gevent has patched them; call monkey.patch_all() in the web '
+                "server alone, not in a module that the agent imports"
+            )
         self._killer = self._killer or OrphanKiller(command_for("streammesh.handlers.orphan_killer", self._mark))
         try:
             worker = _Worker(self._me, f"{self._mark}-{secrets.token_hex(8)}", self._grace)

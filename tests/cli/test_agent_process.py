@@ -118,11 +118,13 @@ def test_threads_that_a_module_has_started_keep_no_command_alive(spawn: Spawner,
 
 
 def test_an_app_that_gevent_has_patched_is_served_with_a_warning(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
-    patched = STARTED.replace("agent.run()", "")
+    patched = STARTED.replace("agent.run()", "@agent.capability('y', isolation='process')\ndef y(): return 1")
     (tmp_path / "green.py").write_text(f"from gevent import monkey; monkey.patch_all(){patched}")
-    cli.ok("enqueue", "x", "--id", "t", "-q")
+    for name in "xy":
+        cli.ok("enqueue", name, "--id", name, "-q")
     process = spawn("agent", "--app", "green:agent", "--burst", cwd=tmp_path)
-    assert (process.ends(), cli.state("t")) == (0, "succeeded")
+    assert (process.ends(), cli.state("x"), cli.state("y")) == (0, "succeeded", "dead"), process.err
+    assert 'isolation="process" needs threads, and gevent has patched them' in process.err
     assert "gevent has patched the threads" in process.err
 
 

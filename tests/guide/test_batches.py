@@ -100,6 +100,21 @@ async def test_an_error_or_a_wrong_number_of_results_is_that_of_all(mesh: Mesh, 
         assert all(isinstance(one, TaskDead) and why in str(one) for one in found), found
 
 
+async def test_no_task_gets_a_result_where_the_function_has_sorted_its_list(mesh: Mesh, serve: Serve) -> None:
+    agent = Agent("ann", lease=1.0)
+
+    @agent.batch("sorts", size=3, wait=20)
+    def sorts(rows: list[dict[str, Any]]) -> Any:
+        rows.reverse()
+        return None if rows[0]["quiet"] else [row["n"] for row in rows]
+
+    await serve(agent)
+    rows = [{"n": n, "quiet": False} for n in range(3)]
+    found = [one async for one in mesh.map("sorts", rows, raising=False)]
+    assert all(isinstance(one, TaskDead) and "has changed the order of its list" in str(one) for one in found), found
+    assert [one async for one in mesh.map("sorts", [row | {"quiet": True} for row in rows])] == [None] * 3
+
+
 @dataclass
 class Checked:
     owner: str
