@@ -36,7 +36,7 @@ def resolved(annotation: Any, function: Any) -> Any:
         scope = vars(module)
     text, nested = getattr(annotation, "__forward_arg__", annotation), _nested_in(function)
     try:
-        return _looked_up(text, scope, nested or None)
+        return _looked_up(text, scope, nested)
     except Exception:
         here = _locals_around(getattr(function, "__qualname__", ""), scope)
         if here is None:
@@ -49,12 +49,13 @@ def _nested_in(kind: Any) -> dict[str, type]:
     return {name: one for name, one in vars(kind).items() if isinstance(one, type)} if isinstance(kind, type) else {}
 
 
-def _looked_up(annotation: Any, scope: dict[str, Any], here: Mapping[str, Any] | None) -> Any:
+def _looked_up(annotation: Any, scope: dict[str, Any], here: Mapping[str, Any]) -> Any:
     body = {"__annotations__": {"it": annotation}}
     # Python takes these two in a class alone.
     of_a_field = isinstance(annotation, str) and annotation.partition("[")[0].endswith(("Final", "ClassVar"))
     holder = type("Holder", (), body) if of_a_field else types.SimpleNamespace(**body)
-    return typing.get_type_hints(holder, scope, dict(here) if here is not None else None, include_extras=True)["it"]
+    # All who write Optional["Status"] share one object. Without local names, `typing` takes what it has last meant.
+    return typing.get_type_hints(holder, scope, dict(here), include_extras=True)["it"]
 
 
 def _locals_around(name: str, scope: dict[str, Any]) -> Mapping[str, Any] | None:

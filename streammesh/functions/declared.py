@@ -14,8 +14,7 @@ parameters and its result at each call. All keyword arguments are fields of the 
 from __future__ import annotations
 
 import inspect
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -288,7 +287,9 @@ def given_many(
     def checked(payload: Any) -> Any:
         try:
             if isinstance(payload, Mapping):
-                one.takes.check_names(payload.keys(), "payload", one.name)
+                # The codec refuses other keys, or makes text of them.
+                if all(type(name) is str for name in payload):
+                    one.takes.check_names(payload.keys(), "payload", one.name)
                 if not plain:
                     one.takes.check_classes(payload, one.name)
         except InvalidPayload as error:
@@ -296,10 +297,26 @@ def given_many(
         return payload
 
     plain = all(shape.plain for _, shape in one.takes.shapes)
-    each = map(checked, several(payloads, "payloads", error=InvalidPayload))
-    # The length is compared with that of the ids before anything is sent.
-    payloads = list(each) if isinstance(payloads, list | tuple | deque | ValuesView) else each
+    each = _Checked(several(payloads, "payloads", error=InvalidPayload), checked)
+    lazily = each if isinstance(payloads, Sized) else iter(each)
+    payloads = list(each) if isinstance(payloads, list | tuple) else lazily
     return one.name, payloads, Given(one, {}, shape=one.shape()).built, options
+
+
+@dataclass(frozen=True, slots=True)
+class _Checked:
+    """Payloads after their ``check``, with their number. Nothing asks for them before the first one is drawn: that may
+    be a query, which belongs into the caller's thread."""
+
+    payloads: Any
+    check: Callable[[Any], Any]
+
+    def __iter__(self) -> Iterator[Any]:
+        for payload in self.payloads:
+            yield self.check(payload)
+
+    def __len__(self) -> int:
+        return len(self.payloads)
 
 
 def _options_of(callee: Any, taken: Iterable[str]) -> dict[str, Any]:

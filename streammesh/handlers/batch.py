@@ -368,19 +368,24 @@ class _Call:
         fill the same objects anew. Raises Unfit."""
         count = len(self.items)
         if results is None:
-            return list(map(_written_or_error, self.items, [None] * count))
+            results = [None] * count
         if not isinstance(results, Sequence) or isinstance(results, str | bytes) or len(results) != count:
             got = f"{len(results)} results" if isinstance(results, list | tuple) else f"a {type(results).__name__}"
             said = f"{self._batch.capability} returned {got} for {count} tasks; expected a list with one for each"
             raise Unfit(f"{said}, or None", "invalid_result")
         given, now = [*map(id, self._in_order)], [*map(id, self._payloads)]
-        if given != now and sorted(given) == sorted(now):
+        written = list(map(_written_or_error, self.items, results))
+        if given != now and sorted(given) == sorted(now) and not _all_alike(written):
             raise Unfit(
                 f"{self._batch.capability} has changed the order of its list, so a task may get the result of another; "
                 "sort a copy, and return the results in the order in which the payloads came",
                 "invalid_result",
             )
-        return list(map(_written_or_error, self.items, results))
+        return written
+
+
+def _all_alike(written: list[bytes | BaseException]) -> bool:
+    return all(one is written[0] or (type(one) is bytes and one == written[0]) for one in written)
 
 
 def _written_or_error(item: _Item, result: Any) -> bytes | BaseException:

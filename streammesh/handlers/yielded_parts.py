@@ -8,6 +8,7 @@ from contextlib import aclosing, closing, suppress
 from typing import Any
 
 from streammesh.errors import PayloadError
+from streammesh.functions.argument_copies import snapshot
 from streammesh.functions.give_way import give_way
 from streammesh.functions.pydantic_builder import has_serializer
 from streammesh.functions.signature import returned, written
@@ -21,20 +22,21 @@ __all__ = ["collect", "collect_async", "generate", "generate_async", "made_of"]
 
 def generate(handler: Handler, context: TaskContext, arguments: dict[str, Any]) -> Any:
     """Run a plain generator, and make the result of its parts."""
-    return made_of(handler, collect(handler, context, arguments))
+    return made_of(handler, collect(handler, context, arguments), built=_has_own_form(handler))
 
 
 async def generate_async(handler: Handler, context: TaskContext, arguments: dict[str, Any]) -> Any:
     """Run an async generator, and make the result of its parts."""
-    return made_of(handler, await collect_async(handler, context, arguments))
+    return made_of(handler, await collect_async(handler, context, arguments), built=_has_own_form(handler))
 
 
-def made_of(handler: Handler, parts: list[Any]) -> Any:
-    """The result that the handler makes of its parts, which it gets as its annotation says."""
+def made_of(handler: Handler, parts: list[Any], *, built: bool = False) -> Any:
+    """The result that the handler makes of its parts, which it gets as its annotation says; they are JSON, unless they
+    are ``built``."""
     if handler.result is None:
         return parts
     with suppress(Misfit, Unbuildable):
-        if shape := returned(handler.function):
+        if not built and (shape := returned(handler.function)):
             parts = shape.build(parts)
     return handler.result(parts)
 
@@ -75,16 +77,16 @@ async def collect_async(handler: Handler, context: TaskContext, arguments: dict[
 
 def _give(handler: Handler, context: TaskContext, part: Any, kinds: set[type]) -> Any:
     """Give out a part, and return it as its readers get it: the generator may change the object afterwards. The first
-    part of each class is checked as a result is; ``kinds`` are those that came before."""
+    part of each class is checked as a result is; ``kinds`` are those that came before. Where a serializer of the
+    annotation is to write the result, it returns a copy."""
     text = codec.encode(part, what="chunk", limit=codec.CHUNK_BYTES)
     if type(part) not in kinds:
-        # A serializer of its annotation may give it another form than the codec does: then it writes each.
-        own_form = _has_own_form(handler)
+        if _has_own_form(handler):
+            context.chunks.give(context, text)
+            return snapshot(part)
+        kinds.add(type(part))
         with suppress(PayloadError):
-            own = written(handler.function, [part])[1:-1]
-            text = own if own_form and len(own) <= codec.CHUNK_BYTES else text
-        if not own_form:
-            kinds.add(type(part))
+            written(handler.function, [part])
     context.chunks.give(context, text)
     return codec.decode(text)
 

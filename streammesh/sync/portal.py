@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import _thread
 import asyncio
-import atexit
 import os
 import selectors
 import sys
@@ -153,15 +152,9 @@ def _end(loop: _Loop, mesh: Mesh) -> None:
         loop.portal.start_task_soon(loop.portal.stop, True)
 
 
-_opened: weakref.WeakSet[Portal] = weakref.WeakSet()
-
-
-@atexit.register
-def _end_all() -> None:
-    """Registered at the import, so it runs after the application's functions of `atexit`: these may use a client."""
-    for portal in [*_opened]:
-        if portal._goodbye is not None and (found := portal._goodbye.detach()):
-            _end(*found[2])
+# The first finalizer of a process registers all of them with `atexit`. So clients close after the functions that the
+# application registers from here on, and those may use them.
+weakref.finalize(_end, int).detach()
 
 
 class Portal:
@@ -241,8 +234,6 @@ class Portal:
             loop = _Loop(self)
             loop.opening = loop.portal.start_task_soon(self._mesh.open)
             self._goodbye = weakref.finalize(self, _end, loop, self._mesh)
-            self._goodbye.atexit = False
-            _opened.add(self)
             self._loop = loop
             return loop
 

@@ -24,7 +24,7 @@ def batches(
     named = iter(several(ids, "ids", error=InvalidPayload)) if ids is not None else None
     raised: list[Exception] = []
     source = _until_error(several(payloads, "payloads", error=InvalidPayload), raised)
-    names, bodies, sent = length(ids), length(payloads), 0
+    names, bodies, sent, good = length(ids), length(payloads), 0, 0
     if names is not None and bodies is not None and names != bodies:
         raise InvalidPayload(f"{names} ids are given for {bodies} payloads; give one id for each; nothing was sent")
     while True:
@@ -53,9 +53,10 @@ def batches(
             break
         yield batch
         sent += len(batch)
+        good += sum(type(one) is tuple for one in batch)
     if raised:
         with suppress(Exception):
-            raised[0].add_note(f"the {sent} payloads before this error are enqueued")
+            raised[0].add_note(f"{good} of the {sent} payloads before this error are enqueued")
         raise raised.pop()
     if names is not None and names > sent:
         raise InvalidPayload(

@@ -106,7 +106,7 @@ async def test_no_task_gets_a_result_where_the_function_has_sorted_its_list(mesh
     @agent.batch("sorts", size=3, wait=20)
     def sorts(rows: list[dict[str, Any]]) -> Any:
         rows.reverse()
-        return None if rows[0]["quiet"] else [row["n"] for row in rows]
+        return [None] * 3 if rows[0]["quiet"] else [row["n"] for row in rows]
 
     await serve(agent)
     rows = [{"n": n, "quiet": False} for n in range(3)]

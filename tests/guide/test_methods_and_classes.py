@@ -189,8 +189,14 @@ async def test_an_own_serializer_writes_each_part_that_is_yielded(mesh: Mesh) ->
         yield Decimal("12.50")
         yield Decimal("0.99")
 
+    @agent.capability("spans")
+    def spans() -> Iterator[Annotated[float, PlainSerializer(lambda s: s * 1000), BeforeValidator(lambda s: s / 1000)]]:
+        yield 1.5
+
+    agent.capability("longest", result=lambda parts: str(max(parts)))(partial(spans))
     async with working(mesh, agent):
         assert await mesh.call(prices) == [Decimal("12.50"), Decimal("0.99")]
+        assert (await mesh.call(spans), await mesh.call("spans"), await mesh.call("longest")) == ([1.5], [1500], "1.5")
 
 
 async def test_such_an_object_is_refused_among_many_and_in_the_next_input(mesh: Mesh) -> None:

@@ -8,11 +8,12 @@ from decimal import Decimal
 from enum import Enum
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, NotRequired
+from typing import TYPE_CHECKING, Any, NotRequired, Optional
 from uuid import UUID
 
 import pytest
 
+from streammesh.functions.annotations import resolved
 from streammesh.functions.value_builders import shape_of
 from tests.wire.generic_classes import Dated
 
@@ -66,12 +67,15 @@ class Invoice:
         PAID = "paid"
 
     status: Status
+    before: Optional["Status"] = None  # noqa: UP037, UP045
 
 
 def test_a_nested_class_hides_that_of_the_module() -> None:
     shape = shape_of(Invoice)
     assert shape is not None
     assert shape.build({"status": "paid"}).status is Invoice.Status.PAID
+    # The same object as in the class.
+    assert resolved(Optional["Status"], lambda: None) == Status | None
 
 
 def test_the_keys_of_a_base_have_the_types_of_its_own_module(monkeypatch: pytest.MonkeyPatch) -> None:

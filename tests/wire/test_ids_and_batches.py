@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import threading
+from collections import UserList
 from collections.abc import Awaitable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
-from streammesh import Agent, Mesh, Run, TaskContext, errors, new_flow
+from streammesh import Agent, Mesh, Run, TaskContext, errors, new_flow, sync
 from streammesh.errors import ConfigError, InvalidPayload, PayloadConflict, RunConflict, RunFailed, VoteConflict
 from streammesh.inspection.run_explain import RunExplainer
 from streammesh.testing.until_idle import working
@@ -312,11 +314,12 @@ async def test_a_generator_may_fill_one_list_again_and_again(mesh: Mesh) -> None
 
 @pytest.mark.parametrize("count", [0, 3, 1500])
 async def test_payloads_before_an_error_of_their_generator_are_enqueued(mesh: Mesh, count: int) -> None:
-    def rows() -> Iterator[dict[str, int]]:
+    def rows() -> Iterator[dict[str, Any]]:
+        yield {"n": float("nan")}
         yield from ({"n": n} for n in range(count))
         raise KeyError("n")
 
-    with pytest.raises(KeyError, match=f"the {count} payloads before this error are enqueued"):
+    with pytest.raises(KeyError, match=f"{count} of the {count + 1} payloads before this error are enqueued"):
         await mesh.enqueue_many("load", rows())
     assert await mesh.store.command("XLEN", mesh.keys.tasks("load", "normal", 0)) == count
 
@@ -366,3 +369,22 @@ async def test_a_payload_that_the_function_does_not_take_fails_alone(mesh: Mesh)
 
     with pytest.raises(InvalidPayload, match=r"payload 1 .* misses n and has the unknown m.* the 2 others are"):
         await mesh.enqueue_many(load, [{"n": 0}, {"m": 1}, {"n": 2}])
+    rows: Any = [{"n": 0}, {"n": 1, None: ["a column too many"]}]
+    with pytest.raises(InvalidPayload, match=r"payload 1 .* its key None is no text.* the 1 others are"):
+        await mesh.enqueue_many(load, rows)
+    with pytest.raises(InvalidPayload, match=r"3 ids are given for 2 payloads.*nothing was sent"):
+        await mesh.enqueue_many(load, UserList(rows), ids=["a", "b", "c"])
+
+
+def test_a_query_is_asked_in_the_thread_of_its_caller(url: str, namespace: str) -> None:
+    @Agent("loader").capability("load")
+    async def load(n: int) -> None: ...
+
+    class Query:
+        def __iter__(self) -> Iterator[dict[str, int]]:
+            assert threading.current_thread() is caller
+            return iter([{"n": 1}])
+
+    caller = threading.current_thread()
+    with sync.Mesh.connect(url, namespace=namespace) as mesh:
+        assert len(mesh.enqueue_many(load, Query())) == 1
