@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import dataclasses
+import gc
 import sys
 from array import array
 from collections import ChainMap, UserDict, UserList, deque
@@ -20,16 +21,19 @@ from enum import Enum
 from functools import cached_property, lru_cache, partial
 from io import BytesIO, StringIO
 from itertools import chain, islice
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from random import Random
 from types import (
     BuiltinMethodType,
     CellType,
+    CoroutineType,
+    FrameType,
     FunctionType,
     MethodType,
     MethodWrapperType,
     ModuleType,
     SimpleNamespace,
+    TracebackType,
 )
 from typing import Any, NoReturn, Protocol, TypeVar, cast
 from uuid import UUID
@@ -74,6 +78,9 @@ _ONCE = (*_WAITED, Iterator)
 _ANNOTATIONS = "__annotate__" if sys.version_info >= (3, 14) else "__annotations__"
 #: The modules whose iterators give each item once. Files and cursors of databases are iterators, too, but not these.
 _MAKERS = frozenset(("builtins", "itertools"))
+#: So many objects are looked at for one that holds a buffer; and the types that lead to all of a run or program.
+WALKED = 10_000
+_CODE = (type, ModuleType, FrameType, TracebackType, CoroutineType, asyncio.Future, asyncio.AbstractEventLoop)
 
 
 class Owners(Protocol):
@@ -153,7 +160,11 @@ def snapshot(value: _Value) -> _Value:
     """A copy of ``value`` for later use, as far as one can be made."""
     if type(value) is dict and _FIXED.issuperset(map(type, cast(Any, value).values())):
         return copy.copy(value)
-    return cast(_Value, _Copies(_Attempt, "", (), Tables()).whole(value))
+    copies = _Copies(_Attempt, "", (), Tables())
+    made = copies.whole(value)
+    if torn := _still_held(copies.buffers, made):
+        made = _Copies(_Attempt, "", torn, Tables()).whole(value)
+    return cast(_Value, made)
 
 
 def as_drawn(items: Iterable[_Value]) -> Iterable[_Value]:
@@ -191,9 +202,25 @@ def detached(
         return function, args, dict(kwargs), frozenset()
     copies = _Copies(owners, place, kept, tables or Tables())
     made = function if alone else copies.detached(function)
-    if not fixed:
-        args, kwargs = tuple(map(copies.given, args)), {name: copies.given(one) for name, one in kwargs.items()}
-    return made, args, dict(kwargs), frozenset(copies.kept)
+    given = args if fixed else tuple(map(copies.given, args))
+    named = dict(kwargs) if fixed else {name: copies.given(one) for name, one in kwargs.items()}
+    if torn := _still_held(copies.buffers, [made, given, named]):
+        return detached(function, args, kwargs, owners, place, kept | torn, tables)
+    return made, given, named, frozenset(copies.kept)
+
+
+def _still_held(buffers: set[int], made: object) -> set[int]:
+    """Those of the copied ``buffers``, by their ids, to which the copy ``made`` still leads: a part that cannot be
+    copied writes there, as a `csv.writer` or a ZipFile does. So they have to stay with it."""
+    seen: set[int] = set()
+    level = [made] if buffers else []
+    while level and len(seen) < WALKED:
+        fresh = {id(one): one for one in level if type(one) not in _FIXED and id(one) not in seen}
+        seen.update(fresh)
+        inner = (one for one in fresh.values() if not issubclass(type(one), _CODE))
+        # Each function refers to the variables of its module.
+        level = gc.get_referents(*(one for one in inner if type(one) is not dict or "__builtins__" not in one))
+    return buffers & seen
 
 
 class _Copies:
@@ -204,6 +231,8 @@ class _Copies:
         self._place = place
         #: The ids of objects that are passed as they are.
         self.kept = {*kept}
+        #: The ids of the buffers, such as a StringIO, of which there are copies.
+        self.buffers: set[int] = set()
         #: By the id of an object: the object (kept, so that no other gets its id) and its copy.
         self._known: dict[int, tuple[Any, Any]] = {}
         self._tables = tables
@@ -390,6 +419,8 @@ class _Copies:
             else:
                 made = Random(f"{self._place} {value.getstate()}") if drawn else copy.copy(value)
             known[id(value)] = value, made
+            if not isinstance(value, set | Random):
+                self.buffers.add(id(value))
             if isinstance(value, set) and not _FIXED.issuperset(map(type, value)):
                 made.clear()
                 made.update(self._copy(item, pure) for item in value)
@@ -534,4 +565,20 @@ def _identified(value: Any) -> bool:
 
 def _installed(kind: type) -> bool:
     home = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
-    return "site-packages" in home or "dist-packages" in home
+    return "site-packages" in home or "dist-packages" in home or _is_recorded(home, kind.__module__)
+
+
+@lru_cache(4096)
+def _is_recorded(file: str, module: str) -> bool:
+    """Whether an installer has put the ``file`` of a module into a folder of another name, as ``pip --target`` does."""
+    with suppress(AttributeError, IndexError, OSError, ValueError):
+        path = Path(file)
+        root = path.parents[module.count(".") + (path.stem == "__init__")]
+        return path.relative_to(root).as_posix() in _recorded_in(root)
+    return False
+
+
+@lru_cache(64)
+def _recorded_in(folder: Path) -> frozenset[str]:
+    texts = (one.read_text(errors="replace") for one in folder.glob("*.dist-info/RECORD"))
+    return frozenset(line.partition(",")[0] for text in texts for line in text.splitlines())

@@ -3,6 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import csv
+import io
+import sys
+import zipfile
+from importlib import import_module
+from pathlib import Path
 from typing import Any
 from xml.etree.ElementTree import Element
 
@@ -100,3 +106,48 @@ async def test_the_error_of_a_kept_task_is_logged(mesh: Mesh, parks: bool, caplo
 def test_a_copy_has_all_values_of_a_key() -> None:
     form = MultiValueDict({"a": [{"x": 1}, {"x": 2}]})
     assert snapshot(form).getlist("a") == [{"x": 1}, {"x": 2}]
+
+
+class Report:
+    def __init__(self) -> None:
+        self.text, self.packed, self.notes = io.StringIO(), io.BytesIO(), io.StringIO()
+        self.rows, self.archive = csv.writer(self.text), zipfile.ZipFile(self.packed, "w")
+
+    def render(self) -> list[Any]:
+        self.rows.writerow([1, 2])
+        self.archive.close()
+        self.notes.write("rendered")
+        return [self.text.getvalue(), self.packed.getvalue()[:2].decode()]
+
+
+async def test_a_buffer_stays_with_the_writer_that_cannot_be_copied(mesh: Mesh) -> None:
+    agent = Agent("office")
+
+    def write(text: io.StringIO, rows: Any) -> str:
+        rows.writerow([3])
+        return text.getvalue()
+
+    @agent.workflow("report")
+    async def report(run: Run) -> list[Any]:
+        one, text = Report(), io.StringIO()
+        return [*await run.step(one.render), await run.step(write, text, csv.writer(text)), one.notes.getvalue()]
+
+    async with serving(mesh, agent):
+        assert await (await mesh.start("report")).result(20) == ["1,2\r\n", "PK", "3\r\n", ""]
+    assert snapshot(Report()).render() == ["1,2\r\n", "PK"]
+
+
+@pytest.mark.parametrize("recorded", [True, False])
+def test_a_client_of_a_package_in_any_folder_is_not_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded: bool
+) -> None:
+    """As `pip install --target` leaves it, beside the files of the application."""
+    source = "import threading\nclass Client:\n    def __init__(self): self.lock, self.pool = threading.Lock(), []"
+    for name, text in {"web/__init__.py": source, "web-1.dist-info/RECORD": "web/__init__.py,,\n" * recorded}.items():
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "web", None)
+    del sys.modules["web"]
+    client = import_module("web").Client()
+    assert (snapshot(client) is client) == recorded
