@@ -90,9 +90,11 @@ def _with_descendants(roots: list[int]) -> list[int]:
     for folder in Path("/proc").glob("[0-9]*") if roots else ():
         with suppress(OSError, ValueError):
             # The name of the program stands before, in brackets, and may hold anything.
-            state, parent, *_ = (folder / "stat").read_bytes().rpartition(b")")[2].split()
+            state, parent, _, session, *_ = (folder / "stat").read_bytes().rpartition(b")")[2].split()
             if state != b"Z":
-                children[int(parent)].append(int(folder.name))
+                # One whose parent has ended still descends from the leader of its session.
+                for ancestor in {int(parent), int(session)}:
+                    children[ancestor].append(int(folder.name))
     found = [*roots]
     for pid in found:
         found += children.pop(pid, ())

@@ -269,6 +269,9 @@ class Mesh:
     ) -> RunHandle[Any]: ...
     def start(self, workflow: Any, /, *args: Any, **fields: Any) -> RunHandle[Any]:
         """Start a run of a workflow; options, atomicity and errors as in `streammesh.Mesh.start`."""
+        if isinstance(workflow, str) and isinstance(fields.get("signals"), Iterator):
+            # In this thread: it may read a database.
+            fields["signals"] = list(fields["signals"])
         return RunHandle(self._portal, self._portal.wait(partial(self._mesh.start, workflow, *args, **fields)))
 
     def start_many(

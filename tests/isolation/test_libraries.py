@@ -50,6 +50,12 @@ def secretive(seconds):
     print(program.pid, file=open("pid", "w"), flush=True)
     time.sleep(seconds)
 
+@agent.capability("orphan", isolation=ISOLATION, timeout=1)
+def orphan():
+    # In a group of its own, without the worker's environment; and its shell ends.
+    subprocess.run(["/bin/sh", "-c", "/bin/sleep 60 & echo $! > pid"], env={}, process_group=0)
+    time.sleep(60)
+
 @agent.capability("awaits", isolation=ISOLATION)
 async def awaits(): pass
 
@@ -129,6 +135,18 @@ def test_a_program_with_its_own_environment_and_session_ends(
             agent.mesh.call("secretive", seconds=seconds, timeout=30)
         if not seconds:
             agent.process.terminate()
+        program = Path("/proc", (tmp_path / "pid").read_text().strip(), "cmdline")
+        eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=20)
+
+
+@pytest.mark.full
+@pytest.mark.skipif(sys.platform != "linux", reason="programs are found by /proc")
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_a_timeout_ends_a_program_whose_parent_has_ended(url: str, tmp_path: Path, isolation: str) -> None:
+    (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
+    with at_work(url, tmp_path, "library.py") as agent:
+        with pytest.raises(TaskDead, match="took longer"):
+            agent.mesh.call("orphan", timeout=30)
         program = Path("/proc", (tmp_path / "pid").read_text().strip(), "cmdline")
         eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=20)
 

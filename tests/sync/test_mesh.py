@@ -440,6 +440,12 @@ mesh.enqueue("x")
     assert (ended.stdout, ended.stderr) == ("True\n", "")
 
 
+def test_the_signals_of_a_start_are_drawn_in_the_thread_of_the_caller(url: str, namespace: str) -> None:
+    signals = (("thread", threading.get_ident()) for _ in range(1))
+    with sync.Mesh.connect(url, namespace=namespace) as mesh:
+        assert mesh.start("w", signals=signals).history()[1]["payload"] == threading.get_ident()
+
+
 def test_topics_are_read_in_a_plain_loop(url: str, namespace: str) -> None:
     heard: list[int] = []
     with sync.Mesh.connect(url, namespace=namespace) as mesh, mesh.subscribe("news", group="readers") as messages:
