@@ -24,6 +24,7 @@ from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, over
 
 from streammesh.errors import ConfigError, MeshError
 from streammesh.functions.annotations import hints_of, is_typed_dict, members, name_of
+from streammesh.functions.call_timeout import CallTimeout
 from streammesh.functions.declaration_checks import check_function, is_async, signature_of
 from streammesh.functions.declared import DeclaredFunction
 from streammesh.functions.guarded_call import UNWINDS, Raised, call_function
@@ -254,7 +255,7 @@ class _Gatherer:
         # It belongs to many flows, so what it causes begins one of its own.
         lineage.set(None)
         batch, items = self._batch, group.open
-        timer = self.loop.call_later(batch.timeout, self._late, group) if batch.timeout is not None else None
+        timer = CallTimeout(self.loop, batch.timeout, self._late, group) if batch.timeout is not None else None
         call = group.call = _Call(batch, items, group.given)
         # To build payloads may run the user's code: where the function does.
         work: Callable[[], Any] = call.on_loop if is_async(batch.function) else call.in_thread

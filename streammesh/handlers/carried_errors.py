@@ -11,6 +11,7 @@ from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from itertools import islice
 from pathlib import PurePath
 from types import FunctionType, TracebackType
 from typing import Any
@@ -21,7 +22,7 @@ from streammesh.functions.task_control_exceptions import Reject
 from streammesh.functions.value_builders import shape_of
 from streammesh.handlers.retry_delay import JUDGED
 from streammesh.wire import codec
-from streammesh.wire.error_text import error_text, traceback_of, traceback_text
+from streammesh.wire.error_text import TOLD, error_text, leaves_of, traceback_of, traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
 __all__ = ["InItsProcess", "as_its_class", "detail_of", "parts_of", "rebuilt"]
@@ -46,6 +47,7 @@ def parts_of(error: BaseException, causes: int = CAUSES) -> dict[str, Any]:
     same of so many ``causes``."""
     try:
         cause = error.__cause__ if causes else None
+        inner = leaves_of(error) if isinstance(error, BaseExceptionGroup) else ()
         return {
             "cause": None if cause is None else _described(cause, causes - 1),
             "kinds": [[str(kind.__module__), kind.__qualname__] for kind in type(error).__mro__[:-1]],
@@ -53,6 +55,7 @@ def parts_of(error: BaseException, causes: int = CAUSES) -> dict[str, Any]:
             "members": _packed(_members_of(error)),
             "args": list(_packed(enumerate(error.args)).values()),
             "frames": _frames_of(error),
+            "inner": [_described(one, 0) for one in islice(inner, TOLD)],
         }
     except Exception:
         # A class whose attributes cannot even be read.
@@ -151,6 +154,9 @@ def rebuilt(head: Mapping[str, Any]) -> BaseException:
             _add(kinds, base)
         error = _made(head, kinds)
     vars(error).pop(JUDGED, None)
+    if vars(error).get("exceptions", ()) is None:
+        # Sentry goes through them, and drops the event where it cannot.
+        vars(error)["exceptions"] = tuple(rebuilt({**one, "detail": ""}) for one in head.get("inner", ()))
     if wait := head.get("wait"):
         vars(error)[JUDGED] = wait if wait in ("failed", "attempts") else float(wait)
     vars(error)["streammesh_detail"] = detail = head["detail"]

@@ -8,7 +8,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from types import FunctionType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, cast
 
 from streammesh.errors import ConfigError, MeshError, PayloadError
@@ -16,8 +16,11 @@ from streammesh.functions.argument_copies import snapshot
 from streammesh.functions.declaration_checks import check_options, is_async
 from streammesh.functions.declared import Callee, given
 from streammesh.functions.generator_context import generator_context
+from streammesh.functions.signature import returned
+from streammesh.functions.value_errors import Unbuildable
 from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.asyncio_waits import cancel_again, take_cancellation
+from streammesh.runs.engine.code_location import is_ours
 from streammesh.runs.engine.effects import Effect, asked_again
 from streammesh.runs.engine.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
@@ -128,7 +131,7 @@ class Saga:
         if as_step:
             self._store(_as_now(self._mark, self._step, later, args, kwargs))
             return
-        self._store(lambda: later(*args, **kwargs))
+        self._store(partial(_in_the_workflow, later, args, kwargs))
 
     def _check(self, capability: str, /, *args: Any, **fields: Any) -> None:
         self._refusing(partial(self._verb, capability, *args, **fields), _CHECKED)
@@ -216,16 +219,6 @@ async def open_saga(
         finally:
             del execution.holds[path]
 
-    async def as_step(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-        # Runs from before have called it in the workflow's own code.
-        plain = _is_plain(function)
-        # Only agents from before park a run without counting its signals.
-        passed = not plain and execution.passed and not execution.rested.signals
-        if execution.mark("undo-as-step" if plain else "undo-of-a-module-as-step", passed=passed):
-            await step(function if plain else _without_result(function), *args, **kwargs)
-        elif inspect.isawaitable(done := function(*args, **kwargs)):
-            await done
-
     # It came while another saga was undone.
     await take_cancellation(execution.mark)
 
@@ -233,7 +226,7 @@ async def open_saga(
         # An earlier execution may have stored that undo and then waited for a signal, which leaves no record.
         return execution.mark(id, passed=id == _CHECKED and execution.passed)
 
-    saga = Saga(call, verb, as_step, mark, execution.outlives, hold if stuck else None)
+    saga = Saga(call, verb, partial(_as_step, execution, step), mark, execution.outlives, hold if stuck else None)
     execution.sagas.append(saga)
     try:
         yield saga
@@ -258,6 +251,21 @@ async def open_saga(
             execution.sagas.remove(saga)
 
 
+async def _as_step(
+    execution: Execution, step: Callable[..., Awaitable[Any]], function: Any, /, *args: Any, **kwargs: Any
+) -> None:
+    """Run an undo by ``step``."""
+    # Runs from before have called it in the workflow's own code.
+    plain = _is_plain(function)
+    # Only agents from before park a run without counting its signals.
+    passed = not plain and execution.passed and not execution.rested.signals
+    if execution.mark("undo-as-step" if plain else "undo-of-a-module-as-step", passed=passed):
+        whole = plain and not (_gives_no_json(function) and execution.mark("undo-without-result"))
+        await step(function if whole else _without_result(function), *args, **kwargs)
+    elif inspect.isawaitable(done := function(*args, **kwargs)):
+        await done
+
+
 def _closed_early(execution: Execution, saga: Saga) -> bool:
     """Whether a GeneratorExit closes an async generator that has the block, so that nobody does the rest of it.
 
@@ -267,6 +275,35 @@ def _closed_early(execution: Execution, saga: Saga) -> bool:
         return False
     saga.task = asyncio.current_task()
     return execution.mark("undo-in-closed-generators")
+
+
+async def _in_the_workflow(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Call an undo as the workflow's own code. The log names one that may have been meant as a step."""
+    loop = cast(RunLoop, asyncio.get_running_loop())
+    scope = loop.scope
+    before = scope.last, scope.children
+    if inspect.isawaitable(done := function(*args, **kwargs)):
+        await done
+    while isinstance(function, partial):
+        function = function.func
+    function = function.__func__ if isinstance(function, MethodType) else function
+    named = isinstance(function, FunctionType) and "<" not in function.__qualname__
+    if named and not is_ours(function.__code__) and before == (scope.last, scope.children):
+        _log.warning(
+            "run=%s the undo %s is no step, as its object or an argument may belong to the run, so each replay calls "
+            "it again; where it acts outside of the run write saga.undo(run.step, function, …)",
+            loop.run,
+            function.__qualname__,
+        )
+
+
+def _gives_no_json(function: Callable[..., Any]) -> bool:
+    """Whether `Run.step` refuses the annotation of its result, such as ``httpx.Response``."""
+    try:
+        returned(function)
+    except Unbuildable:
+        return True
+    return False
 
 
 def _as_now(

@@ -13,6 +13,7 @@ from typing import Any
 from streammesh.wire.text_checks import LONGEST_ERROR, truncated, utf8_safe
 
 __all__ = [
+    "TOLD",
     "error_text",
     "error_type_of",
     "exc_info",

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import csv
+import functools
+import gc
 import io
+import itertools
 import sys
 import zipfile
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 from xml.etree.ElementTree import Element
 
 import numpy as np
@@ -18,6 +22,7 @@ from django.utils.datastructures import MultiValueDict
 
 from streammesh import Agent, Mesh, Run
 from streammesh.functions.argument_copies import LARGE, Tables, copied, snapshot
+from streammesh.runs.engine.event_loop import UNWOUND
 from streammesh.testing import run_until_idle
 from tests.guide.library import reaches
 from tests.support.eventually import eventually
@@ -151,3 +156,62 @@ def test_a_client_of_a_package_in_any_folder_is_not_copied(
     del sys.modules["web"]
     client = import_module("web").Client()
     assert (snapshot(client) is client) == recorded
+
+
+class Payments:
+    """A client whose answers are no JSON."""
+
+    refunded: ClassVar[list[str]] = []
+
+    def refund(self, order: str) -> None:
+        self.refunded.append(order)
+
+
+@functools.cache
+def payments() -> Payments:
+    return Payments()
+
+
+def cancel(order: str) -> Payments:
+    payments().refund(order)
+    return payments()
+
+
+@pytest.mark.parametrize("way", ["cached client", "result without JSON", "object of the run"])
+async def test_an_undo_is_a_step_or_the_log_says_so(mesh: Mesh, way: str, caplog: pytest.LogCaptureFixture) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("order")
+    async def order(run: Run) -> None:
+        async with run.saga() as saga:
+            undo = payments().refund if way == "cached client" else cancel if "JSON" in way else Payments().refund
+            saga.undo(undo, mesh.namespace)
+            raise KeyError("lamp")
+
+    async with serving(mesh, agent):
+        run = await mesh.start("order")
+        await reaches(run, "failed")
+    assert Payments.refunded.count(mesh.namespace) == 1
+    is_step = any(record["what"] == "step" for record in await run.history())
+    assert is_step == (way != "object of the run") != ("the undo Payments.refund is no step" in caplog.text)
+
+
+async def test_a_task_that_swallows_its_end_never_runs_again(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+    agent, turns = Agent("shop"), itertools.count()
+
+    @agent.workflow("order")
+    async def order(run: Run) -> None:
+        async def remind() -> None:
+            while next(turns) < 5 * UNWOUND:
+                with contextlib.suppress(BaseException):
+                    await run.signal("remind")
+
+        reminder = asyncio.create_task(remind())
+        await asyncio.sleep(0)
+        assert not reminder.done()
+
+    async with serving(mesh, agent):
+        await (await mesh.start("order")).result(20)
+    gc.collect()
+    assert next(turns) < 2 * UNWOUND
+    assert f"a task swallows its end; write `except Exception` [{__file__}" in caplog.text

@@ -79,3 +79,11 @@ def test_its_traceback_ends_with_the_frames_of_the_handler() -> None:
     assert (frame.f_globals["__name__"], frame.f_code.co_name) == (__name__, "charge")
     assert line == charge.__code__.co_firstlineno + 1
     assert traceback.format_tb(error.__traceback__)[-1].endswith('in charge\n    raise KeyError("card")\n')
+
+
+def test_a_group_has_its_errors() -> None:
+    group = ExceptionGroup("two", [KeyError("card"), ExceptionGroup("one", [OSError(28, "full")])])
+    assert [type(one) for one in carried(group).exceptions] == [KeyError, OSError]
+    error = ValueError("no order")
+    error.__cause__ = group
+    assert len(carried(error).__cause__.exceptions) == 2

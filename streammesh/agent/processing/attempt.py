@@ -36,6 +36,7 @@ from streammesh.agent.processing.suspects import SUSPECT, Suspects
 from streammesh.client.mesh import Mesh
 from streammesh.errors import BoundaryError, ConfigError, MeshError, PayloadError
 from streammesh.functions import task_control_exceptions
+from streammesh.functions.call_timeout import CallTimeout
 from streammesh.functions.guarded_call import Raised, end_of, in_thread, on_loop, single_error
 from streammesh.handlers.around import Around, Work
 from streammesh.handlers.carried_errors import detail_of
@@ -58,6 +59,8 @@ __all__ = ["Attempt", "Shared"]
 LONGEST_WAIT = 10.0**10
 #: Options of a call that its entry shows, and that a caller may have meant as fields of the payload.
 _OPTIONS = frozenset(("key", "cost"))
+
+_Timer = asyncio.TimerHandle | CallTimeout
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -248,7 +251,7 @@ class Attempt:
                 arguments = handler.bind(arguments)
             except PayloadError as error:
                 return await self._misfit(str(error), error.__cause__)
-        timers: list[asyncio.TimerHandle] = []
+        timers: list[_Timer] = []
         if claim.deadline is not None:
             left = (claim.deadline - self._shared.clock.now()) / 1000
             if left <= 0:
@@ -267,10 +270,10 @@ class Attempt:
         return await self._timed(handler, arguments, given, timers)
 
     async def _timed(
-        self, handler: Handler, arguments: dict[str, Any], given: dict[str, Any], timers: list[asyncio.TimerHandle]
+        self, handler: Handler, arguments: dict[str, Any], given: dict[str, Any], timers: list[_Timer]
     ) -> Outcome:
         """Call the handler within its timeout, and within the code around it. All ``timers`` end with it."""
-        claim, others = self._claim, len(timers)
+        claim, loop, others = self._claim, self._shared.loop, len(timers)
 
         def begun(longer: float = 0.0) -> None:
             """The handler's time begins; or begins again, and is ``longer``, for what is left when it has returned."""
@@ -278,7 +281,9 @@ class Attempt:
                 if len(timers) > others:
                     timers.pop().cancel()
                 seconds = handler.timeout + longer
-                timers.append(self._shared.loop.call_later(seconds, self._slots.stop, claim, "timeout"))
+                # An `async def` that was held up has not done its work.
+                timer = loop.call_later if handler.isolation == "inline" else partial(CallTimeout, loop)
+                timers.append(timer(seconds, self._slots.stop, claim, "timeout"))
 
         def call() -> Awaitable[bytes]:
             if handler.apart and handler.timeout is not None:

@@ -25,6 +25,7 @@ from streammesh.agent.processing.outcome import Dead, Delegate, Outcome, RetryLa
 from streammesh.agent.processing.server_clock import ServerClock
 from streammesh.agent.processing.slots import Slots
 from streammesh.client.mesh import Mesh
+from streammesh.functions.call_timeout import CallTimeout
 from streammesh.functions.guarded_call import Raised, call_function
 from streammesh.functions.task_control_exceptions import Defer, Refuse
 from streammesh.handlers.handler import Handler
@@ -110,7 +111,7 @@ class RefusedTasks:
         # A payload of its own: the handler must not find what the predicate did to it.
         payload = codec.decode_object(claim.fields.get("payload", ""))
         load = Load(self._slots.count, self._slots.running)
-        late = asyncio.get_running_loop().call_later(patience(handler), self._slots.stop, claim, "can_handle")
+        late = CallTimeout(asyncio.get_running_loop(), patience(handler), self._slots.stop, claim, "can_handle")
         try:
             verdict = await call_function(
                 predicate, payload, load, threads=threads, left=partial(self._slots.give_up, claim)

@@ -486,6 +486,10 @@ class RunLoop(asyncio.AbstractEventLoop):
                 coroutine.send(None)
             for _ in range(UNWOUND):
                 coroutine.throw(GeneratorExit())
+            # Else the collector would close it, in any other work, and there it would go round for ever.
+            drop((), [coroutine])
+            at = place(cast(Any, coroutine), False)
+            self.call_exception_handler({"message": f"a task swallows its end; write `except Exception` [{at}]"})
         except (GeneratorExit, StopIteration, asyncio.CancelledError):
             return
         except BaseException as error:

@@ -132,7 +132,11 @@ class Owners:
         if id(value) in self._lasting or kind.__module__ == "builtins" or is_record(kind):
             return id(value) in self._lasting
         while self._collections:
-            self._lasting.update(map(id, gc.get_referents(self._collections.pop())))
+            items = gc.get_referents(holder := self._collections.pop())
+            self._lasting.update(map(id, items))
+            if type(holder) is _CACHE:
+                # One without a bound keeps its results in a dict.
+                self._collections += [one for one in items if type(one) is dict and len(one) <= ITEMS]
         return id(value) in self._lasting or id(value) in self._of_neighbours
 
     @cached_property
