@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from streammesh.errors import InvalidPayload, PayloadError
 from streammesh.functions.value_errors import Misfit
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.made_fields import differs_at, leave_unset, made_fields, with_fields
+from streammesh.runs.engine.made_fields import by_chance, differs_at, leave_unset, made_fields, with_fields
 from streammesh.wire.printable import logger
 from streammesh.wire.pydantic_models import makes_defaults
 from streammesh.wire.text_checks import truncated
@@ -65,7 +65,7 @@ def with_defaults(
 
     Its record is found by the ``place`` of the value (`Scope.last`, or INPUT), and not by the order of all such
     records: a release may give one class such a field, and take it from another. Where a fork has ``replaced`` the
-    value, it gets those fields of the journal that it does not have.
+    value, it gets those fields of the journal that it does not have, and that do not follow from its own.
     """
     built, path = build(value), f"{place}/defaults"
     if makes_defaults(built):
@@ -88,7 +88,9 @@ def with_defaults(
     else:
         execution.command("patched", record["name"], {"payload": kept}, None, path)
         if record["name"] == "made":
-            whole = _with_known(build, value, kept, only_missing=replaced)
+            whole = _with_known(
+                build, value, by_chance(build, value, kept) if replaced else kept, only_missing=replaced
+            )
         else:
             # Earlier journals have the whole value.
             whole = value if replaced else kept
