@@ -39,9 +39,7 @@ def resolved(annotation: Any, function: Any) -> Any:
         return _looked_up(text, scope, nested)
     except Exception:
         here = _locals_around(getattr(function, "__qualname__", ""), scope)
-        if here is None:
-            raise
-        return _looked_up(text, scope, {**here, **nested})
+        return _looked_up(text, scope, None if here is None else {**here, **nested})
 
 
 def _nested_in(kind: Any) -> dict[str, type]:
@@ -49,13 +47,14 @@ def _nested_in(kind: Any) -> dict[str, type]:
     return {name: one for name, one in vars(kind).items() if isinstance(one, type)} if isinstance(kind, type) else {}
 
 
-def _looked_up(annotation: Any, scope: dict[str, Any], here: Mapping[str, Any]) -> Any:
+def _looked_up(annotation: Any, scope: dict[str, Any], here: dict[str, Any] | None) -> Any:
     body = {"__annotations__": {"it": annotation}}
     # Python takes these two in a class alone.
     of_a_field = isinstance(annotation, str) and annotation.partition("[")[0].endswith(("Final", "ClassVar"))
     holder = type("Holder", (), body) if of_a_field else types.SimpleNamespace(**body)
-    # All who write Optional["Status"] share one object. Without local names, `typing` takes what it has last meant.
-    return typing.get_type_hints(holder, scope, dict(here), include_extras=True)["it"]
+    # All who write Optional["Status"] share one object. Without local names, `typing` takes what it has last meant:
+    # that is the last resort, for an alias of another module.
+    return typing.get_type_hints(holder, scope, here, include_extras=True)["it"]
 
 
 def _locals_around(name: str, scope: dict[str, Any]) -> Mapping[str, Any] | None:

@@ -217,10 +217,14 @@ def _still_held(buffers: set[int], made: object) -> set[int]:
     while level and len(seen) < WALKED:
         fresh = {id(one): one for one in level if type(one) not in _FIXED and id(one) not in seen}
         seen.update(fresh)
-        inner = (one for one in fresh.values() if not issubclass(type(one), _CODE))
+        inner = (one for one in islice(fresh.values(), WALKED) if not _leads_everywhere(type(one)))
         # Each function refers to the variables of its module.
         level = gc.get_referents(*(one for one in inner if type(one) is not dict or "__builtins__" not in one))
     return buffers & seen
+
+
+def _leads_everywhere(kind: type) -> bool:
+    return issubclass(kind, _CODE) or str(kind.__module__).startswith("streammesh.")
 
 
 class _Copies:

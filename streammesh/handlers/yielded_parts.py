@@ -35,9 +35,9 @@ def made_of(handler: Handler, parts: list[Any], *, built: bool = False) -> Any:
     are ``built``."""
     if handler.result is None:
         return parts
-    with suppress(Misfit, Unbuildable):
-        if not built and (shape := returned(handler.function)):
-            parts = shape.build(parts)
+    with suppress(Misfit, Unbuildable, PayloadError):
+        if shape := returned(handler.function):
+            parts = shape.build(codec.decode(written(handler.function, parts)) if built else parts)
     return handler.result(parts)
 
 

@@ -362,14 +362,19 @@ def _is_step(function: Any, given: tuple[Any, ...], outlives: Callable[[Any, Any
     elif isinstance(owner, ModuleType):
         lasts = owner.__name__ not in ("builtins", "_operator", "_heapq", "_bisect")
     else:
-        lasts = outlives(function, owner)
-    if not lasts or type(owner).__module__.startswith("streammesh.runs"):
+        # A cache may keep an object for each run, which has that run.
+        lasts = outlives(function, owner) and not any(map(_is_of_a_run, [*getattr(owner, "__dict__", {}).values()]))
+    if not lasts or _is_of_a_run(owner):
         return False
     try:
         codec.encode(given)
     except PayloadError:
         return False
     return True
+
+
+def _is_of_a_run(value: object) -> bool:
+    return str(type(value).__module__).startswith("streammesh.runs")
 
 
 def _is_plain(function: Any) -> bool:

@@ -114,7 +114,11 @@ def several(values: object, what: str, *, error: type[MeshError] = ConfigError) 
 
 def length(values: object) -> int | None:
     """The number of values, where it is known before they are iterated; else None."""
-    return len(values) if isinstance(values, Sized) else None
+    try:
+        return len(values) if isinstance(values, Sized) else None
+    except TypeError:
+        # As tqdm does around a generator.
+        return None
 
 
 def known_only(

@@ -239,14 +239,19 @@ async def test_fields_that_were_not_given_stay_unset_and_a_fork_takes_its_new_in
     assert await fork.result(10) == [{**first, "name": "Bob"}, given]
 
 
+TODAY = [1]
+
+
 @dataclass
 class Bill:
     count: int
     total: int | None = None
     lines: list[int] = field(default_factory=list)
     id: UUID = field(default_factory=uuid4)
+    day: int | None = None
 
     def __post_init__(self) -> None:
+        self.day = self.day or TODAY[0]
         self.total, self.lines = self.total or 10 * self.count, self.lines or [10] * self.count
 
 
@@ -255,12 +260,15 @@ async def test_a_fork_derives_fields_from_its_new_input(mesh: Mesh, serve: Serve
 
     @agent.workflow("pay")
     async def pay(run: Run, bill: Bill) -> list[Any]:
-        return await run.step(list, [bill.id, bill.total, bill.lines])
+        return await run.step(list, [bill.id, bill.total, bill.lines, bill.day])
 
     await serve(agent)
     run = await mesh.start("pay", bill={"count": 1})
-    id, *_ = await run.result(10)
-    assert await (await run.fork("list.0", input={"bill": {"count": 2}})).result(10) == [id, 20, [10, 10]]
+    id, *_, day = await run.result(10)
+    for count in (2, 3):
+        TODAY[0] += 1
+        run = await run.fork("list.0", input={"bill": {"count": count}})
+        assert await run.result(10) == [id, 10 * count, [10] * count, day]
 
 
 class Reminder(BaseModel):

@@ -134,7 +134,11 @@ async def test_a_buffer_stays_with_the_writer_that_cannot_be_copied(mesh: Mesh) 
 
     @agent.workflow("report")
     async def report(run: Run) -> list[Any]:
-        one, text = Report(), io.StringIO()
+        one, text, letter = Report(), io.StringIO(), io.StringIO("dear")
+        async with run.saga() as saga:
+            # The run leads to this one, and does not write there.
+            saga.undo(lambda: letter)
+            assert [await run.step(lambda: run.id and letter.read()) for _ in range(2)] == ["dear", "dear"]
         return [*await run.step(one.render), await run.step(write, text, csv.writer(text)), one.notes.getvalue()]
 
     async with serving(mesh, agent):

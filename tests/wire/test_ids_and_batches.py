@@ -385,6 +385,9 @@ def test_a_query_is_asked_in_the_thread_of_its_caller(url: str, namespace: str) 
             assert threading.current_thread() is caller
             return iter([{"n": 1}])
 
+        def __len__(self) -> int:
+            raise TypeError("its rows have no length")
+
     caller = threading.current_thread()
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
         assert len(mesh.enqueue_many(load, Query())) == 1

@@ -18,7 +18,7 @@ from streammesh.functions.value_errors import Misfit
 from streammesh.wire import codec
 from streammesh.wire.pydantic_models import ARRAYS, fields_of, has_factory, is_default, makes_defaults, same
 
-__all__ = ["by_chance", "differs_at", "leave_unset", "made_fields", "with_fields"]
+__all__ = ["differs_at", "leave_unset", "made_fields", "not_derived", "with_fields"]
 
 #: The keys and indexes that lead into a JSON value.
 Place = tuple[str | int, ...]
@@ -42,11 +42,23 @@ def made_fields(build: Callable[[Any], Any], given: Any, built: Any) -> tuple[li
     return [], differs_at(built, again)
 
 
-def by_chance(build: Callable[[Any], Any], given: Any, made: list[Any]) -> list[Any]:
-    """Those of the fields ``made``, of another value, that chance or the clock fills in ``given``. Its class derives
-    the rest from the other fields, as a total from a quantity."""
-    places = {place for place, _, _ in _made(given, build(given), build(given), (), derived=False)}
-    return [one for one in made if tuple(one[0]) in places]
+def not_derived(build: Callable[[Any], Any], given: Any, old: Any, made: list[Any]) -> list[Any]:
+    """Those of the fields ``made`` for the value ``old`` that hold for ``given``, too. Not those that its class derives
+    from fields that have changed, as a total from a quantity."""
+    try:
+        # In this order: a clock that ticks in between makes the first and the last one differ.
+        first, before, last = build(given), build(old), build(given)
+    except (Misfit, PayloadError):
+        return made
+    now = {place: (value, again) for place, value, again in _made(given, first, last, ())}
+    then = {place: value for place, value, _ in _made(old, before, before, ())}
+
+    def holds(place: Place) -> bool:
+        if place not in then:
+            return True
+        return place in now and bool(differs_at(*now[place]) or not differs_at(now[place][0], then[place]))
+
+    return [one for one in made if holds(tuple(one[0]))]
 
 
 def _written(values: Iterable[tuple[Place, Any]]) -> list[list[Any]]:
@@ -58,42 +70,34 @@ def _written(values: Iterable[tuple[Place, Any]]) -> list[list[Any]]:
     return found
 
 
-def _made(given: Any, built: Any, again: Any, place: Place, derived: bool = True) -> Iterator[tuple[Place, Any, Any]]:
-    """The place of each such field, and its values in two objects that were built of ``given``; unless
-    ``derived``, without those that follow from other fields."""
+def _made(given: Any, built: Any, again: Any, place: Place) -> Iterator[tuple[Place, Any, Any]]:
+    """The place of each such field, and its values in two objects that were built of ``given``."""
     fields = fields_of(type(built))
     if fields is None:
         if isinstance(given, dict) and isinstance(built, dict) and isinstance(again, dict):
             for key, one in built.items():
                 if (name := codec.key_of(key)) is not None and name in given:
-                    yield from _made(given[name], one, again.get(key), (*place, name), derived)
+                    yield from _made(given[name], one, again.get(key), (*place, name))
         elif isinstance(given, list) and isinstance(built, ARRAYS) and isinstance(again, ARRAYS):
             for index, three in enumerate(zip(given, built, again, strict=False) if len(given) == len(built) else ()):
-                yield from _made(*three, (*place, index), derived)
+                yield from _made(*three, (*place, index))
         elif place and isinstance(built, set | frozenset) and makes_defaults(built):
             # Nothing says which of its items came of which: it is kept whole.
             yield place, built, again
         return
     if getattr(type(built), "__pydantic_root_model__", False):
-        yield from _made(given, built.root, getattr(again, "root", None), place, derived)
+        yield from _made(given, built.root, getattr(again, "root", None), place)
         return
     for name, field in fields.items() if isinstance(given, dict) else ():
         value, other = getattr(built, name, None), getattr(again, name, None)
         key = next((one for one in _aliases(field) if one in given), name)
         if given.get(key) is None:
-            counts = derived or _is_drawn(field, value) or differs_at(value, other)
-            if value is not None and counts and not _is_constant(field, value):
+            if value is not None and not _is_constant(field, value):
                 yield (*place, key), value, other
-        elif inner := [*_made(given[key], value, other, (*place, key), derived)]:
+        elif inner := [*_made(given[key], value, other, (*place, key))]:
             yield from inner
         elif differs_at(value, other):
             yield (*place, key), value, other
-
-
-def _is_drawn(field: Any, value: Any) -> bool:
-    """Whether a factory has made it of nothing, as `date.today` does. The class may fill an empty collection."""
-    of_others = getattr(field, "default_factory_takes_validated_data", False)
-    return has_factory(field) and not of_others and not isinstance(value, (dict, set, *ARRAYS))
 
 
 def _aliases(field: Any) -> list[str]:

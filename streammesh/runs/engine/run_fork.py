@@ -15,11 +15,12 @@ Nothing here talks to a server.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
-from streammesh.errors import StepNotFound
+from streammesh.errors import PayloadError, StepNotFound
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.input_digest import fingerprint
 from streammesh.runs.engine.journal_records import COMMANDS, is_told
@@ -91,9 +92,20 @@ def opening(
     first["fork"] = {"of": of, "from": path, "records": len(places) + 1, "life": life}
     if input is not None or "new_input" in records[0].get("fork", ()):
         first["fork"]["new_input"] = True
+        _note_old_input(first, records)
     clock = "".join(f"{codec.encode(entry).decode()}," for entry in records[0].get("clock", ()) if entry[0] <= after)
     text = codec.encode_record(first, "first record of the fork").decode()
     return f'{text[:-1]},"clock":[{clock}[{after},"'.encode(), places
+
+
+def _note_old_input(first: dict[str, Any], records: Sequence[Mapping[str, Any]]) -> None:
+    """Keep the input of which classes have made fields, where it fits: only that tells which of them follow from it."""
+    earlier = records[0].get("fork", {})
+    old = earlier.get("old_input") if "new_input" in earlier else records[0]["input"]
+    if old is not None and any(one["what"] == "patched" and one["name"] == "made" for one in records[1:]):
+        with suppress(PayloadError):
+            codec.encode([first, [old]])
+            first["fork"]["old_input"] = old
 
 
 def stopped(again: Sequence[Effect], cancelled: Collection[str]) -> list[Effect]:
@@ -113,6 +125,7 @@ class ForkHistory:
         self._commands = {record["path"] for record in past if record["what"] in COMMANDS}
         # With another input, any command may get any arguments.
         self.has_new_input = "new_input" in first["fork"]
+        self.old_input = first["fork"].get("old_input")
         compared = () if self.has_new_input else past
         self._arguments = {(one.get("name"), fingerprint(one)) for one in compared if one["what"] in COMMANDS}
         self._answered = {record["of"] for record in past if "of" in record}

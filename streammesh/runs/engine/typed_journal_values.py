@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from streammesh.errors import InvalidPayload, PayloadError
 from streammesh.functions.value_errors import Misfit
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.made_fields import by_chance, differs_at, leave_unset, made_fields, with_fields
+from streammesh.runs.engine.made_fields import differs_at, leave_unset, made_fields, not_derived, with_fields
 from streammesh.wire.printable import logger
 from streammesh.wire.pydantic_models import makes_defaults
 from streammesh.wire.text_checks import truncated
@@ -88,9 +88,9 @@ def with_defaults(
     else:
         execution.command("patched", record["name"], {"payload": kept}, None, path)
         if record["name"] == "made":
-            whole = _with_known(
-                build, value, by_chance(build, value, kept) if replaced else kept, only_missing=replaced
-            )
+            old = execution.forked.old_input if replaced and execution.forked else None
+            kept = kept if old is None else not_derived(build, value, old, kept)
+            whole = _with_known(build, value, kept, only_missing=replaced)
         else:
             # Earlier journals have the whole value.
             whole = value if replaced else kept
