@@ -457,9 +457,9 @@ def _made_later() -> list[str]:
 
 def _unlock_services() -> None:
     """In a fork: on Python 3.11 a `cached_property` has a lock, and the thread that held it is not there."""
-    for one in vars(Services).values():
-        if isinstance(one, cached_property) and "lock" in vars(one):
-            vars(one)["lock"] = threading.RLock()
+    for name in _made_later():
+        if hasattr(service := getattr(Services, name), "lock"):
+            service.lock = threading.RLock()
 
 
 os.register_at_fork(after_in_child=_unlock_services)

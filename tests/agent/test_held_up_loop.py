@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from pathlib import Path
 from typing import Any
@@ -39,8 +38,8 @@ async def test_its_result_counts(url: str, namespace: str, tmp_path: Path, way: 
     async with Mesh.connect(url, namespace=namespace) as mesh, working(mesh, agent):
         task = await mesh.enqueue("quick", folder=str(tmp_path))
         await eventually((tmp_path / "begun").exists, timeout=30)
-        # The agent hears that a process has begun.
-        await asyncio.sleep(0.05)
+        # During a round trip the agent reads what a process has sent before: that it has begun.
+        await task.record()
         (tmp_path / "held").touch()
         time.sleep(TIMEOUT + 0.2)
         assert await task.result(20) == "done"

@@ -218,7 +218,8 @@ async def test_a_fork_of_a_handler_cannot_emit(mesh: Mesh) -> None:
 
 
 @pytest.mark.leaves_work
-async def test_a_drain_hands_back_a_task_that_makes_a_rejection_of_its_cancellation(mesh: Mesh) -> None:
+@pytest.mark.parametrize(("stop", "state"), [("drain", "queued"), ("cancel", "cancelled")])
+async def test_a_rejection_that_is_made_of_a_cancellation_does_not_count(mesh: Mesh, stop: str, state: str) -> None:
     agent, begun = Agent("store", grace=0.01), asyncio.Event()
 
     @agent.capability("download")
@@ -232,26 +233,11 @@ async def test_a_drain_hands_back_a_task_that_makes_a_rejection_of_its_cancellat
     async with serving(mesh, agent):
         task = await mesh.enqueue("download")
         await begun.wait()
-    assert (await task.record()).state == "queued"
-
-
-async def test_a_task_that_makes_a_rejection_of_its_cancellation_is_cancelled(mesh: Mesh) -> None:
-    agent, begun = Agent("store"), asyncio.Event()
-
-    @agent.capability("download")
-    async def download() -> None:
-        try:
-            begun.set()
-            await asyncio.Event().wait()
-        except BaseException:
-            raise Reject("the download failed") from None
-
-    async with serving(mesh, agent):
-        task = await mesh.enqueue("download")
-        await begun.wait()
-        await task.cancel()
-        with pytest.raises(TaskCancelled):
-            await task.result(20)
+        if stop == "cancel":
+            await task.cancel()
+            with pytest.raises(TaskCancelled):
+                await task.result(20)
+    assert (await task.record()).state == state
 
 
 async def test_a_batch_is_asked_to_stop_after_its_timeout(mesh: Mesh) -> None:

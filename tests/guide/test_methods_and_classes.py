@@ -181,7 +181,7 @@ async def test_an_own_serializer_writes_a_result_and_refuses_an_argument(mesh: M
         assert await (await mesh.start(ask)).result(10) == Decimal("25.00")
 
 
-async def test_an_own_serializer_writes_each_part_that_is_yielded(mesh: Mesh) -> None:
+async def test_an_own_serializer_writes_the_result_of_a_generator_once(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("prices")

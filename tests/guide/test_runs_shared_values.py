@@ -197,7 +197,8 @@ async def test_an_undo_is_a_step_or_the_log_says_so(mesh: Mesh, way: str, caplog
         await reaches(run, "failed")
     assert Payments.refunded.count(mesh.namespace) == 1
     is_step = any(record["what"] == "step" for record in await run.history())
-    assert is_step == (way != "object of the run") != ("the undo Payments.refund is no step" in caplog.text)
+    warned = "the undo Payments.refund is no step" in caplog.text
+    assert (is_step, warned) == ((False, True) if way == "object of the run" else (True, False))
 
 
 async def test_a_task_that_swallows_its_end_never_runs_again(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
@@ -218,4 +219,5 @@ async def test_a_task_that_swallows_its_end_never_runs_again(mesh: Mesh, caplog:
         await (await mesh.start("order")).result(20)
     gc.collect()
     assert next(turns) < 2 * UNWOUND
-    assert f"a task swallows its end; write `except Exception` [{__file__}" in caplog.text
+    said = "a task swallows its end in a loop, and is dropped; write `except Exception`, not a bare `except:`"
+    assert f"{said} [{__file__}" in caplog.text

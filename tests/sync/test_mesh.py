@@ -550,7 +550,8 @@ def test_a_fork_in_the_first_call_of_another_thread_works(
     code = """
 import os, signal, sys, threading, time
 from streammesh.sync import Mesh
-mesh, importing = Mesh.connect(sys.argv[1], namespace=sys.argv[2]), threading.Event()
+# Only a name makes Python import its codec for hosts.
+mesh, importing = Mesh.connect(sys.argv[1].replace("127.0.0.1", "localhost"), namespace=sys.argv[2]), threading.Event()
 
 def telling(event, said):
     # Before the lock of a module is taken, and under the locks of those that import it.

@@ -489,7 +489,8 @@ class RunLoop(asyncio.AbstractEventLoop):
             # Else the collector would close it, in any other work, and there it would go round for ever.
             drop((), [coroutine])
             at = place(cast(Any, coroutine), False)
-            self.call_exception_handler({"message": f"a task swallows its end; write `except Exception` [{at}]"})
+            said = "a task swallows its end in a loop, and is dropped; write `except Exception`, not a bare `except:`"
+            self.call_exception_handler({"message": f"{said} [{at}]"})
         except (GeneratorExit, StopIteration, asyncio.CancelledError):
             return
         except BaseException as error:
