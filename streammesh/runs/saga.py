@@ -8,6 +8,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import PurePath
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, cast
 
@@ -24,6 +25,7 @@ from streammesh.runs.engine.code_location import is_ours
 from streammesh.runs.engine.effects import Effect, asked_again
 from streammesh.runs.engine.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.object_owners import LASTING
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
 from streammesh.wire.names import check_name
@@ -93,9 +95,9 @@ class Saga:
 
         ``saga.undo("refund", payment=p)`` and ``saga.undo(refund, payment=p)`` run a task of ``refund``, as `Run.call`
         does. ``saga.undo(give_back, 5)`` runs a function of a module, or a method of an object that outlives the run,
-        as a step, where it is given data. These get their arguments as they are now. Any other function, such as a
-        lambda, belongs to the workflow: it is called, also in each replay, and what it returns is awaited. Raises
-        ConfigError or InvalidPayload at once where that could not work.
+        as a step, where it is given data or such objects. These get their arguments as they are now. Any other
+        function, such as a lambda, belongs to the workflow: it is called, also in each replay, and what it returns is
+        awaited. Raises ConfigError or InvalidPayload at once where that could not work.
 
         Where another task finishes a step after the block has failed, its undo runs at once. Raises ConfigError when
         the block has ended well: then nothing is undone any more.
@@ -126,10 +128,10 @@ class Saga:
                 "got "
                 f'a {type(later).__name__}. Write saga.undo("refund", payment=p), or saga.undo(give_back, 5)'
             )
-        as_step = _is_step(later, (*args, *kwargs.values()), self._outlives)
-        self._refusing(partial(_check_arguments, later, args, kwargs, as_step=as_step), _FITS)
-        if as_step:
-            self._store(_as_now(self._mark, self._step, later, args, kwargs))
+        clients = _clients_of_step(later, (*args, *kwargs.values()), self._outlives)
+        self._refusing(partial(_check_arguments, later, args, kwargs, as_step=clients is not None), _FITS)
+        if clients is not None:
+            self._store(_as_now(self._mark, partial(self._step, clients), later, args, kwargs))
             return
         self._store(partial(_in_the_workflow, later, args, kwargs))
 
@@ -252,16 +254,22 @@ async def open_saga(
 
 
 async def _as_step(
-    execution: Execution, step: Callable[..., Awaitable[Any]], function: Any, /, *args: Any, **kwargs: Any
+    execution: Execution,
+    step: Callable[..., Awaitable[Any]],
+    clients: list[Any],
+    function: Any,
+    /,
+    *args: Any,
+    **kwargs: Any,
 ) -> None:
-    """Run an undo by ``step``."""
+    """Run an undo by ``step``; it gets the ``clients`` themselves."""
     # Runs from before have called it in the workflow's own code.
-    plain = _is_plain(function)
+    plain = _is_plain(function) and not clients
     # Only agents from before park a run without counting its signals.
     passed = not plain and execution.passed and not execution.rested.signals
     if execution.mark("undo-as-step" if plain else "undo-of-a-module-as-step", passed=passed):
         whole = plain and not (_gives_no_json(function) and execution.mark("undo-without-result"))
-        await step(function if whole else _without_result(function), *args, **kwargs)
+        await step(function if whole else _without_result(function, clients), *args, **kwargs)
     elif inspect.isawaitable(done := function(*args, **kwargs)):
         await done
 
@@ -310,17 +318,19 @@ def _as_now(
     mark: Callable[[str], bool], verb: Callable[..., Any], step: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> Callable[[], Any]:
     """``verb(step, …)`` for later, with the arguments as they are now: a loop may use one dict for all its steps."""
+    placed: dict[Any, Any] = dict([*enumerate(args), *kwargs.items()])
+    # The others are clients, or the call refuses them.
+    data = {place: one for place, one in placed.items() if _is_json(one)}
     try:
-        text = codec.encode((args, kwargs))
+        text = codec.encode([*data.values()])
     except PayloadError:
-        # They are no data: the call says so.
         return lambda: verb(step, *args, **kwargs)
-    kept = snapshot((args, kwargs))
+    kept = placed | snapshot(data)
 
     def undo() -> Any:
         same = False
         with suppress(PayloadError):
-            same = codec.encode((args, kwargs)) == text
+            same = codec.encode([*data.values()]) == text
         # Runs from before have undone it with the last ones.
         if same or not mark("undo-as-stored"):
             return verb(step, *args, **kwargs)
@@ -330,7 +340,7 @@ def _as_now(
             cast(RunLoop, asyncio.get_running_loop()).run,
             step if isinstance(step, str) else getattr(step, "__name__", "of a capability"),
         )
-        return verb(step, *kept[0], **kept[1])
+        return verb(step, *(kept[place] for place in range(len(args))), **{name: kept[name] for name in kwargs})
 
     return undo
 
@@ -351,23 +361,39 @@ def _check_arguments(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any
         raise ConfigError(f"saga.undo(…) could not call {name} with these arguments: {error}") from None
 
 
-def _is_step(function: Any, given: tuple[Any, ...], outlives: Callable[[Any, Any], bool]) -> bool:
-    """Whether a function cannot ask anything of the run: what it does would be done anew by each replay."""
+def _clients_of_step(function: Any, given: tuple[Any, ...], outlives: Callable[[Any, Any], bool]) -> list[Any] | None:
+    """The objects that an undo uses besides data, where all of them outlive the run: then it cannot ask anything of the
+    run, and each replay would do its work anew. None where it belongs to the workflow."""
     while isinstance(function, partial):
         function, given = function.func, (*given, *function.args, *function.keywords.values())
-    owner = getattr(function, "__self__", function)
+    owner, clients = getattr(function, "__self__", function), [one for one in given if not _is_data(one)]
     # `Order.cancel` and `setattr` change the objects that they get, and those are the run's.
     if isinstance(owner, FunctionType | type):
-        lasts = "<" not in owner.__qualname__ and (isinstance(owner, type) or "." not in owner.__qualname__)
+        if "<" in owner.__qualname__ or (isinstance(owner, FunctionType) and "." in owner.__qualname__):
+            return None
     elif isinstance(owner, ModuleType):
-        lasts = owner.__name__ not in ("builtins", "_operator", "_heapq", "_bisect")
-    else:
+        if owner.__name__ in ("builtins", "_operator", "_heapq", "_bisect"):
+            return None
+    elif not isinstance(owner, PurePath):
+        # A path cannot be changed: its methods act on files.
+        clients.append(owner)
+    for one in clients:
         # A cache may keep an object for each run, which has that run.
-        lasts = outlives(function, owner) and not any(map(_is_of_a_run, [*getattr(owner, "__dict__", {}).values()]))
-    if not lasts or _is_of_a_run(owner):
-        return False
+        known = [one, *getattr(one, "__dict__", {}).values()]
+        if isinstance(one, FunctionType) or any(map(_is_of_a_run, known)) or not outlives(function, one):
+            return None
+    return clients
+
+
+def _is_data(value: Any) -> bool:
+    """Whether it is JSON or bytes, or a collection of those."""
+    parts = value.values() if type(value) is dict else value if type(value) in (list, tuple) else (value,)
+    return _is_json(value) or all(isinstance(one, bytes) or _is_json(one) for one in parts)
+
+
+def _is_json(value: object) -> bool:
     try:
-        codec.encode(given)
+        codec.encode(value)
     except PayloadError:
         return False
     return True
@@ -382,7 +408,7 @@ def _is_plain(function: Any) -> bool:
     return type(function) is FunctionType and "." not in function.__qualname__ and not is_async(function)
 
 
-def _without_result(function: Callable[..., Any]) -> Callable[..., Any]:
+def _without_result(function: Callable[..., Any], clients: list[Any]) -> Callable[..., Any]:
     """``function`` as a step whose result nobody needs: that of a client's method is often no JSON."""
 
     async def awaited(*args: Any, **kwargs: Any):  # type: ignore[no-untyped-def]
@@ -394,6 +420,8 @@ def _without_result(function: Callable[..., Any]) -> Callable[..., Any]:
 
     step = awaited if is_async(function) else called
     step.__name__ = getattr(getattr(function, "func", function), "__name__", "undo")
+    # The code that has named them may have returned by now.
+    setattr(step, LASTING, tuple(clients))
     return step
 
 

@@ -9,15 +9,14 @@ import asyncio
 import gc
 import inspect
 import sys
-from collections import OrderedDict, defaultdict, deque
+from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import cache, cached_property, lru_cache, partial
+from functools import cached_property, partial
 from types import (
     AsyncGeneratorType,
     BuiltinFunctionType,
     CellType,
-    CodeType,
     CoroutineType,
     FrameType,
     FunctionType,
@@ -34,25 +33,26 @@ from streammesh.functions.argument_copies import content_of, is_record
 from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.code_location import is_ours, own_frames
 from streammesh.runs.engine.event_loop import RunLoop
+from streammesh.runs.engine.named_objects import CACHE, COLLECTIONS, FIXED, ITEMS, is_others, named_objects
 
 __all__ = [
+    "LASTING",
     "Owners",
 ]
 
 
+#: The attribute in which a function of ours has the objects that are known to outlive the run.
+LASTING = "_streammesh_lasting"
 #: So many objects are looked at, the nearest first: a walk through millions would hold up the agent.
 MOST = 100_000
-#: Collections with more items are tables, not homes of objects.
-ITEMS = 1_000
-_FIXED = frozenset((type(None), bool, int, float, str, bytes, CodeType, ModuleType))
+#: The way from a module to a client leads through so many functions at most, such as `get_client` and `get_app`.
+CALLS = 3
+_FIXED = FIXED | {ModuleType}
 #: The types of the standard library that hold what somebody has given them.
 _HOLDERS = (
     *(dict, list, tuple, set, frozenset, deque, MappingProxyType, SimpleNamespace),
     *(FunctionType, MethodType, BuiltinFunctionType, partial, CellType),
 )
-#: Those of which a module's variable may hold the objects that it keeps, such as one for each customer.
-_CACHE = type(lru_cache(len))
-_COLLECTIONS = frozenset((dict, list, tuple, set, deque, OrderedDict, defaultdict, _CACHE))
 _WORK = {CoroutineType: "cr", GeneratorType: "gi", AsyncGeneratorType: "ag"}
 
 
@@ -73,6 +73,13 @@ class Owners:
         #: Collections and caches among them: their items are looked at when somebody asks for an object.
         self._collections: list[Any] = []
         self._modules: set[Any] = set()
+        #: The workflow's code with the variables of its modules, and the other objects from which its names lead on.
+        self._codes = [(frame.f_code, frame.f_globals) for frame in self._frames]
+        self._starts: list[Any] = []
+        self._named: dict[int, set[int]] = {}
+        self._method_of = id(getattr(function.func if type(function) is partial else function, "__self__", None))
+        if type(function) is FunctionType:
+            self._lasting.update(map(id, getattr(function, LASTING, ())))
         self._look_around(root and root.get_coro(), function)
         #: The objects to which the run leads, as far as somebody has asked, and those that are next to look at.
         self._found: dict[int, object] = {}
@@ -89,7 +96,9 @@ class Owners:
             begun = [one for one in gc.get_referents(root) if getattr(one, "__code__", None) is root.cr_code]
             # The run, or the object that has the method.
             first = _variables_of(root.cr_frame).get(root.cr_code.co_varnames[0])
-            self._add([*begun, *(first if type(first) is tuple else (first,))])
+            self._starts += first if type(first) is tuple else (first,)
+            self._add([*begun, *self._starts])
+            self._codes.append((root.cr_code, root.cr_frame.f_globals))
         elif root is not None:
             # The workflow has returned, and an undo of another task is done: what it uses is there for nobody else.
             self._add([function])
@@ -110,9 +119,10 @@ class Owners:
             if type(one) is FunctionType:
                 cells = [cell for cell in one.__closure__ or () if id(cell) not in self._lasting]
                 self._lasting.update(map(id, cells))
-                self._add([*map(content_of, cells)])
-            elif type(one) in _COLLECTIONS:
-                if type(one) is _CACHE or len(one) <= ITEMS:
+                self._add(around := [*map(content_of, cells)])
+                self._starts += around
+            elif type(one) in COLLECTIONS:
+                if type(one) is CACHE or len(one) <= ITEMS:
                     self._collections.append(one)
             elif type(one).__dictoffset__:
                 with suppress(Exception):
@@ -123,21 +133,26 @@ class Owners:
         """Whether ``value`` is there for other runs, too: as a variable of a module or of a function around the
         workflow, as an attribute of such a variable or of its own class, or as the object whose method the workflow is;
         and, unless it is a list, dict or record, as an item of such a variable, or as a variable of a module next to
-        those."""
+        those. Objects that lie deeper count where the names in the workflow's code lead to them."""
         kind = type(value)
         if kind.__module__ != "builtins":
             self._add_module(kind.__module__)
             if any(one is value for home in kind.__mro__[:-1] for one in [*vars(home).values()]):
                 return True
         if id(value) in self._lasting or kind.__module__ == "builtins" or is_record(kind):
-            return id(value) in self._lasting
+            return id(value) in self._lasting or self._is_named(value, CALLS if id(value) == self._method_of else 0)
         while self._collections:
             items = gc.get_referents(holder := self._collections.pop())
             self._lasting.update(map(id, items))
-            if type(holder) is _CACHE:
+            if type(holder) is CACHE:
                 # One without a bound keeps its results in a dict.
                 self._collections += [one for one in items if type(one) is dict and len(one) <= ITEMS]
-        return id(value) in self._lasting or id(value) in self._of_neighbours
+        return id(value) in self._lasting or id(value) in self._of_neighbours or self._is_named(value, CALLS)
+
+    def _is_named(self, value: object, calls: int) -> bool:
+        if calls not in self._named:
+            self._named[calls] = named_objects(self._codes, self._starts, calls)
+        return id(value) in self._named[calls]
 
     @cached_property
     def _of_neighbours(self) -> set[int]:
@@ -164,7 +179,7 @@ def _imported_by(space: dict[str, Any]) -> set[str]:
     """The names of the modules that a module has imported, or functions of which; neither Python's nor ours."""
     values = [*space.values()]
     names = {one.__module__ for one in values if type(one) is FunctionType}
-    return set(filter(_is_others, names | {one.__name__ for one in values if type(one) is ModuleType}))
+    return set(filter(is_others, names | {one.__name__ for one in values if type(one) is ModuleType}))
 
 
 def _variables_of(frame: FrameType) -> dict[str, Any]:
@@ -197,7 +212,7 @@ def _is_thing(name: str, value: Any) -> bool:
         return False
     if kind is FunctionType:
         return value.__closure__ is not None
-    if kind is _CACHE:
+    if kind is CACHE:
         return True
     return value is None or not (kind in _FIXED or hasattr(kind, "__get__"))
 
@@ -213,11 +228,4 @@ def _leads(value: Any) -> bool:
         return not getattr(value, f"{_WORK[kind]}_running") and not is_ours(getattr(value, f"{_WORK[kind]}_code"))
     if issubclass(kind, asyncio.Future):
         return cast(bool, value.done())
-    return not issubclass(kind, type) and (issubclass(kind, _HOLDERS) or _is_others(kind.__module__))
-
-
-@cache
-def _is_others(module: Any) -> bool:
-    """Whether the module is neither Python's nor ours. Some classes have a property of that name."""
-    home = module.partition(".")[0] if isinstance(module, str) else ""
-    return home == "__main__" or home not in sys.stdlib_module_names | {"streammesh", ""}
+    return not issubclass(kind, type) and (issubclass(kind, _HOLDERS) or is_others(kind.__module__))

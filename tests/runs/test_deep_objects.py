@@ -1,0 +1,182 @@
+"""An object that lies deep below a module's variable outlives the run: steps get it, and its undos are steps."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from starlette.applications import Starlette
+
+from streammesh.runs.run import Run
+from tests.runs.shapes import Shape
+from tests.runs.world import World
+
+
+class Plain:
+    def __init__(self) -> None:
+        self.lines: list[Any] = []
+
+    def append(self, line: Any) -> None:
+        self.lines.append(line)
+
+
+@dataclass
+class Record:
+    lines: list[Any] = field(default_factory=list)
+
+    def append(self, line: Any) -> None:
+        self.lines.append(line)
+
+
+@dataclass(slots=True)
+class Slots:
+    inner: Any = None
+
+
+class Container:
+    def __init__(self) -> None:
+        self._services: dict[type, Any] = {}
+        self._hidden = Slots()
+
+    def get(self, kind: type) -> Any:
+        return self._services[kind]
+
+    @property
+    def shown(self) -> Slots:
+        return self._hidden
+
+
+app, space, container = Starlette(), SimpleNamespace(state=SimpleNamespace()), Container()
+tenants: dict[str, Any] = {"ada": SimpleNamespace()}
+
+
+@functools.cache
+def settings() -> Slots:
+    return Slots(Slots())
+
+
+def audit_of_app() -> Any:
+    return app.state.audit
+
+
+def put_everywhere(way: str, audit: Any) -> None:
+    app.state.audit = audit if way in ("starlette", "function", "getattr") else None
+    space.state.audit = audit if way == "attributes" else None
+    container._hidden.inner = audit if way == "property" else None
+    container._services[Plain] = SimpleNamespace(audit=audit) if way == "container" else None
+    tenants["ada"].audit = audit if way == "item" else None
+    settings().inner.inner = audit if way == "cache" else None
+
+
+#: Each is a workflow of its own: the names in its code are all that is known of the way.
+WAYS = {
+    "starlette": "app.state.audit",
+    "attributes": "space.state.audit",
+    "getattr": "getattr(app.state, 'audit')",
+    "property": "container.shown.inner",
+    "function": "audit_of_app()",
+    "container": "container.get(Plain).audit",
+    "item": "tenants['ada'].audit",
+    "cache": "settings().inner.inner",
+}
+USES = {
+    "method": "await run.step(audit.append, 1)",
+    "task": "await asyncio.gather(run.step(audit.append, 1))",
+    "undo": "await undone(run, audit.append, 1)",
+    "argument": "await run.step(add, audit, 1)",
+    "argument of an undo": "await undone(run, add, audit, 1)",
+}
+
+
+def add(audit: Any, line: Any) -> None:
+    audit.append(line)
+
+
+async def undone(run: Run, *undo: Any) -> None:
+    try:
+        async with run.saga() as saga:
+            saga.undo(*undo)
+            raise ZeroDivisionError
+    except ZeroDivisionError:
+        await asyncio.sleep(1)
+
+
+def steps_of(workflow: Callable[..., Any]) -> int:
+    world = World(Shape("deep", workflow))
+    assert world.run()[0] == "succeeded"
+    return sum(record["what"] == "step" for record in world.journal)
+
+
+@pytest.mark.parametrize(
+    ("way", "use", "kind"),
+    [
+        (way, use, kind)
+        for number, way in enumerate(WAYS)
+        for use in USES
+        for kind in (Plain, Record, list)
+        # For data among the arguments no function is looked into: each step with a dict would pay for that.
+        if number < 4 or kind is Plain or "argument" not in use
+    ],
+)
+def test_the_names_in_the_code_lead_to_it(way: str, use: str, kind: type) -> None:
+    put_everywhere(way, audit := kind())
+    made: dict[str, Any] = {}
+    exec(compile(f"async def deep(run):\n audit = {WAYS[way]}\n {USES[use]}", __file__, "exec"), globals(), made)  # noqa: S102
+    assert steps_of(made["deep"]) == 1
+    assert getattr(audit, "lines", audit) == [1]
+
+
+def test_data_that_a_run_has_put_into_a_collection_is_still_its_own() -> None:
+    async def keeps(run: Run) -> Any:
+        tenants["ada"].kept = {"lines": (lines := list[int]()), "record": (record := Record())}
+        await run.step(lines.append, 1)
+        await run.step(record.append, 1)
+        return lines + record.lines
+
+    assert World(Shape("keeps", keeps)).run() == ("succeeded", [])
+
+
+def test_an_undo_gets_the_client_that_a_function_has_named_which_has_returned() -> None:
+    async def prepare(saga: Any) -> None:
+        saga.undo(space.state.audit.append, 1)
+        saga.undo(add, space.state.audit, line := [2])
+        line.clear()
+
+    async def fails(run: Run) -> None:
+        with suppress(ZeroDivisionError):
+            async with run.saga() as saga:
+                await asyncio.create_task(prepare(saga))
+                raise ZeroDivisionError
+
+    put_everywhere("attributes", audit := Plain())
+    assert (steps_of(fails), audit.lines) == (2, [[2], 1])
+
+
+def forget(*given: Any) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("given", "steps"),
+    [(lambda run: b"\xff", 1), (lambda run: {"a": b"\xff"}, 1), (lambda run: Plain(), 0), (lambda run: [run], 0)],
+)
+def test_an_undo_is_a_step_unless_it_gets_something_of_the_run(given: Callable[[Run], Any], steps: int) -> None:
+    async def undoes(run: Run) -> None:
+        await undone(run, forget, given(run))
+
+    assert steps_of(undoes) == steps
+
+
+def test_a_method_of_a_path_is_undone_once(tmp_path: Path) -> None:
+    (tmp_path / "draft").touch()
+
+    async def undoes(run: Run) -> None:
+        await undone(run, (tmp_path / "draft").unlink)
+
+    assert (steps_of(undoes), (tmp_path / "draft").exists()) == (1, False)
