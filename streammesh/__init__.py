@@ -49,7 +49,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.scheduling.schedules import Schedule
     from streammesh.tasks.chunks import Chunk, Restarted
     from streammesh.tasks.dead_letters import DeadLetter
-    from streammesh.tasks.queue import Task
+    from streammesh.tasks.handle import Task
     from streammesh.tasks.record import TaskRecord, TaskState
     from streammesh.voting.ballot import Ballot, Veto
     from streammesh.voting.decision import Decision
@@ -146,7 +146,7 @@ _HOMES = {
     "Schedule": "scheduling.schedules",
     "ScheduleRecord": "scheduling.record",
     "Subscription": "messaging.topics",
-    "Task": "tasks.queue",
+    "Task": "tasks.handle",
     "TaskContext": "handlers.context",
     "TaskRecord": "tasks.record",
     "TaskState": "tasks.record",

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.runs.handle import RunHandle
     from streammesh.tasks.chunks import Chunk, Restarted
-    from streammesh.tasks.queue import Task
+    from streammesh.tasks.handle import Task
 
 __all__ = [
     "chunks",

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
 
 from streammesh.client import many_tasks
 from streammesh.client.many_tasks import ManyOptions, MapOptions, Payloads
@@ -23,7 +23,8 @@ from streammesh.inspection.list_filters import states_of
 from streammesh.runs.handle import RunHandle
 from streammesh.runs.record import RunRecord, RunState
 from streammesh.tasks.chosen_agent import Chosen
-from streammesh.tasks.queue import Task, Tasks, unconfirmed
+from streammesh.tasks.handle import Task
+from streammesh.tasks.queue import options_among, unconfirmed
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire import codec
 from streammesh.wire.deduplication import Debounce, Unique
@@ -47,7 +48,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 #: The options of one task.
-_TASK_OPTIONS = [name for name in cast(Any, Tasks.enqueue).__kwdefaults__ if name != "wait"]
 
 
 class Mesh(Services):
@@ -117,7 +117,7 @@ class Mesh(Services):
         affinity: str | None = None,
         **fields: Any,
     ) -> Task[Any]:
-        options = _options_among(fields)
+        options = options_among(fields)
         with options_or_fields(options, payload):
             options["to"] = await self._chosen(capability, options.get("to"), strategy, affinity)
             return await self.queue.enqueue(capability, codec.either(payload, fields), **options)
@@ -187,7 +187,7 @@ class Mesh(Services):
         affinity: str | None = None,
         **fields: Any,
     ) -> Any:
-        options = {"timeout": timeout, **_options_among(fields)}
+        options = {"timeout": timeout, **options_among(fields)}
         with options_or_fields(options, payload):
             options["to"] = await self._chosen(capability, options.get("to"), strategy, affinity)
             return await self.queue.call(capability, codec.either(payload, fields), **options)
@@ -593,8 +593,3 @@ class Mesh(Services):
     async def resume(self, capability: str | Callee[..., Any], *, by: str = "client") -> bool:
         """End a pause; False when there was none."""
         return await self.registry.resume(name_of("capability", capability), by=by)
-
-
-def _options_among(fields: dict[str, Any]) -> dict[str, Any]:
-    """Take the options of a task from the keywords of a call; the others stay, as fields of its payload."""
-    return {name: fields.pop(name) for name in _TASK_OPTIONS if name in fields}

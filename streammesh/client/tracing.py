@@ -13,7 +13,8 @@ from typing import Any
 
 from streammesh.errors import ConfigError
 from streammesh.runs.run_store import Journal
-from streammesh.tasks.queue import Task, Tasks
+from streammesh.tasks.handle import Task
+from streammesh.tasks.queue import Tasks
 from streammesh.wire.error_text import error_text
 from streammesh.wire.lineage import lineage
 

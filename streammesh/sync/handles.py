@@ -15,7 +15,7 @@ from streammesh.runs.handle import RunHandle as AsyncRunHandle
 from streammesh.runs.record import RunRecord
 from streammesh.sync.portal import Portal
 from streammesh.tasks.chunks import Chunk, Restarted
-from streammesh.tasks.queue import Task as AsyncTask
+from streammesh.tasks.handle import Task as AsyncTask
 from streammesh.tasks.record import TaskRecord
 
 if TYPE_CHECKING:

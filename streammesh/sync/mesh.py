@@ -17,7 +17,7 @@ from streammesh.registry.membership_events import Membership
 from streammesh.runs.record import RunRecord
 from streammesh.sync.handles import Auction, DeadLetters, Inbox, RunHandle, Schedule, Subscription, Task
 from streammesh.sync.portal import Portal
-from streammesh.tasks.queue import Task as AsyncTask
+from streammesh.tasks.handle import Task as AsyncTask
 from streammesh.tasks.record import TaskRecord
 from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.option_checks import OnConflict, Priority

@@ -1,4 +1,4 @@
 """Tasks: their records, the queue, their results and dead letters.
 
-`chosen_agent` `record` `results` `chunks` `changes` `dead_letters` `payload_batches` `queue`.
+`chosen_agent` `record` `results` `chunks` `changes` `dead_letters` `payload_batches` `handle` `queue`.
 """

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Generic, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 from streammesh.errors import (
     ConfigError,
@@ -33,7 +33,8 @@ from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
 from streammesh.tasks.changes import changes
 from streammesh.tasks.chosen_agent import Chosen
-from streammesh.tasks.chunks import Chunk, Chunks, Restarted
+from streammesh.tasks.chunks import Chunks
+from streammesh.tasks.handle import Task
 from streammesh.tasks.limited_capabilities import LimitedCapabilities
 from streammesh.tasks.payload_batches import batches
 from streammesh.tasks.record import TaskRecord
@@ -51,81 +52,13 @@ from streammesh.wire.runaway_limits import FlowLimits, refusal
 from streammesh.wire.times import iso_now, moment, when
 
 __all__ = [
-    "Task",
     "Tasks",
+    "options_among",
 ]
 
-R = TypeVar("R")
 
 #: The turn of a task that is tried alone: it waits for it, has it, or its agent has outlived it.
 Turn = Literal["later", "now", "over"]
-
-
-class Task(Generic[R]):
-    """A handle on one task: its id, and whether this call created it (``created`` is False for a known id)."""
-
-    __slots__ = ("_built", "_tasks", "_told", "confirmed", "created", "id")
-
-    def __init__(
-        self,
-        tasks: Tasks,
-        id: str,
-        created: bool,
-        told: asyncio.Future[Answer] | None = None,
-        built: Callable[[Any], Any] | None = None,
-    ) -> None:
-        self._tasks = tasks
-        self.id = id
-        self.created = created
-        #: The level of durability at which its enqueueing is confirmed; '' of a task that was found by its id.
-        self.confirmed = ""
-        self._told = told
-        self._built = built
-
-    async def result(self, timeout: float | timedelta | None = None) -> R:
-        """Wait for the outcome and return the result. Nothing is polled; a restarted client may ask again by id. Of a
-        task that was enqueued by its function, the result is what the function's annotation says.
-
-        Raises TaskFailed, TaskDead, TaskCancelled, TaskExpired, TaskNotFound, or ResultTimeout after ``timeout`` s.
-        """
-        told, self._told = self._told, None
-        result: R = await self._tasks.result(self.id, timeout, told)
-        return result if self._built is None else self._built(result)
-
-    def _built_by(self, built: Callable[[Any], Any]) -> Task[Any]:
-        """The same handle, whose result is what ``built`` makes of the JSON."""
-        task = Task[Any](self._tasks, self.id, self.created, self._told, built)
-        task.confirmed = self.confirmed
-        return task
-
-    def stream(self, after: str = "") -> AsyncIterator[Chunk | Restarted]:
-        """The parts of its result that its handler gives out while it is at work (`TaskContext.emit`, or ``yield``),
-        until the task has ended: ``async for part in task.stream()``. Any number of readers, in any process.
-
-        A part is a `Chunk`, or `Restarted` where another attempt begins: then the chunks before it are void. Both have
-        a ``cursor``: ``after`` goes on behind it. Chunks are kept for an hour after the last one, some 10,000 writes at
-        least. Raises TaskNotFound; StreamGap where some are not kept any more; InvalidPayload for what is no cursor.
-        """
-        return self._tasks.chunks.read(self.id, after)
-
-    def watch(self) -> AsyncIterator[TaskRecord]:
-        """The record now, and after each change of its state or progress, until the task has ended:
-        ``async for record in task.watch()``. Nothing is polled. Of changes that come faster than they are read, the
-        latest is given. Raises TaskNotFound.
-        """
-        return self._tasks.watch(self.id)
-
-    async def record(self) -> TaskRecord:
-        """Read the record. Raises TaskNotFound."""
-        return await self._tasks.record(self.id)
-
-    async def cancel(self, *, by: str = "client") -> str:
-        """Cancel the task; returns 'ok', 'running <agent>' (it was asked to stop), 'closed <state>' or 'missing'."""
-        return (await self._tasks.cancel([self.id], by=by))[0]
-
-    def __repr__(self) -> str:
-        return f"Task({self.id!r})"
-
 
 #: One task on its way out: stream, capability, id, payload, when, (name, value, …).
 _Out = tuple[str, str, str, bytes, str, tuple[Any, ...]]
@@ -578,6 +511,14 @@ class Tasks:
             "task_progress", [self._keys.prefix(self._keys.shard_of(id))], [id, agent, attempt, body]
         )
         return bool(reply == "ok")
+
+
+_OPTIONS = [name for name in cast(Any, Tasks.enqueue).__kwdefaults__ if name != "wait"]
+
+
+def options_among(fields: dict[str, Any]) -> dict[str, Any]:
+    """Take the options of a task from the keywords of a call; the others stay, as fields of its payload."""
+    return {name: fields.pop(name) for name in _OPTIONS if name in fields}
 
 
 def unconfirmed(task: object, what: str) -> Unconfirmed:

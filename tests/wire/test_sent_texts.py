@@ -16,7 +16,7 @@ from streammesh.auctions.auctions import Auction
 from streammesh.errors import MeshError, StepFailed, TaskDead
 from streammesh.runs.handle import RunHandle
 from streammesh.scheduling.schedules import Schedule
-from streammesh.tasks.queue import Task
+from streammesh.tasks.handle import Task
 from streammesh.testing.until_idle import run_until_idle
 from tests.guide.conftest import mesh, redis, serve  # noqa: F401
 
