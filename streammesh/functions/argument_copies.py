@@ -64,7 +64,8 @@ _WHOLE, _OPEN = (
     frozenset((SimpleNamespace, ChainMap, UserDict, UserList)),
 )
 #: The modules of the standard library whose objects may have locks or files; those of the others are attributes alone.
-_STDLIB = sys.stdlib_module_names - {"argparse", "configparser", "email"}
+#: The locks of anyio are attributes alone, and a copy would lock nothing.
+_STDLIB = sys.stdlib_module_names - {"argparse", "configparser", "email"} | {"anyio"}
 #: A collection in which so many objects are copied is a table; and so many tables are remembered for a run.
 LARGE, TABLES = 1_000, 8
 #: So many texts and numbers of large collections are copied for the steps of a run before they share these, too.

@@ -9,9 +9,11 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from typing import Any, get_origin
 
 from streammesh.errors import ConfigError
+from streammesh.functions.annotations import resolved
+from streammesh.wire.pydantic_models import fields_of
 
 __all__ = [
     "check_decorator",
@@ -66,12 +68,31 @@ def check_takes(where: str, function: Callable[..., Any], count: int, takes: str
     """As `check_function`, and check that it can be called with ``count`` arguments, which ``takes`` names in words."""
     check_function(where, function, yields=yields)
     try:
-        signature_of(function).bind(*range(count))
+        signature = signature_of(function)
+        given = signature.bind(*range(count)).arguments
     except TypeError:
         raise ConfigError(f"{where}: expected a function of {takes}") from None
     except ValueError:
         # Written in C, without a signature.
         return
+    for name in given if count == 1 else ():
+        if _is_payload(function, signature.parameters[name].annotation):
+            raise ConfigError(
+                f"{where}: the parameter {name!r} is annotated as a payload, and nothing is built for it; expected a "
+                f"function of {takes}"
+            )
+
+
+def _is_payload(function: Callable[..., Any], written: Any) -> bool:
+    """Whether the annotation is a type of JSON, or a dataclass or model of the user's."""
+    try:
+        kind = resolved(written, _inner(function))
+    except Exception:
+        return False
+    kind = get_origin(kind) or kind
+    if not isinstance(kind, type) or kind.__module__.startswith("streammesh."):
+        return False
+    return kind in (dict, list, str, int, float) or fields_of(kind) is not None
 
 
 def check_uncalled(verb: str, function: Any) -> None:

@@ -50,6 +50,7 @@ UNWINDS = 1.0
 FULL = 10.0
 #: The longest text of an error, in characters, that the error keeps itself.
 LONGEST_TEXT = 1_000_000
+_UNASKED = "nobody asked for it: the code cancelled itself"
 
 
 class Raised(Exception):
@@ -58,8 +59,8 @@ class Raised(Exception):
     def __init__(self, error: BaseException) -> None:
         super().__init__()
         self.error = error = looked_at(error)
-        if isinstance(error, asyncio.CancelledError):
-            error.add_note("nobody asked for it: the code cancelled itself")
+        if isinstance(error, asyncio.CancelledError) and _UNASKED not in getattr(error, "__notes__", ()):
+            error.add_note(_UNASKED)
         _shorten(error)
 
     def __str__(self) -> str:

@@ -373,7 +373,9 @@ def _with_numbers(value: Any, annotation: Any) -> Any:
     """``value`` with a number for each Decimal for which ``annotation`` wants one."""
     inner = typing.get_args(annotation)
     if typing.get_origin(annotation) in (typing.Union, UnionType):
-        for one in inner if Decimal not in inner else ():
+        # Of `list[float] | list[Decimal]` the second one takes it as it is.
+        exact = len({*inner} - {type(None)}) > 1 and "Decimal" in str(annotation)
+        for one in () if exact else inner:
             if (turned := _with_numbers(value, one)) is not value:
                 return turned
     elif type(value) is Decimal:

@@ -4,21 +4,25 @@ a class that could never arrive."""
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import MISSING, fields, is_dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
+from functools import partial
 from itertools import combinations
 from pathlib import Path, PurePath
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 from uuid import UUID
 
-from streammesh.functions.annotations import hints_of, members
+from streammesh.functions.annotations import hints_of, is_typed_dict, members
 from streammesh.functions.value_errors import Misfit
 from streammesh.wire.pydantic_models import fields_of
 
-__all__ = ["look_alikes", "memoized", "unless_changed"]
+__all__ = ["look_alikes", "memoized", "typed_dicts_by_keys", "unless_changed"]
+
+Build = Callable[[Any], Any]
 
 #: The most characters of a misfit: it names those of all classes, and so would double as well.
 LONGEST = 600
@@ -94,6 +98,24 @@ def unless_changed(kind: Any, build: Callable[[Any], Any]) -> Callable[[Any], An
         if any(one in (UUID, Decimal, Path, PurePath, date, datetime, time) for one in members(kind))
         else build
     )
+
+
+def typed_dicts_by_keys(kinds: list[Any], builds: list[Build]) -> list[Build]:
+    """The ``builds`` of the types of a union. A TypedDict takes keys that it does not know, and leaves them JSON: so
+    each but the last one passes where a later one knows all keys of the value, and it does not."""
+    typed = [
+        (at, {*hints_of(kind)[0]}) for at, one in enumerate(kinds) if is_typed_dict(kind := get_origin(one) or one)
+    ]
+
+    def unless_later(at: int, keys: set[str], value: Any) -> Any:
+        if type(value) is dict and not value.keys() <= keys:
+            for other in (builds[later] for later, known in typed if later > at and value.keys() <= known):
+                with suppress(Misfit):
+                    return other(value)
+        return builds[at](value)
+
+    asking = {at: partial(unless_later, at, keys) for at, keys in typed[:-1]}
+    return [asking.get(at, one) for at, one in enumerate(builds)]
 
 
 def memoized(build: Callable[[Any], Any]) -> Callable[[Any], Any]:

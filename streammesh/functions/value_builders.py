@@ -46,7 +46,7 @@ from streammesh.functions.annotations import (
 )
 from streammesh.functions.pydantic_builder import by_pydantic, is_bare_model, is_pydantic
 from streammesh.functions.scalar_builders import KINDS, SIMPLE, exactly, expected, member_key, of_text, whole_key
-from streammesh.functions.unions import memoized, unless_changed
+from streammesh.functions.unions import memoized, typed_dicts_by_keys, unless_changed
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
@@ -313,7 +313,8 @@ class _Making:
         named = [one for one in members(annotation) if _is_built_without_fields(one)]
         self._unsure.update(named if len(named) > 1 else ())
         texts = str in members(annotation)
-        known = [(name_of(arg), unless_changed(arg, one.build) if texts else one.build) for arg, one in shapes if one]
+        builds = [unless_changed(arg, one.build) if texts else one.build for arg, one in shapes if one]
+        known = [*zip(map(name_of, rest), typed_dicts_by_keys(rest, builds), strict=True)]
         if texts and str not in rest:
             # That `str` may have rules, and refuse the text: then it is no text.
             known += [(name_of(arg), one.build) for arg, one in shapes if one and str not in members(arg)]

@@ -510,6 +510,7 @@ class Run:
         fields: dict[str, Any] = codec.decode(codec.encode(input, what="input"), what="input")
         if not self._execution.loop.scope.path and self._execution.mark("keeps-signals"):
             self._execution.signals.keep(self._execution.loop.next_number())
+        self._execution.loop.anew_at = self._execution.where()
         raise ContinueAsNew(fields)
 
     def key(self, name: str) -> str:

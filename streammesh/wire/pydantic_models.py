@@ -69,6 +69,7 @@ _EMPTY = (None, MISSING, list, dict, set, tuple, frozenset, deque)
 _ANYTHING = re.compile(r"\b(Any|object)\b|~")
 _told: WeakSet[type] = WeakSet()
 _log = logger("streammesh")
+_LOST_KEY = "a dict in it has a key that JSON would lose, or two that are one there; use strings as keys"
 _AS_SHOWN = "or pass .model_dump(mode='json') if what pydantic shows of it is enough"
 
 
@@ -102,16 +103,17 @@ def as_shown(value: Any) -> Any:
 
 
 def _loses(value: Any, shown: Any) -> bool:
-    """Whether ``value`` holds a secret, an iterator, or a field that is not in ``shown``."""
+    """Whether ``value`` holds a secret, an iterator, a NaN, or a field or key that is not in ``shown``."""
     if getattr(type(value), "__pydantic_root_model__", False):
         return _loses(value.root, shown)
     if (names := fields_of(type(value))) is not None:
         value = {name: getattr(value, name, None) for name in names} | (getattr(value, "model_extra", None) or {})
     if isinstance(value, dict) and isinstance(shown, dict):
-        return any(key not in shown or _loses(one, shown[key]) for key, one in value.items())
+        return _loses_a_key(value) or any(key not in shown or _loses(one, shown[key]) for key, one in value.items())
     if isinstance(value, ARRAYS) and isinstance(shown, ARRAYS):
         return any(map(_loses, value, shown))
-    return isinstance(value, Iterator) or hasattr(type(value), "get_secret_value")
+    no_number = isinstance(value, Decimal) and not value.is_finite()
+    return no_number or isinstance(value, Iterator) or hasattr(type(value), "get_secret_value")
 
 
 def way_to_write(value: Any) -> Mapping[str, bool]:
@@ -351,6 +353,8 @@ def _changed(value: Any, again: Any, place: str) -> str:
         _check_whole(more)
         return ""
     if isinstance(value, dict) and isinstance(again, dict) and len(value) == len(again):
+        if _loses_a_key(value) and value.keys() != again.keys():
+            raise TypeError(_LOST_KEY)
         pairs = zip(value, value.values(), again.values(), strict=True)
         return next((said for key, one, other in pairs if (said := _changed(one, other, f"{place}.{key!s:.40}"))), "")
     if isinstance(value, ARRAYS) and isinstance(again, ARRAYS) and len(value) == len(again):
@@ -393,6 +397,8 @@ def _check_whole(value: Any) -> None:
     if hasattr(type(value), "__pydantic_validator__"):
         way_to_write(value)
     elif isinstance(value, dict):
+        if _loses_a_key(value):
+            raise TypeError(_LOST_KEY)
         _check_whole([*value.values()])
     elif isinstance(value, (*ARRAYS, set, frozenset)):
         for one in value:
@@ -400,6 +406,12 @@ def _check_whole(value: Any) -> None:
     else:
         check_secret(value)
         _check_scalar(value, "a part of it")
+
+
+def _loses_a_key(value: dict[Any, Any]) -> bool:
+    """Whether pydantic would write two keys as one text, as 1 and "1", or a key that is NaN as "None"."""
+    others = [key for key in value if not isinstance(key, str)]
+    return holds_no_number(others) or any(str(key) in value for key in others)
 
 
 def fields_of(kind: Any) -> Mapping[str, Any] | None:

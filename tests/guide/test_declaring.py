@@ -8,6 +8,7 @@ import asyncio
 import functools
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, cast
 
@@ -15,7 +16,7 @@ import pytest
 import tenacity
 from pydantic import JsonValue
 
-from streammesh import Agent, Mesh, Run, TaskContext
+from streammesh import Agent, Mesh, Message, Run, TaskContext
 from streammesh.errors import ConfigError, TaskDead
 from streammesh.functions.value_builders import shape_of
 from streammesh.testing.until_idle import run_until_idle, working
@@ -428,3 +429,19 @@ def test_any_json_may_be_called_so_in_the_words_of_pydantic() -> None:
 def test_a_bool_of_numpy_is_one() -> None:
     kind = type("bool_", (), {"__module__": "numpy", "__bool__": lambda _: True})
     assert codec.encode([kind()]) == b"[true]"
+
+
+@dataclass
+class Order:
+    id: int
+
+
+@pytest.mark.parametrize("decorator", ["on", "bids", "votes"])
+@pytest.mark.parametrize("annotation", [Order, "Order", dict[str, int], str])
+def test_a_parameter_that_gets_no_payload_is_not_annotated_as_one(decorator: str, annotation: Any) -> None:
+    async def hear(it: Message) -> None: ...
+
+    getattr(Agent("shop"), decorator)("order")(hear)
+    hear.__annotations__["it"] = annotation
+    with pytest.raises(ConfigError, match="'it' is annotated as a payload, and nothing is built for it; expected"):
+        getattr(Agent("shop"), decorator)("order")(hear)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 from xml.etree.ElementTree import Element
 
+import anyio
 import numpy as np
 import pytest
 from django.utils.datastructures import MultiValueDict
@@ -221,3 +222,24 @@ async def test_a_task_that_swallows_its_end_never_runs_again(mesh: Mesh, caplog:
     assert next(turns) < 2 * UNWOUND
     said = "a task swallows its end in a loop, and is dropped; write `except Exception`, not a bare `except:`"
     assert f"{said} [{__file__}" in caplog.text
+
+
+async def test_the_log_says_where_continue_as_new_was_caught(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("poll")
+    async def poll(run: Run) -> None:
+        async def again() -> None:
+            run.continue_as_new()
+
+        await asyncio.gather(again(), return_exceptions=True)
+
+    async with serving(mesh, agent):
+        await (await mesh.start("poll")).result(20)
+    (said,) = (one for one in caplog.records if "does not go on as new" in one.getMessage())
+    assert (said.levelname, f"[{__file__}:" in said.getMessage()) == ("ERROR", True)
+
+
+def test_a_lock_of_anyio_is_not_copied() -> None:
+    for lock in (anyio.Lock(), anyio.Semaphore(1)):
+        assert snapshot(lock) is lock

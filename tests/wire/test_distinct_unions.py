@@ -2,13 +2,16 @@
 
 from collections.abc import Callable
 from dataclasses import field, make_dataclass
-from typing import Any, Literal
+from decimal import Decimal
+from typing import Any, Literal, TypedDict
 
 import pydantic
 import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import ConfigError
+from streammesh.functions.signature import written
+from streammesh.functions.value_builders import shape_of
 from streammesh.testing import working
 
 Fields = dict[str, tuple[Any, Any]]
@@ -88,3 +91,31 @@ async def test_the_type_of_a_signal_gets_a_warning(url: str, namespace: str, cap
         await run.signal("answer", {"by": "ada"})
         assert await run.result(timeout=20) == "Yes"
     assert "the payload of signal 'answer': nothing in JSON tells No from Yes" in caplog.text
+
+
+class Item(TypedDict):
+    name: str
+
+
+class Priced(TypedDict):
+    name: str
+    price: Decimal
+
+
+@pytest.mark.parametrize("union", [Item | Priced, Priced | Item, Item | int | Priced | None])
+def test_a_typed_dict_arrives_as_the_one_that_knows_its_keys(union: Any) -> None:
+    shape = shape_of(union)
+    assert shape is not None
+    assert shape.build({"name": "pen", "price": "1.10"}) == {"name": "pen", "price": Decimal("1.10")}
+    for other in ({"name": "pen"}, {"name": "pen", "price": "free"}, {"name": "pen", "colour": "red"}):
+        assert shape.build(other) == other
+
+
+def test_a_decimal_is_not_rounded_for_another_type_of_its_union() -> None:
+    def either() -> list[float] | list[Decimal]:
+        return [Decimal("0.12345678901234567890")]
+
+    def both() -> tuple[float, Decimal] | None: ...
+
+    assert written(either, either()) == b'["0.12345678901234567890"]'
+    assert written(both, (Decimal("1.5"), Decimal("1.5"))) == b'[1.5,"1.5"]'

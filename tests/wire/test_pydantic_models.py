@@ -404,3 +404,15 @@ def test_the_log_names_computed_fields_that_are_left_out(caplog: pytest.LogCaptu
     assert (codec.encode(Line(count=2)), caplog.text) == (b'{"count":2,"each":3}', "")
     assert codec.encode(Line(count=0)) == b'{"count":0}'
     assert "Line is written without its computed fields" in caplog.text
+
+
+class Open(pydantic.BaseModel):
+    it: Any
+
+
+@pytest.mark.parametrize("value", [{1: "a", "1": "b"}, [{math.nan: 1}], {"sum": Decimal("NaN")}])
+def test_a_field_of_any_type_loses_nothing_in_silence(value: Any) -> None:
+    for write in (codec.encode, lambda model: written(lambda: None, model)):
+        with pytest.raises(InvalidPayload):
+            write(Open(it=value))
+    assert codec.encode(Open(it={1: "a", "2": "b"})) == b'{"it":{"1":"a","2":"b"}}'

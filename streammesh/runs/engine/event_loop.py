@@ -107,6 +107,8 @@ class RunLoop(asyncio.AbstractEventLoop):
         self.drives = 0
         #: Why its drive has to end; set by the code that interrupts it.
         self.overdue = ""
+        #: File and line where its code has asked to go on as new.
+        self.anew_at: str | None = None
         #: asyncio itself could not step a task.
         self._failure: BaseException | None = None
         #: The scope of callbacks: its path is no task's path.
