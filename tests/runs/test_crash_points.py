@@ -52,7 +52,7 @@ async def test_an_agent_that_lost_its_run_writes_nothing(url: str, namespace: st
         assert clerk.agent.serving
         executor = clerk.agent.serving.parts.run_executor
         assert executor
-        await eventually(lambda: executor.shared.fenced == 1, timeout=10)
+        await eventually(lambda: executor.shared.committer.fenced == 1, timeout=10)
         assert await mesh.store.command("EXISTS", mesh.keys.user("n")) == 0
         await run.resume()
         await run.result(10)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.agent.processing.run_activation import KNOWN_BY
+from streammesh.agent.processing.run_committer import KNOWN_BY
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.run_store import Commit
 from tests.support.eventually import eventually
@@ -70,7 +70,7 @@ async def test_an_executor_whose_heartbeat_is_lost_while_it_works_is_fenced(
                     assert len(before) == 1
                     # Both are in the same step, and know the same journal: nothing but the fence tells them apart.
                     late.gate.set()
-                    await eventually(lambda: executor.shared.fenced == 1, timeout=10)
+                    await eventually(lambda: executor.shared.committer.fenced == 1, timeout=10)
                     assert await run.history() == before
                     assert await mesh.store.command("EXISTS", mesh.keys.user("n", mesh.keys.shard_of("r"))) == 0
                     other.gate.set()

@@ -26,6 +26,7 @@ from streammesh.agent.processing.journal_memory_budget import JournalMemory
 from streammesh.agent.processing.local_steps import LocalSteps, Threads
 from streammesh.agent.processing.maintenance_wakeup import MaintenanceWakeup
 from streammesh.agent.processing.misfit_runs import Misfit, MisfitRuns
+from streammesh.agent.processing.run_committer import RunCommitter, known_by
 from streammesh.agent.processing.server_clock import ServerClock
 from streammesh.agent.processing.slots import Slots
 from streammesh.agent.processing.suspects import Suspects
@@ -36,7 +37,6 @@ from streammesh.errors import (
     MeshError,
     NonDeterminism,
     PayloadError,
-    ServerFull,
     WorkflowRunaway,
 )
 from streammesh.functions.give_way import Pieces, give_way
@@ -68,8 +68,6 @@ SHORT = 64 * 1024
 #: How often a run comes back to agents whose code does not fit it, while others may have the right code; and the
 #: longest wait each time, in seconds.
 PASSES, LONGEST_PASS = 100, 5.0
-#: The last bytes of the last record that identify a journal that was read before: the record's time stands at its end.
-KNOWN_BY = 40
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -95,10 +93,9 @@ class Shared:
     reading: asyncio.Semaphore
     room: JournalMemory
     turns: Suspects
+    committer: RunCommitter
     pieces: Pieces = field(default_factory=Pieces)
     misfits: MisfitRuns = field(default_factory=MisfitRuns)
-    #: Activations that ended because another agent has the run.
-    fenced: int = 0
     #: The latest errors that were logged.
     reported: deque[tuple[Any, ...]] = field(default_factory=lambda: deque(maxlen=200))
 
@@ -157,6 +154,9 @@ class RunActivation:
         self._number = random.getrandbits(40)
         self._last = self._held_last = b""
         self._warned = False
+        #: The commit that ends the run, where the caller of `go` has to send it. It closes the activation first: else
+        #: the objects of hundreds would wait for the server together, and the collector would walk them all.
+        self.last_commit: Commit | None = None
         #: Whether an operator has paused the run.
         self._paused = False
         #: Bytes of room that this activation holds, where the journal is long; and of long records that it will read.
@@ -390,7 +390,7 @@ class RunActivation:
             replay = execution.replaying(records, sound)
         if not last:
             raise MeshError(f"run {self._id} has no journal: somebody deleted it, or the server has lost it")
-        self._last = self._held_last = last.encode(errors="surrogateescape")[-KNOWN_BY:]
+        self._last = self._held_last = known_by(last)
         found = None if held.final else self._a.misfits.find(self._id, self._last)
         if found is not None:
             return found
@@ -423,14 +423,11 @@ class RunActivation:
             self._workflow.retention,
         )
         check_weight(commit)
-        said, *tail = await self._send(commit)
-        word, _, unstarted = said.partition(" ")
-        # It is nobody's by now, and a heartbeat may say so before this activation has ended.
-        self._held.settling = word == "ok" and then != "continue"
-        if unstarted:
-            _log.error("agent=%s run=%s asked for a child that nobody waits for: %s", self._a.me, self._id, unstarted)
+        if then == "succeeded" and not self._a.around and not any(execution.signals.unread()):
+            self.last_commit = commit
+            return "ok", False
+        word, tail = await self._a.committer.send(self._held, commit)
         if word == "fenced":
-            self._a.fenced += 1
             return word, False
         if word == "more":
             # Nothing was changed: these records and effects come again, after the notifications that were missing.
@@ -448,7 +445,7 @@ class RunActivation:
                 execution.seen += len(records)
                 raise
             if records:
-                self._last = encoded[-1][-KNOWN_BY:]
+                self._last = known_by(encoded[-1])
                 await self._a.pieces.work(execution.committing(records))
                 if not suspected:
                     self._a.turns.end(self._held)
@@ -466,21 +463,8 @@ class RunActivation:
 
     async def _tell(self, texts: list[str]) -> None:
         if texts:
-            self._last = texts[-1].encode(errors="surrogateescape")[-KNOWN_BY:]
+            self._last = known_by(texts[-1])
             await self._a.pieces.work(self._execution.telling(texts))
-
-    async def _send(self, commit: Commit) -> list[str]:
-        self._held.settling = True
-        try:
-            while True:
-                try:
-                    return await self._mesh.journal.commit(self._a.me, commit)
-                except ServerFull as error:
-                    # The executed steps are kept, and not executed again each second.
-                    _log.warning("agent=%s run=%s waits with what it has come to: %s", self._a.me, self._id, error)
-                    await asyncio.sleep(1.0)
-        finally:
-            self._held.settling = False
 
     def _check_length(self, then: str) -> None:
         """Refuse commands that the journal could not hold, before any of them begins: repaired code can go on from the
@@ -529,17 +513,10 @@ class RunActivation:
     async def _get_stuck(self, why: str) -> None:
         _log.error("agent=%s run=%s is stuck: %s", self._a.me, self._id, why)
         execution = self._execution
-        word = "more"
-        while word == "more":
-            self._number += 1
-            commit = Commit(
-                self._id, self._held.attempt, self._number, execution.seen, self._last, "stuck", why, [], []
-            )
-            word, *tail = await self._send(commit)
-            # Read and not used: notifications that came meanwhile stay in the journal.
-            if tail:
-                self._last = tail[-1].encode(errors="surrogateescape")[-KNOWN_BY:]
-            execution.seen += len(tail)
+        commit = Commit(
+            self._id, self._held.attempt, self._number + 1, execution.seen, self._last, "stuck", why, [], []
+        )
+        await self._a.committer.send_last(self._held, commit)
 
     # -- waiting
 

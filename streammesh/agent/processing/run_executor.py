@@ -17,6 +17,7 @@ from streammesh.agent.processing.local_steps import Threads
 from streammesh.agent.processing.maintenance_wakeup import MaintenanceWakeup
 from streammesh.agent.processing.outcome import Release
 from streammesh.agent.processing.run_activation import RunActivation, Shared
+from streammesh.agent.processing.run_committer import RunCommitter
 from streammesh.agent.processing.server_clock import ServerClock
 from streammesh.agent.processing.settler import Settler
 from streammesh.agent.processing.suspects import Suspects
@@ -85,6 +86,7 @@ class RunExecutor:
             asyncio.Semaphore(READING),
             JournalMemory(ROOM),
             Suspects(partial(mesh.journal.try_alone, me)),
+            RunCommitter(mesh.journal, me),
         )
         self._held: dict[str, RunClaim] = {}
         self._active: dict[RunClaim, RunActivation] = {}
@@ -104,7 +106,7 @@ class RunExecutor:
         """Leave the runs to others: at once, or as soon as the steps that run here have ended."""
         for held in list(self._held.values()):
             activation = self._active.get(held)
-            if activation is None or not activation.drain():
+            if not (held.settling if activation is None else activation.drain()):
                 self.slots.stop(held, "release")
         # Steps that still wait may run once at most, and count as begun: they need the whole grace.
         self.shared.threads.open_all()
@@ -116,6 +118,13 @@ class RunExecutor:
             while await activation.go():
                 activation.close()
                 activation = self._active[held] = RunActivation(self.shared, held)
+            if (commit := activation.last_commit) is not None:
+                del self._active[held]
+                # Where that fails, the run ends all the same; the error comes again below.
+                with contextlib.suppress(Exception):
+                    activation.close()
+                    activation = None
+                await self.shared.committer.send_last(held, commit)
             self._settler.forget(held)
         except BaseException as error:
             await self._interrupted(held, error)

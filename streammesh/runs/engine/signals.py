@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -13,11 +13,16 @@ from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.effects import ContinueAsNew, Effect
 from streammesh.wire import codec
 
-__all__ = ["Signals"]
+__all__ = ["Signals", "unread_effect"]
 
 
 #: The most names of unread signals that the head of a run tells.
 TOLD = 100
+
+
+def unread_effect(counts: Mapping[str, int]) -> Effect:
+    """The effect that tells the head of a run how many signals of each name nobody has read."""
+    return Effect("unread", "", (codec.encode(dict(islice(counts.items(), TOLD))),))
 
 
 class _Reader(NamedTuple):
@@ -151,8 +156,7 @@ class Signals:
         if not self._changed:
             return []
         self._changed = False
-        counts = {name: len(payloads) for name, payloads in islice(self._unread.items(), TOLD)}
-        return [Effect("unread", "", (codec.encode(counts),))]
+        return [unread_effect({name: len(payloads) for name, payloads in islice(self._unread.items(), TOLD)})]
 
     def clear(self) -> None:
         """Forget the readers, without a notification, and what nobody has read."""
