@@ -260,7 +260,7 @@ class _Copies:
 
     def given(self, value: Any) -> Any:
         """A copy of an argument."""
-        if type(value) in _FIXED or self._stays(value):
+        if type(value) in _FIXED or issubclass(type(value), _VALUES) or self._stays(value):
             return value
         if isinstance(value, _FUNCTIONS):
             return self.detached(value)

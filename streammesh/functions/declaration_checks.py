@@ -75,7 +75,8 @@ def check_takes(where: str, function: Callable[..., Any], count: int, takes: str
     except ValueError:
         # Written in C, without a signature.
         return
-    for name in given if count == 1 else ():
+    # A decorator may build it.
+    for name in given if count == 1 and not hasattr(_inner(function), "__wrapped__") else ():
         if _is_payload(function, signature.parameters[name].annotation):
             raise ConfigError(
                 f"{where}: the parameter {name!r} is annotated as a payload, and nothing is built for it; expected a "

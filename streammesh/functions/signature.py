@@ -11,7 +11,7 @@ import functools
 import inspect
 import sys
 import typing
-from collections.abc import Callable, Collection, KeysView, Mapping, MutableMapping
+from collections.abc import Callable, Collection, KeysView, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
@@ -374,8 +374,9 @@ def _with_numbers(value: Any, annotation: Any) -> Any:
     inner = typing.get_args(annotation)
     if typing.get_origin(annotation) in (typing.Union, UnionType):
         # Of `list[float] | list[Decimal]` the second one takes it as it is.
-        exact = len({*inner} - {type(None)}) > 1 and "Decimal" in str(annotation)
-        for one in () if exact else inner:
+        kinds = ((one, typing.get_origin(one) or one) for one in inner if "Decimal" in str(one))
+        exact = [one for one, kind in kinds if kind is type(value) or (kind is Sequence and type(value) is list)]
+        for one in exact[:1] or inner:
             if (turned := _with_numbers(value, one)) is not value:
                 return turned
     elif type(value) is Decimal:
@@ -387,9 +388,9 @@ def _with_numbers(value: Any, annotation: Any) -> Any:
     elif type(value) is list and inner:
         return [_with_numbers(item, inner[0]) for item in value]
     elif type(value) is tuple and inner:
-        kinds = [inner[0]] * len(value) if inner[-1] is Ellipsis else inner
-        if len(kinds) == len(value):
-            return tuple(_with_numbers(item, kind) for item, kind in zip(value, kinds, strict=True))
+        each = [inner[0]] * len(value) if inner[-1] is Ellipsis else inner
+        if len(each) == len(value):
+            return tuple(_with_numbers(item, kind) for item, kind in zip(value, each, strict=True))
     return value
 
 

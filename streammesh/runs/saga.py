@@ -6,7 +6,6 @@ import asyncio
 import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import PurePath
 from types import FunctionType, MethodType, ModuleType
@@ -25,6 +24,7 @@ from streammesh.runs.engine.code_location import is_ours
 from streammesh.runs.engine.effects import Effect, asked_again
 from streammesh.runs.engine.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.named_objects import attributes_of
 from streammesh.runs.engine.object_owners import LASTING
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
@@ -320,19 +320,12 @@ def _as_now(
     """``verb(step, …)`` for later, with the arguments as they are now: a loop may use one dict for all its steps."""
     placed: dict[Any, Any] = dict([*enumerate(args), *kwargs.items()])
     # The others are clients, or the call refuses them.
-    data = {place: one for place, one in placed.items() if _is_json(one)}
-    try:
-        text = codec.encode([*data.values()])
-    except PayloadError:
-        return lambda: verb(step, *args, **kwargs)
-    kept = placed | snapshot(data)
+    data = {place: one for place, one in placed.items() if _is_data(one)}
+    text, kept = _text_of(data), placed | snapshot(data)
 
     def undo() -> Any:
-        same = False
-        with suppress(PayloadError):
-            same = codec.encode([*data.values()]) == text
         # Runs from before have undone it with the last ones.
-        if same or not mark("undo-as-stored"):
+        if _text_of(data) == text or not mark("undo-as-stored"):
             return verb(step, *args, **kwargs)
         _log.warning(
             "run=%s the arguments of the undo %s have changed since saga.undo(…), and it gets them as they were then; "
@@ -343,6 +336,14 @@ def _as_now(
         return verb(step, *(kept[place] for place in range(len(args))), **{name: kept[name] for name in kwargs})
 
     return undo
+
+
+def _text_of(data: dict[Any, Any]) -> bytes | str:
+    """A text of its values that is another one when they have changed."""
+    try:
+        return codec.encode([*data.values()])
+    except PayloadError:
+        return repr(data)
 
 
 def _check_arguments(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, as_step: bool) -> None:
@@ -366,7 +367,7 @@ def _clients_of_step(function: Any, given: tuple[Any, ...], outlives: Callable[[
     run, and each replay would do its work anew. None where it belongs to the workflow."""
     while isinstance(function, partial):
         function, given = function.func, (*given, *function.args, *function.keywords.values())
-    owner, clients = getattr(function, "__self__", function), [one for one in given if not _is_data(one)]
+    owner, clients = getattr(function, "__self__", function), []
     # `Order.cancel` and `setattr` change the objects that they get, and those are the run's.
     if isinstance(owner, FunctionType | type):
         if "<" in owner.__qualname__ or (isinstance(owner, FunctionType) and "." in owner.__qualname__):
@@ -377,9 +378,10 @@ def _clients_of_step(function: Any, given: tuple[Any, ...], outlives: Callable[[
     elif not isinstance(owner, PurePath):
         # A path cannot be changed: its methods act on files.
         clients.append(owner)
+    clients += [one for one in given if not _is_data(one)]
     for one in clients:
         # A cache may keep an object for each run, which has that run.
-        known = [one, *getattr(one, "__dict__", {}).values()]
+        known = [one, *attributes_of(one).values()]
         if isinstance(one, FunctionType) or any(map(_is_of_a_run, known)) or not outlives(function, one):
             return None
     return clients

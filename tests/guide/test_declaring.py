@@ -445,3 +445,8 @@ def test_a_parameter_that_gets_no_payload_is_not_annotated_as_one(decorator: str
     hear.__annotations__["it"] = annotation
     with pytest.raises(ConfigError, match="'it' is annotated as a payload, and nothing is built for it; expected"):
         getattr(Agent("shop"), decorator)("order")(hear)
+
+    @functools.wraps(hear)
+    async def builds(message: Message) -> None: ...
+
+    getattr(Agent("shop"), decorator)("order")(builds)

@@ -68,7 +68,7 @@ def audit_of_app() -> Any:
 
 def put_everywhere(way: str, audit: Any) -> None:
     app.state.audit = audit if way in ("starlette", "function", "getattr") else None
-    space.state.audit = audit if way == "attributes" else None
+    space.state.audit = audit if way in ("attributes", "comprehension") else None
     container._hidden.inner = audit if way == "property" else None
     container._services[Plain] = SimpleNamespace(audit=audit) if way == "container" else None
     tenants["ada"].audit = audit if way == "item" else None
@@ -79,6 +79,7 @@ def put_everywhere(way: str, audit: Any) -> None:
 WAYS = {
     "starlette": "app.state.audit",
     "attributes": "space.state.audit",
+    "comprehension": "next(space.state.audit for _ in 'a')",
     "getattr": "getattr(app.state, 'audit')",
     "property": "container.shown.inner",
     "function": "audit_of_app()",
@@ -122,7 +123,7 @@ def steps_of(workflow: Callable[..., Any]) -> int:
         for use in USES
         for kind in (Plain, Record, list)
         # For data among the arguments no function is looked into: each step with a dict would pay for that.
-        if number < 4 or kind is Plain or "argument" not in use
+        if number < 5 or kind is Plain or "argument" not in use
     ],
 )
 def test_the_names_in_the_code_lead_to_it(way: str, use: str, kind: type) -> None:
@@ -141,6 +142,62 @@ def test_data_that_a_run_has_put_into_a_collection_is_still_its_own() -> None:
         return lines + record.lines
 
     assert World(Shape("keeps", keeps)).run() == ("succeeded", [])
+
+
+@functools.cache
+def shipping(cart: Plain) -> int:
+    return 5
+
+
+@pytest.mark.parametrize("way", ["key of a cache", "record in a table", "item of a table"])
+def test_an_object_of_the_run_stays_its_own_in_a_table(way: str) -> None:
+    async def keeps(run: Run) -> Any:
+        cart = Plain()
+        if "cache" in way:
+            shipping(cart)
+        space.state.carts = {run.id: Slots(cart) if "record" in way else cart}
+        await run.step(cart.append, 1)
+        return space.state.carts[run.id].inner.lines if "record" in way else cart.lines
+
+    assert World(Shape("keeps", keeps)).run() == ("succeeded", [])
+
+
+class Proxy:
+    __slots__ = ("asked",)
+
+    def __init__(self) -> None:
+        self.asked: list[str] = []
+
+    def __getattr__(self, name: str) -> Any:
+        self.asked.append(name)
+        raise KeyError(name)
+
+    @property
+    def __dict__(self) -> Any:  # type: ignore[override]
+        return self.__getattr__("__dict__")
+
+
+def test_no_code_of_a_proxy_is_called() -> None:
+    space.state.db = proxy = Proxy()
+
+    async def passes(run: Run) -> None:
+        await run.step(forget, Plain(), space.state.db.asked)
+        async with run.saga() as saga:
+            saga.undo(forget, space.state.db)
+
+    assert (steps_of(passes), "__dict__" in proxy.asked) == (1, False)
+
+
+def test_an_undo_gets_bytes_as_they_were() -> None:
+    async def fails(run: Run) -> None:
+        with suppress(ZeroDivisionError):
+            async with run.saga() as saga:
+                saga.undo(add, space.state.audit, parts := [b"a"])
+                parts.clear()
+                raise ZeroDivisionError
+
+    put_everywhere("attributes", audit := Plain())
+    assert (steps_of(fails), audit.lines) == (1, [[b"a"]])
 
 
 def test_an_undo_gets_the_client_that_a_function_has_named_which_has_returned() -> None:

@@ -117,5 +117,8 @@ def test_a_decimal_is_not_rounded_for_another_type_of_its_union() -> None:
 
     def both() -> tuple[float, Decimal] | None: ...
 
+    def other() -> list[float] | dict[str, Decimal] | None: ...
+
+    assert written(other, [Decimal("1.5")]) == b"[1.5]"
     assert written(either, either()) == b'["0.12345678901234567890"]'
     assert written(both, (Decimal("1.5"), Decimal("1.5"))) == b'[1.5,"1.5"]'

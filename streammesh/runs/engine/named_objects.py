@@ -1,130 +1,141 @@
 """Finds the objects to which the names in a workflow's code lead from the variables of modules, at any depth.
 
 ``app.state.audit`` is there for all runs, and no variable of a module holds it. A walk through everything that the
-modules hold would cost each step milliseconds; the names that the code mentions lead to a few objects. No code of the
-user's is called.
+modules hold would cost each step milliseconds, and its answer would depend on what their tables hold just then. The
+names that the code mentions lead to a few objects, and to the same ones in each process. No code of the user's is
+called.
 """
 
 from __future__ import annotations
 
 import gc
 import sys
-from collections import OrderedDict, defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache, lru_cache
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType, SimpleNamespace
 from typing import Any
 
-from streammesh.functions.argument_copies import is_record
+from streammesh.functions.argument_copies import content_of, is_record
 
-__all__ = ["CACHE", "COLLECTIONS", "FIXED", "ITEMS", "is_others", "named_objects"]
+__all__ = ["CACHE", "FIXED", "ITEMS", "attributes_of", "is_others", "named_objects"]
 
 #: The walk ends after so many objects, the nearest first.
-MOST = 5_000
+MOST = 2_000
 #: Collections with more items are tables, not homes of objects.
 ITEMS = 1_000
+#: A function with more names does work of its own: it is no getter.
+NAMES = 12
 FIXED = frozenset((type(None), bool, int, float, str, bytes, CodeType))
-#: The types of which a module's variable may hold the objects that it keeps, such as one for each customer.
 CACHE = type(lru_cache(len))
-COLLECTIONS = frozenset((dict, list, tuple, set, deque, OrderedDict, defaultdict, CACHE))
-_AROUND_ONE = frozenset((CellType, MethodType, classmethod, staticmethod))
-#: A class answers by these for names that it does not have.
-_HOOKS = frozenset(("__getattr__", "__getitem__", "__call__"))
+_COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
+
+Names = frozenset[str]
+#: An object, the names that lead on from it, and how many calls are left.
+_Place = tuple[Any, Names, int]
 
 
 def named_objects(codes: Iterable[tuple[CodeType, dict[str, Any]]], starts: Iterable[object], calls: int) -> set[int]:
     """The ids of the objects to which the names in ``codes`` lead, from the variables of their modules and ``starts``.
 
-    With ``calls`` above 0 the way also goes through so many functions, and through the items of collections. Lists,
-    dicts and records among those items are not in the answer: a run may have put its own there.
+    With ``calls`` above 0 the way also goes through so many getters, through the results in their caches, and through
+    the items of dicts whose keys the code names.
     """
-    walk = _Walk()
-    for code, variables in codes:
-        walk.enter(code, variables, calls)
-    walk.ahead.extend((one, calls, False) for one in starts)
-    return walk.finish()
+    codes = [*codes]
+    names = Names().union(*(_names_in(code) for code, _ in codes))
+    variables = [one for code, space in codes for one in _named(space, _names_in(code))]
+    ahead: deque[_Place] = deque((one, names, calls) for one in (*variables, *starts))
+    # They are kept until the end, so that no other object gets one of their ids.
+    seen: dict[tuple[int, Names], object] = {}
+    while ahead and len(seen) < MOST:
+        value, names, calls = ahead.popleft()
+        if type(value) not in FIXED and (id(value), names) not in seen:
+            seen[id(value), names] = value
+            ahead += _next_to(value, names, calls)
+    return {key for key, _ in seen}
 
 
-class _Walk:
-    def __init__(self) -> None:
-        self._names = {*_HOOKS}
-        #: By its id: the variables or attributes of something, and how many calls are left from there.
-        self._spaces: dict[int, tuple[Mapping[str, Any], int]] = {}
-        #: An object, how many calls are left, and whether it is an item of a collection.
-        self.ahead: deque[tuple[Any, int, bool]] = deque()
-        #: They are kept until the end, so that no other object gets one of their ids.
-        self._seen: dict[int, object] = {}
-        self._found: set[int] = set()
-
-    def enter(self, code: CodeType, variables: Mapping[str, Any], calls: int) -> None:
-        self._names |= _names_in(code)
-        self._spaces.setdefault(id(variables), (variables, calls))
-
-    def finish(self) -> set[int]:
-        known = None
-        while known != (known := (len(self._names), len(self._spaces))) and len(self._seen) < MOST:
-            for space, calls in self._spaces.values():
-                self.ahead.extend((space.get(name), calls, False) for name in space.keys() & self._names)
-            while self.ahead and len(self._seen) < MOST:
-                value, calls, is_item = self.ahead.popleft()
-                kind = type(value)
-                if kind in FIXED:
-                    continue
-                if not is_item or not (kind.__module__ == "builtins" or is_record(kind)):
-                    self._found.add(id(value))
-                if id(value) not in self._seen:
-                    self._seen[id(value)] = value
-                    self._visit(value, kind, calls)
-        return self._found
-
-    def _visit(self, value: Any, kind: type, calls: int) -> None:
-        if kind is FunctionType:
-            if calls and is_others(value.__module__):
-                self.enter(value.__code__, value.__globals__, calls - 1)
-                self.ahead.extend((one, calls, True) for one in value.__closure__ or ())
-        elif kind is property:
-            if type(value.fget) is FunctionType:
-                self._names |= _names_in(value.fget.__code__)
-        elif kind in _AROUND_ONE or kind in COLLECTIONS:
-            if calls and (kind is CACHE or kind in _AROUND_ONE or len(value) <= ITEMS):
-                self.ahead.extend((one, calls, True) for one in gc.get_referents(value))
-        elif issubclass(kind, type):
-            self._look_into(_variables_of_class(value), calls)
-        elif is_others(value.__name__ if kind is ModuleType else kind.__module__) or kind is SimpleNamespace:
-            self._look_into(_attributes(value, kind), calls)
-            self.ahead.append((kind, calls, False))
-
-    def _look_into(self, spaces: Iterable[Mapping[str, Any]], calls: int) -> None:
-        self._spaces.update({id(one): (one, calls) for one in spaces if id(one) not in self._spaces})
+def _next_to(value: Any, names: Names, calls: int) -> Iterator[_Place]:
+    kind = type(value)
+    if kind is FunctionType:
+        if calls and _is_getter(value):
+            own = _names_in(value.__code__)
+            for one in (*_named(value.__globals__, own), *map(content_of, value.__closure__ or ())):
+                yield one, names | own, calls - 1
+    elif kind is CACHE:
+        if calls:
+            yield from ((one, names, calls) for one in _results_in(value))
+    elif kind is dict:
+        if calls and len(value) <= ITEMS:
+            # A container of services has their classes for keys.
+            items = (one for key, one in [*value.items()] if _name_of(key) in names)
+            # A run may have put data of its own there.
+            yield from (
+                (one, names, calls) for one in items if type(one) not in (list, set) and not is_record(type(one))
+            )
+    elif kind is SimpleNamespace or is_others(_home_of(value, kind)):
+        yield from _attributes_by(value, kind, names, calls)
 
 
-def _attributes(value: Any, kind: type) -> list[Mapping[str, Any]]:
-    """Its ``__dict__`` and its slots; where its class makes up attributes, also the dicts in which it may keep them."""
-    spaces: list[Mapping[str, Any]] = []
-    with suppress(Exception):
-        spaces.append(object.__getattribute__(value, "__dict__"))
-    homes = _variables_of_class(kind)
-    for home in homes:
-        if slots := home.get("__slots__"):
-            spaces.append(found := {})
-            for name in (slots,) if isinstance(slots, str) else slots:
-                with suppress(Exception):
-                    found[name] = home[name].__get__(value)
+def _attributes_by(value: Any, kind: type, names: Names, calls: int) -> Iterator[_Place]:
+    """The attributes with these names; and those that its properties and getters with these names read."""
+    lineage = value.__mro__ if issubclass(kind, type) else kind.__mro__
+    homes = [vars(one) for one in lineage[:-1] if is_others(one.__module__)]
+    for member in [one for home in homes for one in _named(home, names)]:
+        function = member.fget if type(member) is property else member if calls else None
+        if type(function) is FunctionType and _is_getter(function):
+            names |= _names_in(function.__code__)
+    spaces = [{} if issubclass(kind, type) else attributes_of(value)]
     if any("__getattr__" in home for home in homes):
-        spaces += [one for space in spaces for one in [*space.values()] if type(one) is dict and len(one) <= ITEMS]
-    return spaces
+        # As the state of a Starlette application.
+        spaces += [one for one in [*spaces[0].values()] if type(one) is dict]
+    for one in (one for space in (*spaces, *homes) for one in _named(space, names)):
+        if type(one) is MemberDescriptorType:
+            with suppress(AttributeError, TypeError):
+                yield one.__get__(value), names, calls
+        else:
+            yield one, names, calls
 
 
-def _variables_of_class(kind: type) -> list[Mapping[str, Any]]:
-    return [vars(one) for one in kind.__mro__[:-1] if is_others(one.__module__)]
+def attributes_of(value: object) -> Mapping[str, Any]:
+    """Its ``__dict__``; nothing where it has none, or where its class makes one up, as that of a proxy does."""
+    for kind in type(value).__mro__:
+        if type(found := vars(kind).get("__dict__")) in (GetSetDescriptorType, MemberDescriptorType):
+            with suppress(AttributeError, TypeError):
+                return found.__get__(value)  # type: ignore[no-any-return, union-attr]
+    return {}
+
+
+def _results_in(cached: Any) -> list[Any]:
+    """The function of an `lru_cache` and its results. Not its keys, which are tuples: a run has given those."""
+    parts = gc.get_referents(cached)
+    parts += [one for part in parts if type(part) is dict and len(part) <= ITEMS for one in [*part.values()]]
+    return [one for one in parts if type(one) is FunctionType or is_others(type(one).__module__)][:ITEMS]
+
+
+def _named(space: Mapping[str, Any], names: Names) -> list[Any]:
+    return [space.get(name) for name in space.keys() & names]
+
+
+def _name_of(key: Any) -> str | None:
+    return key if type(key) is str else key.__name__ if issubclass(type(key), type) else None
+
+
+def _home_of(value: Any, kind: type) -> Any:
+    return value.__name__ if kind is ModuleType else value.__module__ if issubclass(kind, type) else kind.__module__
+
+
+def _is_getter(function: FunctionType) -> bool:
+    return len(function.__code__.co_names) <= NAMES and is_others(function.__module__)
 
 
 @lru_cache(4096)
-def _names_in(code: CodeType) -> frozenset[str]:
-    """The names and texts in a function and in its inner functions: ``getattr(app, "audit")`` has a text."""
-    inner = (_names_in(one) for one in code.co_consts if type(one) is CodeType)
-    return frozenset(code.co_names).union((one for one in code.co_consts if type(one) is str), *inner)
+def _names_in(code: CodeType) -> Names:
+    """The names and texts in a function: ``getattr(app, "audit")`` has a text. Not those in its inner functions,
+    but those in its comprehensions."""
+    inner = (one for one in code.co_consts if type(one) is CodeType and one.co_name in _COMPREHENSIONS)
+    return Names(code.co_names).union((one for one in code.co_consts if type(one) is str), *map(_names_in, inner))
 
 
 @cache

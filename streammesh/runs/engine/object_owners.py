@@ -9,7 +9,7 @@ import asyncio
 import gc
 import inspect
 import sys
-from collections import deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cached_property, partial
@@ -33,7 +33,7 @@ from streammesh.functions.argument_copies import content_of, is_record
 from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.code_location import is_ours, own_frames
 from streammesh.runs.engine.event_loop import RunLoop
-from streammesh.runs.engine.named_objects import CACHE, COLLECTIONS, FIXED, ITEMS, is_others, named_objects
+from streammesh.runs.engine.named_objects import CACHE, FIXED, ITEMS, is_others, named_objects
 
 __all__ = [
     "LASTING",
@@ -45,7 +45,7 @@ __all__ = [
 LASTING = "_streammesh_lasting"
 #: So many objects are looked at, the nearest first: a walk through millions would hold up the agent.
 MOST = 100_000
-#: The way from a module to a client leads through so many functions at most, such as `get_client` and `get_app`.
+#: The way from a module to a client leads through so many getters at most, such as `get_client` and `get_app`.
 CALLS = 3
 _FIXED = FIXED | {ModuleType}
 #: The types of the standard library that hold what somebody has given them.
@@ -53,6 +53,8 @@ _HOLDERS = (
     *(dict, list, tuple, set, frozenset, deque, MappingProxyType, SimpleNamespace),
     *(FunctionType, MethodType, BuiltinFunctionType, partial, CellType),
 )
+#: Those of which a module's variable may hold the objects that it keeps, such as one for each customer.
+_COLLECTIONS = frozenset((dict, list, tuple, set, deque, OrderedDict, defaultdict, CACHE))
 _WORK = {CoroutineType: "cr", GeneratorType: "gi", AsyncGeneratorType: "ag"}
 
 
@@ -121,7 +123,7 @@ class Owners:
                 self._lasting.update(map(id, cells))
                 self._add(around := [*map(content_of, cells)])
                 self._starts += around
-            elif type(one) in COLLECTIONS:
+            elif type(one) in _COLLECTIONS:
                 if type(one) is CACHE or len(one) <= ITEMS:
                     self._collections.append(one)
             elif type(one).__dictoffset__:
