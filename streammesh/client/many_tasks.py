@@ -10,7 +10,7 @@ from typing import Any, TypedDict
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshError, PayloadError, RunError, TaskError
 from streammesh.functions.argument_copies import as_drawn
 from streammesh.functions.protected_tasks import behind
-from streammesh.wire.option_checks import Priority, several
+from streammesh.wire.option_checks import Priority, ids_in_order, several
 
 __all__ = [
     "ManyOptions",
@@ -51,7 +51,7 @@ class MapOptions(ManyOptions, total=False):
 def with_ids(inputs: Iterable[Any], ids: Iterable[str] | None) -> list[tuple[Any, str | None]]:
     """Each input with its id. Raises InvalidPayload where there is not one id for each."""
     each = list(as_drawn(several(inputs, "inputs", error=InvalidPayload)))
-    names = [None] * len(each) if ids is None else list(several(ids, "ids", error=InvalidPayload))
+    names = [None] * len(each) if ids is None else list(ids_in_order(ids))
     if len(names) != len(each):
         raise InvalidPayload(f"{len(names)} ids are given for {len(each)} inputs; give one id for each")
     return list(zip(each, names, strict=True))

@@ -10,7 +10,7 @@ from typing import Any
 from streammesh.errors import InvalidName, InvalidPayload, MeshError, PayloadError
 from streammesh.wire import codec
 from streammesh.wire.names import check_id
-from streammesh.wire.option_checks import length, several
+from streammesh.wire.option_checks import ids_in_order, length, several
 
 __all__ = ["batches"]
 
@@ -21,7 +21,7 @@ def batches(
     """(id, payload as JSON) of many tasks, as many together as one round trip may have; an error stands in the place of
     a bad id or payload. ``new_id`` makes the ids that are not given. Raises InvalidPayload where there is not one id
     for each payload; and the error of ``payloads`` itself, with a note, after all that came before it."""
-    named = iter(several(ids, "ids", error=InvalidPayload)) if ids is not None else None
+    named = iter(ids_in_order(ids)) if ids is not None else None
     raised: list[Exception] = []
     source = _until_error(several(payloads, "payloads", error=InvalidPayload), raised)
     names, bodies, sent, good = length(ids), length(payloads), 0, 0

@@ -46,7 +46,15 @@ from streammesh.wire.gate_options import gate_pairs
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_id, check_name, known_id, new_id
-from streammesh.wire.option_checks import LONGEST_SPAN, known_only, priority_of, seconds, sent_headers, several
+from streammesh.wire.option_checks import (
+    LONGEST_SPAN,
+    ids_in_order,
+    known_only,
+    priority_of,
+    seconds,
+    sent_headers,
+    several,
+)
 from streammesh.wire.retention import TASK_RETENTION
 from streammesh.wire.runaway_limits import FlowLimits, refusal
 from streammesh.wire.times import iso_now, moment, when
@@ -400,7 +408,7 @@ class Tasks:
         """Enqueue ``payloads`` with at most ``limit`` unfinished at once; yield (index, result or the error of that
         one)."""
         source = enumerate(payloads)
-        named = iter(several(ids, "ids", error=InvalidPayload)) if ids is not None else None
+        named = iter(ids_in_order(ids)) if ids is not None else None
         running: dict[asyncio.Task[Any], int] = {}
         done: dict[int, Any] = {}
         turn = 0

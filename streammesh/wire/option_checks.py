@@ -22,6 +22,7 @@ __all__ = [
     "Priority",
     "addressee",
     "header_fields",
+    "ids_in_order",
     "known_only",
     "length",
     "number",
@@ -110,6 +111,14 @@ def several(values: object, what: str, *, error: type[MeshError] = ConfigError) 
     if isinstance(values, Iterable) and not isinstance(values, str | bytes | bytearray):
         return values
     raise error(f"{what}={shown(values)} is not usable: expected a list, such as [{shown(values)}]; got {kind(values)}")
+
+
+def ids_in_order(ids: object) -> Iterable[str]:
+    """The ids for several payloads, one for each. Raises InvalidPayload, also for a set: it has another order in each
+    process."""
+    if isinstance(ids, set | frozenset) and len(ids) > 1:
+        raise InvalidPayload("ids= is a set, so nobody knows which payload gets which id; give a list, in their order")
+    return several(ids, "ids", error=InvalidPayload)
 
 
 def length(values: object) -> int | None:

@@ -5,11 +5,13 @@ is no outcome.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
 from itertools import count
 from typing import Any
 
 import pytest
+import redis
 import tenacity
 
 from streammesh import Agent, Mesh, Reject, Run, RunHandle
@@ -351,3 +353,21 @@ async def test_a_long_text_leaves_room_for_the_place_in_the_detail_of_a_step(mes
 
     async with working(mesh, agent):
         assert "in fails_here" in await (await mesh.start("asks")).result(10)
+
+
+async def test_the_frames_of_a_library_leave_room_for_the_line_of_the_step(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    def fetch() -> None:
+        redis.Redis.from_url("unix:///nowhere").ping()
+
+    @agent.workflow("order")
+    async def order(run: Run) -> str:
+        with pytest.raises(StepFailed) as raised:
+            await run.step(fetch)
+        return raised.value.detail
+
+    async with working(mesh, agent):
+        detail = await (await mesh.start("order")).result(20)
+    assert re.match(r'  File ".*test_errors.py", line \d+, in fetch\n  ...\n.*ConnectionError', detail, re.DOTALL)
+    assert len(detail) <= 1000

@@ -391,3 +391,11 @@ def test_a_query_is_asked_in_the_thread_of_its_caller(url: str, namespace: str) 
     caller = threading.current_thread()
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
         assert len(mesh.enqueue_many(load, Query())) == 1
+
+
+@pytest.mark.anyio
+async def test_a_set_of_ids_is_refused(mesh: Mesh) -> None:
+    payloads, ids = [{"n": 1}, {"n": 2}], {"a", "b"}
+    for verb in (mesh.enqueue_many, mesh.start_many, lambda *given, ids: anext(mesh.map(*given, ids=ids))):
+        with pytest.raises(InvalidPayload, match="ids= is a set"):
+            await verb("load", payloads, ids=ids)

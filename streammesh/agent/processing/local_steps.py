@@ -25,11 +25,11 @@ from streammesh.functions.protected_tasks import listed, unlisted
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Reject
 from streammesh.handlers.around import Around, Work
-from streammesh.runs.engine.code_location import inside
+from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.effects import StepStart
 from streammesh.runs.engine.execution import Execution
 from streammesh.wire import codec
-from streammesh.wire.error_text import error_text, exc_info, traceback_text
+from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.lineage import Lineage, lineage
 
 __all__ = [
@@ -340,8 +340,7 @@ class LocalSteps:
                     exc_info=exc_info(error),
                 )
                 if last:
-                    detail = traceback_text(error, DETAIL // 2)
-                    detail = detail if len(detail) <= DETAIL else detail[-DETAIL:].partition("\n")[2]
+                    detail = end_of_traceback(error, DETAIL)
                     self._execution.step_done(
                         start, None, error_text(error), self._now(), attempts=attempt, detail=detail
                     )

@@ -9,13 +9,15 @@ import asyncio
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from traceback import walk_tb
 from types import CodeType, CoroutineType, FrameType
 from typing import Any
 
-from streammesh.wire.error_text import traceback_of
+from streammesh.wire.error_text import traceback_of, traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
 __all__ = [
+    "end_of_traceback",
     "inside",
     "is_ours",
     "maker",
@@ -84,6 +86,19 @@ def raised_at(error: BaseException) -> str:
             found = _line(at.tb_frame.f_code, at.tb_lineno)
         at = at.tb_next
     return found
+
+
+def end_of_traceback(error: BaseException, most: int) -> str:
+    """The last ``most`` characters of its traceback. Where a library's frames fill those, the last place in the
+    application's code stands before them."""
+    text = traceback_text(error, most // 2)
+    if len(text) <= most:
+        return text
+    frames = [(frame.f_code, line) for frame, line in walk_tb(traceback_of(error)) if _own(frame.f_code)]
+    own = [one for one in frames if "-packages/" not in one[0].co_filename][-1:] or frames[:1]
+    first = "".join(f'  File "{code.co_filename}", line {line}, in {code.co_name}\n' for code, line in own)
+    first = "" if first in text[-most:].partition("\n")[2] or len(first) > most // 2 else f"{utf8_safe(first)}  ...\n"
+    return first + text[len(first) - most :].partition("\n")[2]
 
 
 def maker() -> tuple[str, Any]:
