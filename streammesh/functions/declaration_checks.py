@@ -155,11 +155,16 @@ def is_generator(function: Any) -> bool:
 
 
 def forgotten(result: object) -> str:
-    """The error text for a result that is a coroutine, which is then closed, or an async generator; '' for others."""
+    """The error text for a result that is a coroutine, which is then closed, or a generator; '' for others."""
     if inspect.isasyncgen(result):
         return (
             f"the result is an async generator ({result.__qualname__}), as where a decorator hides that a handler "
             "yields; declare an async def that yields its items: async for item in …: yield item"
+        )
+    if inspect.isgenerator(result):
+        return (
+            f"the result is a generator ({result.__qualname__}), as where a decorator hides that a handler yields; "
+            "return a list, or declare a def that yields its items: yield from …"
         )
     if not inspect.iscoroutine(result):
         return ""

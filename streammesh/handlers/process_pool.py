@@ -37,7 +37,7 @@ from streammesh.handlers.orphan_killer import OrphanKiller
 from streammesh.handlers.process_tree import end_marked, end_tree
 from streammesh.handlers.worker_context import described
 from streammesh.handlers.worker_process import FRAME, SIZES, UNHEARD, packed, wanted
-from streammesh.handlers.yielded_parts import made_of
+from streammesh.handlers.yielded_parts import PARTS, made_of
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text
 from streammesh.wire.text_checks import truncated
@@ -478,7 +478,7 @@ def written_result(function: Callable[..., Any], result: Any) -> bytes:
 def result_of_parts(handler: Handler, parts: bytes) -> bytes:
     """The result, as JSON, that the handler makes of the parts that its process has yielded. Raises Unfit."""
     try:
-        return codec.encode(made_of(handler, codec.decode(parts)), what="result")
+        return codec.encode(made_of(handler, codec.decode(parts, limit=PARTS)), what="result")
     except PayloadError as error:
         raise Unfit(truncated(str(error)), "invalid_result") from None
 
@@ -546,9 +546,12 @@ def _main() -> dict[str, str]:
     main = sys.modules.get("__main__")
     spec = getattr(main, "__spec__", None)
     path = getattr(main, "__file__", None)
+    if spec is not None and spec.name in ("cProfile", "profile"):
+        # They run the program beside their own main module.
+        return {"path": os.path.abspath(sys.argv[0])} if os.path.isfile(sys.argv[0]) else {"name": sys.argv[0]}
     if spec is not None and spec.name != "__main__":
         return {"name": str(spec.name)}
-    if spec is not None and path:
+    if spec is not None and path and os.path.basename(path) == "__main__.py":
         # The main module of a folder or an archive.
         path = os.path.dirname(path)
     return {"path": os.path.abspath(path)} if path else {}

@@ -35,7 +35,6 @@ from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.declaration_checks import forgotten
 from streammesh.functions.forced_exit import end_now, end_with, flush_files
 from streammesh.functions.guarded_call import end_a_fork, looked_at, own_decimals, single_error
-from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
 from streammesh.functions.user_forks import close_in_forks, not_in_forks
 from streammesh.handlers.carried_errors import parts_of
@@ -62,7 +61,7 @@ from streammesh.handlers.worker_event_loop import (
 from streammesh.handlers.worker_log import log_as, take_levels
 from streammesh.handlers.worker_output import flush_output, own_pipe, write_lines
 from streammesh.handlers.worker_script import load_script
-from streammesh.handlers.yielded_parts import collect, collect_async
+from streammesh.handlers.yielded_parts import collect, collect_async, for_the_agent
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, reason_text, traceback_text
 from streammesh.wire.printable import logger
@@ -199,7 +198,7 @@ def _perform(
             return {"end": "unfit", "reason": "invalid_payload", "said": truncated(str(error)), "cause": raised}, b""
         result = _within_memory(handler.memory, partial(_call, handler, arguments, context))
         try:
-            return {"end": "done"}, written(handler.function, result)
+            return {"end": "done"}, for_the_agent(handler, result)
         except PayloadError as error:
             return {"end": "unfit", "reason": "invalid_result", "said": forgotten(result) or truncated(str(error))}, b""
     except BaseException as error:

@@ -17,7 +17,10 @@ from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
 from streammesh.wire import codec
 
-__all__ = ["collect", "collect_async", "generate", "generate_async", "made_of"]
+__all__ = ["PARTS", "collect", "collect_async", "for_the_agent", "generate", "generate_async", "made_of"]
+
+#: The most bytes of all parts that a worker process sends to its agent for ``result=``.
+PARTS = 64 * 1024 * 1024
 
 
 def generate(handler: Handler, context: TaskContext, arguments: dict[str, Any]) -> Any:
@@ -39,6 +42,13 @@ def made_of(handler: Handler, parts: list[Any], *, built: bool = False) -> Any:
         if shape := returned(handler.function):
             parts = shape.build(codec.decode(written(handler.function, parts)) if built else parts)
     return handler.result(parts)
+
+
+def for_the_agent(handler: Handler, result: Any) -> bytes:
+    """The JSON that a worker process sends. Parts of which the agent makes the result may be larger than a result."""
+    if handler.result is None or _has_own_form(handler):
+        return written(handler.function, result)
+    return codec.encode(result, limit=PARTS, what="list of the parts")
 
 
 def collect(handler: Handler, context: TaskContext, arguments: dict[str, Any]) -> list[Any]:

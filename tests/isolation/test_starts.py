@@ -94,3 +94,24 @@ async def test_the_timeout_bounds_the_code_around_a_handler_in_another_process(m
     async with working(mesh, agent):
         with pytest.raises(TaskDead, match="took longer than"):
             await mesh.call("where", timeout=30)
+
+
+EXPORT = """
+from streammesh import Agent
+agent = Agent("script")
+
+@agent.capability("export", isolation="process", result=len)
+def export():
+    yield from ["x" * 50_000] * 25
+
+if __name__ == "__main__":
+    agent.run()
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("before", [(), ("-m", "cProfile", "-o", "profile.out")])
+def test_a_script_gives_more_parts_than_a_result_may_have(url: str, tmp_path: Path, before: tuple[str, ...]) -> None:
+    (tmp_path / "library.py").write_text(EXPORT)
+    with at_work(url, tmp_path, *before, "library.py") as agent:
+        assert agent.mesh.call("export", timeout=30) == 25
