@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import fields
 from functools import lru_cache, partial
 from typing import Any
 
 from streammesh.errors import InvalidPayload
-from streammesh.functions.annotations import name_of
+from streammesh.functions.annotations import hints_of, name_of
 from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, message_of
@@ -67,13 +68,15 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
             "use a model without table=True there"
         )
 
+    validator = _with_later_fields(adapter)
+
     def build(value: Any) -> Any:
         text = codec.encode_record(value)
         try:
             if table:
                 built = annotation.model_validate(value)
             else:
-                built = adapter.validate_json(text, by_alias=True, by_name=True)
+                built = validator.validate_json(text, by_alias=True, by_name=True)
         except ValidationError as error:
             raise _of_pydantic(error.errors(include_url=False, include_context=False, include_input=False)) from None
         except InvalidPayload:
@@ -86,6 +89,45 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
         return built
 
     return build
+
+
+def _with_later_fields(adapter: Any) -> Any:
+    """The validator of an adapter, which also sets the fields with ``init=False`` of plain dataclasses: pydantic leaves
+    them at their defaults."""
+    from pydantic_core import SchemaValidator, core_schema
+
+    changed = []
+
+    def wrapped(schema: Any) -> Any:
+        if type(schema) in (list, tuple):
+            return type(schema)(map(wrapped, schema))
+        kind = schema.get("cls") if type(schema) is dict else None
+        if type(schema) is not dict or (isinstance(kind, type) and is_pydantic(kind)):
+            return schema
+        made = {key: one if key == "default" else wrapped(one) for key, one in schema.items()}
+        if schema.get("type") != "dataclass" or all(one.init for one in fields(schema["cls"])):
+            return made
+        changed.append(ref := made.pop("ref", None))
+        return core_schema.no_info_wrap_validator_function(partial(_set_later_fields, kind), made, ref=ref)
+
+    schema = wrapped(adapter.core_schema) if "'init': False" in str(adapter.core_schema) else None
+    return SchemaValidator(schema) if schema and changed else adapter
+
+
+def _set_later_fields(kind: Any, value: Any, build: Callable[[Any], Any]) -> Any:
+    if type(value) is not dict:
+        return build(value)
+    later = {one.name for one in fields(kind) if not one.init}
+    made = build({name: one for name, one in value.items() if name not in later})
+    for name in later & value.keys():
+        object.__setattr__(made, name, _field_builder(kind, name)(value[name]))
+    return made
+
+
+@lru_cache(256)
+def _field_builder(kind: Any, name: str) -> Callable[[Any], Any]:
+    build = by_pydantic(hints_of(kind)[0].get(name, Any))
+    return lambda value: value if value is None else build(value)
 
 
 def _table_in(schema: Any) -> Any:

@@ -51,8 +51,8 @@ R = TypeVar("R")
 LONGEST_WAIT = 60.0
 #: The most tasks of one batch.
 LARGEST = 10_000
-#: Calls in threads that may go on after their time before the next ones keep their turns; and the seconds for which an
-#: agent then takes no tasks.
+#: Calls in threads that may go on after their time before the next ones keep their turns; and the most seconds for which
+#: an agent then takes no tasks.
 LEFT, DEAF = 1_000, 30.0
 #: The parameter by which the function of one task gets its context: no field of a payload that somebody declares.
 _CONTEXT = "__context"
@@ -181,7 +181,7 @@ class _Gatherer:
         #: ones keep their turns until they end.
         self._threads = ThreadPoolExecutor(batch.at_once + LEFT, thread_name_prefix=batch.capability)
         self._behind: list[_Call] = []
-        self._held = 0
+        self._held, self._held_since = 0, 0.0
 
     async def add(self, item: _Item, given: Mapping[str, Any]) -> bytes:
         """Wait for the result of a task. One with which an agent died goes alone: were it to blame, it would take the
@@ -290,13 +290,15 @@ class _Gatherer:
         if not call.held:
             call.held = True
             self._held += 1
+            self._held_since = self.loop.time()
         if self._held >= self._batch.at_once:
             for group in [*self._due, *self._gathering.values()]:
                 _fail(group.open, Raised(self._deaf()))
 
     def _deaf(self) -> Refuse:
         said = f"all turns of {self._batch.capability} are held by calls that go on after their time"
-        return Refuse(said, retry_after=DEAF)
+        # Most end soon, as after a rollback.
+        return Refuse(said, retry_after=min(DEAF, UNWINDS + self.loop.time() - self._held_since))
 
     def _late(self, group: _Group) -> None:
         batch = self._batch

@@ -77,6 +77,8 @@ def words(name: str, command: Command, there: Mapping[str, str]) -> list[str]:
         "vote cast": ["--as", there["agent"]],
         "gossip set": ["--agent", there["agent"]],
         "acl": ["--role", "observer"],
+        # Any file with a long word will do.
+        "inbox link": ["--token-file", __file__],
         "dead rm": ["-y"],
         "dead replay": ["-y"],
     }

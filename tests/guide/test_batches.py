@@ -408,3 +408,27 @@ async def test_a_result_is_written_before_the_next_call_can_change_it(mesh: Mesh
 
     await serve(agent)
     assert [one["text"] async for one in mesh.map("echo", [{"text": "a"}, {"text": "b"}])] == ["a", "b"]
+
+
+async def test_a_task_is_put_off_briefly_for_a_slow_clean_up(
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
+    agent, cleaned = Agent("shop"), asyncio.Event()
+
+    @agent.batch("save", wait=0.01, timeout=0.05, at_once=1)
+    async def save(rows: list[dict[str, bool]]) -> None:
+        try:
+            await asyncio.sleep(100 if rows[0]["slow"] else 0)
+        finally:
+            await cleaned.wait()
+
+    async def put_off() -> bool:
+        return "refused" in (await task.record()).fields.get("error", "")
+
+    await serve(agent)
+    await mesh.enqueue("save", slow=True)
+    await eventually(lambda: "it keeps its turn" in caplog.text)
+    task = await mesh.enqueue("save", slow=False)
+    await eventually(put_off)
+    cleaned.set()
+    await task.result(batch.DEAF / 2)

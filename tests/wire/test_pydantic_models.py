@@ -6,13 +6,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date, time
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
-from typing import Annotated, Any, NewType
-from uuid import UUID
+from typing import Annotated, Any, Literal, NewType
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import numpy as np
@@ -416,3 +416,37 @@ def test_a_field_of_any_type_loses_nothing_in_silence(value: Any) -> None:
         with pytest.raises(InvalidPayload):
             write(Open(it=value))
     assert codec.encode(Open(it={1: "a", "2": "b"})) == b'{"it":{"1":"a","2":"b"}}'
+
+
+@dataclass(frozen=True)
+class Paid:
+    day: date
+    kind: Literal["paid"] = "paid"
+    id: UUID = field(init=False, default_factory=uuid4)
+    parts: list[Paid] = field(default_factory=list)
+
+
+@dataclass
+class Sent:
+    kind: Literal["sent"] = "sent"
+    total: Decimal = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.total = Decimal(0)
+
+
+Event = Annotated[Paid | Sent, pydantic.Field(discriminator="kind")]
+
+
+@pytest.mark.parametrize("turn", [False, True])
+def test_fields_without_init_are_set_again_under_an_annotated(turn: bool) -> None:
+    sent = Sent()
+    sent.total = Decimal("1.50")
+    events = [Paid(date(2026, 1, 2), parts=[Paid(date(2026, 1, 1))]), sent, Paid(date(2026, 1, 3))]
+    order = pydantic.AfterValidator(lambda found: found[::-1] if turn else found)
+    shape = shape_of(Annotated[list[Event], pydantic.Field(min_length=1), order])
+    assert shape is not None
+    assert shape.build(codec.decode(codec.encode(events))) == (events[::-1] if turn else events)
+    assert shape.build([{"kind": "sent"}]) == [Sent()]
+    with pytest.raises(Misfit, match="decimal"):
+        shape.build([{"kind": "sent", "total": "much"}])
