@@ -51,8 +51,8 @@ R = TypeVar("R")
 LONGEST_WAIT = 60.0
 #: The most tasks of one batch.
 LARGEST = 10_000
-#: Calls in threads that may go on after their time before the next ones keep their turns; and the most seconds for which
-#: an agent then takes no tasks.
+#: Calls in threads that may go on after their time before the next ones keep their turns; and the most seconds for
+#: which an agent then takes no tasks.
 LEFT, DEAF = 1_000, 30.0
 #: The parameter by which the function of one task gets its context: no field of a payload that somebody declares.
 _CONTEXT = "__context"

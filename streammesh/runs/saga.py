@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import PurePath
 from types import FunctionType, MethodType, ModuleType
@@ -13,10 +14,10 @@ from typing import Any, cast
 
 from streammesh.errors import ConfigError, MeshError, PayloadError
 from streammesh.functions.argument_copies import snapshot
-from streammesh.functions.declaration_checks import check_options, is_async
+from streammesh.functions.declaration_checks import check_options, is_async, signature_of
 from streammesh.functions.declared import Callee, given
 from streammesh.functions.generator_context import generator_context
-from streammesh.functions.signature import returned
+from streammesh.functions.signature import injected, returned
 from streammesh.functions.value_errors import Unbuildable
 from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.asyncio_waits import cancel_again, take_cancellation
@@ -269,7 +270,8 @@ async def _as_step(
     passed = not plain and execution.passed and not execution.rested.signals
     if execution.mark("undo-as-step" if plain else "undo-of-a-module-as-step", passed=passed):
         whole = plain and not (_gives_no_json(function) and execution.mark("undo-without-result"))
-        await step(function if whole else _without_result(function, clients), *args, **kwargs)
+        typed = whole and signature_of(function).return_annotation is not inspect.Signature.empty
+        await step(function if typed else _without_result(function, clients, unless_json=whole), *args, **kwargs)
     elif inspect.isawaitable(done := function(*args, **kwargs)):
         await done
 
@@ -410,18 +412,27 @@ def _is_plain(function: Any) -> bool:
     return type(function) is FunctionType and "." not in function.__qualname__ and not is_async(function)
 
 
-def _without_result(function: Callable[..., Any], clients: list[Any]) -> Callable[..., Any]:
-    """``function`` as a step whose result nobody needs: that of a client's method is often no JSON."""
+def _without_result(function: Callable[..., Any], clients: list[Any], *, unless_json: bool) -> Callable[..., Any]:
+    """``function`` as a step whose result nobody needs: that of a client's method is often no JSON. With
+    ``unless_json`` the journal gets one that is."""
 
     async def awaited(*args: Any, **kwargs: Any):  # type: ignore[no-untyped-def]
         await function(*args, **kwargs)
 
     def called(*args: Any, **kwargs: Any):  # type: ignore[no-untyped-def]
         result = function(*args, **kwargs)
-        return _nothing(result) if inspect.isawaitable(result) else None
+        if inspect.isawaitable(result):
+            return _nothing(result)
+        return result if unless_json and _is_json(result) else None
 
     step = awaited if is_async(function) else called
-    step.__name__ = getattr(getattr(function, "func", function), "__name__", "undo")
+    inner = getattr(function, "func", function)
+    step.__name__ = getattr(inner, "__name__", "undo")
+    with suppress(TypeError, ValueError):
+        signature = signature_of(function)
+        if any(one.default is injected for one in signature.parameters.values()):
+            # The agent reads there what to give it.
+            vars(step).update(__wrapped__=inner, __signature__=signature.replace(return_annotation=signature.empty))
     # The code that has named them may have returned by now.
     setattr(step, LASTING, tuple(clients))
     return step

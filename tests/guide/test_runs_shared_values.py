@@ -11,6 +11,7 @@ import io
 import itertools
 import sys
 import zipfile
+from collections.abc import AsyncIterator
 from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar
@@ -21,7 +22,7 @@ import numpy as np
 import pytest
 from django.utils.datastructures import MultiValueDict
 
-from streammesh import Agent, Mesh, Run
+from streammesh import Agent, Mesh, Run, injected
 from streammesh.functions.argument_copies import LARGE, Tables, copied, snapshot
 from streammesh.runs.engine.event_loop import UNWOUND
 from streammesh.testing import run_until_idle
@@ -243,3 +244,32 @@ async def test_the_log_says_where_continue_as_new_was_caught(mesh: Mesh, caplog:
 def test_a_lock_of_anyio_is_not_copied() -> None:
     for lock in (anyio.Lock(), anyio.Semaphore(1)):
         assert snapshot(lock) is lock
+
+
+async def refund_later(order: str, client: Payments = injected) -> None:
+    client.refund(order)
+
+
+def refund_now(order: str, client: Payments = injected):
+    client.refund(order)
+    return client
+
+
+@pytest.mark.parametrize("undo", [refund_later, refund_now, functools.partial(refund_now)])
+async def test_an_undo_gets_what_a_lifespan_yields(mesh: Mesh, undo: Any) -> None:
+    agent = Agent("shop")
+
+    @agent.lifespan
+    async def connect() -> AsyncIterator[Payments]:
+        yield Payments()
+
+    @agent.workflow("order")
+    async def order(run: Run) -> None:
+        with contextlib.suppress(KeyError):
+            async with run.saga() as saga:
+                saga.undo(undo, mesh.namespace)
+                raise KeyError("lamp")
+
+    async with serving(mesh, agent):
+        await (await mesh.start("order")).result(20)
+    assert Payments.refunded.count(mesh.namespace) == 1

@@ -56,6 +56,7 @@ DOORS: dict[str, frozenset[str]] = {
         "hiredis": "store.link",
         "orjson": "wire.codec",
         "pydantic": "functions.pydantic_builder",
+        "pydantic_core": "functions.pydantic_builder",
         "tenacity": "store.store handlers.handler handlers.retry_delay agent.agent",
         "anyio": "sync functions.protected_tasks",
         "click": "cli",
