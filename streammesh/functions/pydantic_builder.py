@@ -68,7 +68,7 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
             "use a model without table=True there"
         )
 
-    validator = _with_later_fields(adapter)
+    validator = adapter if isinstance(annotation, type) else _with_whole_dataclasses(adapter)
 
     def build(value: Any) -> Any:
         text = codec.encode_record(value)
@@ -91,27 +91,29 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     return build
 
 
-def _with_later_fields(adapter: Any) -> Any:
-    """The validator of an adapter, which also sets the fields with ``init=False`` of plain dataclasses: pydantic leaves
-    them at their defaults."""
+def _with_whole_dataclasses(adapter: Any) -> Any:
+    """The validator of an adapter, which builds plain dataclasses as they are built elsewhere. pydantic would drop
+    unknown fields, and leave those with ``init=False`` at their defaults."""
     from pydantic_core import SchemaValidator, core_schema
 
-    changed = []
-
-    def wrapped(schema: Any) -> Any:
+    def whole(schema: Any) -> Any:
         if type(schema) in (list, tuple):
-            return type(schema)(map(wrapped, schema))
-        kind = schema.get("cls") if type(schema) is dict else None
+            return type(schema)(map(whole, schema))
+        kind: Any = schema.get("cls") if type(schema) is dict else None
         if type(schema) is not dict or (isinstance(kind, type) and is_pydantic(kind)):
             return schema
-        made = {key: one if key == "default" else wrapped(one) for key, one in schema.items()}
-        if schema.get("type") != "dataclass" or all(one.init for one in fields(schema["cls"])):
+        made = {key: one if key == "default" else whole(one) for key, one in schema.items()}
+        if schema.get("type") != "dataclass":
             return made
-        changed.append(ref := made.pop("ref", None))
+        if made["schema"]["type"] == "dataclass-args" and not hasattr(kind, "__pydantic_config__"):
+            made["schema"]["extra_behavior"] = "forbid"
+        if all(one.init for one in fields(kind)):
+            return made
+        ref = made.pop("ref", None)
         return core_schema.no_info_wrap_validator_function(partial(_set_later_fields, kind), made, ref=ref)
 
-    schema = wrapped(adapter.core_schema) if "'init': False" in str(adapter.core_schema) else None
-    return SchemaValidator(schema) if schema and changed else adapter
+    schema = adapter.core_schema
+    return SchemaValidator(whole(schema)) if "'type': 'dataclass'" in str(schema) else adapter
 
 
 def _set_later_fields(kind: Any, value: Any, build: Callable[[Any], Any]) -> Any:

@@ -64,7 +64,7 @@ START = 120.0
 STARTS = 3
 #: Seconds after which a worker without work is ended.
 IDLE = 300.0
-#: Seconds after which the log names an import that a task waits for.
+#: Seconds after which the log names an import that a task waits for, and a worker that takes no task is killed.
 SLOW = 10.0
 #: Seconds that the workers have to end by themselves when the agent leaves, beyond the time for `atexit`.
 LEAVE = 2.0
@@ -142,8 +142,7 @@ class Workers:
         for again in reversed(range(STARTS)):
             worker = await self._ready(handler, key, fresh=fresh)
             try:
-                await worker.send(order, payload.encode())
-                head, _ = await worker.receive()
+                await worker.begin(order, payload.encode())
                 begun()
                 head, body = await worker.receive()
                 while context is not None and head["end"] in ("chunk", "progress", "spent"):
@@ -357,6 +356,21 @@ class _Worker:
         if head["end"] == "lost":
             raise Unfit(head["said"], NOT_LOADED)
         self.loaded.add(key)
+
+    async def begin(self, order: Mapping[str, Any], payload: bytes) -> None:
+        """Give it a task, and wait until it has begun. Raises _Gone; it is killed where it does not answer, as when a
+        thread that an earlier task has left holds the interpreter."""
+
+        def look() -> None:
+            # The answer may wait to be read, if it is the agent that has stood still.
+            timers.append(self._loop.call_later(GAP, self._signal, signal.SIGKILL))
+
+        timers = [self._loop.call_later(SLOW, look)]
+        try:
+            await self.send(order, payload)
+            await self.receive()
+        finally:
+            timers[-1].cancel()
 
     async def send(self, head: Mapping[str, Any], body: bytes = b"") -> None:
         assert self._writer is not None

@@ -10,17 +10,21 @@ from copy import deepcopy
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from types import ModuleType
+from itertools import chain
+from types import FunctionType, ModuleType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 from zlib import crc32
 
 from streammesh.errors import ConfigError
+from streammesh.functions.argument_copies import content_of
 from streammesh.functions.declaration_checks import check_function, signature_of
 from streammesh.functions.declared import DeclaredFunction
 from streammesh.functions.guarded_call import own_decimals
 from streammesh.functions.pydantic_builder import lapsing_check
 from streammesh.functions.signature import Arguments, annotation_of, check_unions, written
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.named_objects import FIXED, attributes_of
+from streammesh.runs.engine.object_owners import LASTING
 from streammesh.runs.engine.typed_journal_values import INPUT, INPUT_DEFAULTS, with_defaults
 from streammesh.runs.run import Run
 from streammesh.wire import option_checks
@@ -131,12 +135,27 @@ def _may_be_run(annotation: Any) -> bool:
 
 
 def _changeable(function: Callable[..., Any]) -> Mapping[str, Any]:
-    """The defaults of a function that are copied, rather than shared, by `copy.deepcopy`."""
+    """The defaults of a function of which each run gets a copy, as of ``seen=[]``. Not those that others know, such as
+    a sentinel, a variable of its module, or what a partial gives: they outlive the run, and steps are told so."""
+    inner: Any = function
+    shared: list[Any] = []
+    while isinstance(inner, partial):
+        inner, shared = inner.func, [*shared, *inner.keywords.values()]
+    inner = inspect.unwrap(getattr(inner, "__func__", inner))
+    known = [*getattr(inner, "__globals__", {}).values(), *map(content_of, getattr(inner, "__closure__", None) or ())]
     found = {}
     for name, parameter in signature_of(function).parameters.items():
+        if (default := parameter.default) is parameter.empty or type(default) in FIXED:
+            continue
+        others = chain(shared, known, *([*attributes_of(one).values()] for one in known))
+        if type(default) is object or any(one is default for one in others):
+            shared.append(default)
+            continue
         with suppress(Exception):
-            if parameter.default is not parameter.empty and deepcopy(parameter.default) is not parameter.default:
-                found[name] = parameter.default
+            if deepcopy(default) is not default:
+                found[name] = default
+    if shared and type(inner) is FunctionType:
+        setattr(inner, LASTING, (*getattr(inner, LASTING, ()), *shared))
     return found
 
 

@@ -33,6 +33,12 @@ _Result = TypeVar("_Result")
 
 #: Seconds to close a client that nobody closed, when the interpreter ends.
 GOODBYE = 2.0
+#: Seconds for which a call may stop a loop on which an agent serves.
+HOLDS = 3.0
+_HOLDS_AN_AGENT = (
+    f"a call of streammesh.sync has stopped the agent's own loop for {HOLDS:.0f} s, and waits no longer; what it sent "
+    "may be done. In a coroutine use the async client, or await asyncio.to_thread(…)"
+)
 _CLOSED = "the mesh was closed while this call waited; what it sent may have been done"
 #: gevent and eventlet replace it. If they do so later, the locks and queues that are imported stop all their greenlets.
 _GET_IDENT = _thread.get_ident
@@ -131,6 +137,13 @@ class _Loop:
         """Cancel all calls on the loop, and end the thread."""
         self.portal.start_task_soon(self.portal.stop, True)
         self.thread.join()
+
+
+def _serves(loop: asyncio.AbstractEventLoop) -> bool:
+    # Here: scripts need none of it.
+    from streammesh.functions.host_exit import serves
+
+    return serves(loop)
 
 
 def _over(loop: _Loop) -> bool:
@@ -280,10 +293,16 @@ class Portal:
                 "a workflow use the async client (`await ctx.mesh.enqueue(…)`, or run.call), or write the handler as a "
                 "plain def, which has a thread"
             )
+        # As in an async route of a web application that serves an agent: the call may wait for that agent.
+        most = HOLDS if running is not None and _serves(running) else None
         try:
-            return wait_here(self.opened().loop, lambda: function(*args))
+            return wait_here(self.opened().loop, lambda: function(*args), most)
         except CancelledError:
             raise MeshError(_CLOSED) from None
+        except TimeoutError as error:
+            if most is None or type(error) is not TimeoutError:
+                raise
+            raise ConfigError(_HOLDS_AN_AGENT) from None
 
     def each(self, make: Callable[[Mesh], AsyncIterator[_Result]]) -> Iterator[_Result]:
         """The items of an async iterator of the client; each call waits for one."""

@@ -309,13 +309,15 @@ def _as_python(model: Any, way: Mapping[str, bool]) -> Any:
         return model.__pydantic_serializer__.to_python(model, warnings=False, **way)
     except TypeError:
         # A set of models, of which pydantic would make a set of dicts.
-        return vars(model)
+        return model.root if getattr(model, "__pydantic_root_model__", False) else vars(model)
 
 
 def _sets_ordered(written: Any, value: Any) -> Any:
     """``written``, which pydantic made of ``value``, with every set in order."""
     if hasattr(type(value), "__pydantic_serializer__"):
         value = _as_python(value, {})
+    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
+        value = {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}
     if isinstance(written, dict) and isinstance(value, dict) and len(written) == len(value):
         pairs = zip(written.items(), value.values(), strict=True)
         return {name: _sets_ordered(one, inner) for (name, one), inner in pairs}

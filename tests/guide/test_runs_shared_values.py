@@ -12,6 +12,7 @@ import itertools
 import sys
 import zipfile
 from collections.abc import AsyncIterator
+from dataclasses import MISSING
 from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar
@@ -273,3 +274,29 @@ async def test_an_undo_gets_what_a_lifespan_yields(mesh: Mesh, undo: Any) -> Non
     async with serving(mesh, agent):
         await (await mesh.start("order")).result(20)
     assert Payments.refunded.count(mesh.namespace) == 1
+
+
+class Outbox:
+    def __init__(self) -> None:
+        self.sent: list[str] = []
+
+    def add(self, line: str) -> None:
+        self.sent.append(line)
+
+
+UNSET, OUTBOX = object(), Outbox()
+
+
+@pytest.mark.parametrize("by_partial", [False, True])
+async def test_defaults_that_others_know_are_not_copied(mesh: Mesh, by_partial: bool) -> None:
+    async def notify(run: Run, name: Any = UNSET, other: Any = MISSING, outbox: Any = OUTBOX, seen: Any = []):  # noqa: B006
+        await run.step(outbox.add, run.id)
+        seen.append(run.id)
+        return [name is UNSET, other is MISSING, len(seen)]
+
+    agent, outbox = Agent("shop"), Outbox() if by_partial else OUTBOX
+    agent.workflow("notify")(functools.partial(notify, outbox=outbox) if by_partial else notify)
+    async with serving(mesh, agent):
+        for _ in range(2):
+            run = await mesh.start("notify")
+            assert (await run.result(20), outbox.sent[-1:]) == ([True, True, 1], [run.id])

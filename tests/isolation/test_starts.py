@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -10,6 +12,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Work
 from streammesh.errors import TaskDead
+from streammesh.handlers import process_pool
 from streammesh.rq import worker_pool
 from streammesh.testing.until_idle import working
 from tests.isolation.conftest import at_work
@@ -115,3 +118,13 @@ def test_a_script_gives_more_parts_than_a_result_may_have(url: str, tmp_path: Pa
     (tmp_path / "library.py").write_text(EXPORT)
     with at_work(url, tmp_path, *before, "library.py") as agent:
         assert agent.mesh.call("export", timeout=30) == 25
+
+
+@pytest.mark.full
+async def test_a_worker_that_takes_no_task_is_replaced(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_pool, "SLOW", 0.2)
+    agent = Agent("shop")
+    agent.capability("pid", isolation="process", retries=0)(where)
+    async with working(mesh, agent):
+        os.kill(first := await mesh.call("pid", timeout=30), signal.SIGSTOP)
+        assert await mesh.call("pid", timeout=30) != first

@@ -450,3 +450,25 @@ def test_fields_without_init_are_set_again_under_an_annotated(turn: bool) -> Non
     assert shape.build([{"kind": "sent"}]) == [Sent()]
     with pytest.raises(Misfit, match="decimal"):
         shape.build([{"kind": "sent", "total": "much"}])
+    with pytest.raises(Misfit, match="totl"):
+        shape.build([{"kind": "sent", "totl": "1"}])
+
+
+@dataclass(frozen=True)
+class Grant:
+    name: str
+
+
+@dataclass
+class Role:
+    grants: set[Grant]
+
+
+def test_sets_of_dataclasses_in_models_have_one_order() -> None:
+    class User(pydantic.BaseModel):
+        role: Role
+
+    names = [f"grant {n:02}" for n in range(30)]
+    grants, wanted = {*map(Grant, names)}, [{"name": name} for name in names]
+    assert codec.decode(codec.encode(User(role=Role(grants)))) == {"role": {"grants": wanted}}
+    assert codec.decode(codec.encode(pydantic.RootModel[set[Grant]](grants))) == wanted

@@ -41,7 +41,7 @@ __all__ = [
 ]
 
 
-#: The attribute in which a function of ours has the objects that are known to outlive the run.
+#: The attribute in which a workflow, or a function of ours, has the objects that are known to outlive the run.
 LASTING = "_streammesh_lasting"
 #: So many objects are looked at, the nearest first: a walk through millions would hold up the agent.
 MOST = 100_000
@@ -99,6 +99,7 @@ class Owners:
             # The run, or the object that has the method.
             first = _variables_of(root.cr_frame).get(root.cr_code.co_varnames[0])
             self._starts += first if type(first) is tuple else (first,)
+            self._starts += [known for one in begun for known in getattr(one, LASTING, ())]
             self._add([*begun, *self._starts])
             self._codes.append((root.cr_code, root.cr_frame.f_globals))
         elif root is not None:
