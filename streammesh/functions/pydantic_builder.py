@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import MISSING, fields
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, TypeVar
 
 from streammesh.errors import InvalidPayload
 from streammesh.functions.annotations import hints_of, name_of
@@ -68,7 +68,7 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
             "use a model without table=True there"
         )
 
-    validator = adapter if isinstance(annotation, type) else _with_whole_dataclasses(adapter)
+    validator = adapter if isinstance(annotation, type) and is_pydantic(annotation) else _with_later_fields(adapter)
 
     def build(value: Any) -> Any:
         text = codec.encode_record(value)
@@ -91,10 +91,16 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     return build
 
 
-def _with_whole_dataclasses(adapter: Any) -> Any:
-    """The validator of an adapter, which builds plain dataclasses as they are built elsewhere. pydantic would drop
-    unknown fields, and leave those with ``init=False`` at their defaults."""
+def _with_later_fields(adapter: Any) -> Any:
+    """The validator of an adapter, which also sets the fields with ``init=False`` of plain dataclasses: pydantic leaves
+    them at their defaults."""
     from pydantic_core import SchemaValidator, core_schema
+
+    def taken(field: Any) -> Any:
+        inner = field["schema"]["schema"] if field["schema"]["type"] == "default" else field["schema"]
+        # `note: str = field(init=False, default=None)`, as people write it.
+        inner = core_schema.with_default_schema(core_schema.nullable_schema(inner), default=MISSING)
+        return field | {"init": True, "kw_only": True, "schema": inner}
 
     def whole(schema: Any) -> Any:
         if type(schema) in (list, tuple):
@@ -103,33 +109,65 @@ def _with_whole_dataclasses(adapter: Any) -> Any:
         if type(schema) is not dict or (isinstance(kind, type) and is_pydantic(kind)):
             return schema
         made = {key: one if key == "default" else whole(one) for key, one in schema.items()}
-        if schema.get("type") != "dataclass":
+        args = made["schema"] if schema.get("type") == "dataclass" else {}
+        if args.get("type") != "dataclass-args" or all(one.init for one in fields(kind)):
             return made
-        if made["schema"]["type"] == "dataclass-args" and not hasattr(kind, "__pydantic_config__"):
-            made["schema"]["extra_behavior"] = "forbid"
-        if all(one.init for one in fields(kind)):
+        if any(one.get("init_only") for one in args["fields"]):
+            # Its `__post_init__` needs values that only pydantic has.
             return made
-        ref = made.pop("ref", None)
-        return core_schema.no_info_wrap_validator_function(partial(_set_later_fields, kind), made, ref=ref)
+        args["collect_init_only"] = False
+        changed.append(kind)
+        # pydantic knows nothing of those without a default.
+        more = {name: hint for name, hint in _later_hints(kind) if all(one["name"] != name for one in args["fields"])}
+        for name, hint in more.items():
+            built = core_schema.no_info_plain_validator_function(partial(_built, hint))
+            args["fields"].append(core_schema.dataclass_field(name, built, init=False))
+        args["fields"] = [one if one.get("init", True) else taken(one) for one in args["fields"]]
+        made["fields"] = [*dict.fromkeys([*made["fields"], *more])]
+        # After it, not around it: there pydantic would read Python's values, and not JSON.
+        finish, ref = partial(_finish, kind), made.pop("ref", None)
+        return core_schema.no_info_after_validator_function(finish, made | {"post_init": False}, ref=ref)
 
-    schema = adapter.core_schema
-    return SchemaValidator(whole(schema)) if "'type': 'dataclass'" in str(schema) else adapter
+    changed: list[type] = []
+    schema = whole(adapter.core_schema)
+    return SchemaValidator(schema) if changed else adapter
 
 
-def _set_later_fields(kind: Any, value: Any, build: Callable[[Any], Any]) -> Any:
-    if type(value) is not dict:
-        return build(value)
-    later = {one.name for one in fields(kind) if not one.init}
-    made = build({name: one for name, one in value.items() if name not in later})
-    for name in later & value.keys():
-        object.__setattr__(made, name, _field_builder(kind, name)(value[name]))
+def _later_hints(kind: Any) -> list[tuple[str, Any]]:
+    """The fields with ``init=False`` and their types, as far as these are known and have no type variables."""
+    hints = hints_of(kind)[0]
+    named = [(one.name, hints[one.name]) for one in fields(kind) if not one.init and one.name in hints]
+    return [(name, one) for name, one in named if type(one) is not TypeVar and not getattr(one, "__parameters__", ())]
+
+
+def _built(annotation: Any, value: Any) -> Any:
+    try:
+        return _builder(annotation)(value)
+    except (Misfit, Unbuildable) as error:
+        # Only this class lets pydantic try the next type of a union.
+        raise ValueError(str(error)) from None
+
+
+_builder = lru_cache(256)(by_pydantic)
+
+
+def _finish(kind: Any, made: Any) -> Any:
+    """Call ``__post_init__`` with the defaults of the fields with ``init=False``; then set those that were given."""
+    later = [one for one in fields(kind) if not one.init]
+    given = {one.name: getattr(made, one.name, MISSING) for one in later}
+    for one in later:
+        default = one.default if one.default_factory is MISSING else one.default_factory()
+        if default is not MISSING:
+            object.__setattr__(made, one.name, default)
+        else:
+            with suppress(AttributeError):
+                object.__delattr__(made, one.name)
+    if hasattr(made, "__post_init__"):
+        made.__post_init__()
+    for name, value in given.items():
+        if value is not MISSING:
+            object.__setattr__(made, name, value)
     return made
-
-
-@lru_cache(256)
-def _field_builder(kind: Any, name: str) -> Callable[[Any], Any]:
-    build = by_pydantic(hints_of(kind)[0].get(name, Any))
-    return lambda value: value if value is None else build(value)
 
 
 def _table_in(schema: Any) -> Any:

@@ -49,6 +49,8 @@ REMEMBERED = 1000
 #: The return annotations of functions that yield: a result is the list of what they yielded.
 _YIELDING = frozenset(("AsyncGenerator", "AsyncIterable", "AsyncIterator", "Generator", "Iterator"))
 
+_ABSTRACT: Mapping[type, tuple[type, ...]] = {list: (Sequence,), dict: (Mapping,)}
+
 #: In place of the shape of a result that has type variables.
 _OPEN = Shape(lambda value: value)
 
@@ -375,7 +377,7 @@ def _with_numbers(value: Any, annotation: Any) -> Any:
     if typing.get_origin(annotation) in (typing.Union, UnionType):
         # Of `list[float] | list[Decimal]` the second one takes it as it is.
         kinds = ((one, typing.get_origin(one) or one) for one in inner if "Decimal" in str(one))
-        exact = [one for one, kind in kinds if kind is type(value) or (kind is Sequence and type(value) is list)]
+        exact = [one for one, kind in kinds if kind in (type(value), *_ABSTRACT.get(type(value), ()))]
         for one in exact[:1] or inner:
             if (turned := _with_numbers(value, one)) is not value:
                 return turned

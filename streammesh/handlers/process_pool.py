@@ -363,7 +363,11 @@ class _Worker:
 
         def look() -> None:
             # The answer may wait to be read, if it is the agent that has stood still.
-            timers.append(self._loop.call_later(GAP, self._signal, signal.SIGKILL))
+            timers.append(self._loop.call_later(GAP, kill))
+
+        def kill() -> None:
+            _log.warning("agent=%s a worker process has taken no task for %.0f s, and is killed", self._me, SLOW)
+            self._signal(signal.SIGKILL)
 
         timers = [self._loop.call_later(SLOW, look)]
         try:

@@ -423,7 +423,8 @@ def _without_result(function: Callable[..., Any], clients: list[Any], *, unless_
         result = function(*args, **kwargs)
         if inspect.isawaitable(result):
             return _nothing(result)
-        return result if unless_json and _is_json(result) else None
+        # A generator has done nothing: the step fails, and says so.
+        return result if inspect.isgenerator(result) or (unless_json and _is_json(result)) else None
 
     step = awaited if is_async(function) else called
     inner = getattr(function, "func", function)

@@ -15,7 +15,7 @@ from types import FunctionType, ModuleType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 from zlib import crc32
 
-from streammesh.errors import ConfigError
+from streammesh.errors import ConfigError, PayloadError
 from streammesh.functions.argument_copies import content_of
 from streammesh.functions.declaration_checks import check_function, signature_of
 from streammesh.functions.declared import DeclaredFunction
@@ -27,9 +27,9 @@ from streammesh.runs.engine.named_objects import FIXED, attributes_of
 from streammesh.runs.engine.object_owners import LASTING
 from streammesh.runs.engine.typed_journal_values import INPUT, INPUT_DEFAULTS, with_defaults
 from streammesh.runs.run import Run
-from streammesh.wire import option_checks
+from streammesh.wire import codec, option_checks
 from streammesh.wire.names import check_name
-from streammesh.wire.pydantic_models import makes_defaults
+from streammesh.wire.pydantic_models import fields_of, makes_defaults
 from streammesh.wire.retention import RUN_RETENTION
 
 __all__ = [
@@ -135,28 +135,40 @@ def _may_be_run(annotation: Any) -> bool:
 
 
 def _changeable(function: Callable[..., Any]) -> Mapping[str, Any]:
-    """The defaults of a function of which each run gets a copy, as of ``seen=[]``. Not those that others know, such as
-    a sentinel, a variable of its module, or what a partial gives: they outlive the run, and steps are told so."""
-    inner: Any = function
-    shared: list[Any] = []
-    while isinstance(inner, partial):
-        inner, shared = inner.func, [*shared, *inner.keywords.values()]
-    inner = inspect.unwrap(getattr(inner, "__func__", inner))
-    known = [*getattr(inner, "__globals__", {}).values(), *map(content_of, getattr(inner, "__closure__", None) or ())]
-    found = {}
+    """The defaults of a function of which each run gets a copy: data, and objects that nobody else knows. A sentinel, a
+    client of its module, or one that a partial gives, outlives the run; steps are told so."""
+    outer: Any = function
+    known: list[Any] = []
+    while isinstance(outer, partial):
+        outer, known = outer.func, [*known, *outer.keywords.values()]
+    outer = getattr(outer, "__func__", outer)
+    inner = inspect.unwrap(outer)
+    known += [*getattr(inner, "__globals__", {}).values(), *map(content_of, getattr(inner, "__closure__", None) or ())]
+    found, shared = {}, []
     for name, parameter in signature_of(function).parameters.items():
         if (default := parameter.default) is parameter.empty or type(default) in FIXED:
             continue
-        others = chain(shared, known, *([*attributes_of(one).values()] for one in known))
-        if type(default) is object or any(one is default for one in others):
+        others = chain(known, *([*attributes_of(one).values()] for one in known))
+        if not _is_data(default) and (type(default) is object or any(one is default for one in others)):
             shared.append(default)
             continue
         with suppress(Exception):
             if deepcopy(default) is not default:
                 found[name] = default
-    if shared and type(inner) is FunctionType:
-        setattr(inner, LASTING, (*getattr(inner, LASTING, ()), *shared))
+    for one in {outer, inner} if shared and type(outer) is type(inner) is FunctionType else ():
+        setattr(one, LASTING, (*getattr(one, LASTING, ()), *shared))
     return found
+
+
+def _is_data(value: Any) -> bool:
+    """Whether it has a form in JSON, and a run could change it."""
+    if fields_of(type(value)) == {} or getattr(getattr(value, "__dataclass_params__", None), "frozen", False):
+        return False
+    try:
+        codec.encode(value)
+    except PayloadError:
+        return False
+    return True
 
 
 async def _begin(run: Run, function: Callable[..., Any], given: Callable[[], dict[str, Any]]) -> Any:

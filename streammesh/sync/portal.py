@@ -294,13 +294,13 @@ class Portal:
                 "plain def, which has a thread"
             )
         # As in an async route of a web application that serves an agent: the call may wait for that agent.
-        most = HOLDS if running is not None and _serves(running) else None
+        most, began = HOLDS if running is not None and _serves(running) else None, time.monotonic()
         try:
             return wait_here(self.opened().loop, lambda: function(*args), most)
         except CancelledError:
             raise MeshError(_CLOSED) from None
-        except TimeoutError as error:
-            if most is None or type(error) is not TimeoutError:
+        except TimeoutError:
+            if most is None or time.monotonic() - began < most:
                 raise
             raise ConfigError(_HOLDS_AN_AGENT) from None
 

@@ -138,7 +138,7 @@ def known_only(
         if name not in known:
             close = difflib.get_close_matches(name, known, n=1)
             meant = f"; did you mean {close[0]}=?" if close else ""
-            raise error(f"{verb} takes no option {name}={meant}; it takes {', '.join(sorted(known))}")
+            raise error(f"{verb} takes no option {name}={meant}; it takes {', '.join(sorted(known)) or 'none'}")
 
 
 def one_of(value: object, what: str, known: Iterable[str], *, error: type[MeshError] = ConfigError) -> str:

@@ -24,6 +24,7 @@ import pytest
 from django.utils.datastructures import MultiValueDict
 
 from streammesh import Agent, Mesh, Run, injected
+from streammesh.errors import RunFailed
 from streammesh.functions.argument_copies import LARGE, Tables, copied, snapshot
 from streammesh.runs.engine.event_loop import UNWOUND
 from streammesh.testing import run_until_idle
@@ -284,12 +285,12 @@ class Outbox:
         self.sent.append(line)
 
 
-UNSET, OUTBOX = object(), Outbox()
+UNSET, OUTBOX, SEEN = object(), Outbox(), list[str]()
 
 
 @pytest.mark.parametrize("by_partial", [False, True])
 async def test_defaults_that_others_know_are_not_copied(mesh: Mesh, by_partial: bool) -> None:
-    async def notify(run: Run, name: Any = UNSET, other: Any = MISSING, outbox: Any = OUTBOX, seen: Any = []):  # noqa: B006
+    async def notify(run: Run, name: Any = UNSET, other: Any = MISSING, outbox: Any = OUTBOX, seen: Any = SEEN):
         await run.step(outbox.add, run.id)
         seen.append(run.id)
         return [name is UNSET, other is MISSING, len(seen)]
@@ -300,3 +301,21 @@ async def test_defaults_that_others_know_are_not_copied(mesh: Mesh, by_partial: 
         for _ in range(2):
             run = await mesh.start("notify")
             assert (await run.result(20), outbox.sent[-1:]) == ([True, True, 1], [run.id])
+
+
+def yields():
+    yield
+
+
+async def test_an_undo_that_yields_has_not_been_done(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("order")
+    async def order(run: Run) -> None:
+        async with run.saga() as saga:
+            saga.undo(yields)
+            raise KeyError("lamp")
+
+    async with serving(mesh, agent):
+        with pytest.raises(RunFailed, match="could not be undone"):
+            await (await mesh.start("order")).result(20)

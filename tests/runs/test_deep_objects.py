@@ -162,6 +162,24 @@ def test_an_object_of_the_run_stays_its_own_in_a_table(way: str) -> None:
     assert World(Shape("keeps", keeps)).run() == ("succeeded", [])
 
 
+class Settings(dict[str, Any]):
+    def __init__(self) -> None:
+        super().__init__(keys=[], values=[])
+        self.__dict__ = self
+
+
+config = Settings()
+
+
+def test_a_record_that_the_run_sets_as_an_attribute_stays_its_own() -> None:
+    async def keeps(run: Run) -> Any:
+        space.state.last = record = Record([*config["keys"]])
+        await run.step(add, record, 1)
+        return record.lines
+
+    assert World(Shape("keeps", keeps)).run() == ("succeeded", [])
+
+
 class Proxy:
     __slots__ = ("asked",)
 

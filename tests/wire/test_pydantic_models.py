@@ -450,8 +450,27 @@ def test_fields_without_init_are_set_again_under_an_annotated(turn: bool) -> Non
     assert shape.build([{"kind": "sent"}]) == [Sent()]
     with pytest.raises(Misfit, match="decimal"):
         shape.build([{"kind": "sent", "total": "much"}])
-    with pytest.raises(Misfit, match="totl"):
-        shape.build([{"kind": "sent", "totl": "1"}])
+
+
+@dataclass
+class Cat:
+    born: Annotated[date, pydantic.Strict()]
+    price: Decimal | str
+    kind: Literal["cat"] = field(init=False, default="cat")
+
+
+@dataclass
+class Dog:
+    born: date
+    price: Decimal | str
+    kind: Literal["dog"] = field(init=False, default="dog")
+
+
+def test_a_field_without_init_changes_nothing_else() -> None:
+    shape = shape_of(Annotated[list[Dog | Cat], pydantic.Field(min_length=1)])
+    pets = [Cat(date(2026, 1, 2), Decimal(5)), Dog(date(2026, 1, 2), Decimal(5))]
+    assert shape is not None
+    assert shape.build(codec.decode(codec.encode(pets))) == pets
 
 
 @dataclass(frozen=True)

@@ -13,8 +13,17 @@ import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from dis import get_instructions
 from functools import cache, lru_cache
-from types import CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType, SimpleNamespace
+from types import (
+    CodeType,
+    FunctionType,
+    GetSetDescriptorType,
+    MappingProxyType,
+    MemberDescriptorType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any
 
 from streammesh.functions.argument_copies import content_of, is_record
@@ -43,7 +52,8 @@ def named_objects(codes: Iterable[tuple[CodeType, dict[str, Any]]], starts: Iter
     the items of dicts whose keys the code names.
     """
     codes = [*codes]
-    names = Names().union(*(_names_in(code) for code, _ in codes))
+    # The run may have put an object of its own into an attribute that it sets.
+    names = Names().union(*(_names_in(code) for code, _ in codes)).difference(*(_set_in(code) for code, _ in codes))
     variables = [one for code, space in codes for one in _named(space, _names_in(code))]
     ahead: deque[_Place] = deque((one, names, calls) for one in (*variables, *starts))
     # They are kept until the end, so that no other object gets one of their ids.
@@ -103,19 +113,24 @@ def attributes_of(value: object) -> Mapping[str, Any]:
     for kind in type(value).__mro__:
         if type(found := vars(kind).get("__dict__")) in (GetSetDescriptorType, MemberDescriptorType):
             with suppress(AttributeError, TypeError):
-                return found.__get__(value)  # type: ignore[no-any-return, union-attr]
+                space = found.__get__(value)  # type: ignore[union-attr]
+                # After `self.__dict__ = self` its items hide its methods.
+                return space if type(space) in (dict, MappingProxyType) else dict(dict.items(space))
     return {}
 
 
 def _results_in(cached: Any) -> list[Any]:
-    """The function of an `lru_cache` and its results. Not its keys, which are tuples: a run has given those."""
+    """The function of an `lru_cache`, and its result where it has no parameters: else it may have thousands."""
+    function = attributes_of(cached).get("__wrapped__")
+    if type(function) is not FunctionType or function.__code__.co_argcount or function.__code__.co_kwonlyargcount:
+        return [function]
     parts = gc.get_referents(cached)
     parts += [one for part in parts if type(part) is dict and len(part) <= ITEMS for one in [*part.values()]]
-    return [one for one in parts if type(one) is FunctionType or is_others(type(one).__module__)][:ITEMS]
+    return [one for one in parts if type(one) is FunctionType or is_others(type(one).__module__)]
 
 
 def _named(space: Mapping[str, Any], names: Names) -> list[Any]:
-    return [space.get(name) for name in space.keys() & names]
+    return [space.get(name) for name in sorted(space.keys() & names)]
 
 
 def _name_of(key: Any) -> str | None:
@@ -136,6 +151,12 @@ def _names_in(code: CodeType) -> Names:
     but those in its comprehensions."""
     inner = (one for one in code.co_consts if type(one) is CodeType and one.co_name in _COMPREHENSIONS)
     return Names(code.co_names).union((one for one in code.co_consts if type(one) is str), *map(_names_in, inner))
+
+
+@lru_cache(4096)
+def _set_in(code: CodeType) -> Names:
+    """The attributes that a function sets."""
+    return Names(one.argval for one in get_instructions(code) if one.opname == "STORE_ATTR")
 
 
 @cache
