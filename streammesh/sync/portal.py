@@ -227,6 +227,8 @@ class Portal:
         return begun.result()
 
     def _begin_apart(self, begun: Future[_Loop]) -> None:
+        # The collector may run a `__del__` here that uses the mesh: it would wait for this thread.
+        _own.portal = id(self)
         try:
             begun.set_result(self._begin_once())
         except BaseException as error:

@@ -1,6 +1,8 @@
-"""The client for scripts, called in a coroutine."""
+"""The client for scripts, called where it would wait for itself."""
 
 from __future__ import annotations
+
+from importlib import resources
 
 import pytest
 
@@ -22,3 +24,20 @@ async def test_a_call_does_not_wait_for_ever_on_the_loop_of_an_agent(
             monkeypatch.setattr(portal, "HOLDS", 0.1)
             with pytest.raises(ConfigError, match="stopped the agent's own loop"):
                 mesh.call("own", timeout=20)
+
+
+def test_a_finalizer_does_not_wait_for_the_first_call(
+    url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh, files, refused = sync.Mesh.connect(url, namespace=namespace), resources.files, list[object]()
+
+    def collects(package: str) -> object:
+        monkeypatch.setattr(resources, "files", files)
+        with pytest.raises(ConfigError, match="would wait for itself") as raised:
+            mesh.enqueue("clean")
+        refused.append(raised)
+        return files(package)
+
+    monkeypatch.setattr(resources, "files", collects)
+    with mesh:
+        assert (mesh.enqueue("load").created, len(refused)) == (True, 1)
