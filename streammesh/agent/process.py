@@ -16,6 +16,7 @@ from typing import Any
 
 from streammesh.errors import ConfigError
 from streammesh.functions import forced_exit
+from streammesh.functions.host_exit import patched_by_gevent
 from streammesh.functions.loop_threads import LoopThreads
 from streammesh.functions.protected_tasks import unlisted
 from streammesh.functions.user_forks import not_in_forks
@@ -241,7 +242,7 @@ def _loop(name: str) -> asyncio.AbstractEventLoop:
         from uvloop import Loop as Kind
     except ImportError:
         Kind = asyncio.SelectorEventLoop  # type: ignore[misc, assignment]
-    if (gevent := sys.modules.get("gevent.monkey")) is not None and gevent.is_module_patched("threading"):
+    if patched_by_gevent("threading"):
         # uvloop does not find the main thread then.
         Kind = asyncio.SelectorEventLoop  # type: ignore[misc, assignment]
         _log.warning(

@@ -23,7 +23,7 @@ from streammesh.functions.forced_exit import LAST, MOMENT, SILENT, flush_files
 from streammesh.functions.guarded_call import abandoned
 from streammesh.functions.protected_tasks import agent_loop
 
-__all__ = ["detach_abandoned", "serves", "serving"]
+__all__ = ["detach_abandoned", "patched_by_gevent", "serves", "serving"]
 
 _CURE = "join the agent's thread in the main thread, or call agent.run() there"
 
@@ -49,8 +49,13 @@ _detached: set[threading.Thread] = set()
 def serving(name: str, grace: float, stop: Callable[[], None]) -> Iterator[None]:
     """The agent ``name`` serves meanwhile, on the running loop; ``stop`` lets it drain, within ``grace`` seconds.
 
-    Raises ConfigError where the main thread has ended.
+    Raises ConfigError where the main thread has ended, or threads cannot work.
     """
+    if patched_by_gevent("queue") and not patched_by_gevent("threading"):
+        raise ConfigError(
+            f"agent {name!r} needs threads, and gevent has patched their queues, as `import grequests` does: tasks "
+            "would wait for ever; keep that import out of the modules that the agent imports"
+        )
     loop = asyncio.get_running_loop()
     one = _Serving(name, grace, stop, loop, threading.current_thread(), threading.Event())
     _agents.add(one)
@@ -63,6 +68,11 @@ def serving(name: str, grace: float, stop: Callable[[], None]) -> Iterator[None]
     finally:
         _agents.discard(one)
         one.left.set()
+
+
+def patched_by_gevent(module: str) -> bool:
+    """Whether gevent has replaced parts of that module of the standard library."""
+    return (gevent := sys.modules.get("gevent.monkey")) is not None and bool(gevent.is_module_patched(module))
 
 
 def serves(loop: asyncio.AbstractEventLoop) -> bool:

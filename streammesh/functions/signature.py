@@ -150,7 +150,7 @@ class Arguments:
         """Raise InvalidPayload where a field is missing, or nobody takes it."""
         if not self.required <= names or not (self.anything or names <= self.allowed):
             missing = ", ".join(sorted(self.required - names))
-            unknown = ", ".join(sorted(names - self.allowed)) if not self.anything else ""
+            unknown = ", ".join(sorted(map(str, names - self.allowed))) if not self.anything else ""
             parts = ([f"misses {missing}"] if missing else []) + ([f"has the unknown {unknown}"] if unknown else [])
             raise InvalidPayload(f"the {what} {' and '.join(parts)}; {who} takes {self.usage()}")
 

@@ -21,15 +21,17 @@ import sys
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from streammesh.errors import ConfigError, PayloadError, WorkerDied
 from streammesh.functions.declaration_checks import forgotten
 from streammesh.functions.guarded_call import FULL
+from streammesh.functions.host_exit import patched_by_gevent
 from streammesh.functions.protected_tasks import unlisted
 from streammesh.functions.signature import written
 from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
 from streammesh.functions.user_forks import close_in_forks
+from streammesh.handlers.agent_program import AgentProgram
 from streammesh.handlers.carried_errors import as_its_class, rebuilt
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler, place
@@ -52,7 +54,6 @@ __all__ = [
     "how_it_ended",
     "log_of_the_agent",
     "result_of_parts",
-    "surroundings",
     "unpacked",
     "written_result",
 ]
@@ -102,6 +103,7 @@ class Workers:
     def __init__(self, me: str, grace: float) -> None:
         self._me = me
         self._grace = grace
+        self._program = AgentProgram()
         self._idle: list[_Worker] = []
         self._all: set[_Worker] = set()
         #: The beginning of the marks of all its workers.
@@ -228,14 +230,14 @@ class Workers:
     def _start(self) -> _Worker:
         """A new worker. Raises Refuse where this machine or process has no room for one: others may. Raises
         ConfigError under gevent."""
-        if (gevent := sys.modules.get("gevent.monkey")) is not None and gevent.is_module_patched("threading"):
+        if patched_by_gevent("threading"):
             raise ConfigError(
                 'isolation="process" needs threads, and gevent has patched them; call monkey.patch_all() in the web '
                 "server alone, not in a module that the agent imports"
             )
         self._killer = self._killer or OrphanKiller(command_for("streammesh.handlers.orphan_killer", self._mark))
         try:
-            worker = _Worker(self._me, f"{self._mark}-{secrets.token_hex(8)}", self._grace)
+            worker = _Worker(self._me, f"{self._mark}-{secrets.token_hex(8)}", self._grace, self._program)
         except OSError as error:
             raise Refuse(f"no process could be started: {error_text(error)}", retry_after=FULL) from None
         self._all.add(worker)
@@ -289,7 +291,8 @@ class _Gone(Exception):
 class _Worker:
     """One worker process; it and its child programs are found by ``mark``."""
 
-    def __init__(self, me: str, mark: str, grace: float) -> None:
+    def __init__(self, me: str, mark: str, grace: float, program: AgentProgram) -> None:
+        self._program = program
         self.loaded: set[str] = set()
         #: Idle since then, by the loop's clock.
         self.rests = 0.0
@@ -323,6 +326,7 @@ class _Worker:
                 stderr=subprocess.STDOUT,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
+                cwd=program.folder,
             )
         threading.Thread(target=self._see_off, name=f"{me} worker", daemon=True).start()
 
@@ -341,7 +345,7 @@ class _Worker:
             self._reader, self._writer = await asyncio.open_unix_connection(sock=self._line)
             await self.receive()
             self._begun, self.started = False, True
-            begin = {"do": "begin", "agent": self._me, "grace": self._grace, **surroundings()}
+            begin = {"do": "begin", "agent": self._me, "grace": self._grace, **self._program.surroundings()}
             await self.send(begin)
         await self.send({"do": "load", **wanted(handler)})
         said = "agent=%s a task of %s waits: its process has been importing %s for %.0f s"
@@ -547,29 +551,3 @@ def log_of_the_agent() -> int:
         return 2 if os.get_inheritable(2) else subprocess.DEVNULL
     except OSError:
         return subprocess.DEVNULL
-
-
-def surroundings() -> dict[str, Any]:
-    """The agent's settings that a worker takes over: modules, arguments, the main module, the levels of its log."""
-    root = logging.getLogger()
-    named = [one for one in [*root.manager.loggerDict.values()] if isinstance(one, logging.Logger) and one.level]
-    levels = {one.name: one.level for one in named}
-    # Applications put a Path into both; imports pass over that.
-    path, argv = [one for one in cast("list[object]", sys.path) if isinstance(one, str)], [*map(str, sys.argv)] or [""]
-    return {"path": path, "argv": argv, "main": _main(), "level": root.level, "levels": levels}
-
-
-def _main() -> dict[str, str]:
-    """How another process can load the main module: as a module, or as a file."""
-    main = sys.modules.get("__main__")
-    spec = getattr(main, "__spec__", None)
-    path = getattr(main, "__file__", None)
-    if spec is not None and spec.name in ("cProfile", "profile"):
-        # They run the program beside their own main module.
-        return {"path": os.path.abspath(sys.argv[0])} if os.path.isfile(sys.argv[0]) else {"name": sys.argv[0]}
-    if spec is not None and spec.name != "__main__":
-        return {"name": str(spec.name)}
-    if spec is not None and path and os.path.basename(path) == "__main__.py":
-        # The main module of a folder or an archive.
-        path = os.path.dirname(path)
-    return {"path": os.path.abspath(path)} if path else {}

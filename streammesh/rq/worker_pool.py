@@ -23,6 +23,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import RqJobFailed, WorkerDied
 from streammesh.functions.protected_tasks import unlisted
 from streammesh.functions.user_forks import close_in_forks
+from streammesh.handlers.agent_program import AgentProgram
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.process_pool import (
     LEAVE,
@@ -31,7 +32,6 @@ from streammesh.handlers.process_pool import (
     command_for,
     how_it_ended,
     log_of_the_agent,
-    surroundings,
     unpacked,
 )
 from streammesh.handlers.process_tree import end_marked
@@ -65,6 +65,7 @@ class RqWorkers:
         # The keys of RQ have no namespace, and other meshes on the server have agents with the same id.
         self._queue = f"streammesh-{mesh.namespace}.{me}"
         self._bridge = Bridge()
+        self._program = AgentProgram()
         self._limit = min(limit, os.cpu_count() or 1)
         #: Worker -> the mark of the processes that it starts.
         self._workers: dict[subprocess.Popen[bytes], str] = {}
@@ -184,10 +185,11 @@ class RqWorkers:
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
                 pass_fds=(pipe,),
+                cwd=self._program.folder,
             )
             assert worker.stdin
             close_in_forks(worker, worker.stdin.fileno())
-            said = {"url": self._mesh.url, "secret": self._secret, "agent": self._me, **surroundings()}
+            said = {"url": self._mesh.url, "secret": self._secret, "agent": self._me, **self._program.surroundings()}
             if isinstance(self._mesh.url, URLInFile):
                 said["file"] = str(self._mesh.url.file.absolute())
             said["pipe"] = pipe, os.fstat(pipe).st_ino

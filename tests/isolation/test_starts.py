@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -128,3 +130,38 @@ async def test_a_worker_that_takes_no_task_is_replaced(mesh: Mesh, monkeypatch: 
     async with working(mesh, agent):
         os.kill(first := await mesh.call("pid", timeout=30), signal.SIGSTOP)
         assert await mesh.call("pid", timeout=30) != first
+
+
+ELSEWHERE = """
+import os, sys, types
+from streammesh import Agent
+agent = Agent("script")
+
+@agent.capability("leave")
+def leave():
+    os.chdir("/")
+    sys.modules["__main__"] = types.ModuleType("__main__")
+
+@agent.capability("where", isolation=ISOLATION, retries=0)
+def where(): return os.getcwd()
+
+if __name__ == "__main__":
+    agent.run()
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+def test_a_worker_begins_where_the_agent_has(url: str, tmp_path: Path, isolation: str) -> None:
+    (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{ELSEWHERE}")
+    with at_work(url, tmp_path, "library.py") as agent:
+        agent.mesh.call("leave", timeout=30)
+        assert agent.mesh.call("where", timeout=30) == str(tmp_path.resolve())
+
+
+@pytest.mark.full
+def test_an_agent_does_not_start_with_the_queues_of_gevent(url: str, namespace: str) -> None:
+    code = "import gevent.monkey as m; m.patch_all(thread=False, select=False); import streammesh as s, sys; "
+    code += "a = s.Agent('a'); a.capability('b')(lambda: 1); a.run(sys.argv[1], namespace=sys.argv[2], burst=True)"
+    ended = subprocess.run([sys.executable, "-c", code, url, namespace], capture_output=True, timeout=60, check=False)
+    assert b"gevent has patched their queues" in ended.stderr

@@ -399,3 +399,12 @@ async def test_a_set_of_ids_is_refused(mesh: Mesh) -> None:
     for verb in (mesh.enqueue_many, mesh.start_many, lambda *given, ids: anext(mesh.map(*given, ids=ids))):
         with pytest.raises(InvalidPayload, match="ids= is a set"):
             await verb("load", payloads, ids=ids)
+
+
+@pytest.mark.anyio
+async def test_a_row_with_a_column_too_many_fails_alone(mesh: Mesh) -> None:
+    @Agent("loader").workflow("load")
+    async def load(run: Run, n: int) -> None: ...
+
+    rows: Any = [{"n": 1, None: ["more"]}, {"n": 2}]
+    assert [isinstance(one, InvalidPayload) for one in await mesh.start_many(load, rows)] == [True, False]
