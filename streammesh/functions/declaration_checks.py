@@ -163,8 +163,8 @@ def forgotten(result: object) -> str:
         )
     if inspect.isgenerator(result):
         return (
-            f"the result is a generator ({result.__qualname__}), as where a decorator hides that a handler yields; "
-            "return a list, or declare a def that yields its items: yield from …"
+            f"the result is not JSON: it is a generator ({result.__qualname__}), as where a decorator hides that a "
+            "handler yields; return a list, or declare a def that yields its items: yield from …"
         )
     if not inspect.iscoroutine(result):
         return ""
