@@ -47,8 +47,6 @@ __all__ = ["Mesh"]
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: The options of one task.
-
 
 class Mesh(Services):
     """A client of one mesh. Make it with `connect`, use it as ``async with``.

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from streammesh.errors import ConfigError, PayloadError, WorkerDied
+from streammesh.functions.call_timeout import CallTimeout
 from streammesh.functions.declaration_checks import forgotten
 from streammesh.functions.guarded_call import FULL
 from streammesh.functions.host_exit import patched_by_gevent
@@ -365,20 +366,16 @@ class _Worker:
         """Give it a task, and wait until it has begun. Raises _Gone; it is killed where it does not answer, as when a
         thread that an earlier task has left holds the interpreter."""
 
-        def look() -> None:
-            # The answer may wait to be read, if it is the agent that has stood still.
-            timers.append(self._loop.call_later(GAP, kill))
-
         def kill() -> None:
             _log.warning("agent=%s a worker process has taken no task for %.0f s, and is killed", self._me, SLOW)
             self._signal(signal.SIGKILL)
 
-        timers = [self._loop.call_later(SLOW, look)]
+        timer = CallTimeout(self._loop, SLOW + GAP, kill)
         try:
             await self.send(order, payload)
             await self.receive()
         finally:
-            timers[-1].cancel()
+            timer.cancel()
 
     async def send(self, head: Mapping[str, Any], body: bytes = b"") -> None:
         assert self._writer is not None

@@ -392,15 +392,7 @@ def _clients_of_step(function: Any, given: tuple[Any, ...], outlives: Callable[[
 def _is_data(value: Any) -> bool:
     """Whether it is JSON or bytes, or a collection of those."""
     parts = value.values() if type(value) is dict else value if type(value) in (list, tuple) else (value,)
-    return _is_json(value) or all(isinstance(one, bytes) or _is_json(one) for one in parts)
-
-
-def _is_json(value: object) -> bool:
-    try:
-        codec.encode(value)
-    except PayloadError:
-        return False
-    return True
+    return codec.is_json(value) or all(isinstance(one, bytes) or codec.is_json(one) for one in parts)
 
 
 def _is_of_a_run(value: object) -> bool:
@@ -424,7 +416,7 @@ def _without_result(function: Callable[..., Any], clients: list[Any], *, unless_
         if inspect.isawaitable(result):
             return _nothing(result)
         # A generator has done nothing: the step fails, and says so.
-        return result if inspect.isgenerator(result) or (unless_json and _is_json(result)) else None
+        return result if inspect.isgenerator(result) or (unless_json and codec.is_json(result)) else None
 
     step = awaited if is_async(function) else called
     inner = getattr(function, "func", function)

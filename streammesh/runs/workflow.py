@@ -15,7 +15,7 @@ from types import FunctionType, ModuleType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 from zlib import crc32
 
-from streammesh.errors import ConfigError, PayloadError
+from streammesh.errors import ConfigError
 from streammesh.functions.argument_copies import content_of
 from streammesh.functions.declaration_checks import check_function, signature_of
 from streammesh.functions.declared import DeclaredFunction
@@ -164,11 +164,7 @@ def _is_data(value: Any) -> bool:
     """Whether it has a form in JSON, and a run could change it."""
     if fields_of(type(value)) == {} or getattr(getattr(value, "__dataclass_params__", None), "frozen", False):
         return False
-    try:
-        codec.encode(value)
-    except PayloadError:
-        return False
-    return True
+    return codec.is_json(value)
 
 
 async def _begin(run: Run, function: Callable[..., Any], given: Callable[[], dict[str, Any]]) -> Any:

@@ -7,7 +7,7 @@
 Promises and errors are those of `streammesh.Mesh`: nothing is implemented here a second time. Many threads may use one
 Mesh at once; a call that is interrupted (Ctrl-C) is cancelled on the loop as well. In a handler that runs in a thread,
 tasks that are enqueued here inherit the correlation id. In a coroutine use the async client instead: these calls would
-block its loop. Where an agent serves on that loop, a call raises ConfigError: at once in a handler, else after 3 s.
+block its loop. In a handler they raise ConfigError; elsewhere on the loop of an agent, one that waits for 3 s does.
 """
 
 from streammesh.sync.handles import DeadLetters, Inbox, RunHandle, Schedule, Subscription, Task

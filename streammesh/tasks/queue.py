@@ -521,6 +521,7 @@ class Tasks:
         return bool(reply == "ok")
 
 
+#: The options of one task.
 _OPTIONS = [name for name in cast(Any, Tasks.enqueue).__kwdefaults__ if name != "wait"]
 
 

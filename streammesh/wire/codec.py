@@ -46,6 +46,7 @@ __all__ = [
     "encode",
     "encode_record",
     "fields_of",
+    "is_json",
     "key_of",
     "pretty",
     "same",
@@ -111,6 +112,15 @@ def encode(
         _plain(value, what, "")
         raise _no_number(what, "")
     return text
+
+
+def is_json(value: object) -> bool:
+    """Whether `encode` takes it."""
+    try:
+        encode(value)
+    except (InvalidPayload, PayloadTooLarge):
+        return False
+    return True
 
 
 def encode_record(value: Any, what: str = "journal record") -> bytes:
