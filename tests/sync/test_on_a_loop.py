@@ -22,8 +22,9 @@ async def test_a_call_does_not_wait_for_ever_on_the_loop_of_an_agent(
         with sync.Mesh.connect(url, namespace=namespace) as mesh:
             assert await own.task(mesh.enqueue("own").id).result(20) == 1
             monkeypatch.setattr(portal, "HOLDS", 0.1)
-            with pytest.raises(ConfigError, match="stopped the agent's own loop"):
+            with pytest.raises(ConfigError, match="stopped the agent's own loop") as raised:
                 mesh.call("own", timeout=20)
+            assert type(raised.value.__context__) is TimeoutError, "it has waited for the timeout of the call"
 
 
 def test_a_finalizer_does_not_wait_for_the_first_call(
