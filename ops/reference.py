@@ -22,8 +22,8 @@ import streammesh
 from streammesh import errors, sync, testing
 from streammesh.cli.main import SECTIONS, root
 from streammesh.client.many_tasks import MapOptions
-from streammesh.functions.declared import Options
-from streammesh.gates.limits import Limits
+from streammesh.declarations.declared import Options
+from streammesh.limits.limit_store import Limits
 from streammesh.runs.inbox import Inbox
 from streammesh.runs.saga import Saga
 from streammesh.scheduling.schedules import ScheduleOptions

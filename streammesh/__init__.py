@@ -1,19 +1,21 @@
 """streammesh: durable tasks and runs for plain Python processes, on nothing but Redis Streams.
 
-General layout, from the ground up; imports only go down:
+The packages, lowest layer first. A package imports only from those above it in this list:
 
-    errors health                     every error; the readiness probe
-    wire                              everything that stands on the wire: keys, names, JSON, times, errors in words
-    functions                         the border to users' functions: what they take, raise and give back
-    store gossip                      the door to the server, with lua/, every change of state; gossip, a pure protocol
-    registry messaging                who is here; messages and topics
-    tasks voting scheduling gates     one wing for each kind of thing in the server
-    auctions routing                  work for the best bidder; which agent gets a request
-    runs                              durable workflows; runs/engine is the pure replay
-    inspection client                 read-only looks; the client `Mesh`
-    handlers sync                     declared handlers and their processes; the client for plain scripts
-    rq agent                          RQ beside the mesh; the worker process
-    web                               the console in the browser
+    errors health                     exceptions; the readiness probe
+    wire                              stored formats: keys, names, times, error texts, option checks
+    serialization runtime             values to and from JSON; calling user code, process exit, forks
+    declarations                      signatures of handlers and workflows; typed references to them
+    store gossip                      the Redis connection and the scripts in lua/; the gossip protocol
+    registry messaging                live agents; messages and topics
+    tasks voting scheduling limits    one package for each kind of object in Redis
+    auctions routing                  awarding work to the best bidder; choosing an agent for a request
+    runs                              durable workflows; runs/engine replays a journal without Redis
+    inspection client                 read-only queries; the `Mesh` client
+    handlers sync                     task handlers, middleware and lifespans; the synchronous client
+    isolation rq                      the worker process pool; the RQ bridge
+    agent                             the worker: claiming/, tasks/, runs/, messages/, liveness/, collaboration/
+    web                               the web console
     testing cli                       the pytest plugin; the command line
 
 The names below are loaded when they are first used, so that `streammesh --version` need not wait for a Redis client.
@@ -25,15 +27,14 @@ from importlib import import_module as _import_module
 if _typing.TYPE_CHECKING:
     from streammesh import errors
     from streammesh.agent.agent import Agent
-    from streammesh.agent.processing.refused_tasks import Load
+    from streammesh.agent.tasks.refused_tasks import Load
     from streammesh.auctions.auctions import Auction
     from streammesh.auctions.bid import Bid, BidderAnswer, CallForBids, Refusal
     from streammesh.auctions.record import AuctionRecord
     from streammesh.client.mesh import Mesh
+    from streammesh.declarations.remote_functions import remote_capability, remote_workflow
+    from streammesh.declarations.signature import injected
     from streammesh.errors import MeshError
-    from streammesh.functions.remote_functions import remote_capability, remote_workflow
-    from streammesh.functions.signature import injected
-    from streammesh.functions.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
     from streammesh.handlers.around import Work
     from streammesh.handlers.context import TaskContext
     from streammesh.messaging.message import Message
@@ -45,12 +46,13 @@ if _typing.TYPE_CHECKING:
     from streammesh.runs.inbox import Question
     from streammesh.runs.record import RunRecord, RunState
     from streammesh.runs.run import Run
+    from streammesh.runtime.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
     from streammesh.scheduling.record import ScheduleRecord
     from streammesh.scheduling.schedules import Schedule
-    from streammesh.tasks.chunks import Chunk, Restarted
     from streammesh.tasks.dead_letters import DeadLetter
     from streammesh.tasks.handle import Task
     from streammesh.tasks.record import TaskRecord, TaskState
+    from streammesh.tasks.result_stream import Chunk, Restarted
     from streammesh.voting.ballot import Ballot, Veto
     from streammesh.voting.decision import Decision
     from streammesh.voting.record import Recount, VoteRecord
@@ -121,13 +123,13 @@ _HOMES = {
     "Bid": "auctions.bid",
     "BidderAnswer": "auctions.bid",
     "CallForBids": "auctions.bid",
-    "Chunk": "tasks.chunks",
+    "Chunk": "tasks.result_stream",
     "Collected": "voting.scatter_gather",
     "DeadLetter": "tasks.dead_letters",
     "Debounce": "wire.deduplication",
     "Decision": "voting.decision",
-    "Defer": "functions.task_control_exceptions",
-    "Load": "agent.processing.refused_tasks",
+    "Defer": "runtime.task_control_exceptions",
+    "Load": "agent.tasks.refused_tasks",
     "Membership": "registry.membership_events",
     "Mesh": "client.mesh",
     "MeshError": "errors",
@@ -135,10 +137,10 @@ _HOMES = {
     "Question": "runs.inbox",
     "Recount": "voting.record",
     "Refusal": "auctions.bid",
-    "Refuse": "functions.task_control_exceptions",
-    "Reject": "functions.task_control_exceptions",
-    "Restarted": "tasks.chunks",
-    "Retry": "functions.task_control_exceptions",
+    "Refuse": "runtime.task_control_exceptions",
+    "Reject": "runtime.task_control_exceptions",
+    "Restarted": "tasks.result_stream",
+    "Retry": "runtime.task_control_exceptions",
     "Run": "runs.run",
     "RunHandle": "runs.handle",
     "RunRecord": "runs.record",
@@ -150,15 +152,15 @@ _HOMES = {
     "TaskContext": "handlers.context",
     "TaskRecord": "tasks.record",
     "TaskState": "tasks.record",
-    "Throttled": "functions.task_control_exceptions",
+    "Throttled": "runtime.task_control_exceptions",
     "Unique": "wire.deduplication",
     "Veto": "voting.ballot",
     "VoteRecord": "voting.record",
     "Work": "handlers.around",
-    "injected": "functions.signature",
+    "injected": "declarations.signature",
     "new_flow": "wire.lineage",
-    "remote_capability": "functions.remote_functions",
-    "remote_workflow": "functions.remote_functions",
+    "remote_capability": "declarations.remote_functions",
+    "remote_workflow": "declarations.remote_functions",
     "solve": "runs.brainstorming",
 }
 

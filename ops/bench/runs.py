@@ -18,7 +18,7 @@ from ops.bench.process import Child, Server, until
 from ops.bench.workload_size import Size
 from streammesh import Mesh, Run
 from streammesh.runs.engine.execution import Execution
-from streammesh.wire import codec
+from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
 
 __all__ = ["measure", "parked", "takeover", "timers"]

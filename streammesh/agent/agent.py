@@ -25,18 +25,18 @@ from streammesh.agent.declared_schedule import DeclaredSchedule, check_terms, in
 from streammesh.agent.declared_topic import DeclaredTopic
 from streammesh.agent.process import AgentProcess, check_start
 from streammesh.client.mesh import Mesh
+from streammesh.declarations.declaration_checks import check_decorator, check_takes
+from streammesh.declarations.declared import Declaration, declare
 from streammesh.errors import ConfigError
-from streammesh.functions.annotations import name_of
-from streammesh.functions.declaration_checks import check_decorator, check_takes
-from streammesh.functions.declared import Declaration, declare
-from streammesh.functions.protected_tasks import in_full
-from streammesh.gates.limit import Limit
 from streammesh.handlers.around import Around, Work
 from streammesh.handlers.handler import BatchOptions, Handler, Isolation, Options, TaskDecorator
 from streammesh.handlers.lifespan import Lifespan, given_by
+from streammesh.limits.limit import Limit
 from streammesh.messaging.messages import check_type
 from streammesh.registry.membership_events import Membership
+from streammesh.runtime.protected_tasks import in_full
 from streammesh.scheduling.schedules import ScheduleOptions
+from streammesh.serialization.annotations import name_of
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.printable import is_set_up, logger, to_stderr
@@ -253,7 +253,7 @@ class Agent:
 
         ``function(payload, load: Load)``, async or plain (then in a thread), returns True or None to do it, False or
         ``Refuse(reason, retry_after)`` to hand it on to another agent, ``Defer(seconds)`` to delay it. No failure is
-        counted and nothing is lost; `streammesh.agent.processing.refused_tasks` says where it goes. A handler may
+        counted and nothing is lost; `streammesh.agent.tasks.refused_tasks` says where it goes. A handler may
         raise Refuse and Defer too, before it has done anything.
         """
         check_decorator("can_handle", capability)

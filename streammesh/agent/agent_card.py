@@ -9,7 +9,7 @@ import socket
 from collections.abc import Mapping
 from zlib import crc32
 
-from streammesh.agent.processing.slots import Slots
+from streammesh.agent.claiming.slots import Slots
 from streammesh.handlers.handler import Handler
 from streammesh.registry.a2a_card import write_skills
 from streammesh.registry.registry import Card

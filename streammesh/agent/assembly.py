@@ -10,6 +10,15 @@ from pathlib import Path
 from typing import Any
 
 from streammesh.agent.agent_card import AgentCard
+from streammesh.agent.claiming.claimer import Claimer
+from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
+from streammesh.agent.claiming.server_clock import ServerClock
+from streammesh.agent.claiming.settler import Settler
+from streammesh.agent.claiming.shard_reader import ShardReader
+from streammesh.agent.claiming.slots import Slots
+from streammesh.agent.claiming.streams import MailStreams, RunStreams, TaskStreams
+from streammesh.agent.claiming.task_counts import CountedTasks
+from streammesh.agent.claiming.upkeep_counters import Counters
 from streammesh.agent.collaboration.bidder import Bidder, BidFunction
 from streammesh.agent.collaboration.builtin_messages import builtin_handlers, stops
 from streammesh.agent.collaboration.feed_reader import FeedReader
@@ -21,30 +30,21 @@ from streammesh.agent.liveness.disconnected_agents import VanishedAgents
 from streammesh.agent.liveness.heartbeat import Heartbeat, Renewal
 from streammesh.agent.liveness.maintenance import Maintenance
 from streammesh.agent.liveness.suspicion import DetectionLoop
+from streammesh.agent.messages.message_executor import MessageExecutor
+from streammesh.agent.messages.message_handlers import MessageHandlers
+from streammesh.agent.messages.message_threads import MAIL_SLOTS, MessageThreads
 from streammesh.agent.offered_capabilities import OfferedCapabilities
-from streammesh.agent.processing.claimer import Claimer
-from streammesh.agent.processing.maintenance_wakeup import MaintenanceWakeup
-from streammesh.agent.processing.message_executor import MessageExecutor
-from streammesh.agent.processing.message_handlers import MessageHandlers
-from streammesh.agent.processing.message_threads import MAIL_SLOTS, MessageThreads
-from streammesh.agent.processing.refused_tasks import RefusedTasks
-from streammesh.agent.processing.run_executor import RunExecutor
-from streammesh.agent.processing.server_clock import ServerClock
-from streammesh.agent.processing.settler import Settler
-from streammesh.agent.processing.shard_reader import ShardReader
-from streammesh.agent.processing.slots import Slots
-from streammesh.agent.processing.streams import MailStreams, RunStreams, TaskStreams
-from streammesh.agent.processing.task_counts import CountedTasks
-from streammesh.agent.processing.task_executor import TaskExecutor
-from streammesh.agent.processing.task_handover import TaskHandover
-from streammesh.agent.processing.upkeep_counters import Counters
+from streammesh.agent.runs.run_executor import RunExecutor
+from streammesh.agent.tasks.refused_tasks import RefusedTasks
+from streammesh.agent.tasks.task_executor import TaskExecutor
+from streammesh.agent.tasks.task_handover import TaskHandover
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError
-from streammesh.gates.limit import Limit, gates_word
 from streammesh.handlers.around import Around
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.lifespan import Lifespan, Resources
-from streammesh.handlers.process_pool import Workers
+from streammesh.isolation.process_pool import Workers
+from streammesh.limits.limit import Limit, gates_word
 from streammesh.registry.membership_events import Membership, Watchers
 from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import Workflow

@@ -8,12 +8,12 @@ from datetime import timedelta
 from typing import Any
 
 from streammesh.client.mesh import Mesh
+from streammesh.declarations.declaration_checks import check_decorator
+from streammesh.declarations.declared import Declaration, declared_below
 from streammesh.errors import ConfigError, PayloadError, ScheduleNotFound
-from streammesh.functions.declaration_checks import check_decorator
-from streammesh.functions.declared import Declaration, declared_below
 from streammesh.scheduling.record import ScheduleRecord
 from streammesh.scheduling.schedules import ScheduleTerms, task_options, timing
-from streammesh.wire import codec
+from streammesh.serialization import codec
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import known_only
 from streammesh.wire.printable import logger

@@ -9,8 +9,8 @@ from hashlib import sha1
 from typing import Any
 
 from streammesh.client.mesh import Mesh
+from streammesh.declarations.declared import Declaration, declared_below
 from streammesh.errors import BroadcastGap, ConfigError, MeshError, StoreUnavailable
-from streammesh.functions.declared import Declaration, declared_below
 from streammesh.messaging.message import Message
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_name

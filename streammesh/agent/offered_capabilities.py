@@ -13,12 +13,12 @@ import logging
 from collections.abc import Mapping
 from threading import Event
 
-from streammesh.agent.processing.claimer import Claimer
-from streammesh.agent.processing.streams import TaskStreams
+from streammesh.agent.claiming.claimer import Claimer
+from streammesh.agent.claiming.streams import TaskStreams
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, ServerFull
-from streammesh.gates.limit import Limit, gates_word
 from streammesh.handlers.handler import Handler
+from streammesh.limits.limit import Limit, gates_word
 from streammesh.wire.keys import GROUP
 
 __all__ = [

@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from streammesh.errors import ConfigError
-from streammesh.functions import forced_exit
-from streammesh.functions.host_exit import patched_by_gevent
-from streammesh.functions.loop_threads import LoopThreads
-from streammesh.functions.protected_tasks import unlisted
-from streammesh.functions.user_forks import not_in_forks
 from streammesh.handlers.handler import declaring
-from streammesh.runs.engine.gil_release import give_turns
-from streammesh.runs.engine.thread_interrupt import WAKE, waking
+from streammesh.runs.engine.cpython.gil_release import give_turns
+from streammesh.runs.engine.cpython.thread_interrupt import WAKE, waking
+from streammesh.runtime import forced_exit
+from streammesh.runtime.host_exit import patched_by_gevent
+from streammesh.runtime.protected_tasks import unlisted
+from streammesh.runtime.to_thread_executor import LoopThreads
+from streammesh.runtime.user_forks import not_in_forks
 from streammesh.wire.printable import logger
 
 __all__ = ["AgentProcess", "check_start"]

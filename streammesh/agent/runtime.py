@@ -17,21 +17,21 @@ from typing import Any
 from streammesh.agent import shutdown
 from streammesh.agent.agent_card import AgentCard
 from streammesh.agent.assembly import Declared, Parts, assemble
+from streammesh.agent.claiming.claimer import Claimer
+from streammesh.agent.claiming.server_clock import ServerClock
+from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.collaboration.builtin_messages import BUILTIN
 from streammesh.agent.liveness.heartbeat import Renewal
-from streammesh.agent.processing.claimer import Claimer
-from streammesh.agent.processing.server_clock import ServerClock
-from streammesh.agent.processing.slots import Slots
 from streammesh.agent.supervisor import run_supervised
 from streammesh.client.mesh import Mesh
 from streammesh.client.services import create_mesh
 from streammesh.errors import ConfigError, MeshError
-from streammesh.functions import forced_exit, host_exit, host_loop
-from streammesh.functions.guarded_call import UNWINDS
-from streammesh.functions.protected_tasks import agent_loop, in_full, listed, unlisted
 from streammesh.handlers.lifespan import StoppedOpening, opened
 from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import shapes
+from streammesh.runtime import forced_exit, host_exit, host_loop
+from streammesh.runtime.guarded_call import UNWINDS
+from streammesh.runtime.protected_tasks import agent_loop, in_full, listed, unlisted
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import exc_info
@@ -211,7 +211,7 @@ class AgentRuntime:
         horses = any(one.isolation == "rq" for one in declared.handlers.values())
         if mesh.store.genuine and (horses or declared.bridged):
             # Only few agents need that client.
-            from streammesh.store.blocking_client import check_for_rq
+            from streammesh.store.sync_redis_client import check_for_rq
 
             await in_own_thread(partial(check_for_rq, mesh.url, workers=horses))
         slots = Slots(declared.slots)

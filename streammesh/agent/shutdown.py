@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from streammesh.agent.assembly import Parts
+from streammesh.agent.claiming.claimed_entry import Claim
+from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.liveness.sweep import Sweep
-from streammesh.agent.processing.claim import Claim
-from streammesh.agent.processing.claimer import Claimer
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
-from streammesh.functions.protected_tasks import listed, unlisted
 from streammesh.registry.registry import Card
+from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.reply_listener import ended
 from streammesh.store.store import BLOCK

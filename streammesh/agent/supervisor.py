@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from streammesh.errors import Forbidden, MeshError
-from streammesh.functions.guarded_call import end_a_fork
+from streammesh.runtime.guarded_call import end_a_fork
 
 __all__ = [
     "run_supervised",

@@ -29,15 +29,15 @@ from streammesh.errors import (
     PayloadConflict,
     UnknownAgent,
 )
-from streammesh.functions.guarded_call import Raised, on_loop
-from streammesh.functions.protected_tasks import behind
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.registry import Registry
+from streammesh.runtime.guarded_call import Raised, on_loop
+from streammesh.runtime.protected_tasks import behind
+from streammesh.serialization import codec
 from streammesh.store.lenient_replies import entries_of, fields_of, number
 from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
 from streammesh.tasks.queue import Tasks
-from streammesh.wire import codec
 from streammesh.wire.error_text import exc_info, reason_text
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage

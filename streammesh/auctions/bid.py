@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Any
 
 from streammesh.errors import ConfigError
-from streammesh.wire import codec
+from streammesh.serialization import codec
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import number, one_of, seconds
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from streammesh.auctions.bid import BidderAnswer
-from streammesh.wire import codec
+from streammesh.serialization import codec
 
 __all__ = ["ENDED", "AuctionRecord", "bidder_of"]
 

@@ -132,7 +132,7 @@ def report(error: BaseException, *, verbose: bool, color: bool | None = None) ->
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         _say(f"the output cannot be written: {error.strerror}", color)
         return 1
-    from streammesh.functions.guarded_call import single_error
+    from streammesh.runtime.guarded_call import single_error
 
     error = single_error(error)
     frames = traceback.extract_tb(error.__traceback__)

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
     from streammesh.client.mesh import Mesh
     from streammesh.runs.handle import RunHandle
-    from streammesh.tasks.chunks import Chunk, Restarted
     from streammesh.tasks.handle import Task
+    from streammesh.tasks.result_stream import Chunk, Restarted
 
 __all__ = [
     "chunks",
@@ -148,7 +148,7 @@ async def chunks(out: Output, handle: Task[Any] | RunHandle[Any], after: str) ->
 
 async def _print(out: Output, parts: AsyncIterator[Chunk | Restarted]) -> None:
     """Texts as they are, one behind the other; any other value as a line of JSON."""
-    from streammesh.tasks.chunks import Restarted
+    from streammesh.tasks.result_stream import Restarted
 
     # Whether a text stands in the last line, which has no end yet.
     begun = False

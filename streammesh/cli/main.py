@@ -43,7 +43,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "top": ("info", "The same, live."),
         "web": ("web", "The console: all of it in the browser."),
         "metrics": ("metrics", "The numbers, for Prometheus."),
-        "alerts": ("alerts", "Rules for Prometheus: when somebody should look at this mesh."),
+        "alerts": ("alert_rules", "Rules for Prometheus: when somebody should look at this mesh."),
         "trace": ("trace", "Everything that one thing caused, as one tree."),
         "events": ("trace", "What happens in the mesh, as it happens."),
         "keys": ("keys", "The keys of this mesh, with a redis-cli line for each."),
@@ -170,7 +170,7 @@ def main() -> NoReturn:
     code = run()
     if any(not one.daemon for one in threading.enumerate() if one is not threading.current_thread()):
         # An application may start threads when it is loaded, and Python would wait for them.
-        from streammesh.functions import forced_exit
+        from streammesh.runtime import forced_exit
 
         forced_exit.end_with(code, 0.0)
     sys.exit(code)

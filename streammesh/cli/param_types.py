@@ -100,7 +100,7 @@ def json_of(given: str, what: str) -> Any:
 
     Raises UsageError, or InvalidPayload for JSON with a flaw.
     """
-    from streammesh.wire import codec
+    from streammesh.serialization import codec
 
     text = read_text(given, what) if given == "-" or given.startswith("@") else given
     return codec.decode(text, what=what)
@@ -110,7 +110,7 @@ def payload_of(payload: str | None, fields: Sequence[str]) -> dict[str, Any]:
     """The payload from ``-p`` and from fields; fields win. Raises UsageError,
     or InvalidPayload for JSON with a flaw.
     """
-    from streammesh.wire import codec
+    from streammesh.serialization import codec
 
     value: dict[str, Any] = {}
     given: set[str] = set()

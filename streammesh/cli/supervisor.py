@@ -21,7 +21,7 @@ from typing import Any
 
 from streammesh.cli.exit_codes import IN_ORDER, Ended
 from streammesh.cli.session import Session
-from streammesh.functions import forced_exit
+from streammesh.runtime import forced_exit
 
 __all__ = [
     "Child",

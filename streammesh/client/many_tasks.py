@@ -8,8 +8,8 @@ from datetime import datetime, timedelta
 from typing import Any, TypedDict
 
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshError, PayloadError, RunError, TaskError
-from streammesh.functions.argument_copies import as_drawn
-from streammesh.functions.protected_tasks import behind
+from streammesh.runs.step_arguments.argument_copies import as_drawn
+from streammesh.runtime.protected_tasks import behind
 from streammesh.wire.option_checks import Priority, ids_in_order, several
 
 __all__ = [

@@ -14,19 +14,27 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
 from streammesh.client import many_tasks
 from streammesh.client.many_tasks import ManyOptions, MapOptions, Payloads
 from streammesh.client.services import Services
+from streammesh.declarations import declared
+from streammesh.declarations.declared import (
+    Callee,
+    Given,
+    RemoteFunction,
+    given,
+    given_many,
+    name_of,
+    options_or_fields,
+)
 from streammesh.errors import InvalidPayload, MeshError, PayloadConflict
-from streammesh.functions import declared
-from streammesh.functions.argument_copies import as_drawn
-from streammesh.functions.callers_thread import draw
-from streammesh.functions.declared import Callee, Given, RemoteFunction, given, given_many, name_of, options_or_fields
 from streammesh.inspection.list_filters import states_of
 from streammesh.runs.handle import RunHandle
 from streammesh.runs.record import RunRecord, RunState
+from streammesh.runs.step_arguments.argument_copies import as_drawn
+from streammesh.runtime.callers_thread import draw
+from streammesh.serialization import codec
 from streammesh.tasks.chosen_agent import Chosen
 from streammesh.tasks.handle import Task
 from streammesh.tasks.queue import options_among, unconfirmed
 from streammesh.tasks.record import TaskRecord, TaskState
-from streammesh.wire import codec
 from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.names import check_id, check_name, known_id, new_id
 from streammesh.wire.option_checks import OnConflict, Priority, addressee, header_fields, seconds, whole
@@ -93,7 +101,7 @@ class Mesh(Services):
         Any agent with a free slot claims it from the queue, unless ``strategy`` or ``affinity`` chooses one agent, as
         in `request`; then NoCapableAgent is raised when no agent can be chosen. A task for an id waits for that very
         agent; one for a name, or chosen by a strategy, goes on to another agent with a free slot when its own has none
-        (see `streammesh.agent.processing.task_handover`). ``key`` says for whom or what it is, and ``cost`` how many
+        (see `streammesh.agent.tasks.task_handover`). ``key`` says for whom or what it is, and ``cost`` how many
         tokens it takes, where its capability has limits (`Agent.limit`). With ``unique`` (a key, or `Unique`) there is
         one such task at a time, and with ``debounce`` (seconds, or `Debounce`) one for many calls in a row; the handle
         is that of the task that is there, and ``created`` is False. ``durability`` as in `connect`, for this call:

@@ -12,17 +12,17 @@ from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
+from streammesh.client.otel_spans import Spans, TracedJournal, TracedTasks
 from streammesh.client.settings import from_env
-from streammesh.client.tracing import Spans, TracedJournal, TracedTasks
 from streammesh.errors import ConfigError, MeshMismatch
-from streammesh.functions.protected_tasks import agent_loop, in_workflow
 from streammesh.registry.registry import Registry
 from streammesh.registry.roster import Roster
 from streammesh.runs.run_store import Journal
+from streammesh.runtime.protected_tasks import agent_loop, in_workflow
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.embedded import Embedded
+from streammesh.store.fork_and_loop_guard import uncopied
 from streammesh.store.lenient_replies import whole
-from streammesh.store.process_guard import uncopied
 from streammesh.store.reply_listener import Replies
 from streammesh.store.store import Store
 from streammesh.tasks.queue import Tasks
@@ -35,10 +35,10 @@ from streammesh.wire.runaway_limits import FlowLimits
 
 if TYPE_CHECKING:
     from streammesh.auctions.auctions import Auctions
-    from streammesh.gates.limits import Limits
     from streammesh.inspection.overview import MeshOverview
     from streammesh.inspection.run_listing import RunListing
     from streammesh.inspection.task_listing import TaskListing
+    from streammesh.limits.limit_store import Limits
     from streammesh.messaging.messages import Messages
     from streammesh.messaging.topics import Topics
     from streammesh.routing.peer_stats import PeerStats
@@ -336,7 +336,7 @@ class Services:
     @cached_property
     def limits(self) -> Limits:
         """The limits."""
-        from streammesh.gates.limits import Limits
+        from streammesh.limits.limit_store import Limits
 
         return Limits(self.store, self.keys)
 

@@ -20,7 +20,7 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from streammesh.errors import InvalidPayload, PayloadTooLarge
-from streammesh.wire import codec
+from streammesh.serialization import codec
 
 __all__ = ["AROUND", "BUCKETS", "FRAME", "Counters", "GossipState"]
 

@@ -9,8 +9,8 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import Any
 
-from streammesh.functions.generator_context import generator_context
-from streammesh.functions.guarded_call import Raised, on_loop
+from streammesh.runtime.generator_context import generator_context
+from streammesh.runtime.guarded_call import Raised, on_loop
 
 __all__ = ["Around", "Work"]
 

@@ -22,22 +22,22 @@ from functools import partial
 from types import NoneType, UnionType
 from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, overload
 
+from streammesh.declarations.declaration_checks import check_function, is_async, signature_of
+from streammesh.declarations.declared import DeclaredFunction
+from streammesh.declarations.signature import annotation_of, injected
 from streammesh.errors import ConfigError, MeshError
-from streammesh.functions.annotations import hints_of, is_typed_dict, members, name_of
-from streammesh.functions.call_timeout import CallTimeout
-from streammesh.functions.declaration_checks import check_function, is_async, signature_of
-from streammesh.functions.declared import DeclaredFunction
-from streammesh.functions.guarded_call import UNWINDS, Raised, call_function
-from streammesh.functions.protected_tasks import cancel_in_its_body, listed, unlisted
-from streammesh.functions.signature import annotation_of, injected
-from streammesh.functions.task_control_exceptions import Refuse, Reject
-from streammesh.functions.value_builders import shape_of
-from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.handlers.context import TaskContext
-from streammesh.handlers.process_pool import Unfit, written_result
+from streammesh.handlers.results import Unfit, written_result
+from streammesh.runtime.call_timeout import CallTimeout
+from streammesh.runtime.guarded_call import UNWINDS, Raised, call_function
+from streammesh.runtime.protected_tasks import cancel_in_its_body, listed, unlisted
+from streammesh.runtime.task_control_exceptions import Refuse, Reject
+from streammesh.serialization.annotations import hints_of, is_typed_dict, members, name_of
+from streammesh.serialization.pydantic_models import as_another, fields_of
+from streammesh.serialization.value_builders import shape_of
+from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.wire import option_checks
 from streammesh.wire.lineage import lineage
-from streammesh.wire.pydantic_models import as_another, fields_of
 
 __all__ = ["Batch", "BatchDecorator", "one_task"]
 

@@ -9,9 +9,9 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from streammesh.errors import ConfigError
-from streammesh.functions.callers_thread import wait_here
-from streammesh.functions.protected_tasks import unlist
-from streammesh.wire import codec
+from streammesh.runtime.callers_thread import wait_here
+from streammesh.runtime.protected_tasks import unlist
+from streammesh.serialization import codec
 from streammesh.wire.lineage import Lineage, lineage
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import number

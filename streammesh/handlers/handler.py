@@ -14,10 +14,10 @@ from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypedDict, Ty
 
 import tenacity
 
+from streammesh.declarations.declaration_checks import check_function, is_async, is_generator, signature_of
+from streammesh.declarations.declared import DeclaredFunction
+from streammesh.declarations.signature import Arguments, annotation_of, check_unions
 from streammesh.errors import ConfigError
-from streammesh.functions.declaration_checks import check_function, is_async, is_generator, signature_of
-from streammesh.functions.declared import DeclaredFunction
-from streammesh.functions.signature import Arguments, annotation_of, check_unions
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.retry_delay import DEFAULT_WAIT
 from streammesh.registry.a2a_card import Skill

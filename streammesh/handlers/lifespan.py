@@ -12,14 +12,14 @@ from functools import partial, wraps
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
+from streammesh.declarations.declaration_checks import signature_of
+from streammesh.declarations.signature import annotation_of, injected
 from streammesh.errors import ConfigError
-from streammesh.functions.declaration_checks import signature_of
-from streammesh.functions.protected_tasks import unlisted
-from streammesh.functions.scalar_builders import KINDS
-from streammesh.functions.signature import annotation_of, injected
-from streammesh.functions.value_builders import shape_of
-from streammesh.functions.value_errors import Unbuildable
 from streammesh.handlers.handler import Handler
+from streammesh.runtime.protected_tasks import unlisted
+from streammesh.serialization.scalar_builders import KINDS
+from streammesh.serialization.value_builders import shape_of
+from streammesh.serialization.value_errors import Unbuildable
 from streammesh.wire.printable import logger
 
 if TYPE_CHECKING:

@@ -7,15 +7,15 @@ import time
 from contextlib import aclosing, closing, suppress
 from typing import Any
 
+from streammesh.declarations.signature import returned, written
 from streammesh.errors import PayloadError
-from streammesh.functions.argument_copies import snapshot
-from streammesh.functions.give_way import give_way
-from streammesh.functions.pydantic_builder import has_serializer
-from streammesh.functions.signature import returned, written
-from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
-from streammesh.wire import codec
+from streammesh.runs.step_arguments.argument_copies import snapshot
+from streammesh.runtime.give_way import give_way
+from streammesh.serialization import codec
+from streammesh.serialization.pydantic_builder import has_serializer
+from streammesh.serialization.value_errors import Misfit, Unbuildable
 
 __all__ = ["PARTS", "collect", "collect_async", "for_the_agent", "generate", "generate_async", "made_of"]
 

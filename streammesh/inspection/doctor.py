@@ -9,11 +9,11 @@ from collections.abc import Collection
 from itertools import zip_longest
 from typing import Any
 
-from streammesh.gates.limits import Limits, LimitState
 from streammesh.inspection.limit_explain import holders_of
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_listing import RunListing
 from streammesh.inspection.server_checks import Finding
+from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.scheduling.schedules import Schedules
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of, number, whole

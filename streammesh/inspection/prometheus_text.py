@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
-from streammesh.gates.limits import Limits, LimitState
 from streammesh.inspection.overview import CapabilityStatus, Overview
 from streammesh.inspection.run_listing import RunNumbers
 from streammesh.inspection.task_statistics import TaskStatistics
+from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.store.lenient_replies import list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys

@@ -18,9 +18,9 @@ from streammesh.runs.engine.journal_records import is_told
 from streammesh.runs.engine.patches import OLD_WAY
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
+from streammesh.serialization import codec
 from streammesh.store.lenient_replies import legible, list_of, whole
 from streammesh.store.store import Store
-from streammesh.wire import codec
 from streammesh.wire.keys import Keys
 
 __all__ = [

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from streammesh.runs.record import RunRecord
+from streammesh.serialization import codec
 from streammesh.store.lenient_replies import legible, number
-from streammesh.wire import codec
 from streammesh.wire.times import duration
 
 __all__ = ["Wait", "asked_by_code", "awaited", "in_order", "in_words", "signals_of", "waited", "waits_of_head"]

@@ -14,10 +14,10 @@ from streammesh.inspection.limit_explain import explain_line
 from streammesh.inspection.overview import MeshOverview
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.registry import Registry
+from streammesh.serialization import codec
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskRecord, TaskState
-from streammesh.wire import codec
 from streammesh.wire.keys import GROUP, LANES, Keys
 from streammesh.wire.names import known_id, raw_tag
 from streammesh.wire.times import duration

@@ -9,9 +9,9 @@ from datetime import datetime
 from itertools import pairwise
 
 from streammesh.errors import PayloadError
+from streammesh.serialization import codec
 from streammesh.store.lenient_replies import fields_of, whole
 from streammesh.store.store import Store
-from streammesh.wire import codec
 from streammesh.wire.keys import Keys
 from streammesh.wire.task_statistics import ENDS
 from streammesh.wire.times import iso

@@ -12,9 +12,9 @@ from typing import Any
 
 from streammesh.errors import MeshError, PayloadError, RunNotFound, TaskNotFound
 from streammesh.inspection.run_history import RunHistory
+from streammesh.serialization import codec
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of
 from streammesh.store.store import Store
-from streammesh.wire import codec
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import known_id
 

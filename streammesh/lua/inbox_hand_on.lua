@@ -8,7 +8,7 @@
 --      to move: entry, id, agent that shall have it ('' for the queue of its capability)
 -- Returns without moves: {entry, id, capability, who refused it so far} of each that may move; with moves: how many
 -- moved. One that has begun meanwhile, or is not there any more, stays as it is.
--- Called by agent.processing.task_handover.TaskHandover
+-- Called by agent.tasks.task_handover.TaskHandover
 local me, now = ARGV[1], clock()
 local function waits(id, entry)
   local r = redis.pcall('HMGET', TAG .. 'task:' .. id, 'state', 'entry', 'to', 'chosen')

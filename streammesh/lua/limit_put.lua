@@ -7,7 +7,7 @@
 --      limit), each ('key' or ''), strict ('1', 'stop' or '')
 --      then two for each capability: its name, and its order and the names of its limits ('' where it has none)
 -- Returns 'ok'
--- Called by gates.limits.Limits.declare
+-- Called by limits.limit_store.Limits.declare
 local wrong = amiss('gated', 'hash')
 if wrong then return wrong end
 local now = clock()

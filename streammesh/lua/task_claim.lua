@@ -19,7 +19,7 @@
 --      run_commit).
 --      Left over are index into KEYS and entry of what was read, and would have made the reply too large: they are the
 --      agent's, and it asks for them next
--- Called by agent.processing.claimer.ShardClaimer._ask
+-- Called by agent.claiming.claimer.ShardClaimer._ask
 local me, left, lease, keep, poison = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4], tonumber(ARGV[5])
 local now = clock()
 local at = iso(now)

@@ -6,7 +6,7 @@
 --      the chunks (JSON array)
 -- Returns one word for each: 'ok' | 'stale' (another attempt owns the task, or it has ended)
 -- A repeated call adds the same numbers again, which readers leave out.
--- Called by tasks.chunks.Chunks.add
+-- Called by tasks.result_stream.Chunks.add
 local words, told = {}, {}
 for n = 1, tonumber(ARGV[2]) do
   local i = 3 + (n - 1) * 4

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from streammesh.errors import ConfigError
-from streammesh.wire import codec
+from streammesh.serialization import codec
 
 if TYPE_CHECKING:
     from streammesh.wire.lineage import Lineage

@@ -26,9 +26,9 @@ from streammesh.errors import (
     UnknownAgent,
 )
 from streammesh.messaging.message import Message
+from streammesh.serialization import codec
 from streammesh.store.reply_listener import Replies
 from streammesh.store.store import Store
-from streammesh.wire import codec
 from streammesh.wire.error_text import error_type_of
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage

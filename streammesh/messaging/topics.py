@@ -19,9 +19,9 @@ from types import TracebackType
 from typing import Any, Self
 
 from streammesh.errors import BroadcastGap, ConfigError, InvalidPayload, MeshError
-from streammesh.functions.protected_tasks import behind, in_full
 from streammesh.messaging.message import Message
 from streammesh.messaging.messages import Messages
+from streammesh.runtime.protected_tasks import behind, in_full
 from streammesh.store.lenient_replies import list_of
 from streammesh.store.link import Link
 from streammesh.store.store import BLOCK, Store

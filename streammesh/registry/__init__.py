@@ -1,4 +1,1 @@
-"""The live agents: they register, beat, leave and die, and everybody can see it.
-
-`a2a_card` `failure_detector` `registry` `membership_events` `roster` (a picture of the live agents that costs no read).
-"""
+"""The live agents of a mesh: their cards, membership events, and a cached roster."""

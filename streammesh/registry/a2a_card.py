@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from streammesh.errors import PayloadError
-from streammesh.wire import codec
+from streammesh.serialization import codec
 
 __all__ = [
     "PROTOCOL",

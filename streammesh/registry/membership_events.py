@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from streammesh.functions.guarded_call import Raised, call_function, in_own_task
+from streammesh.runtime.guarded_call import Raised, call_function, in_own_task
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.printable import logger
 

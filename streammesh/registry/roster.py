@@ -12,9 +12,9 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
 
 from streammesh.errors import Forbidden, MeshError
-from streammesh.functions.protected_tasks import behind
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.membership_events import Membership
+from streammesh.runtime.protected_tasks import behind
 from streammesh.store.lenient_replies import fields_of, number
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail, place

@@ -36,7 +36,7 @@ def failed(job: Any, connection: Any, _: Any = None, error: BaseException | None
     """RQ's on_failure: an exception, or its timeout. A killed work-horse calls nothing."""
     with contextlib.suppress(Exception):
         # RQ's workers load it only here.
-        from streammesh.handlers.worker_process import error_head
+        from streammesh.isolation.worker_process import error_head
 
         if error is not None:
             job.meta[RAISED] = error_head(error)

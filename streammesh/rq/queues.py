@@ -11,9 +11,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from streammesh.declarations.declaration_checks import signature_of
 from streammesh.errors import ConfigError, InvalidName, PayloadConflict, PayloadError
-from streammesh.functions.declaration_checks import signature_of
-from streammesh.wire import codec
+from streammesh.serialization import codec
 from streammesh.wire.names import check_id
 
 __all__ = ["Cron", "QueueCounts", "WaitingJob", "capability_of", "crons", "numbers", "take", "waiting"]

@@ -21,16 +21,17 @@ from typing import Any
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, InvalidPayload, RqJobFailed
-from streammesh.functions.protected_tasks import unlisted
-from streammesh.functions.task_control_exceptions import Retry
 from streammesh.handlers.context import TaskContext
-from streammesh.handlers.process_pool import Unfit, unpacked
+from streammesh.handlers.results import Unfit
+from streammesh.isolation.process_pool import unpacked
 from streammesh.rq.done import RAISED
-from streammesh.store.blocking_client import blocking_client, is_passing
+from streammesh.runtime.protected_tasks import unlisted
+from streammesh.runtime.task_control_exceptions import Retry
+from streammesh.serialization import codec
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail
-from streammesh.wire import codec
+from streammesh.store.sync_redis_client import blocking_client, is_passing
 from streammesh.wire.option_checks import switch
 from streammesh.wire.text_checks import is_text, plain
 

@@ -30,14 +30,13 @@ from rq import Queue, Worker
 from rq.job import Job
 
 from streammesh.errors import ConfigError, RqJobFailed
-from streammesh.functions.forced_exit import LAST, finish_files
 from streammesh.handlers.handler import Handler
-from streammesh.handlers.process_pool import START
-from streammesh.handlers.process_state import sparing_files, stop_timers
-from streammesh.handlers.process_tree import end_descendants, end_marked, end_tree, programs_at_work
-from streammesh.handlers.worker_log import log_as, take_levels
-from streammesh.handlers.worker_output import flush_output, own_pipe, write_lines
-from streammesh.handlers.worker_process import (
+from streammesh.isolation.leaked_state import sparing_files, stop_timers
+from streammesh.isolation.process_pool import START
+from streammesh.isolation.process_tree import end_descendants, end_marked, end_tree, programs_at_work
+from streammesh.isolation.worker_log import log_as, take_levels
+from streammesh.isolation.worker_output import flush_output, own_pipe, write_lines
+from streammesh.isolation.worker_process import (
     MARK,
     find,
     perform,
@@ -46,9 +45,10 @@ from streammesh.handlers.worker_process import (
 )
 from streammesh.rq import done
 from streammesh.rq.job_authentication import proof_of
-from streammesh.store.blocking_client import blocking_client
+from streammesh.runtime.forced_exit import LAST, finish_files
+from streammesh.serialization import codec
 from streammesh.store.connections import URLInFile
-from streammesh.wire import codec
+from streammesh.store.sync_redis_client import blocking_client
 from streammesh.wire.printable import logger
 
 __all__ = ["main"]

@@ -21,11 +21,9 @@ from typing import Any
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import RqJobFailed, WorkerDied
-from streammesh.functions.protected_tasks import unlisted
-from streammesh.functions.user_forks import close_in_forks
-from streammesh.handlers.agent_program import AgentProgram
 from streammesh.handlers.handler import Handler
-from streammesh.handlers.process_pool import (
+from streammesh.isolation.agent_program import AgentProgram
+from streammesh.isolation.process_pool import (
     LEAVE,
     START,
     STARTS,
@@ -34,13 +32,15 @@ from streammesh.handlers.process_pool import (
     log_of_the_agent,
     unpacked,
 )
-from streammesh.handlers.process_tree import end_marked
-from streammesh.handlers.worker_process import wanted
+from streammesh.isolation.process_tree import end_marked
+from streammesh.isolation.worker_process import wanted
 from streammesh.rq.job_authentication import proof_of
 from streammesh.rq.task_as_job import LOOK, Bridge, Job, job_id
+from streammesh.runtime.protected_tasks import unlisted
+from streammesh.runtime.user_forks import close_in_forks
+from streammesh.serialization import codec
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.connections import URLInFile
-from streammesh.wire import codec
 
 __all__ = [
     "RqWorkers",

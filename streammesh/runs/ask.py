@@ -6,16 +6,17 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
+from streammesh.declarations.signature import asked_shape
 from streammesh.errors import ConfigError, InvalidPayload
-from streammesh.functions.json_schema import schema_of
-from streammesh.functions.signature import asked_shape
-from streammesh.functions.value_builders import Shape
-from streammesh.functions.value_errors import Misfit
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.typed_journal_values import with_defaults
-from streammesh.wire import codec, option_checks
+from streammesh.serialization import codec
+from streammesh.serialization.json_schema import schema_of
+from streammesh.serialization.value_builders import Shape
+from streammesh.serialization.value_errors import Misfit
+from streammesh.wire import option_checks
 from streammesh.wire.text_checks import check_text, truncated
 
 __all__ = ["ask"]

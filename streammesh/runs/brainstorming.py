@@ -22,9 +22,9 @@ from typing import Any
 
 from streammesh.errors import VoteError
 from streammesh.runs.run import Run
+from streammesh.serialization import codec
 from streammesh.voting.motion import VoteOptions
 from streammesh.voting.scatter_gather import Collected
-from streammesh.wire import codec
 
 __all__ = [
     "solve",

@@ -6,14 +6,14 @@ from collections.abc import AsyncIterator, Mapping
 from datetime import timedelta
 from typing import Any, Generic, TypeVar
 
+from streammesh.declarations.declared import Given
 from streammesh.errors import UpdateFailed
-from streammesh.functions.declared import Given
 from streammesh.runs.engine.journal_records import update_signal
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
-from streammesh.tasks.chunks import Chunk, Restarted
+from streammesh.serialization import codec
 from streammesh.tasks.queue import Tasks
-from streammesh.wire import codec
+from streammesh.tasks.result_stream import Chunk, Restarted
 from streammesh.wire.names import check_id, check_run_id, new_id
 
 __all__ = [

@@ -17,12 +17,12 @@ from streammesh.errors import (
     QuestionNotFound,
     RunNotFound,
 )
-from streammesh.functions.json_schema import check_value
-from streammesh.functions.value_errors import Misfit
 from streammesh.runs.run_store import Journal
+from streammesh.serialization import codec
+from streammesh.serialization.json_schema import check_value
+from streammesh.serialization.value_errors import Misfit
 from streammesh.store.lenient_replies import legible, list_of
 from streammesh.store.store import Store
-from streammesh.wire import codec
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import known_id, new_id
 from streammesh.wire.option_checks import whole

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from streammesh.runs.record import RunRecord
+from streammesh.serialization import codec
 from streammesh.store.lenient_replies import fields_of, list_of
 from streammesh.store.store import Store
-from streammesh.wire import codec
 from streammesh.wire.keys import Keys
 
 __all__ = [

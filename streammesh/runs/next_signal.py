@@ -7,8 +7,8 @@ from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
+from streammesh.declarations.signature import asked_shape
 from streammesh.errors import InvalidPayload
-from streammesh.functions.signature import asked_shape
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.wire import option_checks

@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Any
 
 from streammesh.errors import MeshError
-from streammesh.wire import codec
+from streammesh.serialization import codec
 
 __all__ = [
     "RunRecord",

@@ -19,7 +19,7 @@ from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.resting_place import RestingPlace
 from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow
-from streammesh.wire import codec
+from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
 
 __all__ = [

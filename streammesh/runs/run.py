@@ -22,13 +22,11 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
 from streammesh.auctions.bid import LONGEST_ID, OPTIONS, terms_of
+from streammesh.declarations.declaration_checks import check_options, check_uncalled
+from streammesh.declarations.declared import Callee, auctioned_payload, given, given_many
+from streammesh.declarations.generic_results import returned_by_call
+from streammesh.declarations.signature import Arguments
 from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidVote, StepFailed
-from streammesh.functions.argument_copies import as_drawn
-from streammesh.functions.declaration_checks import check_options, check_uncalled
-from streammesh.functions.declared import Callee, auctioned_payload, given, given_many
-from streammesh.functions.generic_results import returned_by_call
-from streammesh.functions.signature import Arguments
-from streammesh.functions.value_errors import Misfit, Unbuildable
 from streammesh.runs.ask import ask
 from streammesh.runs.child_ids import LONGEST_TASK, child_id, named_child
 from streammesh.runs.engine import input_digest
@@ -40,13 +38,16 @@ from streammesh.runs.engine.timers import sleep_until
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runs.next_signal import next_signal
 from streammesh.runs.saga import Saga, open_saga
+from streammesh.runs.step_arguments.argument_copies import as_drawn
 from streammesh.runs.task_call import TaskCalls
 from streammesh.runs.updates import answered_by
 from streammesh.runs.user_redis_writes import write
+from streammesh.serialization import codec
+from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.voting.decision import Decision
 from streammesh.voting.motion import Motion, VoteOptions, Voters
 from streammesh.voting.scatter_gather import Collected, Collection, collected
-from streammesh.wire import codec, option_checks
+from streammesh.wire import option_checks
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.option_checks import Close, Priority

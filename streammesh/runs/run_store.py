@@ -25,10 +25,10 @@ from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.engine.run_fork import opening
 from streammesh.runs.record import RunRecord
+from streammesh.serialization import codec
 from streammesh.store.batcher import Batch
 from streammesh.store.confirmations import Unsure
 from streammesh.store.store import Store
-from streammesh.wire import codec
 from streammesh.wire.durability import Durability
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import Lineage, lineage

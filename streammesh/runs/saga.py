@@ -12,22 +12,22 @@ from pathlib import PurePath
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, cast
 
+from streammesh.declarations.declaration_checks import check_options, is_async, signature_of
+from streammesh.declarations.declared import Callee, given
+from streammesh.declarations.signature import injected, returned
 from streammesh.errors import ConfigError, MeshError, PayloadError
-from streammesh.functions.argument_copies import snapshot
-from streammesh.functions.declaration_checks import check_options, is_async, signature_of
-from streammesh.functions.declared import Callee, given
-from streammesh.functions.generator_context import generator_context
-from streammesh.functions.signature import injected, returned
-from streammesh.functions.value_errors import Unbuildable
 from streammesh.runs.engine.asyncio_tasks import RunTask
-from streammesh.runs.engine.asyncio_waits import cancel_again, take_cancellation
 from streammesh.runs.engine.code_location import is_ours
+from streammesh.runs.engine.cpython.asyncio_waits import cancel_again, take_cancellation
 from streammesh.runs.engine.effects import Effect, asked_again
 from streammesh.runs.engine.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.named_objects import attributes_of
-from streammesh.runs.engine.object_owners import LASTING
-from streammesh.wire import codec
+from streammesh.runs.step_arguments.argument_copies import snapshot
+from streammesh.runs.step_arguments.named_objects import attributes_of
+from streammesh.runs.step_arguments.shared_objects import LASTING
+from streammesh.runtime.generator_context import generator_context
+from streammesh.serialization import codec
+from streammesh.serialization.value_errors import Unbuildable
 from streammesh.wire.error_text import error_text
 from streammesh.wire.names import check_name
 

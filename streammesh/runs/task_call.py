@@ -7,10 +7,11 @@ from datetime import datetime, timedelta
 from typing import Any, Literal, NamedTuple
 
 from streammesh.errors import InvalidPayload
-from streammesh.wire import codec, option_checks
+from streammesh.serialization import codec
+from streammesh.wire import option_checks
 from streammesh.wire.deduplication import Debounce, Deduplication, Unique, deduplication
-from streammesh.wire.gate_options import gate_pairs
 from streammesh.wire.keys import Keys
+from streammesh.wire.limit_options import gate_pairs
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import Priority
 from streammesh.wire.times import moment

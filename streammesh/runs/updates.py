@@ -11,15 +11,15 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
+from streammesh.declarations.declaration_checks import check_function
+from streammesh.declarations.signature import Arguments
 from streammesh.errors import ConfigError, PayloadError
-from streammesh.functions.declaration_checks import check_function
-from streammesh.functions.guarded_call import Raised, on_loop, single_error
-from streammesh.functions.signature import Arguments
-from streammesh.functions.task_control_exceptions import Reject
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import update_signal
 from streammesh.runs.engine.typed_journal_values import fitted
-from streammesh.wire import codec
+from streammesh.runtime.guarded_call import Raised, on_loop, single_error
+from streammesh.runtime.task_control_exceptions import Reject
+from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, reason_text
 from streammesh.wire.text_checks import check_text
 

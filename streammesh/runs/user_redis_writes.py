@@ -12,7 +12,7 @@ from enum import Enum
 from typing import Any
 
 from streammesh.errors import InvalidPayload
-from streammesh.runs.engine.asyncio_waits import cancel_again, take_cancellation
+from streammesh.runs.engine.cpython.asyncio_waits import cancel_again, take_cancellation
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.input_digest import digested

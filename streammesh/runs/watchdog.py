@@ -10,7 +10,7 @@ import time
 from types import FrameType
 
 from streammesh.runs.engine.code_location import inside
-from streammesh.runs.engine.thread_interrupt import driven, interrupt
+from streammesh.runs.engine.cpython.thread_interrupt import driven, interrupt
 
 __all__ = [
     "Watchdog",

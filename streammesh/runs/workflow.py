@@ -15,21 +15,22 @@ from types import FunctionType, ModuleType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 from zlib import crc32
 
+from streammesh.declarations.declaration_checks import check_function, signature_of
+from streammesh.declarations.declared import DeclaredFunction
+from streammesh.declarations.signature import Arguments, annotation_of, check_unions, written
 from streammesh.errors import ConfigError
-from streammesh.functions.argument_copies import content_of
-from streammesh.functions.declaration_checks import check_function, signature_of
-from streammesh.functions.declared import DeclaredFunction
-from streammesh.functions.guarded_call import own_decimals
-from streammesh.functions.pydantic_builder import lapsing_check
-from streammesh.functions.signature import Arguments, annotation_of, check_unions, written
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.named_objects import FIXED, attributes_of
-from streammesh.runs.engine.object_owners import LASTING
 from streammesh.runs.engine.typed_journal_values import INPUT, INPUT_DEFAULTS, with_defaults
 from streammesh.runs.run import Run
-from streammesh.wire import codec, option_checks
+from streammesh.runs.step_arguments.argument_copies import content_of
+from streammesh.runs.step_arguments.named_objects import FIXED, attributes_of
+from streammesh.runs.step_arguments.shared_objects import LASTING
+from streammesh.runtime.guarded_call import own_decimals
+from streammesh.serialization import codec
+from streammesh.serialization.pydantic_builder import lapsing_check
+from streammesh.serialization.pydantic_models import fields_of, makes_defaults
+from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
-from streammesh.wire.pydantic_models import fields_of, makes_defaults
 from streammesh.wire.retention import RUN_RETENTION
 
 __all__ = [

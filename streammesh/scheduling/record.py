@@ -9,8 +9,8 @@ from typing import Any
 
 from streammesh.errors import InvalidSchedule
 from streammesh.scheduling.recurrence import Recurrence
+from streammesh.serialization import codec
 from streammesh.store.lenient_replies import whole
-from streammesh.wire import codec
 
 __all__ = [
     "ScheduleRecord",

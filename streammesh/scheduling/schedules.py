@@ -15,17 +15,18 @@ from itertools import islice
 from typing import Any, Literal, TypedDict
 from zlib import crc32
 
+from streammesh.declarations.declared import RemoteFunction, checked_payload
 from streammesh.errors import InvalidSchedule, MeshError, ScheduleNotFound
-from streammesh.functions.declared import RemoteFunction, checked_payload
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.scheduling.record import ScheduleRecord
 from streammesh.scheduling.recurrence import Recurrence, zone_of
+from streammesh.serialization import codec
 from streammesh.store.lenient_replies import fields_of, number
 from streammesh.store.store import Store
-from streammesh.wire import codec, option_checks
+from streammesh.wire import option_checks
 from streammesh.wire.deduplication import Debounce, Deduplication, Unique, deduplication
-from streammesh.wire.gate_options import gate_pairs
 from streammesh.wire.keys import Keys
+from streammesh.wire.limit_options import gate_pairs
 from streammesh.wire.names import check_name, new_id
 from streammesh.wire.option_checks import one_of, seconds
 from streammesh.wire.retention import RUN_RETENTION

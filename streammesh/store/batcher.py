@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
 
 from streammesh.errors import ConfigError, StoreUnavailable
-from streammesh.functions.protected_tasks import behind
-from streammesh.store.process_guard import ProcessGuard
+from streammesh.runtime.protected_tasks import behind
+from streammesh.store.fork_and_loop_guard import ProcessGuard
 
 __all__ = [
     "Batch",

@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 
 from streammesh.errors import MeshError
-from streammesh.functions.protected_tasks import listed, unlist, unlisted
-from streammesh.store.process_guard import ProcessGuard
+from streammesh.runtime.protected_tasks import listed, unlist, unlisted
+from streammesh.store.fork_and_loop_guard import ProcessGuard
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail, place
 from streammesh.wire.keys import Keys

@@ -7,7 +7,7 @@ from typing import Any
 
 from streammesh.errors import StoreUnavailable
 from streammesh.store.connections import Connections, connections_for
-from streammesh.store.process_guard import ProcessGuard
+from streammesh.store.fork_and_loop_guard import ProcessGuard
 from streammesh.store.topology.primaries import Primaries
 from streammesh.store.topology.topology_url import Address
 

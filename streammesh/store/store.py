@@ -22,9 +22,9 @@ from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, w
 from streammesh.errors import ConfigError, Forbidden, MeshError, StoreUnavailable, Unconfirmed
 from streammesh.store.confirmations import CONFIRM, Confirmations
 from streammesh.store.connections import CALL_TIMEOUT
+from streammesh.store.fork_and_loop_guard import ProcessGuard, uncopied
 from streammesh.store.link import Link, Reply, ServerLinks
 from streammesh.store.permission_check import RIGHTS, calls, lack
-from streammesh.store.process_guard import ProcessGuard, uncopied
 from streammesh.store.scripts import Script, load_script
 from streammesh.store.server_errors import forbidden, meaning, passing
 from streammesh.store.server_fitness import check_fit, doubts

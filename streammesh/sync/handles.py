@@ -14,9 +14,9 @@ from streammesh.messaging.message import Message as AsyncMessage
 from streammesh.runs.handle import RunHandle as AsyncRunHandle
 from streammesh.runs.record import RunRecord
 from streammesh.sync.portal import Portal
-from streammesh.tasks.chunks import Chunk, Restarted
 from streammesh.tasks.handle import Task as AsyncTask
 from streammesh.tasks.record import TaskRecord
+from streammesh.tasks.result_stream import Chunk, Restarted
 
 if TYPE_CHECKING:
     from streammesh.auctions.auctions import Auction as AsyncAuction

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, Unpack, overloa
 
 from streammesh.client.many_tasks import ManyOptions, MapOptions, Payloads
 from streammesh.client.mesh import Mesh as AsyncMesh
+from streammesh.declarations.declared import Callee, RemoteFunction
 from streammesh.errors import ConfigError, MeshError, PayloadConflict
-from streammesh.functions.declared import Callee, RemoteFunction
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.membership_events import Membership
 from streammesh.runs.record import RunRecord

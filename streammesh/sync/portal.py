@@ -23,8 +23,8 @@ from anyio.from_thread import BlockingPortal
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, MeshError
-from streammesh.functions.callers_thread import wait_here
-from streammesh.functions.protected_tasks import agent_loop, in_workflow
+from streammesh.runtime.callers_thread import wait_here
+from streammesh.runtime.protected_tasks import agent_loop, in_workflow
 from streammesh.sync.log_relay import relay_log
 
 __all__ = ["Portal"]
@@ -141,7 +141,7 @@ class _Loop:
 
 def _serves(loop: asyncio.AbstractEventLoop) -> bool:
     # Here: scripts need none of it.
-    from streammesh.functions.host_exit import serves
+    from streammesh.runtime.host_exit import serves
 
     return serves(loop)
 

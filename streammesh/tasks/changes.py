@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from streammesh.store.reply_listener import Replies
-from streammesh.tasks.chunks import LOOK
 from streammesh.tasks.record import TaskRecord
+from streammesh.tasks.result_stream import LOOK
 from streammesh.tasks.results import Results
 
 __all__ = ["changes"]

@@ -8,8 +8,8 @@ from datetime import timedelta
 from typing import Any, Generic, Protocol, TypeVar
 
 from streammesh.store.reply_listener import Answer
-from streammesh.tasks.chunks import Chunk, Chunks, Restarted
 from streammesh.tasks.record import TaskRecord
+from streammesh.tasks.result_stream import Chunk, Chunks, Restarted
 from streammesh.tasks.results import Results
 
 __all__ = ["Task"]

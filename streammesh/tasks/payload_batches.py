@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any
 
 from streammesh.errors import InvalidName, InvalidPayload, MeshError, PayloadError
-from streammesh.wire import codec
+from streammesh.serialization import codec
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import ids_in_order, length, several
 

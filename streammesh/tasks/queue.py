@@ -24,8 +24,9 @@ from streammesh.errors import (
     TaskNotFound,
     Unconfirmed,
 )
-from streammesh.functions.callers_thread import draw, draw_some
-from streammesh.functions.protected_tasks import behind
+from streammesh.runtime.callers_thread import draw, draw_some
+from streammesh.runtime.protected_tasks import behind
+from streammesh.serialization import codec
 from streammesh.store.batcher import Batch
 from streammesh.store.confirmations import Unsure
 from streammesh.store.link import Reply
@@ -33,17 +34,16 @@ from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
 from streammesh.tasks.changes import changes
 from streammesh.tasks.chosen_agent import Chosen
-from streammesh.tasks.chunks import Chunks
 from streammesh.tasks.handle import Task
 from streammesh.tasks.limited_capabilities import LimitedCapabilities
 from streammesh.tasks.payload_batches import batches
 from streammesh.tasks.record import TaskRecord
+from streammesh.tasks.result_stream import Chunks
 from streammesh.tasks.results import ASKING, Results
-from streammesh.wire import codec
 from streammesh.wire.deduplication import Debounce, Unique, deduplication
 from streammesh.wire.durability import Durability
-from streammesh.wire.gate_options import gate_pairs
 from streammesh.wire.keys import Keys
+from streammesh.wire.limit_options import gate_pairs
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_id, check_name, known_id, new_id
 from streammesh.wire.option_checks import (

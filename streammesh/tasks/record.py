@@ -8,8 +8,8 @@ from enum import StrEnum
 from typing import Any
 
 from streammesh.errors import MeshError
+from streammesh.serialization import codec
 from streammesh.store.lenient_replies import whole
-from streammesh.wire import codec
 
 __all__ = [
     "POISON",

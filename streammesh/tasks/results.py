@@ -27,13 +27,13 @@ from streammesh.errors import (
     TaskNotFound,
     UpdateFailed,
 )
-from streammesh.functions.protected_tasks import behind
+from streammesh.runtime.protected_tasks import behind
+from streammesh.serialization import codec
 from streammesh.store.batcher import Batch
 from streammesh.store.lenient_replies import whole
 from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskState
-from streammesh.wire import codec
 from streammesh.wire.error_text import error_type_of
 from streammesh.wire.keys import Keys
 from streammesh.wire.option_checks import LONGEST_SPAN, seconds

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from streammesh.errors import PayloadError
-from streammesh.wire import codec
+from streammesh.serialization import codec
 
 __all__ = [
     "Ballot",

@@ -12,7 +12,7 @@ from hashlib import sha256
 from typing import Any, TypedDict
 
 from streammesh.errors import InvalidVote
-from streammesh.wire import codec
+from streammesh.serialization import codec
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import known_only, number, one_of, seconds, several, switch, whole
 from streammesh.wire.text_checks import check_text, is_text, plain

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from streammesh.serialization import codec
 from streammesh.voting import tally
 from streammesh.voting.decision import Decision
-from streammesh.wire import codec
 from streammesh.wire.times import iso
 
 __all__ = [

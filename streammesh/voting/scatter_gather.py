@@ -8,8 +8,8 @@ from hashlib import sha256
 from typing import Any, TypedDict
 
 from streammesh.errors import InvalidVote, TooFewAnswers
+from streammesh.serialization import codec
 from streammesh.voting.motion import _seconds, roll
-from streammesh.wire import codec
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import known_only, whole
 

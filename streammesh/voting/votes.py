@@ -15,6 +15,7 @@ from typing import Any, Unpack
 
 from streammesh.errors import BallotRefused, InvalidVote, NoVoters, VoteConflict, VoteError, VoteNotFound
 from streammesh.registry.registry import Registry
+from streammesh.serialization import codec
 from streammesh.store.lenient_replies import entries_of, fields_of
 from streammesh.store.reply_listener import Replies
 from streammesh.store.store import Store
@@ -23,7 +24,6 @@ from streammesh.voting.decision import Decision
 from streammesh.voting.motion import Motion, VoteOptions, Voters, weighed
 from streammesh.voting.record import Recount, VoteRecord, _recounted
 from streammesh.voting.scatter_gather import Collected, Collection, collected
-from streammesh.wire import codec
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_id, known_id, new_id

@@ -28,12 +28,12 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import InvalidPayload, MeshError, PayloadError
 from streammesh.inspection.overview import Overview
 from streammesh.inspection.redis_cli_call import redis_auth, redis_cli
+from streammesh.serialization import codec
 from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.web.access import Access
 from streammesh.web.guard import base_of, only_looks, who_asks
 from streammesh.web.redaction import redacted
 from streammesh.web.shared_looks import SharedLooks
-from streammesh.wire import codec
 from streammesh.wire.printable import clean, json_text
 from streammesh.wire.text_checks import truncated
 from streammesh.wire.times import duration, iso

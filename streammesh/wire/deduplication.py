@@ -9,7 +9,7 @@ from typing import Any
 
 from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.wire.duration_checks import shown
-from streammesh.wire.gate_options import check_key
+from streammesh.wire.limit_options import check_key
 from streammesh.wire.option_checks import one_of, seconds, switch
 
 __all__ = ["Debounce", "Deduplication", "Unique", "deduplication"]

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from streammesh import TaskContext
-from streammesh.agent.processing import chunk_writer
-from streammesh.agent.processing.chunk_writer import ChunkWriter
+from streammesh.agent.tasks import chunk_writer
+from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.errors import ServerFull
-from streammesh.tasks.chunks import Given
+from streammesh.tasks.result_stream import Given
 from tests.support.eventually import eventually
 
 

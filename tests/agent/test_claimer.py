@@ -10,7 +10,7 @@ import pytest
 from redis.asyncio import Redis
 
 from streammesh import Agent, Mesh, Run
-from streammesh.agent.processing.run_activation import RunActivation
+from streammesh.agent.runs.run_activation import RunActivation
 from tests.support.eventually import eventually
 from tests.support.serving import at_work
 

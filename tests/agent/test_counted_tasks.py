@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import threading
 
-from streammesh.agent.processing.claim import TaskClaim
-from streammesh.agent.processing.outcome import Complete, Dead, Release
-from streammesh.agent.processing.server_clock import ServerClock
-from streammesh.agent.processing.task_counts import LARGEST, CountedTasks
+from streammesh.agent.claiming.claimed_entry import TaskClaim
+from streammesh.agent.claiming.outcome import Complete, Dead, Release
+from streammesh.agent.claiming.server_clock import ServerClock
+from streammesh.agent.claiming.task_counts import LARGEST, CountedTasks
 from streammesh.wire.times import iso
 
 NOW = 1_800_000_000_000

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from streammesh import Agent, Mesh
+from streammesh.agent.claiming.upkeep_counters import Counters
 from streammesh.agent.liveness.disconnected_agents import VanishedAgents
-from streammesh.agent.processing.upkeep_counters import Counters
 from tests.support.eventually import eventually
 from tests.support.programs import program
 from tests.support.servers import Server

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from streammesh.functions.give_way import TURN, Pieces
+from streammesh.runtime.give_way import TURN, Pieces
 
 pytestmark = pytest.mark.anyio
 

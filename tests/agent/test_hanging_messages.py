@@ -11,8 +11,8 @@ import threading
 import pytest
 
 from streammesh import Agent, Ballot, Mesh, Message
-from streammesh.agent.processing import message_executor, message_handlers
-from streammesh.agent.processing.message_threads import MAIL_SLOTS
+from streammesh.agent.messages import message_executor, message_handlers
+from streammesh.agent.messages.message_threads import MAIL_SLOTS
 from streammesh.errors import MeshError
 from streammesh.inspection.doctor import examine_mesh
 from streammesh.testing.until_idle import working

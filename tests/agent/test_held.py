@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from streammesh import Mesh
-from streammesh.functions.forced_exit import HELD
+from streammesh.runtime.forced_exit import HELD
 from tests.support.eventually import eventually, eventually_sync
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(HELD is None, reason="no timers of a process's own time")]
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(HELD is None, reason="no time
 #: One core more or less must not make the limit longer.
 BEGIN = """
 import hashlib, os, re, signal, sys, threading, time
-from streammesh.functions import forced_exit
+from streammesh.runtime import forced_exit
 os.cpu_count = lambda: 1
 stop = forced_exit.end_when_held(0.2)
 print("begun", flush=True)
@@ -95,7 +95,7 @@ def test_a_signal_that_the_application_uses_is_left_to_it() -> None:
 
 STILL = """
 import asyncio, logging, threading
-from streammesh.functions import forced_exit
+from streammesh.runtime import forced_exit
 logging.basicConfig()
 loop = asyncio.new_event_loop()
 stop = forced_exit.end_when_still(loop, 0.5, pause=0.05)
@@ -125,7 +125,7 @@ def test_a_loop_that_stands_still_ends_the_process_in_words(then: str, code: int
 APP = """
 import re
 from streammesh import Agent, Run
-from streammesh.functions import forced_exit
+from streammesh.runtime import forced_exit
 forced_exit.held_for = lambda lease: lease / 2
 agent = Agent("held", lease=1.0)
 def hold():

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 from streammesh import Agent, Mesh
-from streammesh.functions.protected_tasks import in_full
+from streammesh.runtime.protected_tasks import in_full
 from tests.support.eventually import eventually
 
 

@@ -7,20 +7,20 @@ import threading
 
 import pytest
 
-from streammesh.functions import loop_threads
+from streammesh.runtime import to_thread_executor
 
 
 async def test_each_call_that_is_left_behind_brings_a_thread(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(loop_threads, "THREADS", 1)
+    monkeypatch.setattr(to_thread_executor, "THREADS", 1)
     loop, go, begun = asyncio.get_running_loop(), threading.Event(), asyncio.Semaphore(0)
 
     def hang() -> None:
         loop.call_soon_threadsafe(begun.release)
         go.wait(30)
 
-    with loop_threads.LoopThreads() as pool:
+    with to_thread_executor.LoopThreads() as pool:
         await asyncio.gather(*(loop.run_in_executor(pool, int) for _ in range(100)))
         try:
             for _ in range(4):

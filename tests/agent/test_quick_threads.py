@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from streammesh.functions.guarded_call import in_thread
+from streammesh.runtime.guarded_call import in_thread
 
 
 class Quick(ThreadPoolExecutor):

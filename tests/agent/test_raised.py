@@ -18,7 +18,7 @@ import tenacity
 
 from streammesh import Agent, Ballot, Bid, CallForBids, Mesh, TaskContext
 from streammesh.errors import NoBids, RemoteError, TaskDead, TaskFailed
-from streammesh.functions.guarded_call import Raised, call_function, single_error
+from streammesh.runtime.guarded_call import Raised, call_function, single_error
 from streammesh.testing.leaks import leaked_keys
 from streammesh.wire.error_text import error_text, exc_info, traceback_text
 from streammesh.wire.printable import LINE, OneLine

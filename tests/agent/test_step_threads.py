@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from streammesh import Refuse
-from streammesh.agent.processing import local_steps
-from streammesh.agent.processing.local_steps import Threads
-from streammesh.functions.guarded_call import Raised, call_function, in_thread
+from streammesh.agent.runs import local_steps
+from streammesh.agent.runs.local_steps import Threads
+from streammesh.runtime.guarded_call import Raised, call_function, in_thread
 from tests.support.eventually import eventually
 
 pytestmark = pytest.mark.anyio

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Message, Run
-from streammesh.agent.processing.claim import Claim
-from streammesh.agent.processing.slots import Slots
+from streammesh.agent.claiming.claimed_entry import Claim
+from streammesh.agent.claiming.slots import Slots
 from streammesh.errors import TaskCancelled
 from streammesh.handlers import batch
 from streammesh.testing import working

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from streammesh.agent.processing import streams
-from streammesh.agent.processing.streams import KEPT, TURNS, ReadOrder, RunStreams, TaskStreams
+from streammesh.agent.claiming import streams
+from streammesh.agent.claiming.streams import KEPT, TURNS, ReadOrder, RunStreams, TaskStreams
 from streammesh.wire.keys import Keys
 
 MANY = [f"c{number}" for number in range(2 * KEPT)]

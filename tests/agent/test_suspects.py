@@ -9,8 +9,8 @@ from typing import Any, cast
 import pytest
 
 from streammesh import Agent, Mesh
-from streammesh.agent.processing import suspects
-from streammesh.agent.processing.suspects import Suspects
+from streammesh.agent.claiming import suspects
+from streammesh.agent.claiming.suspects import Suspects
 from streammesh.testing.until_idle import run_until_idle
 from tests.support.eventually import eventually
 

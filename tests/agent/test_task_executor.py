@@ -16,7 +16,7 @@ import pytest
 from pydantic import BaseModel, field_serializer
 
 from streammesh import Agent, Mesh, Message, Reject, Retry, TaskContext, TaskState
-from streammesh.agent.processing.attempt import Attempt
+from streammesh.agent.tasks.attempt import Attempt
 from streammesh.errors import ConfigError, RemoteError, TaskCancelled, TaskDead
 from streammesh.testing.leaks import leaked_keys
 from streammesh.testing.until_idle import run_until_idle

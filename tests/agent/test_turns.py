@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 
 from streammesh import Mesh
-from streammesh.runs.engine.gil_release import TICK
+from streammesh.runs.engine.cpython.gil_release import TICK
 from tests.support.eventually import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.skipif(TICK is None, reason="no timers of a process's own time")]
 
 TURNS = """
 import os, re, signal, sys, threading, time, types
-from streammesh.runs.engine.gil_release import TICK, begin, give_turns
-from streammesh.runs.engine.thread_interrupt import driving
+from streammesh.runs.engine.cpython.gil_release import TICK, begin, give_turns
+from streammesh.runs.engine.cpython.thread_interrupt import driving
 def others():
     for _ in range(3): time.sleep(0.01)
     print("had their turns", flush=True)

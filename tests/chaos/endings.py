@@ -13,7 +13,7 @@ from streammesh.errors import NonDeterminism
 from streammesh.runs.child_ids import child_id
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.run import Run
-from streammesh.wire import codec
+from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
 from tests.chaos.history import EVERYBODY, KILLS, STALLS, Event
 from tests.chaos.tales import WORKFLOWS, Deed

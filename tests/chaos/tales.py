@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from streammesh import Agent, Run, TaskContext
-from streammesh.agent.processing.local_steps import LocalSteps
+from streammesh.agent.runs.local_steps import LocalSteps
 from streammesh.errors import StepFailed, StepInDoubt
 from streammesh.runs.workflow import Workflow
 

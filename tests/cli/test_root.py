@@ -82,7 +82,7 @@ def test_what_must_be_fast_loads_nothing_but_click(arguments: list[str]) -> None
     ("code", "later"),
     [
         ("from streammesh.cli import run; run(['--help'])", "streammesh.wire"),
-        ("from streammesh import Agent", "streammesh.agent.processing"),
+        ("from streammesh import Agent", "streammesh.agent.claiming"),
         ("from streammesh import Agent", "streammesh.runs.engine.execution"),
         ("from streammesh.sync import Mesh", "streammesh.voting"),
     ],

@@ -14,7 +14,7 @@ from tests.conftest import ended
 SCRIPT = """
 import concurrent.futures, multiprocessing, sys, threading, time
 from streammesh import Agent
-from streammesh.functions import forced_exit
+from streammesh.runtime import forced_exit
 forced_exit.LAST, agent = 0.05, Agent("a")
 
 def own():

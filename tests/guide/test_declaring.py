@@ -18,9 +18,9 @@ from pydantic import JsonValue
 
 from streammesh import Agent, Mesh, Message, Run, TaskContext
 from streammesh.errors import ConfigError, TaskDead
-from streammesh.functions.value_builders import shape_of
+from streammesh.serialization import codec
+from streammesh.serialization.value_builders import shape_of
 from streammesh.testing.until_idle import run_until_idle, working
-from streammesh.wire import codec
 
 
 async def double(x: int) -> int:

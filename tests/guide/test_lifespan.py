@@ -14,7 +14,7 @@ import pytest
 import tenacity
 
 from streammesh import Agent, Ballot, Mesh, Message, Run, TaskContext, Work, injected
-from streammesh.agent.processing import run_executor
+from streammesh.agent.runs import run_executor
 from streammesh.errors import ConfigError, RunFailed, TaskDead
 from streammesh.handlers import around, lifespan
 from streammesh.inspection.run_explain import RunExplainer

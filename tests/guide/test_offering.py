@@ -8,7 +8,7 @@ import contextlib
 import pytest
 
 from streammesh import Agent, Membership, Mesh, Message
-from streammesh.agent.processing.streams import TaskStreams
+from streammesh.agent.claiming.streams import TaskStreams
 from streammesh.errors import ConfigError, NoCapableAgent
 from streammesh.inspection.task_explain import TaskExplainer
 from tests.guide.conftest import Serve

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, get_origin
 import pytest
 
 from streammesh import Agent, Mesh
-from streammesh.functions.value_builders import shape_of
+from streammesh.serialization.value_builders import shape_of
 from tests.guide.conftest import Serve
 from tests.support.eventually import eventually
 

@@ -17,7 +17,7 @@ from pydantic import BaseModel
 
 from streammesh import Agent, Mesh, Reject, Run
 from streammesh.errors import ConfigError, RunFailed, StepFailed
-from streammesh.functions.argument_copies import LARGE, Tables, copied
+from streammesh.runs.step_arguments.argument_copies import LARGE, Tables, copied
 from tests.guide.conftest import Serve
 
 T = TypeVar("T")

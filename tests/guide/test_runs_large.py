@@ -9,9 +9,9 @@ import pytest
 from redis.asyncio import Redis
 
 from streammesh import Agent, Mesh, Run
-from streammesh.agent.processing import commit_parts
-from streammesh.agent.processing.claim import RunClaim
-from streammesh.agent.processing.run_executor import RunExecutor
+from streammesh.agent.claiming.claimed_entry import RunClaim
+from streammesh.agent.runs import commit_parts
+from streammesh.agent.runs.run_executor import RunExecutor
 from streammesh.errors import PayloadTooLarge, StepFailed
 from streammesh.testing.replay import assert_replays
 from streammesh.testing.until_idle import run_until_idle

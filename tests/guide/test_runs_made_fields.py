@@ -15,8 +15,8 @@ from pydantic import BaseModel, Field, FutureDate, FutureDatetime, NewPath, Priv
 
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import ConfigError
-from streammesh.functions.value_builders import shape_of
 from streammesh.runs.engine.typed_journal_values import with_defaults
+from streammesh.serialization.value_builders import shape_of
 from tests.guide.conftest import Serve
 from tests.runs.world import execute
 

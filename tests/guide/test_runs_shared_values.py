@@ -25,8 +25,8 @@ from django.utils.datastructures import MultiValueDict
 
 from streammesh import Agent, Mesh, Run, injected
 from streammesh.errors import RunFailed
-from streammesh.functions.argument_copies import LARGE, Tables, copied, snapshot
 from streammesh.runs.engine.event_loop import UNWOUND
+from streammesh.runs.step_arguments.argument_copies import LARGE, Tables, copied, snapshot
 from streammesh.testing import run_until_idle
 from tests.guide.library import reaches
 from tests.support.eventually import eventually

@@ -9,7 +9,7 @@ import pytest
 
 from streammesh import Agent, Chunk, Mesh, Restarted, TaskContext
 from streammesh.errors import InvalidPayload, PayloadTooLarge, StreamGap, TaskNotFound
-from streammesh.tasks.chunks import Given
+from streammesh.tasks.result_stream import Given
 from tests.guide.conftest import Serve
 
 

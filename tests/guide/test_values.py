@@ -19,11 +19,11 @@ import pytest
 
 import streammesh as sm
 from streammesh import Agent, Ballot, Bid, CallForBids, Mesh, Message, Run, TaskContext
+from streammesh.declarations.signature import written
 from streammesh.errors import ConfigError, InvalidPayload, RunFailed, StepFailed, TaskDead
-from streammesh.functions.signature import written
 from streammesh.runs.replay import replay
+from streammesh.serialization import codec
 from streammesh.testing.until_idle import run_until_idle
-from streammesh.wire import codec
 from tests.guide.conftest import Serve
 from tests.support.eventually import eventually
 

@@ -17,8 +17,8 @@ import pytest
 from pydantic import BaseModel, HttpUrl
 
 from streammesh import Agent, Mesh, Run, injected
+from streammesh.declarations import signature
 from streammesh.errors import InvalidPayload, RunFailed
-from streammesh.functions import signature
 from streammesh.testing import working
 from tests.support.eventually import eventually
 

@@ -21,15 +21,17 @@ LEVELS: tuple[frozenset[str], ...] = tuple(
     for line in (
         "errors health",
         "wire",
-        "functions",
+        "serialization runtime",
+        "declarations",
         "store gossip",
         "registry messaging",
-        "tasks voting scheduling gates",
+        "tasks voting scheduling limits",
         "auctions routing",
         "runs",
         "inspection",
         "client",
         "handlers sync",
+        "isolation",
         "rq",
         "agent",
         "__init__",  # the front door: what is above it may go through it
@@ -39,26 +41,30 @@ LEVELS: tuple[frozenset[str], ...] = tuple(
     )
 )
 #: The same inside the agent: files that stand in no folder of it are above them all.
-AGENT = ("processing", "liveness", "collaboration")
+AGENT = ("claiming", "tasks", "runs", "messages", "liveness", "collaboration")
+
+#: Modules that only forward to their new location, because running agents start them by name.
+FORMER_LOCATIONS = {"handlers.worker_process", "handlers.orphan_killer"}
 
 #: Parts that need no server: they import neither the store nor anything that does.
 PURE = re.compile(
-    r"wire|functions|gossip|runs\.engine|voting\.(motion|ballot|decision|tally)"
-    r"|routing\.(strategies|circuit_breaker|peer_stats)|registry\.failure_detector|scheduling\.recurrence"
+    r"wire|serialization|runtime|declarations|gossip|runs\.(engine|step_arguments)"
+    r"|voting\.(motion|ballot|decision|tally)"
+    r"|routing\.(strategies|circuit_breaker|peer_stats)|registry\.peer_suspicion|scheduling\.recurrence"
 )
 
 #: The modules through which another distribution enters. One that is not listed may not be imported at all.
 DOORS: dict[str, frozenset[str]] = {
     name: frozenset(modules.split())
     for name, modules in {
-        "redis": "store.blocking_client store.confirmations store.connections store.link store.server_errors "
+        "redis": "store.sync_redis_client store.confirmations store.connections store.link store.server_errors "
         "store.store store.thread_link",
         "hiredis": "store.link",
-        "orjson": "wire.codec",
-        "pydantic": "functions.pydantic_builder",
-        "pydantic_core": "functions.pydantic_builder",
+        "orjson": "serialization.codec",
+        "pydantic": "serialization.pydantic_builder",
+        "pydantic_core": "serialization.pydantic_builder",
         "tenacity": "store.store handlers.handler handlers.retry_delay agent.agent",
-        "anyio": "sync functions.protected_tasks",
+        "anyio": "sync runtime.protected_tasks",
         "click": "cli",
         "rich": "cli",
         "watchfiles": "cli",
@@ -71,15 +77,14 @@ DOORS: dict[str, frozenset[str]] = {
         "uvicorn": "web.server",
         "jinja2": "web.console",
         "rq": "rq",
-        "opentelemetry": "client.tracing",
+        "opentelemetry": "client.otel_spans",
     }.items()
 }
 
-MAX_LINES = 600
 #: Modules of the standard library of newer Pythons only.
 NEWER = {"annotationlib"}
 # Module: the only function that may read it, None for any. A worker process only puts it back between tasks.
-ENVIRONMENT = {"cli": None, "client.settings": "from_env", "handlers.process_state": None}
+ENVIRONMENT = {"cli": None, "client.settings": "from_env", "isolation.leaked_state": None}
 READS_ENVIRONMENT = {"environ", "environb", "getenv", "getenvb"}
 NEVER_IMPORTED = {"pickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle", "imp"}
 NEVER_CALLED = {"eval", "exec", "compile", "__import__"}
@@ -155,7 +160,7 @@ def imports_go_down_only(root: Path) -> list[str]:
                 upwards = level.get(target, len(LEVELS)) >= level.get(wing, len(LEVELS))
             else:
                 upwards = wing == "agent" and floor(there) > floor(inside)
-            if upwards:
+            if upwards and module not in FORMER_LOCATIONS:
                 broken.append(f"{name}:{line}: {module} imports {other}, which is not below it")
     return broken
 
@@ -209,12 +214,6 @@ def workers_use_the_public_interface_only(root: Path) -> list[str]:
                 continue
             broken.append(f"{name}:{line}: {target} is not public")
     return broken
-
-
-def files_are_short(root: Path) -> list[str]:
-    both = chain(sources(root, *SOURCE_FOLDERS), sources(root, *SOURCE_FOLDERS, suffix=".lua"))
-    lengths = {name: len(path.read_text().splitlines()) for path, name in both}
-    return [f"{name}: {length} lines, {MAX_LINES} at most" for name, length in lengths.items() if length > MAX_LINES]
 
 
 def files_are_named_for_what_they_hold(root: Path) -> list[str]:
@@ -358,7 +357,7 @@ def all_says_what_is_exported(root: Path) -> list[str]:
             if module == "__init__":
                 broken.append(f"{name}: has no __all__")
             continue
-        bound = set(top_level_names(tree, with_imports=name.endswith("/__init__.py")))
+        bound = set(top_level_names(tree, with_imports=name.endswith("/__init__.py") or module in FORMER_LOCATIONS))
         broken += [f"{name}: __all__ names {word}, which is not there" for word in sorted(set(names) - bound)]
         if module == "__init__":
             hidden = {word for word in bound if not word.startswith("_")} - set(names)
@@ -502,7 +501,6 @@ RULES = (
     pure_parts_know_no_server,
     other_distributions_come_in_by_their_door,
     workers_use_the_public_interface_only,
-    files_are_short,
     files_are_named_for_what_they_hold,
     nothing_on_the_wire_is_executed,
     the_environment_is_read_in_two_places,

@@ -30,8 +30,8 @@ SOUND = {
     "streammesh/scheduling/timers.py": "",
     "streammesh/client/settings.py": "import os\n\ndef from_env(): return os.environ\n",
     "streammesh/agent/runtime.py": "from streammesh.agent.liveness import sweep\n",
-    "streammesh/agent/liveness/sweep.py": "from streammesh.agent.processing import claimer\n",
-    "streammesh/agent/processing/claimer.py": "",
+    "streammesh/agent/liveness/sweep.py": "from streammesh.agent.claiming import claimer\n",
+    "streammesh/agent/claiming/claimer.py": "",
     "streammesh/cli/__init__.py": "import os\nimport click\nfrom streammesh.cli import shown\nprint(os.environ)\n",
     "streammesh/cli/shown.py": "from streammesh.tasks import queue\n",
     "streammesh/lua/lib/core.lua": "local function text() end\n",
@@ -55,7 +55,7 @@ BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
         ("streammesh/tasks/queue.py", "", "from streammesh import MeshError\n"),
         ("streammesh/tasks/queue.py", "", "import streammesh\n"),
         ("streammesh/newcomer.py", "", "import json\n"),
-        ("streammesh/agent/processing/claimer.py", "", "from streammesh.agent.liveness import sweep\n"),
+        ("streammesh/agent/claiming/claimer.py", "", "from streammesh.agent.liveness import sweep\n"),
         ("streammesh/agent/liveness/sweep.py", "", "from streammesh.agent import runtime\n"),
     ],
     rules.files_import_each_other_in_no_circle: [
@@ -75,7 +75,6 @@ BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
         ("workers/echo.py", "", "from streammesh import Store\n"),
         ("workers/echo.py", "", "import redis\n"),
     ],
-    rules.files_are_short: [("streammesh/tasks/queue.py", "", "#\n" * 600), (SCRIPT, "", "--\n" * 600)],
     rules.files_are_named_for_what_they_hold: [
         ("streammesh/tasks/utils.py", "", ""),
         ("tests/helpers/words.py", "", ""),

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from streammesh import Reject, Retry
-from streammesh.handlers.process_pool import unpacked
-from streammesh.handlers.worker_process import error_head
+from streammesh.isolation.process_pool import unpacked
+from streammesh.isolation.worker_process import error_head
 
 
 class Coded(Exception):

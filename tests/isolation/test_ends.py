@@ -18,7 +18,7 @@ from tests.isolation.conftest import ROOT
 SCRIPT = """
 import atexit, logging, sys, threading, time
 from streammesh import Agent, TaskContext
-from streammesh.handlers import process_pool
+from streammesh.isolation import process_pool
 agent, buffer, rows = Agent("script", slots=1, grace={grace}), [], open("rows", "a")
 process_pool.SLOW = 0.5
 

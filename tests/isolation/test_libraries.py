@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from streammesh.errors import TaskDead
-from streammesh.handlers.process_pool import unpacked
-from streammesh.handlers.worker_process import error_head
+from streammesh.isolation.process_pool import unpacked
+from streammesh.isolation.worker_process import error_head
 from tests.isolation.conftest import at_work
 from tests.support.eventually import eventually_sync
 

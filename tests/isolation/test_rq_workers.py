@@ -16,7 +16,7 @@ from redis import Redis
 from rq.suspension import suspend
 
 from streammesh.errors import TaskDead
-from streammesh.wire.codec import MAX_BYTES
+from streammesh.serialization.codec import MAX_BYTES
 from tests.isolation.conftest import at_work
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server

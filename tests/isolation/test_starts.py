@@ -14,7 +14,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Work
 from streammesh.errors import TaskDead
-from streammesh.handlers import process_pool
+from streammesh.isolation import process_pool
 from streammesh.rq import worker_pool
 from streammesh.testing.until_idle import working
 from tests.isolation.conftest import at_work

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from streammesh.gates.limit import Limit, gates_word
+from streammesh.limits.limit import Limit, gates_word
 from tests.lua.shard import Shard
 
 LANES = ("", ":high", ":low")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from streammesh.gates.limit import Limit
+from streammesh.limits.limit import Limit
 from tests.lua.gated import declare, flaws, members
 from tests.lua.shard import New, Shard, cancelled, complete, dead, fail, release
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from streammesh.gates.limit import Limit
+from streammesh.limits.limit import Limit
 from streammesh.store import scripts
 from tests.lua.gated import declare, flaws, members
 from tests.lua.shard import Claimed, New, Outcome, Shard, again, complete, dead, fail, reject, release

@@ -14,8 +14,8 @@ import pytest
 
 import streammesh
 from streammesh.auctions.record import ENDED
-from streammesh.gates.limit import Limit
 from streammesh.inspection.run_listing import STATES
+from streammesh.limits.limit import Limit
 from streammesh.tasks.record import TaskState
 from tests.lua.gated import declare, flaws, members
 from tests.lua.shard import LEASE, Claimed, Outcome, Shard, cancelled, complete, dead, expire, fail, reject, release

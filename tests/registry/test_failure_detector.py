@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from streammesh.registry.failure_detector import FailureDetector, SelfHealth
+from streammesh.registry.peer_suspicion import FailureDetector, SelfHealth
 
 BEAT = 0.2
 LEASE = 1.0

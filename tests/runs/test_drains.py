@@ -195,7 +195,7 @@ async def test_steps_that_wait_for_a_thread_are_left_to_others_unless_they_count
     mesh: Mesh, once: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "streammesh.agent")
-    monkeypatch.setattr("streammesh.agent.processing.local_steps.THREADS", 1)
+    monkeypatch.setattr("streammesh.agent.runs.local_steps.THREADS", 1)
     begun, go = list[int](), threading.Event()
 
     def mail(n: int) -> int:

@@ -14,7 +14,7 @@ from typing import Any
 import anyio
 import pytest
 
-from streammesh.runs.engine import coroutine_drop
+from streammesh.runs.engine.cpython import coroutine_drop
 from streammesh.runs.run import Run
 from tests.runs.shapes import SHAPES, Shape
 from tests.runs.world import World, collect_what_others_left, execute

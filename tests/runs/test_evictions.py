@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.agent.processing.run_activation import RunActivation
+from streammesh.agent.runs.run_activation import RunActivation
 from tests.support.eventually import eventually
 from tests.support.serving import gated
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.agent.processing.run_committer import KNOWN_BY
+from streammesh.agent.runs.run_committer import KNOWN_BY
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.run_store import Commit
 from tests.support.eventually import eventually

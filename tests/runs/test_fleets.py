@@ -177,7 +177,7 @@ async def test_a_timer_outlives_a_leap_of_the_clock(url: str, namespace: str) ->
 async def test_a_commit_of_any_size_is_written_in_parts(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("streammesh.agent.processing.commit_parts.PART", 20_000)
+    monkeypatch.setattr("streammesh.agent.runs.commit_parts.PART", 20_000)
     agent = Agent("clerk", lease=3.0)
     weights: list[int] = []
 

@@ -20,7 +20,7 @@ from streammesh.runs.engine.input_digest import SHOWN, difference, digested, giv
 from streammesh.runs.replay import replay
 from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow
-from streammesh.wire import codec
+from streammesh.serialization import codec
 from tests.runs.shapes import Function, Shape
 from tests.runs.world import World, execute, replayed
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.agent.processing import journal_memory_budget
-from streammesh.agent.processing.journal_memory_budget import JournalMemory
+from streammesh.agent.runs import journal_memory_budget
+from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from tests.support.eventually import eventually
 from tests.support.serving import serving
 
@@ -90,7 +90,7 @@ async def test_who_stays_for_long_keeps_others_out_once(monkeypatch: pytest.Monk
 
 async def test_runs_with_large_results_do_not_wait_for_each_other(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_memory_budget, "PATIENCE", 600)
-    monkeypatch.setattr("streammesh.agent.processing.run_executor.ROOM", MB // 4)
+    monkeypatch.setattr("streammesh.agent.runs.run_executor.ROOM", MB // 4)
     agent = Agent("crawler")
 
     @agent.capability("fetch")
@@ -110,7 +110,7 @@ async def test_long_journals_are_held_one_after_the_other(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Eight runs of 2 MB, in room for 5: at most two at a time, whether they end or are parked again."""
-    monkeypatch.setattr("streammesh.agent.processing.run_executor.ROOM", 5 * MB)
+    monkeypatch.setattr("streammesh.agent.runs.run_executor.ROOM", 5 * MB)
     weights: list[int] = []
     former = JournalMemory.enter
 

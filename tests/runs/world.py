@@ -20,7 +20,7 @@ from streammesh.runs.engine.next_life import next_life
 from streammesh.runs.engine.run_fork import opening
 from streammesh.runs.engine.unawaited_errors import Report
 from streammesh.runs.run import Run
-from streammesh.wire import codec
+from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
 from tests.runs.shapes import Function, Shape
 

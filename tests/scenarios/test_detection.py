@@ -20,7 +20,7 @@ from statistics import quantiles
 import pytest
 
 from streammesh import Agent, Mesh
-from streammesh.registry.failure_detector import FailureDetector
+from streammesh.registry.peer_suspicion import FailureDetector
 from tests.support.eventually import eventually
 
 pytestmark = pytest.mark.anyio

@@ -16,7 +16,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run, TaskContext, sync
 from streammesh.errors import ConfigError
-from streammesh.functions.task_control_exceptions import Reject, Retry
+from streammesh.runtime.task_control_exceptions import Reject, Retry
 from streammesh.testing import plugin
 from streammesh.testing.leaks import leaked_keys
 from streammesh.testing.until_idle import Report, run_until_idle, sync_working, working

@@ -13,8 +13,8 @@ from uuid import UUID
 
 import pytest
 
-from streammesh.functions.annotations import resolved
-from streammesh.functions.value_builders import shape_of
+from streammesh.serialization.annotations import resolved
+from streammesh.serialization.value_builders import shape_of
 from tests.wire.generic_classes import Dated
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel
 
-from streammesh.functions.value_builders import shape_of
-from streammesh.functions.value_errors import Misfit
-from streammesh.wire import codec
+from streammesh.serialization import codec
+from streammesh.serialization.value_builders import shape_of
+from streammesh.serialization.value_errors import Misfit
 
 
 @pytest.mark.parametrize("annotation", [datetime | date, date | datetime, datetime | date | str | None])

@@ -9,9 +9,9 @@ import pydantic
 import pytest
 
 from streammesh import Agent, Mesh, Run
+from streammesh.declarations.signature import written
 from streammesh.errors import ConfigError
-from streammesh.functions.signature import written
-from streammesh.functions.value_builders import shape_of
+from streammesh.serialization.value_builders import shape_of
 from streammesh.testing import working
 
 Fields = dict[str, tuple[Any, Any]]

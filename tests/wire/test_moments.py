@@ -12,8 +12,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from streammesh.errors import InvalidPayload
-from streammesh.functions.value_builders import shape_of
-from streammesh.wire import codec
+from streammesh.serialization import codec
+from streammesh.serialization.value_builders import shape_of
 
 
 @dataclass

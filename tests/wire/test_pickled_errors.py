@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from streammesh import errors
-from streammesh.functions import task_control_exceptions
+from streammesh.runtime import task_control_exceptions
 
 KINDS = [getattr(module, name) for module in (errors, task_control_exceptions) for name in module.__all__]
 

@@ -20,11 +20,11 @@ import pydantic
 import pytest
 from typing_extensions import TypeAliasType
 
+from streammesh.declarations.signature import written
 from streammesh.errors import InvalidPayload
-from streammesh.functions.signature import written
-from streammesh.functions.value_builders import shape_of
-from streammesh.functions.value_errors import Misfit, Unbuildable
-from streammesh.wire import codec
+from streammesh.serialization import codec
+from streammesh.serialization.value_builders import shape_of
+from streammesh.serialization.value_errors import Misfit, Unbuildable
 
 
 class Square(pydantic.BaseModel):

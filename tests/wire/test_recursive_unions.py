@@ -8,9 +8,9 @@ from typing import Any, Literal
 
 import pytest
 
-from streammesh.functions.value_builders import shape_of
-from streammesh.functions.value_errors import Misfit
-from streammesh.wire import codec
+from streammesh.serialization import codec
+from streammesh.serialization.value_builders import shape_of
+from streammesh.serialization.value_errors import Misfit
 
 
 @dataclass

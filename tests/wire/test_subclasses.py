@@ -11,7 +11,7 @@ from django.utils.datastructures import MultiValueDict
 from werkzeug.datastructures import MultiDict
 
 from streammesh.errors import InvalidPayload
-from streammesh.wire import codec
+from streammesh.serialization import codec
 
 
 def test_an_ordered_dict_keeps_its_order() -> None:

@@ -21,11 +21,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from streammesh.declarations.signature import returned
 from streammesh.errors import InvalidPayload, PayloadError, PayloadTooLarge
-from streammesh.functions.signature import returned
-from streammesh.functions.value_builders import shape_of
-from streammesh.functions.value_errors import Misfit, Unbuildable
-from streammesh.wire import codec
+from streammesh.serialization import codec
+from streammesh.serialization.value_builders import shape_of
+from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.wire.text_checks import is_text
 from tests.wire.generic_classes import Cell, Dates, Ids, Page, Turned
 

@@ -11,17 +11,17 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
-from streammesh.agent.processing.claim import TaskClaim
-from streammesh.agent.processing.maintenance_wakeup import MaintenanceWakeup
-from streammesh.agent.processing.message_threads import MessageThreads
-from streammesh.agent.processing.server_clock import ServerClock
-from streammesh.agent.processing.settler import Settler
-from streammesh.agent.processing.streams import TaskStreams
+from streammesh.agent.claiming.claimed_entry import TaskClaim
+from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
+from streammesh.agent.claiming.server_clock import ServerClock
+from streammesh.agent.claiming.settler import Settler
+from streammesh.agent.claiming.streams import TaskStreams
+from streammesh.agent.messages.message_threads import MessageThreads
 from streammesh.auctions.bid import Bid, CallForBids, Refusal
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
-from streammesh.functions.guarded_call import Raised, in_own_task
 from streammesh.messaging.message import Message
+from streammesh.runtime.guarded_call import Raised, in_own_task
 from streammesh.wire.error_text import error_text, exc_info
 
 __all__ = [

@@ -9,9 +9,9 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+from streammesh.agent.claiming.settler import Settler
+from streammesh.agent.claiming.upkeep_counters import Counters
 from streammesh.agent.collaboration.gossip import GossipLoop
-from streammesh.agent.processing.settler import Settler
-from streammesh.agent.processing.upkeep_counters import Counters
 from streammesh.messaging.message import Message
 from streammesh.registry.registry import Card
 

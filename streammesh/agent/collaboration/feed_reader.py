@@ -8,15 +8,15 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
-from streammesh.agent.processing.message_handlers import MessageHandlers
+from streammesh.agent.messages.message_handlers import MessageHandlers
 from streammesh.client.mesh import Mesh
 from streammesh.errors import BroadcastGap, MeshError, StoreUnavailable
-from streammesh.functions.guarded_call import in_own_task
-from streammesh.functions.protected_tasks import listed, unlisted
 from streammesh.registry.membership_events import Membership
+from streammesh.runtime.guarded_call import in_own_task
+from streammesh.runtime.protected_tasks import listed, unlisted
+from streammesh.serialization import codec
 from streammesh.store.store import BLOCK
 from streammesh.store.stream_tail import Tail
-from streammesh.wire import codec
 
 __all__ = [
     "FeedReader",

@@ -24,8 +24,8 @@ from streammesh.errors import InvalidName, PayloadError
 from streammesh.gossip.protocol import Frame, Gossip
 from streammesh.messaging.message import Message
 from streammesh.registry.registry import Card
+from streammesh.serialization import codec
 from streammesh.store.stream_tail import Tail
-from streammesh.wire import codec
 from streammesh.wire.names import check_id
 
 __all__ = ["ENOUGH", "INTERVAL", "GossipLoop"]

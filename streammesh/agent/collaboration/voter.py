@@ -10,15 +10,15 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from streammesh.agent.processing.maintenance_wakeup import MaintenanceWakeup
-from streammesh.agent.processing.message_handlers import MessageHandlers
-from streammesh.agent.processing.message_threads import MessageThreads
+from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
+from streammesh.agent.messages.message_handlers import MessageHandlers
+from streammesh.agent.messages.message_threads import MessageThreads
 from streammesh.client.mesh import Mesh
 from streammesh.errors import VoteNotFound
-from streammesh.functions.guarded_call import Raised, in_own_task
 from streammesh.messaging.message import Message
+from streammesh.runtime.guarded_call import Raised, in_own_task
+from streammesh.serialization import codec
 from streammesh.voting.ballot import Ballot, ballot_json, ballot_words
-from streammesh.wire import codec
 from streammesh.wire.error_text import error_text, exc_info
 
 __all__ = [

@@ -20,7 +20,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from streammesh.agent.processing.upkeep_counters import Counters
+from streammesh.agent.claiming.upkeep_counters import Counters
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError, StoreUnavailable
 

@@ -19,10 +19,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from streammesh.agent.processing.local_steps import blocking_step
-from streammesh.agent.processing.server_clock import ServerClock
-from streammesh.agent.processing.task_counts import CountedTasks
-from streammesh.agent.processing.upkeep_counters import Counters
+from streammesh.agent.claiming.server_clock import ServerClock
+from streammesh.agent.claiming.task_counts import CountedTasks
+from streammesh.agent.claiming.upkeep_counters import Counters
+from streammesh.agent.runs.local_steps import blocking_step
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
 from streammesh.registry.registry import Beat, Card

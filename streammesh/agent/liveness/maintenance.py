@@ -12,15 +12,15 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 
+from streammesh.agent.claiming.claimer import Claimer
+from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
+from streammesh.agent.claiming.upkeep_counters import Counters
 from streammesh.agent.liveness.sweep import Sweep
-from streammesh.agent.processing.claimer import Claimer
-from streammesh.agent.processing.maintenance_wakeup import MaintenanceWakeup
-from streammesh.agent.processing.upkeep_counters import Counters
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
-from streammesh.functions.protected_tasks import unlisted
-from streammesh.registry.failure_detector import SelfHealth
+from streammesh.registry.peer_suspicion import SelfHealth
 from streammesh.runs.lost_waits import LostWaits
+from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import error_text, exc_info
 

@@ -11,9 +11,9 @@ import logging
 import time
 from collections.abc import Mapping
 
-from streammesh.agent.processing.upkeep_counters import Counters
+from streammesh.agent.claiming.upkeep_counters import Counters
 from streammesh.client.mesh import Mesh
-from streammesh.registry.failure_detector import FailureDetector, SelfHealth
+from streammesh.registry.peer_suspicion import FailureDetector, SelfHealth
 
 __all__ = [
     "DetectionLoop",

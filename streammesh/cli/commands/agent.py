@@ -139,7 +139,7 @@ def _serve(
 ) -> int:
     import logging
 
-    from streammesh.functions import forced_exit
+    from streammesh.runtime import forced_exit
 
     found = checked(session, app, **options)
     # Only now: the app may set up the log itself, and `logging.basicConfig` does nothing the second time.

@@ -213,7 +213,7 @@ def _payloads(
 ) -> Iterator[tuple[int, str | None, dict[str, Any]]]:
     """(number, id, payload) of each line; ``refuse`` gets the number of each that is no payload, and why."""
     from streammesh.errors import MeshError
-    from streammesh.wire import codec
+    from streammesh.serialization import codec
     from streammesh.wire.names import check_id
 
     for number, line in enumerate(file, 1):

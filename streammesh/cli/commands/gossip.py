@@ -266,7 +266,7 @@ async def get(mesh: Mesh, out: Output, key: str, agent: str | None, at: str | No
 async def set_(mesh: Mesh, out: Output, key: str, value: str, agent: str, timeout: float) -> None:
     """Let an agent tell everybody VALUE (JSON; what is no JSON is text) under KEY, until it leaves."""
     from streammesh.errors import PayloadError
-    from streammesh.wire import codec
+    from streammesh.serialization import codec
     from streammesh.wire.names import check_id
 
     if check_id(key, "gossip key").startswith("mesh."):

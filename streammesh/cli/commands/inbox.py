@@ -179,7 +179,7 @@ def _login() -> str:
 def _answer(question: Question, words: Sequence[str], payload: str | None) -> Any:
     """The answer as the question expects it. Raises UsageError."""
     from streammesh.runs.inbox import typed
-    from streammesh.wire import codec
+    from streammesh.serialization import codec
 
     if payload is not None and not words:
         text = read_text(payload, "answer") if payload == "-" or payload.startswith("@") else payload

@@ -13,7 +13,7 @@ from streammesh.cli.session import Noun, command
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
-    from streammesh.gates.limits import LimitState
+    from streammesh.limits.limit_store import LimitState
 
 __all__ = [
     "limits_command",

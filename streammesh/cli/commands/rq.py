@@ -89,7 +89,7 @@ def _see_this_folder() -> None:
 
 def _client(mesh: Mesh, rq_url: str | None) -> Any:
     from streammesh.errors import ConfigError
-    from streammesh.store.blocking_client import blocking_client
+    from streammesh.store.sync_redis_client import blocking_client
 
     if find_spec("rq") is None:
         raise ConfigError("RQ is not installed here: pip install 'streammesh[rq]'")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from streammesh.cli.commands.run_acts import run_command as runs
+from streammesh.cli.commands.run_cancel_pause import run_command as runs
 from streammesh.cli.exit_codes import Ended, Refused
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import json_of, payload_of, read_text
@@ -21,7 +21,7 @@ __all__ = [
 ]
 
 
-#: The group with all of its commands: those of `runs` and `run_acts`, and the ones below.
+#: The group with all of its commands: those of `runs` and `run_cancel_pause`, and the ones below.
 run_command = runs
 
 

@@ -121,7 +121,7 @@ async def start(
 
 def _signal(said: str) -> tuple[str, Any]:
     """``NAME=JSON``, or NAME alone for null."""
-    from streammesh.wire import codec
+    from streammesh.serialization import codec
 
     name, sign, text = said.partition("=")
     if not name:
@@ -327,7 +327,7 @@ async def signal(
 ) -> None:
     """Send a signal to a run; it keeps it until its workflow asks for it."""
     from streammesh.inspection.run_waits import signals_of
-    from streammesh.wire import codec
+    from streammesh.serialization import codec
 
     value: Any = None
     if fields:

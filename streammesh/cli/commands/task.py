@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from streammesh.cli.bulk_confirmation import BULK, confirmed, follow_act
+from streammesh.cli.bulk_prompt_and_progress import BULK, confirmed, follow_act
 from streammesh.cli.exit_codes import Missing, Refused
 from streammesh.cli.list_options import limit_option, since_option, start_of, state_option
 from streammesh.cli.output import Output, milliseconds

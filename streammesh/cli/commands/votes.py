@@ -154,7 +154,7 @@ def _pairs(out: Output, decision: Decision) -> None:
 async def ls(mesh: Mesh, out: Output, limit: int) -> None:
     """List votes and collections of answers, newest first; closed ones are kept for a day."""
     from streammesh.errors import PayloadError
-    from streammesh.wire import codec
+    from streammesh.serialization import codec
 
     listed = await mesh.votes.listed(limit)
     rows = []

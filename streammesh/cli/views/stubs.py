@@ -18,9 +18,9 @@ from enum import Enum, Flag, IntEnum, IntFlag, StrEnum
 from types import NoneType, UnionType
 from typing import Any
 
-from streammesh.functions.annotations import hints_of, is_typed_dict
-from streammesh.functions.declaration_checks import signature_of
-from streammesh.functions.signature import Arguments, annotation_of
+from streammesh.declarations.declaration_checks import signature_of
+from streammesh.declarations.signature import Arguments, annotation_of
+from streammesh.serialization.annotations import hints_of, is_typed_dict
 from streammesh.wire.printable import clean
 
 __all__ = ["Offered", "module_text"]

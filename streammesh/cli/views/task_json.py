@@ -54,7 +54,7 @@ def record_json(record: TaskRecord) -> dict[str, Any]:
 def decoded(text: str) -> Any:
     """JSON text as a value; other text as it is."""
     from streammesh.errors import PayloadError
-    from streammesh.wire import codec
+    from streammesh.serialization import codec
 
     try:
         return codec.decode(text)

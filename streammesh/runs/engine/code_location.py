@@ -28,7 +28,7 @@ __all__ = [
 
 
 _OURS, _PYTHONS = str(Path(__file__).parents[2]) + "/", str(Path(asyncio.__file__).parents[1]) + "/"
-_MAKERS = (asyncio.tasks.__file__, str(Path(__file__).with_name("asyncio_waits.py")))
+_MAKERS = (asyncio.tasks.__file__, str(Path(__file__).with_name("cpython") / "asyncio_waits.py"))
 
 
 def is_ours(code: CodeType) -> bool:

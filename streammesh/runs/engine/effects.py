@@ -7,8 +7,8 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from typing import Any
 
-from streammesh.functions.value_builders import Shape
-from streammesh.wire.codec import CHUNK_BYTES
+from streammesh.serialization.codec import CHUNK_BYTES
+from streammesh.serialization.value_builders import Shape
 from streammesh.wire.error_text import leaves_of
 
 __all__ = [

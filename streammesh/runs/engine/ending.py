@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
 from streammesh.errors import NonDeterminism
-from streammesh.functions.guarded_call import Raised, looked_at
 from streammesh.runs.engine.effects import asked_again
 from streammesh.runs.engine.event_loop import RunLoop
+from streammesh.runtime.guarded_call import Raised, looked_at
 from streammesh.wire.error_text import error_text
 from streammesh.wire.text_checks import truncated
 

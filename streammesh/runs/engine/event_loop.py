@@ -23,15 +23,15 @@ from weakref import WeakKeyDictionary, ref
 from zlib import crc32
 
 from streammesh.errors import WorkflowRunaway
-from streammesh.functions.protected_tasks import unlist
 from streammesh.runs.engine.async_generators import AsyncGenerators, aclose
 from streammesh.runs.engine.asyncio_tasks import RunFuture, RunTask, Scope
 from streammesh.runs.engine.code_location import is_ours, maker, place
-from streammesh.runs.engine.coroutine_drop import drop
-from streammesh.runs.engine.gil_release import begin
-from streammesh.runs.engine.refused_calls import forbid, refuse, refuse_outside
-from streammesh.runs.engine.thread_interrupt import WHOLE, Overdue, driving, interrupting, take_back
+from streammesh.runs.engine.cpython.coroutine_drop import drop
+from streammesh.runs.engine.cpython.gil_release import begin
+from streammesh.runs.engine.cpython.refused_calls import forbid, refuse, refuse_outside
+from streammesh.runs.engine.cpython.thread_interrupt import WHOLE, Overdue, driving, interrupting, take_back
 from streammesh.runs.engine.timers import Timers
+from streammesh.runtime.protected_tasks import unlist
 
 __all__ = [
     "RunLoop",

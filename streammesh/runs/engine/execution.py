@@ -22,17 +22,15 @@ from operator import itemgetter
 from typing import Any, NoReturn
 
 from streammesh.errors import InvalidPayload, NonDeterminism, PayloadError, WorkflowRunaway
-from streammesh.functions.argument_copies import Tables, detached
-from streammesh.functions.value_builders import Shape
-from streammesh.runs.engine import asyncio_waits, journal_records
+from streammesh.runs.engine import journal_records
 from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.code_location import place
+from streammesh.runs.engine.cpython import asyncio_waits
 from streammesh.runs.engine.effects import Effect, StepStart, add, asked_again
 from streammesh.runs.engine.ending import ending_of
 from streammesh.runs.engine.event_loop import SLICE, RunLoop
 from streammesh.runs.engine.input_digest import difference, sketched
 from streammesh.runs.engine.journal_records import COMMANDS, error_of, error_of_step, is_told, named, read_record
-from streammesh.runs.engine.object_owners import Owners
 from streammesh.runs.engine.patches import Patches
 from streammesh.runs.engine.resting_place import RestingPlace, astray
 from streammesh.runs.engine.run_fork import ForkHistory, stopped
@@ -41,7 +39,10 @@ from streammesh.runs.engine.status import Status
 from streammesh.runs.engine.timers import Timers
 from streammesh.runs.engine.unawaited_errors import Report, Reporter
 from streammesh.runs.engine.winding_up import Undoing, unfinished, wind_up
-from streammesh.wire import codec
+from streammesh.runs.step_arguments.argument_copies import Tables, detached
+from streammesh.runs.step_arguments.shared_objects import Owners
+from streammesh.serialization import codec
+from streammesh.serialization.value_builders import Shape
 from streammesh.wire.error_text import error_text
 from streammesh.wire.text_checks import is_text, truncated
 

@@ -18,8 +18,8 @@ from zlib import crc32
 
 from streammesh.errors import PayloadError
 from streammesh.runs.engine.step_fingerprint import alike, uses
-from streammesh.wire import codec
-from streammesh.wire.pydantic_models import holds_classes, without_defaults
+from streammesh.serialization import codec
+from streammesh.serialization.pydantic_models import holds_classes, without_defaults
 
 __all__ = [
     "brief",

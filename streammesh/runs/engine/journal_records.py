@@ -20,7 +20,7 @@ from streammesh.errors import (
     TaskCancelled,
     TaskExpired,
 )
-from streammesh.wire import codec
+from streammesh.serialization import codec
 from streammesh.wire.error_text import error_type_of
 from streammesh.wire.text_checks import check_text, is_text
 

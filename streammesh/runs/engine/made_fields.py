@@ -14,9 +14,9 @@ from operator import getitem
 from typing import Any
 
 from streammesh.errors import PayloadError
-from streammesh.functions.value_errors import Misfit
-from streammesh.wire import codec
-from streammesh.wire.pydantic_models import ARRAYS, fields_of, has_factory, is_default, makes_defaults, same
+from streammesh.serialization import codec
+from streammesh.serialization.pydantic_models import ARRAYS, fields_of, has_factory, is_default, makes_defaults, same
+from streammesh.serialization.value_errors import Misfit
 
 __all__ = ["differs_at", "leave_unset", "made_fields", "not_derived", "with_fields"]
 

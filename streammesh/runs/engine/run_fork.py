@@ -24,7 +24,7 @@ from streammesh.errors import PayloadError, StepNotFound
 from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.input_digest import fingerprint
 from streammesh.runs.engine.journal_records import COMMANDS, is_told
-from streammesh.wire import codec
+from streammesh.serialization import codec
 
 __all__ = [
     "ForkHistory",

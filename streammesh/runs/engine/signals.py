@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.effects import ContinueAsNew, Effect
-from streammesh.wire import codec
+from streammesh.serialization import codec
 
 __all__ = ["Signals", "unread_effect"]
 

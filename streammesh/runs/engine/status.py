@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from streammesh.errors import PayloadTooLarge
-from streammesh.wire import codec
+from streammesh.serialization import codec
 
 __all__ = ["Status"]
 

@@ -12,11 +12,11 @@ from functools import lru_cache
 from typing import Any, TypeVar
 
 from streammesh.errors import InvalidPayload, PayloadError
-from streammesh.functions.value_errors import Misfit
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.made_fields import differs_at, leave_unset, made_fields, not_derived, with_fields
+from streammesh.serialization.pydantic_models import makes_defaults
+from streammesh.serialization.value_errors import Misfit
 from streammesh.wire.printable import logger
-from streammesh.wire.pydantic_models import makes_defaults
 from streammesh.wire.text_checks import truncated
 
 __all__ = ["INPUT", "INPUT_DEFAULTS", "fitted", "with_defaults"]

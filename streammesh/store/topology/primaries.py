@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from streammesh.errors import ConfigError, MeshError, StoreUnavailable
-from streammesh.functions.protected_tasks import behind, listed, unlist
+from streammesh.runtime.protected_tasks import behind, listed, unlist
 from streammesh.store.server_errors import meaning
 from streammesh.store.topology.topology_url import Address, TopologyURL
 from streammesh.wire.hash_slots import SLOTS, slot_of

@@ -8,12 +8,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.errors import NoCapableAgent
+from streammesh.serialization import codec
 from streammesh.web.console import CAPABILITIES, Console, unknown_act
 from streammesh.web.day_chart import day_chart
 from streammesh.web.guard import form_of
 from streammesh.web.pages.limits import full_limits
 from streammesh.web.pages.overview import rates
-from streammesh.wire import codec
 
 __all__ = ["act", "listing", "show"]
 

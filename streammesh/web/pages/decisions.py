@@ -8,10 +8,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.errors import PayloadError
+from streammesh.serialization import codec
 from streammesh.voting.votes import Votes
 from streammesh.web.console import Console, unknown_act
 from streammesh.web.guard import form_of
-from streammesh.wire import codec
 
 __all__ = ["cancel_auction", "close_vote", "listing", "show_auction", "show_vote"]
 

@@ -8,8 +8,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.errors import InvalidPayload
-from streammesh.gates.limits import LimitState
 from streammesh.inspection.limit_explain import Holder, holders_of
+from streammesh.limits.limit_store import LimitState
 from streammesh.web.console import Console, unknown_act
 from streammesh.web.guard import form_of
 

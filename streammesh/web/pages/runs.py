@@ -13,10 +13,10 @@ from streammesh.inspection.run_explain import RunCause, RunExplainer
 from streammesh.inspection.run_history import RunHistory, RunSteps
 from streammesh.inspection.run_listing import offered_by
 from streammesh.runs.record import RunState
+from streammesh.serialization import codec
 from streammesh.web.console import LOOKED_AT, Console, ms_of, unknown_act
 from streammesh.web.guard import form_of
 from streammesh.web.waterfall import waterfall
-from streammesh.wire import codec
 
 __all__ = ["act", "known_workflows", "listing", "show", "start"]
 

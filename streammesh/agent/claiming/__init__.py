@@ -1,0 +1,1 @@
+"""Claims stream entries under a lease and settles their outcomes. Tasks, runs and messages share this code."""

@@ -1,0 +1,1 @@
+"""Handles requests, broadcasts and topic messages."""

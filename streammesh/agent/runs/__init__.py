@@ -1,0 +1,1 @@
+"""Executes claimed runs, one activation at a time, and commits their journals."""

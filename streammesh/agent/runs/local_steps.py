@@ -1,0 +1,383 @@
+"""The local steps of a run: users' functions that run here, in the agent's process. Each begins as soon as the run asks
+for it, and its end is an outcome for the run, unless nobody waits for it any more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import time
+from collections import Counter, deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property, partial
+from types import FrameType
+from typing import Any
+
+from streammesh.agent.claiming.claimed_entry import RunClaim
+from streammesh.agent.runs.fatal_step_recorder import Witness
+from streammesh.declarations.signature import written
+from streammesh.errors import PayloadError
+from streammesh.handlers.around import Around, Work
+from streammesh.runs.engine.code_location import end_of_traceback, inside
+from streammesh.runs.engine.effects import StepStart
+from streammesh.runs.engine.execution import Execution
+from streammesh.runs.step_arguments.argument_copies import Tables, copied
+from streammesh.runtime.give_way import give_way
+from streammesh.runtime.guarded_call import UNWINDS, Raised, call_function, on_loop
+from streammesh.runtime.protected_tasks import listed, unlisted
+from streammesh.runtime.task_control_exceptions import Reject
+from streammesh.serialization import codec
+from streammesh.wire.error_text import error_text, exc_info
+from streammesh.wire.lineage import Lineage, lineage
+
+__all__ = [
+    "LocalSteps",
+    "Threads",
+    "blocking_step",
+]
+
+
+#: Threads for steps; and seconds after which a step gets a thread though all slots are taken: a step in a slot may wait
+#: for it, by waiting for its run.
+THREADS, PATIENCE = 256, 1.0
+#: Threads that may go on after their steps were given up: the process may start no more before that.
+LEFT = 100_000
+#: The longest wait, in seconds, between two attempts of a local step.
+LONGEST_WAIT = 60.0
+#: Seconds after which a step that has ended no agent is a suspect no more: one that watches something for weeks
+#: meets deaths that are not its fault.
+SUSPECTED = 3600.0
+#: The most characters of a step's traceback that the journal keeps, as in lua/lib/replies.lua.
+DETAIL = 1000
+
+_GOES_ON = "agent=%s run=%s a step was cancelled, and goes on: nobody waits for it any more"
+
+_log = logging.getLogger("streammesh.agent")
+
+
+class Threads:
+    """The threads of the agent ``me`` for steps that are no ``async def``: as many work at a time as it has ``slots``.
+    Runs take turns, so that a run with thousands of steps lets others pass."""
+
+    def __init__(self, me: str, slots: int) -> None:
+        # More than may work at a time, see `call`; and those that are left behind take no place.
+        threads = max(slots, THREADS)
+        self._pool = ThreadPoolExecutor(threads + LEFT, thread_name_prefix=f"{me}-step")
+        self._gate, self._free = _Turns(slots), _Turns(threads, one_each=True)
+
+    async def call(
+        self,
+        run: str,
+        work: Callable[[], Any],
+        finish: Callable[[Any], Any] = lambda answer: answer,
+        begins: Callable[[], object] = lambda: None,
+    ) -> Any:
+        """Call ``work`` in a thread, for ``run``; ``finish`` as in `call_function`. ``begins`` is called when the wait
+        for a thread is over. Raises Raised."""
+        # As many as there are slots; but a step that waits too long runs anyway, because the others may wait for it.
+        gate: _Turns | None = self._gate
+        try:
+            async with asyncio.timeout(PATIENCE):
+                await self._gate.take(run)
+        except TimeoutError:
+            gate = None
+        try:
+            await self._free.take(run)
+            try:
+                begins()
+                return await call_function(work, threads=self._pool, left=partial(self._leave, run), finish=finish)
+            finally:
+                self._free.give(run)
+        finally:
+            if gate is not None:
+                gate.give(run)
+
+    def open_all(self) -> None:
+        """Let no step wait for a thread any more."""
+        self._gate.widen(LEFT)
+        self._free.widen(LEFT)
+
+    @staticmethod
+    def _leave(run: str) -> bool:
+        _log.warning("run=%s a step goes on though nobody waits for it any more: its thread is left behind", run)
+        return False
+
+    def close(self) -> None:
+        """Close the threads; calls that still run end with the process."""
+        self._pool.shutdown(wait=False, cancel_futures=True)
+
+
+class _Turns:
+    """A semaphore of ``count`` for which runs wait in turns, each with any number of steps. With ``one_each`` a run
+    that holds none gets one beyond the count: another run may hold all of them for hours."""
+
+    def __init__(self, count: int, *, one_each: bool = False) -> None:
+        self._left = count
+        self._one_each = one_each
+        self._held = Counter[str]()
+        #: Run -> its waiting steps; the next run is the first one.
+        self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
+
+    async def take(self, run: str) -> None:
+        if self._left > 0 or self._is_owed(run):
+            self._count(run, 1)
+            return
+        turn = asyncio.get_running_loop().create_future()
+        self._waiting.setdefault(run, deque()).append(turn)
+        try:
+            await turn
+        except asyncio.CancelledError:
+            if not turn.cancelled():
+                # Its turn came in the same moment.
+                self.give(run)
+            raise
+
+    def give(self, run: str) -> None:
+        self._count(run, -1)
+        while run in self._waiting and self._is_owed(run):
+            self._serve(run)
+        self.widen(0)
+
+    def widen(self, more: int) -> None:
+        self._left += more
+        while self._waiting and self._left > 0:
+            self._serve(next(iter(self._waiting)))
+
+    def _is_owed(self, run: str) -> bool:
+        return self._one_each and run not in self._held
+
+    def _count(self, run: str, taken: int) -> None:
+        self._left -= taken
+        self._held[run] += taken
+        if not self._held[run]:
+            del self._held[run]
+
+    def _serve(self, run: str) -> None:
+        steps = self._waiting.pop(run)
+        turn = steps.popleft()
+        if steps:
+            self._waiting[run] = steps
+        if not turn.done():
+            self._count(run, 1)
+            turn.set_result(None)
+
+
+class LocalSteps:
+    """The steps of one ``execution`` by the agent ``me``. ``held`` is its claim, ``now`` the time for a record;
+    ``moved`` is called when a step has an outcome, ``torn`` says whether the whole agent is being cancelled."""
+
+    def __init__(
+        self,
+        me: str,
+        execution: Execution,
+        held: RunClaim,
+        threads: Threads,
+        witness: Witness,
+        *,
+        now: Callable[[], str],
+        moved: Callable[[], None],
+        torn: Callable[[], bool],
+        around: Around,
+        filled: Callable[[Callable[..., Any]], Callable[..., Any]],
+    ) -> None:
+        self._me = me
+        self._execution = execution
+        self._held = held
+        self._id = execution.id
+        self._threads = threads
+        self._witness = witness
+        self._now = now
+        self._moved = moved
+        self._torn = torn
+        self._around = around
+        #: Gives a function what lifespans yield, see `injected`.
+        self._filled = filled
+        self._tables = Tables()
+        #: The running steps that somebody waits for, by path.
+        self.tasks: dict[str, asyncio.Task[None]] = {}
+        #: Those of them that wait for a thread.
+        self._queued: dict[str, StepStart] = {}
+        #: Paths of all that have begun here, or whose beginning the journal gets.
+        self._begun: list[str] = []
+        #: Paths of those that may have ended an earlier agent.
+        self._suspected: set[str] = set()
+        self._suspected_until = 0.0
+
+    @cached_property
+    def _flow(self) -> Lineage:
+        hops, _, trace = self._held.flow.partition(" ")
+        return Lineage.of({"correlation": self._id, "hops": hops, "traceparent": trace}, self._id, self._me)
+
+    @property
+    def at_work(self) -> bool:
+        """Whether the workflow waits for a step that has begun here; its outcome may be on its way to the journal."""
+        return any(path in self._execution.pending for path in self._begun)
+
+    def suspect_open_ones(self) -> None:
+        """After the replay of a run whose agent died: one of its oldest steps without an outcome may be the cause."""
+        starts = self._execution.starts
+        self._suspected = {start.path for start in starts if start.after == starts[0].after}
+        self._suspected_until = time.monotonic() + SUSPECTED
+
+    def suspected(self, records: list[dict[str, Any]]) -> bool:
+        """Whether all of those go on, also by ``records``. Until one has ended, and for SUSPECTED seconds at most, a
+        timer that ticks beside them is no progress."""
+        paths = self._suspected
+        if paths and (not paths <= self.tasks.keys() or any(record.get("path") in paths for record in records)):
+            paths.clear()
+        return bool(paths) and time.monotonic() < self._suspected_until
+
+    def drop(self) -> None:
+        """Stop the steps that nobody waits for any more: an async one is cancelled, a thread goes on."""
+        given_up, self._execution.given_up = self._execution.given_up, set()
+        for path in given_up & self.tasks.keys():
+            self._stop(self.tasks.pop(path))
+
+    def take_back_queued(self) -> None:
+        """Leave steps that wait for a thread to the next agent; not those that may run once at most, of which the
+        journal says that they have begun."""
+        for path, start in self._queued.items():
+            if not start.once and path in self.tasks:
+                self._stop(self.tasks.pop(path))
+                self._execution.starts.append(start)
+
+    async def move(self) -> list[StepStart]:
+        """Stop the steps that nobody waits for any more, and run the new ones. Those that have to wait for the next
+        commit are returned: steps that may run at most once, and all where the workflow has the id of a child that does
+        not exist yet."""
+        execution = self._execution
+        if execution.given_up:
+            self.drop()
+        starts, execution.starts = execution.starts, []
+        self._begun += [start.path for start in starts]
+        if execution.effects and any(one.verb == "child" and "detached" in one.args for one in execution.effects):
+            return starts
+        await self._begin([start for start in starts if not start.once])
+        return [start for start in starts if start.once]
+
+    async def resume(self, starts: list[StepStart], *, committed: bool) -> None:
+        """Begin the steps that `move` has returned, once all is ``committed``; else the next `move` gets them."""
+        wanted = [start for start in starts if start.path not in self._execution.given_up]
+        if committed:
+            await self._begin(wanted)
+        else:
+            self._execution.starts[:0] = wanted
+
+    async def _begin(self, starts: list[StepStart]) -> None:
+        since = 0.0
+        for start in starts:
+            since = await give_way(since) if since else time.monotonic()
+            step = unlisted(self._step(start))
+            self.tasks[start.path] = step
+            step.add_done_callback(partial(self._ended, start))
+
+    def close(self) -> None:
+        """Stop all steps: nobody waits for them."""
+        tasks, self.tasks = self.tasks, {}
+        for step in tasks.values():
+            self._stop(step)
+
+    def _stop(self, step: asyncio.Task[None]) -> None:
+        """Cancel a step that nobody waits for; it may go on for as long as it likes."""
+        step.cancel()
+        listed(step)
+        timer = step.get_loop().call_later(UNWINDS, _log.warning, _GOES_ON, self._me, self._id)
+        step.add_done_callback(lambda _: timer.cancel())
+
+    def _ended(self, start: StepStart, step: asyncio.Task[None]) -> None:
+        self._queued.pop(start.path, None)
+        if self.tasks.get(start.path) is step:
+            del self.tasks[start.path]
+            # Other code cancelled it before it had an outcome; or an unexpected error ended it.
+            fault = _unasked() if step.cancelled() else step.exception()
+            if fault is not None and not self._torn():
+                # Every end of a step is an outcome for the run as well.
+                said = self._me, self._id, start.path, error_text(fault)
+                _log.error("agent=%s run=%s step %s failed: %s", *said, exc_info=exc_info(fault))
+                self._execution.step_done(start, error=error_text(fault), at=self._now())
+                self._moved()
+
+    async def _step(self, start: StepStart) -> None:
+        attempt, me = 0, asyncio.current_task()
+        assert me is not None
+        # Messages and tasks that it sends belong to the run's flow, and this step is their cause.
+        run = self._id
+        start.enter()
+        lineage.set(self._flow.caused_by(f"{run}:{start.path}"))
+        while True:
+            try:
+                if attempt:
+                    await asyncio.sleep(min(LONGEST_WAIT, 0.1 * 2 ** min(attempt, 10)))
+                if self._around:
+                    work = Work("step", start.name, run, attempt + 1)
+                    result = await self._around.call(work, partial(self._call, start))
+                else:
+                    result = await self._call(start)
+                self._execution.step_done(start, result=result, at=self._now())
+                break
+            except (Exception, asyncio.CancelledError) as caught:
+                if self.tasks.get(start.path) is not me or self._torn():
+                    # This agent asked it to stop: nobody waits for its outcome.
+                    return
+                error = caught.error if isinstance(caught, Raised) else caught
+                if isinstance(caught, asyncio.CancelledError):
+                    # The code cancelled its own task, which still has to record the outcome.
+                    while me.cancelling():
+                        me.uncancel()
+                    error = _unasked()
+                attempt += 1
+                last = attempt > start.retries or isinstance(error, PayloadError | Reject)
+                _log.log(
+                    logging.WARNING if last else logging.INFO,
+                    "agent=%s run=%s step %s failed%s: %s",
+                    self._me,
+                    run,
+                    start.path,
+                    "" if last else ", it is tried again",
+                    error_text(error),
+                    exc_info=exc_info(error),
+                )
+                if last:
+                    detail = end_of_traceback(error, DETAIL)
+                    self._execution.step_done(
+                        start, None, error_text(error), self._now(), attempts=attempt, detail=detail
+                    )
+                    break
+        self._moved()
+
+    async def _call(self, start: StepStart) -> Any:
+        function, args, kwargs = start.function, start.args, start.kwargs
+        if start.retries:
+            function, args, kwargs = copied(function, args, kwargs, start.kept, self._tables)
+        function = self._filled(function)
+        if self._held.deaths:
+            function = self._witness.watched(self._id, function)
+        if not inspect.iscoroutinefunction(function):
+            work = partial(function, *args, **kwargs)
+            self._queued[start.path] = start
+            begins = partial(self._queued.pop, start.path, None)
+            return await self._threads.call(self._id, work, partial(_replayed, start), begins)
+
+        async def answer() -> Any:
+            return _replayed(start, await function(*args, **kwargs))
+
+        return await on_loop(answer)
+
+
+def blocking_step(frame: FrameType | None) -> tuple[str, str] | None:
+    """(run, file and line) where ``frame``, of the thread of a loop, is at work for an ``async def`` step."""
+    place = inside(frame)
+    while frame is not None and frame.f_code is not LocalSteps._step.__code__:
+        frame = frame.f_back
+    return (frame.f_locals["run"], place) if frame is not None and place else None
+
+
+def _replayed(start: StepStart, result: Any) -> Any:
+    """The result as a replay reads it from the journal. Raises PayloadError, and what the user's objects raise."""
+    return codec.decode_own(written(start.function, result, "result of the step", strict=True, shape=start.shape))
+
+
+def _unasked() -> BaseException:
+    return Raised(asyncio.CancelledError()).error

@@ -1,0 +1,1 @@
+"""Executes claimed tasks, one attempt at a time."""

@@ -1,0 +1,144 @@
+"""Runs claimed tasks: the threads, processes and reports that their attempts share."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from streammesh.agent.claiming.claimed_entry import TaskClaim
+from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
+from streammesh.agent.claiming.server_clock import ServerClock
+from streammesh.agent.claiming.settler import Settler
+from streammesh.agent.claiming.suspects import Suspects
+from streammesh.agent.tasks.attempt import Attempt, Shared
+from streammesh.agent.tasks.chunk_writer import ChunkWriter
+from streammesh.agent.tasks.cross_shard_limits import ForwardedTasks
+from streammesh.agent.tasks.refused_tasks import RefusedTasks
+from streammesh.client.mesh import Mesh
+from streammesh.errors import MeshError
+from streammesh.handlers.around import Around
+from streammesh.handlers.context import TaskContext
+from streammesh.handlers.handler import Handler
+from streammesh.handlers.lifespan import Resources
+from streammesh.isolation.process_pool import Workers
+from streammesh.rq.worker_pool import RqWorkers
+from streammesh.runtime.protected_tasks import listed, unlisted
+from streammesh.tasks.queue import Turn
+from streammesh.wire.error_text import error_text
+
+__all__ = [
+    "TaskExecutor",
+]
+
+_log = logging.getLogger("streammesh.agent")
+
+
+class TaskExecutor:
+    """Runs claimed tasks for the agent ``me``, and settles them by ``settler``; ``wakeup`` gets the time of each
+    retry, ``workers`` are the processes of handlers with isolation="process"."""
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        me: str,
+        handlers: Mapping[str, Handler],
+        settler: Settler,
+        refused: RefusedTasks,
+        clock: ServerClock,
+        wakeup: MaintenanceWakeup,
+        resources: Resources,
+        around: Around,
+        workers: Workers,
+    ) -> None:
+        self._mesh = mesh
+        self._me = me
+        self._slots = settler.slots
+        self._threads = ThreadPoolExecutor(self._slots.count, thread_name_prefix=me)
+        self.workers = workers
+        #: RQ's workers, for handlers with isolation="rq".
+        self.horses = RqWorkers(mesh, me, self._slots.count)
+        self._progress: dict[str, tuple[TaskContext, Any]] = {}
+        self._reporting: set[str] = set()
+        self._reports: set[asyncio.Task[None]] = set()
+        self._chunks = ChunkWriter(mesh, me)
+        self._forwarded = ForwardedTasks(mesh, wakeup) if mesh.keys.shards > 1 else None
+        self._shared = Shared(
+            mesh,
+            me,
+            handlers,
+            settler,
+            refused,
+            clock,
+            wakeup,
+            resources,
+            around,
+            self._threads,
+            self.workers,
+            self.horses,
+            self._report,
+            self._chunks,
+            asyncio.get_running_loop(),
+            self._forwarded,
+            set(),
+            Suspects(partial(self._note_turn, "now"), partial(self._note_turn, "over")),
+        )
+
+    def start(self, claim: TaskClaim) -> None:
+        """Begin the work on a fresh entry."""
+        _begin(self._shared, claim)
+
+    def starting(self, settler: Settler) -> Callable[[TaskClaim], None]:
+        """The same for claims of ``settler``, in its slots."""
+        return partial(_begin, replace(self._shared, settler=settler))
+
+    async def _note_turn(self, turn: Turn, id: str, attempt: int) -> None:
+        with suppress(MeshError):
+            await self._mesh.queue.try_alone(self._me, id, attempt, turn)
+
+    # -- progress
+
+    def _report(self, context: TaskContext, value: Any) -> None:
+        fresh = context.id not in self._progress
+        self._progress[context.id] = (context, value)
+        if fresh and context.id not in self._reporting:
+            report = unlisted(self._write_progress(context.id))
+            self._reports.add(report)
+            report.add_done_callback(self._reports.discard)
+
+    async def _write_progress(self, id: str) -> None:
+        self._reporting.add(id)
+        try:
+            while id in self._progress:
+                context, value = self._progress.pop(id)
+                await self._mesh.queue.progress(id, self._me, context.attempt, value)
+        except (asyncio.CancelledError, GeneratorExit):
+            raise
+        except BaseException as error:
+            # Also errors of the user's code, which may run while a value is encoded.
+            _log.warning("agent=%s task=%s progress not written: %s", self._me, id, error_text(error))
+        finally:
+            self._reporting.discard(id)
+
+    async def close(self) -> None:
+        """End the worker processes, and close the threads; calls that still run end with the process, and what they run
+        on the loop with that."""
+        for task in self._shared.beside:
+            listed(task)
+        await self.horses.close()
+        await self.workers.close()
+        await self._chunks.close()
+        if self._forwarded is not None:
+            await self._forwarded.close()
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+
+def _begin(shared: Shared, claim: TaskClaim) -> None:
+    attempt = Attempt(shared, claim)
+    shared.settler.counted.began(claim)
+    shared.settler.slots.begin(claim, attempt.work(), attempt.give_up, attempt.asked_to_stop)

@@ -1,0 +1,166 @@
+"""Finds the objects to which the names in a workflow's code lead from the variables of modules, at any depth.
+
+``app.state.audit`` is there for all runs, and no variable of a module holds it. A walk through everything that the
+modules hold would cost each step milliseconds, and its answer would depend on what their tables hold just then. The
+names that the code mentions lead to a few objects, and to the same ones in each process. No code of the user's is
+called.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dis import get_instructions
+from functools import cache, lru_cache
+from types import (
+    CodeType,
+    FunctionType,
+    GetSetDescriptorType,
+    MappingProxyType,
+    MemberDescriptorType,
+    ModuleType,
+    SimpleNamespace,
+)
+from typing import Any
+
+from streammesh.runs.step_arguments.argument_copies import content_of, is_record
+
+__all__ = ["CACHE", "FIXED", "ITEMS", "attributes_of", "is_others", "named_objects"]
+
+#: The walk ends after so many objects, the nearest first.
+MOST = 2_000
+#: Collections with more items are tables, not homes of objects.
+ITEMS = 1_000
+#: A function with more names does work of its own: it is no getter.
+NAMES = 12
+FIXED = frozenset((type(None), bool, int, float, str, bytes, CodeType))
+CACHE = type(lru_cache(len))
+_COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
+
+Names = frozenset[str]
+#: An object, the names that lead on from it, and how many calls are left.
+_Place = tuple[Any, Names, int]
+
+
+def named_objects(codes: Iterable[tuple[CodeType, dict[str, Any]]], starts: Iterable[object], calls: int) -> set[int]:
+    """The ids of the objects to which the names in ``codes`` lead, from the variables of their modules and ``starts``.
+
+    With ``calls`` above 0 the way also goes through so many getters, through the results in their caches, and through
+    the items of dicts whose keys the code names.
+    """
+    codes = [*codes]
+    # The run may have put an object of its own into an attribute that it sets.
+    names = Names().union(*(_names_in(code) for code, _ in codes)).difference(*(_set_in(code) for code, _ in codes))
+    variables = [one for code, space in codes for one in _named(space, _names_in(code))]
+    ahead: deque[_Place] = deque((one, names, calls) for one in (*variables, *starts))
+    # They are kept until the end, so that no other object gets one of their ids.
+    seen: dict[tuple[int, Names], object] = {}
+    while ahead and len(seen) < MOST:
+        value, names, calls = ahead.popleft()
+        if type(value) not in FIXED and (id(value), names) not in seen:
+            seen[id(value), names] = value
+            ahead += _next_to(value, names, calls)
+    return {key for key, _ in seen}
+
+
+def _next_to(value: Any, names: Names, calls: int) -> Iterator[_Place]:
+    kind = type(value)
+    if kind is FunctionType:
+        if calls and _is_getter(value):
+            own = _names_in(value.__code__)
+            for one in (*_named(value.__globals__, own), *map(content_of, value.__closure__ or ())):
+                yield one, names | own, calls - 1
+    elif kind is CACHE:
+        if calls:
+            yield from ((one, names, calls) for one in _results_in(value))
+    elif kind is dict:
+        if calls and len(value) <= ITEMS:
+            # A container of services has their classes for keys.
+            items = (one for key, one in [*value.items()] if _name_of(key) in names)
+            # A run may have put data of its own there.
+            yield from (
+                (one, names, calls) for one in items if type(one) not in (list, set) and not is_record(type(one))
+            )
+    elif kind is SimpleNamespace or is_others(_home_of(value, kind)):
+        yield from _attributes_by(value, kind, names, calls)
+
+
+def _attributes_by(value: Any, kind: type, names: Names, calls: int) -> Iterator[_Place]:
+    """The attributes with these names; and those that its properties and getters with these names read."""
+    lineage = value.__mro__ if issubclass(kind, type) else kind.__mro__
+    homes = [vars(one) for one in lineage[:-1] if is_others(one.__module__)]
+    for member in [one for home in homes for one in _named(home, names)]:
+        function = member.fget if type(member) is property else member if calls else None
+        if type(function) is FunctionType and _is_getter(function):
+            names |= _names_in(function.__code__)
+    spaces = [{} if issubclass(kind, type) else attributes_of(value)]
+    if any("__getattr__" in home for home in homes):
+        # As the state of a Starlette application.
+        spaces += [one for one in [*spaces[0].values()] if type(one) is dict]
+    for one in (one for space in (*spaces, *homes) for one in _named(space, names)):
+        if type(one) is MemberDescriptorType:
+            with suppress(AttributeError, TypeError):
+                yield one.__get__(value), names, calls
+        else:
+            yield one, names, calls
+
+
+def attributes_of(value: object) -> Mapping[str, Any]:
+    """Its ``__dict__``; nothing where it has none, or where its class makes one up, as that of a proxy does."""
+    for kind in type(value).__mro__:
+        if type(found := vars(kind).get("__dict__")) in (GetSetDescriptorType, MemberDescriptorType):
+            with suppress(AttributeError, TypeError):
+                space = found.__get__(value)  # type: ignore[union-attr]
+                # After `self.__dict__ = self` its items hide its methods.
+                return space if type(space) in (dict, MappingProxyType) else dict(dict.items(space))
+    return {}
+
+
+def _results_in(cached: Any) -> list[Any]:
+    """The function of an `lru_cache`, and its result where it has no parameters: else it may have thousands."""
+    function = attributes_of(cached).get("__wrapped__")
+    if type(function) is not FunctionType or function.__code__.co_argcount or function.__code__.co_kwonlyargcount:
+        return [function]
+    parts = gc.get_referents(cached)
+    parts += [one for part in parts if type(part) is dict and len(part) <= ITEMS for one in [*part.values()]]
+    return [one for one in parts if type(one) is FunctionType or is_others(type(one).__module__)]
+
+
+def _named(space: Mapping[str, Any], names: Names) -> list[Any]:
+    return [space.get(name) for name in sorted(space.keys() & names)]
+
+
+def _name_of(key: Any) -> str | None:
+    return key if type(key) is str else key.__name__ if issubclass(type(key), type) else None
+
+
+def _home_of(value: Any, kind: type) -> Any:
+    return value.__name__ if kind is ModuleType else value.__module__ if issubclass(kind, type) else kind.__module__
+
+
+def _is_getter(function: FunctionType) -> bool:
+    return len(function.__code__.co_names) <= NAMES and is_others(function.__module__)
+
+
+@lru_cache(4096)
+def _names_in(code: CodeType) -> Names:
+    """The names and texts in a function: ``getattr(app, "audit")`` has a text. Not those in its inner functions,
+    but those in its comprehensions."""
+    inner = (one for one in code.co_consts if type(one) is CodeType and one.co_name in _COMPREHENSIONS)
+    return Names(code.co_names).union((one for one in code.co_consts if type(one) is str), *map(_names_in, inner))
+
+
+@lru_cache(4096)
+def _set_in(code: CodeType) -> Names:
+    """The attributes that a function sets."""
+    return Names(one.argval for one in get_instructions(code) if one.opname == "STORE_ATTR")
+
+
+@cache
+def is_others(module: Any) -> bool:
+    """Whether the module is neither Python's nor ours. Some classes have a property of that name."""
+    home = module.partition(".")[0] if isinstance(module, str) else ""
+    return home == "__main__" or home not in sys.stdlib_module_names | {"streammesh", ""}

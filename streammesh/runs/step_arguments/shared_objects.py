@@ -1,0 +1,234 @@
+"""Whose an object is that a step gets: does it outlive the run, and does anything else in the run know it?
+
+Frames, coroutines and objects are only looked at, never kept.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import sys
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cached_property, partial
+from types import (
+    AsyncGeneratorType,
+    BuiltinFunctionType,
+    CellType,
+    CoroutineType,
+    FrameType,
+    FunctionType,
+    GeneratorType,
+    MappingProxyType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
+from typing import Any, cast
+from weakref import WeakKeyDictionary
+
+from streammesh.runs.engine.asyncio_tasks import RunTask
+from streammesh.runs.engine.code_location import is_ours, own_frames
+from streammesh.runs.engine.event_loop import RunLoop
+from streammesh.runs.step_arguments.argument_copies import content_of, is_record
+from streammesh.runs.step_arguments.named_objects import CACHE, FIXED, ITEMS, is_others, named_objects
+
+__all__ = [
+    "LASTING",
+    "Owners",
+]
+
+
+#: The attribute in which a workflow, or a function of ours, has the objects that are known to outlive the run.
+LASTING = "_streammesh_lasting"
+#: So many objects are looked at, the nearest first: a walk through millions would hold up the agent.
+MOST = 100_000
+#: The way from a module to a client leads through so many getters at most, such as `get_client` and `get_app`.
+CALLS = 3
+_FIXED = FIXED | {ModuleType}
+#: The types of the standard library that hold what somebody has given them.
+_HOLDERS = (
+    *(dict, list, tuple, set, frozenset, deque, MappingProxyType, SimpleNamespace),
+    *(FunctionType, MethodType, BuiltinFunctionType, partial, CellType),
+)
+#: Those of which a module's variable may hold the objects that it keeps, such as one for each customer.
+_COLLECTIONS = frozenset((dict, list, tuple, set, deque, OrderedDict, defaultdict, CACHE))
+_WORK = {CoroutineType: "cr", GeneratorType: "gi", AsyncGeneratorType: "ag"}
+
+
+#: Module -> the variables of it and of its classes, how many these are, and where things are among them.
+_places: WeakKeyDictionary[ModuleType, tuple[list[Mapping[str, Any]], int, list[tuple[Mapping[str, Any], str]]]] = (
+    WeakKeyDictionary()
+)
+
+
+class Owners:
+    """The owners of objects, at the place where a run begins a step with ``function``. ``root`` is the task of the
+    workflow on its ``loop``."""
+
+    def __init__(self, root: RunTask | None, loop: RunLoop, function: Any) -> None:
+        self._frames = [*own_frames(sys._getframe(1))]
+        #: The ids of objects that outlive the run, and the modules whose variables are among them.
+        self._lasting: set[int] = set()
+        #: Collections and caches among them: their items are looked at when somebody asks for an object.
+        self._collections: list[Any] = []
+        self._modules: set[Any] = set()
+        #: The workflow's code with the variables of its modules, and the other objects from which its names lead on.
+        self._codes = [(frame.f_code, frame.f_globals) for frame in self._frames]
+        self._starts: list[Any] = []
+        self._named: dict[int, set[int]] = {}
+        self._method_of = id(getattr(function.func if type(function) is partial else function, "__self__", None))
+        if type(function) is FunctionType:
+            self._lasting.update(map(id, getattr(function, LASTING, ())))
+        self._look_around(root and root.get_coro(), function)
+        #: The objects to which the run leads, as far as somebody has asked, and those that are next to look at.
+        self._found: dict[int, object] = {}
+        self._next = [
+            *(one for frame in self._frames for one in _variables_of(frame).values()),
+            root and root.get_coro(),
+        ]
+        self._rest = [loop]
+
+    def _look_around(self, root: Any, function: Any) -> None:
+        begun = []
+        if isinstance(root, CoroutineType) and root.cr_frame is not None:
+            # Python tells the function of a coroutine in no other way.
+            begun = [one for one in gc.get_referents(root) if getattr(one, "__code__", None) is root.cr_code]
+            # The run, or the object that has the method.
+            first = _variables_of(root.cr_frame).get(root.cr_code.co_varnames[0])
+            self._starts += first if type(first) is tuple else (first,)
+            self._starts += [known for one in begun for known in getattr(one, LASTING, ())]
+            self._add([*begun, *self._starts])
+            self._codes.append((root.cr_code, root.cr_frame.f_globals))
+        elif root is not None:
+            # The workflow has returned, and an undo of another task is done: what it uses is there for nobody else.
+            self._add([function])
+        for one in (function, *begun):
+            self._add_module(getattr(one, "__module__", None))
+        for frame in self._frames:
+            self._add_module(frame.f_globals.get("__name__"))
+
+    def _add_module(self, name: Any) -> None:
+        if name not in self._modules:
+            self._modules.add(name)
+            self._add(_variables(sys.modules.get(name)))
+
+    def _add(self, values: list[Any]) -> None:
+        """Add these to the lasting objects, with their attributes; of functions, with the variables around them."""
+        self._lasting.update(map(id, values))
+        for one in values:
+            if type(one) is FunctionType:
+                cells = [cell for cell in one.__closure__ or () if id(cell) not in self._lasting]
+                self._lasting.update(map(id, cells))
+                self._add(around := [*map(content_of, cells)])
+                self._starts += around
+            elif type(one) in _COLLECTIONS:
+                if type(one) is CACHE or len(one) <= ITEMS:
+                    self._collections.append(one)
+            elif type(one).__dictoffset__:
+                with suppress(Exception):
+                    # Some objects stand for others, which are not there at any time.
+                    self._lasting.update(map(id, [*vars(one).values()]))
+
+    def outlives(self, value: object) -> bool:
+        """Whether ``value`` is there for other runs, too: as a variable of a module or of a function around the
+        workflow, as an attribute of such a variable or of its own class, or as the object whose method the workflow is;
+        and, unless it is a list, dict or record, as an item of such a variable, or as a variable of a module next to
+        those. Objects that lie deeper count where the names in the workflow's code lead to them."""
+        kind = type(value)
+        if kind.__module__ != "builtins":
+            self._add_module(kind.__module__)
+            if any(one is value for home in kind.__mro__[:-1] for one in [*vars(home).values()]):
+                return True
+        if id(value) in self._lasting or kind.__module__ == "builtins" or is_record(kind):
+            return id(value) in self._lasting or self._is_named(value, CALLS if id(value) == self._method_of else 0)
+        while self._collections:
+            items = gc.get_referents(holder := self._collections.pop())
+            self._lasting.update(map(id, items))
+            if type(holder) is CACHE:
+                # One without a bound keeps its results in a dict.
+                self._collections += [one for one in items if type(one) is dict and len(one) <= ITEMS]
+        return id(value) in self._lasting or id(value) in self._of_neighbours or self._is_named(value, CALLS)
+
+    def _is_named(self, value: object, calls: int) -> bool:
+        if calls not in self._named:
+            self._named[calls] = named_objects(self._codes, self._starts, calls)
+        return id(value) in self._named[calls]
+
+    @cached_property
+    def _of_neighbours(self) -> set[int]:
+        """The ids of the variables of modules from which the workflow's modules import: a function there may give a
+        client that it has made at its first call."""
+        names = {name for frame in self._frames for name in _imported_by(frame.f_globals)}
+        return {id(one) for name in names for one in [*getattr(sys.modules.get(name), "__dict__", {}).values()]}
+
+    def share(self, value: object) -> bool:
+        """Whether the run comes to ``value`` by another way than through the step, and through the lasting objects."""
+        found = self._found
+        while id(value) not in found and len(found) < MOST and (self._next or self._rest):
+            if not self._next:
+                # There may be a thousand tasks, and most things are the workflow's own.
+                self._next = self._rest.pop().in_hand()
+            fresh = {id(one): one for one in self._next if type(one) not in _FIXED and id(one) not in found}
+            found.update(fresh)
+            leading = [one for key, one in fresh.items() if _leads(one) and key not in self._lasting]
+            self._next = gc.get_referents(*leading)
+        return id(value) in found
+
+
+def _imported_by(space: dict[str, Any]) -> set[str]:
+    """The names of the modules that a module has imported, or functions of which; neither Python's nor ours."""
+    values = [*space.values()]
+    names = {one.__module__ for one in values if type(one) is FunctionType}
+    return set(filter(is_others, names | {one.__name__ for one in values if type(one) is ModuleType}))
+
+
+def _variables_of(frame: FrameType) -> dict[str, Any]:
+    """The variables of a frame."""
+    found = {**frame.f_locals}
+    if sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+        # The frame would keep them alive: an async generator of the workflow would end later than in a replay.
+        frame.f_locals.clear()
+    return found
+
+
+def _variables(module: Any) -> list[Any]:
+    """The things that the module holds, as variables of its own or of its classes."""
+    if not issubclass(type(module), ModuleType):
+        return []
+    homes, size, places = _places.get(module, ([], -1, []))
+    if size != sum(map(len, homes)):
+        space = vars(module)
+        homes = [space, *(vars(one) for one in [*space.values()] if issubclass(type(one), type))]
+        places = [(home, name) for home in homes for name, one in [*home.items()] if _is_thing(name, one)]
+        _places[module] = homes, sum(map(len, homes)), places
+    return [home.get(name) for home, name in places]
+
+
+def _is_thing(name: str, value: Any) -> bool:
+    """Whether a variable is no code and no constant, or may become such a thing. Only its type is asked: `isinstance`
+    would call code of objects that stand for others."""
+    kind = type(value)
+    if name.startswith("__") or kind is BuiltinFunctionType or issubclass(kind, type):
+        return False
+    if kind is FunctionType:
+        return value.__closure__ is not None
+    if kind is CACHE:
+        return True
+    return value is None or not (kind in _FIXED or hasattr(kind, "__get__"))
+
+
+def _leads(value: Any) -> bool:
+    """Whether the things that ``value`` refers to are known to those who have it."""
+    kind = type(value)
+    if kind is dict:
+        # Not the variables of a module, to which each function refers.
+        return "__builtins__" not in value and "__build_class__" not in value
+    if kind in _WORK:
+        # One that runs is on the way to this step.
+        return not getattr(value, f"{_WORK[kind]}_running") and not is_ours(getattr(value, f"{_WORK[kind]}_code"))
+    if issubclass(kind, asyncio.Future):
+        return cast(bool, value.done())
+    return not issubclass(kind, type) and (issubclass(kind, _HOLDERS) or is_others(kind.__module__))

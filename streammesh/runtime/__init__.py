@@ -1,0 +1,1 @@
+"""Calls user code and controls the process around it: errors, timeouts, threads, forks and exit."""

@@ -1,0 +1,164 @@
+"""The JSON Schema of an annotation, for programs that ask people for such a value; and the check of a value against it.
+
+A schema may allow more than its annotation, such as a text that a validator of a model refuses: the value is built from
+the annotation in the end, and that decides.
+"""
+
+from __future__ import annotations
+
+import collections.abc as abc
+import dataclasses
+import types
+import typing
+from collections.abc import Mapping
+from datetime import date, datetime, time
+from enum import Enum, Flag
+from functools import reduce
+from operator import or_
+from typing import Any
+from uuid import UUID
+
+from streammesh.serialization import codec
+from streammesh.serialization.annotations import hints_of
+from streammesh.serialization.pydantic_builder import is_pydantic, schema_by_pydantic
+from streammesh.serialization.value_errors import Misfit
+
+__all__ = ["check_value", "schema_of"]
+
+
+_PLAIN = {
+    str: {"type": "string"},
+    int: {"type": "integer"},
+    float: {"type": "number"},
+    bool: {"type": "boolean"},
+    type(None): {"type": "null"},
+    dict: {"type": "object"},
+    list: {"type": "array"},
+    date: {"type": "string", "format": "date"},
+    datetime: {"type": "string", "format": "date-time"},
+    time: {"type": "string", "format": "time"},
+    UUID: {"type": "string", "format": "uuid"},
+}
+_TYPES: dict[str, tuple[tuple[type, ...], str]] = {
+    "string": ((str,), "a string"),
+    "integer": ((int,), "a whole number"),
+    "number": ((int, float), "a number"),
+    "boolean": ((bool,), "true or false"),
+    "null": ((type(None),), "null"),
+    "object": ((dict,), "an object"),
+    "array": ((list,), "an array"),
+}
+
+
+def schema_of(annotation: Any) -> dict[str, Any]:
+    """The schema of an annotation that `shape_of` can build; {} allows every value."""
+    named: dict[str, Any] = {}
+    schema = _schema(annotation, named, ())
+    return {**schema, "$defs": named} if named else schema
+
+
+def _schema(annotation: Any, named: dict[str, Any], inside: tuple[Any, ...]) -> dict[str, Any]:
+    kind, args = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    if is_pydantic(kind) or (kind is typing.Annotated and any(is_pydantic(type(one)) for one in args[1:])):
+        schema = schema_by_pydantic(annotation)
+        named.update(schema.pop("$defs", {}))
+        return schema
+    if kind is typing.Annotated:
+        return _schema(args[0], named, inside)
+    if kind is typing.Literal:
+        return {"enum": codec.decode(codec.encode(args))}
+    if kind in (typing.Union, types.UnionType):
+        return {"anyOf": [_schema(one, named, inside) for one in args]}
+    if kind is None:
+        return {"type": "null"}
+    if kind in (list, abc.Sequence) and args:
+        return {"type": "array", "items": _schema(args[0], named, inside)}
+    # A class that contains itself: the value is checked when it is built.
+    if not isinstance(kind, type) or kind in inside:
+        return {}
+    if issubclass(kind, Flag):
+        # Any of its members may be combined.
+        whole = reduce(or_, (one.value for one in kind.__members__.values()), 0)
+        return (
+            {"enum": [one for one in range(whole + 1) if one | whole == whole]}
+            if 0 <= whole < 256
+            else _PLAIN[int].copy()
+        )
+    if issubclass(kind, Enum):
+        return {"enum": codec.decode(codec.encode(list(kind)))}
+    if dataclasses.is_dataclass(kind):
+        return _dataclass(kind, named, (*inside, kind))
+    return dict(_PLAIN.get(kind, {}))
+
+
+def _dataclass(kind: Any, named: dict[str, Any], inside: tuple[Any, ...]) -> dict[str, Any]:
+    hints, _ = hints_of(kind)
+    fields = dataclasses.fields(kind)
+    missing = dataclasses.MISSING
+    return {
+        "type": "object",
+        "title": kind.__name__,
+        "properties": {field.name: _schema(hints.get(field.name, Any), named, inside) for field in fields},
+        "required": [
+            field.name
+            for field in fields
+            if field.init and field.default is missing and field.default_factory is missing
+        ],
+        "additionalProperties": False,
+    }
+
+
+def check_value(value: Any, schema: Mapping[str, Any], whole: Mapping[str, Any] | None = None) -> None:
+    """Check JSON against a schema: types, fields, items and listed values. Raises Misfit, which says where.
+
+    ``whole`` is the schema that holds the named parts of this one.
+    """
+    whole = whole if whole is not None else schema
+    if "$ref" in schema:
+        check_value(value, whole.get("$defs", {}).get(schema["$ref"].rpartition("/")[2], {}), whole)
+    if "anyOf" in schema:
+        _any_of(value, schema["anyOf"], whole)
+    listed = [schema["const"]] if "const" in schema else schema.get("enum")
+    # Compared as JSON, where true is not 1.
+    if listed is not None and codec.encode(value) not in map(codec.encode, listed):
+        raise Misfit(f"expected one of {', '.join(codec.encode(one).decode() for one in listed)}")
+    # Of several types, which a schema may list, one is the right one: the value is checked when it is built.
+    kinds, words = _TYPES.get(str(schema.get("type")), ((), ""))
+    if kinds and type(value) not in kinds:
+        got = next((words for kinds, words in _TYPES.values() if type(value) in kinds), type(value).__name__)
+        raise Misfit(f"expected {words}, got {got}")
+    if isinstance(value, dict):
+        _fields(value, schema, whole)
+    if isinstance(value, list) and "items" in schema:
+        for number, item in enumerate(value):
+            _within(f"[{number}]", item, schema["items"], whole)
+
+
+def _any_of(value: Any, schemas: list[Mapping[str, Any]], whole: Mapping[str, Any]) -> None:
+    misfits = []
+    for one in schemas:
+        try:
+            return check_value(value, one, whole)
+        except Misfit as misfit:
+            misfits.append(str(misfit))
+    raise Misfit("; or ".join(misfits))
+
+
+def _fields(value: dict[str, Any], schema: Mapping[str, Any], whole: Mapping[str, Any]) -> None:
+    known = schema.get("properties", {})
+    takes = ", ".join(name if name in schema.get("required", ()) else f"{name}?" for name in known)
+    for name in schema.get("required", ()):
+        if name not in value:
+            raise Misfit(f"the field {name} is missing; expected {takes}")
+    for name, one in value.items():
+        if name in known:
+            _within(f".{name}", one, known[name], whole)
+        elif schema.get("additionalProperties") is False:
+            raise Misfit(f"there is no field {name:.40}; expected {takes}")
+
+
+def _within(place: str, value: Any, schema: Any, whole: Mapping[str, Any]) -> None:
+    try:
+        check_value(value, schema, whole)
+    except Misfit as misfit:
+        raise misfit.within(place) from None

@@ -1,0 +1,551 @@
+"""Builds annotated values from JSON; how to build one is decided once for each annotation.
+
+    str int float bool None dict list      must be of that JSON type (a float takes whole numbers, an int takes no 1.0)
+    dataclass, TypedDict                   from an object: each field as its own annotation says
+    NamedTuple, tuple[X, Y], tuple[X, ...] from an array
+    list[X] set[X] frozenset[X] Sequence[X] Iterable[X] dict[K, X] Mapping[K, X]
+    UUID date datetime time Decimal Path   from a string (a Decimal also from a number)
+    timedelta                              from seconds (a number; beyond 272 years also a string)
+    Enum, Literal                          from a value that it has
+    pydantic models, Annotated with pydantic's own   by pydantic, as JSON
+    X | Y                                  the first that fits, in the order in which they are written; null is None
+    Any, object, TypeVar, no annotation    as it is
+
+Nothing is guessed: "1" is no int. A type without a form in JSON (bytes, an open file, a user's class that
+is no dataclass) raises Unbuildable, so that it is refused when it is declared. A value that does not fit
+raises Misfit, which says where.
+"""
+
+from __future__ import annotations
+
+import collections.abc as abc
+import dataclasses
+import types
+import typing
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import date, datetime, time
+from enum import Enum
+from functools import lru_cache, partial, reduce
+from operator import or_
+from pathlib import Path, PurePath
+from typing import Any
+from uuid import UUID
+
+from streammesh.errors import PayloadError
+from streammesh.serialization import codec
+from streammesh.serialization.annotations import (
+    hints_of,
+    is_typed_dict,
+    lacks_a_name,
+    members,
+    name_of,
+    variables_of,
+    with_types,
+)
+from streammesh.serialization.pydantic_builder import by_pydantic, is_bare_model, is_pydantic
+from streammesh.serialization.pydantic_models import fields_of
+from streammesh.serialization.scalar_builders import KINDS, SIMPLE, exactly, expected, member_key, of_text, whole_key
+from streammesh.serialization.unions import memoized, typed_dicts_by_keys, unless_changed
+from streammesh.serialization.value_errors import Misfit, Unbuildable
+from streammesh.wire.error_text import error_text
+
+__all__ = [
+    "Build",
+    "Shape",
+    "shape_of",
+]
+
+
+Build = Callable[[Any], Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Shape:
+    """How a JSON value becomes one of the annotated type. A value of the type ``right`` already is one;
+    ``plain`` means that values are only checked, not built. ``unresolved`` are the annotations inside it
+    whose names cannot be found, ``pydantic`` those that pydantic builds. ``unsure`` are the classes without
+    fields that may arrive as another value: they share a union with another one, or have a constructor of their own.
+    """
+
+    build: Build
+    right: type | None = None
+    plain: bool = False
+    unresolved: tuple[str, ...] = ()
+    pydantic: tuple[Any, ...] = ()
+    unsure: frozenset[type] = frozenset()
+
+
+def shape_of(annotation: Any) -> Shape | None:
+    """The shape of an annotation (resolved: no text); None where every value is taken as it is. Raises Unbuildable."""
+    try:
+        # The repr is part of the key: unions are equal in any order, and here the order matters.
+        return _cached(repr(annotation), annotation)
+    except TypeError:
+        return _Making().shape(annotation)
+
+
+@lru_cache(1024)
+def _cached(_: str, annotation: Any) -> Shape | None:
+    return _Making().shape(annotation)
+
+
+# -- making
+
+_SCALARS = (str, int, bool, float)
+_ANYTHING = (Any, object, typing.Never, typing.NoReturn)
+_ARRAYS = (
+    list,
+    abc.Sequence,
+    abc.MutableSequence,
+    abc.Iterable,
+    abc.Collection,
+    abc.Container,
+    abc.Reversible,
+)
+_OBJECTS = (dict, abc.Mapping, abc.MutableMapping)
+
+
+class _Making:
+    """Makes one shape. It remembers the classes that it is in, because a class may contain itself."""
+
+    def __init__(self) -> None:
+        self._begun: dict[Any, list[Build]] = {}
+        #: How often it has met a class once more.
+        self._again = 0
+        self._inside: list[Any] = []
+        self._unresolved: list[str] = []
+        self._pydantic: list[Any] = []
+        self._unsure: set[type] = set()
+
+    def shape(self, annotation: Any) -> Shape | None:
+        found = self._shape(annotation)
+        unresolved = tuple(dict.fromkeys(self._unresolved))
+        pydantic, unsure = tuple(self._pydantic), frozenset(self._unsure)
+        return found and dataclasses.replace(found, unresolved=unresolved, pydantic=pydantic, unsure=unsure)
+
+    def _by_pydantic(self, annotation: Any) -> Shape:
+        self._pydantic.append(annotation)
+        return Shape(by_pydantic(annotation))
+
+    def _shape(self, annotation: Any) -> Shape | None:
+        if annotation in _ANYTHING:
+            return None
+        if lacks_a_name(annotation):
+            self._unresolved.append(name_of(annotation))
+            return Shape(lambda value: value, plain=True)
+        if isinstance(annotation, typing.TypeVar):
+            # For every type, or for those that its declaration allows.
+            limits = annotation.__constraints__
+            allowed = annotation.__bound__ or (reduce(or_, limits) if limits else None)
+            anything = allowed is None or isinstance(allowed, typing.ForwardRef) or is_bare_model(allowed)
+            return None if anything else self._shape(allowed)
+        if annotation is typing.Self:
+            return self._shape(self._inside[-1]) if self._inside else None
+        if annotation is None or annotation is type(None):
+            return Shape(partial(exactly, (type(None),), "null"), type(None), plain=True)
+        origin, args = typing.get_origin(annotation), typing.get_args(annotation)
+        if origin is typing.Annotated:
+            if any(is_pydantic(type(extra)) for extra in args[1:]):
+                return self._by_pydantic(annotation)
+            return self._shape(args[0])
+        if origin in (typing.Final, typing.Required, typing.NotRequired, typing.ClassVar) or _is_read_only(origin):
+            return self._shape(args[0])
+        if isinstance(annotation, typing.NewType):
+            return self._shape(annotation.__supertype__)
+        if isinstance(annotation, dataclasses.InitVar):
+            return self._shape(annotation.type)
+        alias = getattr(origin or annotation, "__value__", None)
+        if alias is not None and not isinstance(annotation, type):
+            if is_pydantic(annotation):
+                # Such as its JsonValue.
+                return self._by_pydantic(annotation)
+            # type X = …, of Python 3.12.
+            return self._lazily(annotation, alias[args] if args else alias)
+        if origin in (typing.Union, types.UnionType):
+            return self._union(annotation, args)
+        if origin is typing.Literal:
+            try:
+                return self._one_of(annotation, {codec.encode(one): one for one in args}, None)
+            except PayloadError:
+                raise self._no(annotation) from None
+        return self._class(annotation, origin or annotation, args)
+
+    def _lazily(self, key: Any, annotation: Any) -> Shape:
+        if key in self._begun:
+            self._again += 1
+            cell = self._begun[key]
+            return Shape(lambda value: cell[0](value))
+        cell = self._begun[key] = []
+        found = self._shape(annotation) or Shape(lambda value: value, plain=True)
+        cell.append(found.build)
+        return found
+
+    def _class(self, annotation: Any, kind: Any, args: tuple[Any, ...]) -> Shape | None:
+        if kind is typing.LiteralString:
+            kind = str
+        if kind in _SCALARS:
+            types_of = (float, int) if kind is float else (kind,)
+            return Shape(partial(exactly, types_of, KINDS[kind]), kind, plain=True)
+        if kind in _ARRAYS:
+            return self._array(list, args)
+        if kind in (set, frozenset, abc.Set, abc.MutableSet):
+            return self._array(set if kind in (abc.Set, abc.MutableSet) else kind, args)
+        if kind is tuple:
+            return self._tuple(args)
+        if kind in _OBJECTS:
+            return self._object(args)
+        if not isinstance(kind, type):
+            raise self._no(annotation)
+        if is_pydantic(kind):
+            return self._by_pydantic(annotation)
+        if issubclass(kind, Enum):
+            return self._one_of(kind, {codec.encode(one.value): one for one in kind.__members__.values()}, kind)
+        if dataclasses.is_dataclass(kind):
+            return self._once(annotation, lambda: self._dataclass(kind, args))
+        if is_typed_dict(kind):
+            return self._once(annotation, lambda: self._typed_dict(kind, args))
+        if _is_named_tuple(kind):
+            self._note_constructor(kind)
+            return self._once(annotation, lambda: self._named_tuple(kind, args))
+        simple = SIMPLE.get(kind) or (partial(of_text, kind.__name__, kind) if issubclass(kind, PurePath) else None)
+        if simple is not None:
+            return Shape(simple)
+        if issubclass(kind, (*_SCALARS[:2], float, OrderedDict)):
+            base = next(one for one in (str, int, float, dict) if issubclass(kind, one))
+            inner = self._class(kind, base, _keys_and_values(kind, args) if base is dict else ())
+            assert inner is not None
+            self._note_constructor(kind)
+            return Shape(lambda value: _made(kind, inner.build(value)))
+        raise self._no(annotation)
+
+    def _note_constructor(self, kind: type) -> None:
+        own = (vars(base) for base in kind.__mro__ if base.__module__ not in ("builtins", "collections"))
+        if any("_fields" not in one and ("__new__" in one or "__init__" in one) for one in own):
+            self._unsure.add(kind)
+
+    @staticmethod
+    def _no(annotation: Any) -> Unbuildable:
+        return Unbuildable(f"nothing in JSON stands for {name_of(annotation)}")
+
+    def _once(self, key: Any, make: Callable[[], Build]) -> Shape:
+        """The shape of a class that may contain itself: inside, the shape refers to the one that is being made."""
+        if key in self._begun:
+            self._again += 1
+            cell = self._begun[key]
+            return Shape(lambda value: cell[0](value))
+        cell = self._begun[key] = []
+        self._inside.append(key)
+        cell.append(make())
+        self._inside.pop()
+        return Shape(cell[0])
+
+    def _array(self, kind: Any, args: tuple[Any, ...]) -> Shape:
+        item = self._shape(args[0]) if args else None
+        check = partial(exactly, (list,), KINDS[list])
+        if kind is list and item is None:
+            return Shape(check, list, plain=True)
+        if kind is list and item is not None and item.plain and item.right in _SCALARS:
+            # All items are checked in C.
+            allowed = {float, int} if item.right is float else {item.right}
+
+            def scalars(value: Any) -> Any:
+                if not allowed.issuperset(map(type, check(value))):
+                    _each(value, item.build)
+                return value
+
+            return Shape(scalars, plain=True)
+        build = item.build if item is not None else None
+
+        def array(value: Any) -> Any:
+            items = check(value)
+            items = _each(items, build) if build is not None else items
+            return items if kind is list else _made(kind, items)
+
+        return Shape(array, plain=kind is list and item is not None and item.plain)
+
+    def _tuple(self, args: tuple[Any, ...]) -> Shape:
+        if not args or (len(args) == 2 and args[1] is Ellipsis):
+            return self._array(tuple, args[:1])
+        shapes = [self._shape(arg) for arg in args if arg != ()]
+
+        def pack(value: Any) -> Any:
+            if type(value) is not list or len(value) != len(shapes):
+                raise expected(f"an array of {len(shapes)}", value)
+            return tuple(_fit(item, shape, f"[{n}]") for n, (item, shape) in enumerate(zip(value, shapes, strict=True)))
+
+        return Shape(pack)
+
+    def _object(self, args: tuple[Any, ...]) -> Shape:
+        check = partial(exactly, (dict,), KINDS[dict])
+        key = _key(args[0]) if args else None
+        item = self._shape(args[1]) if args else None
+        if key is None and item is None:
+            return Shape(check, dict, plain=True)
+
+        def mapping(value: Any) -> Any:
+            built = {}
+            for name, one in check(value).items():
+                try:
+                    built[key(name) if key is not None else name] = item.build(one) if item is not None else one
+                except Misfit as misfit:
+                    raise misfit.within(f".{name:.40}") from None
+            return built
+
+        return Shape(mapping, plain=key is None and item is not None and item.plain)
+
+    def _union(self, annotation: Any, args: tuple[Any, ...]) -> Shape | None:
+        rest = [arg for arg in args if arg is not type(None)]
+        optional = len(rest) < len(args)
+        if {date, datetime} <= {*rest} and rest.index(datetime) < rest.index(date):
+            # A text without a time is a date, though a datetime could be made of it.
+            one, other = rest.index(datetime), rest.index(date)
+            rest[one], rest[other] = rest[other], rest[one]
+        if rest and all(isinstance(arg, type) and is_pydantic(arg) for arg in rest) and len(rest) > 1:
+            # pydantic knows best which of its models is meant.
+            return self._by_pydantic(annotation)
+        before = self._again
+        shapes = [(arg, self._shape(arg)) for arg in rest]
+        if any(shape is None for _, shape in shapes):
+            return None
+        named = [one for one in members(annotation) if _is_built_without_fields(one)]
+        self._unsure.update(named if len(named) > 1 else ())
+        texts = str in members(annotation)
+        builds = [unless_changed(arg, one.build) if texts else one.build for arg, one in shapes if one]
+        known = [*zip(map(name_of, rest), typed_dicts_by_keys(rest, builds), strict=True)]
+        if texts and str not in rest:
+            # That `str` may have rules, and refuse the text: then it is no text.
+            known += [(name_of(arg), one.build) for arg, one in shapes if one and str not in members(arg)]
+
+        def build(value: Any) -> Any:
+            if value is None and optional:
+                return None
+            misfits = []
+            for name, one in known:
+                try:
+                    return one(value)
+                except Misfit as misfit:
+                    if len(known) == 1:
+                        raise
+                    misfits.append(f"no {name} ({misfit})")
+            raise Misfit(f"it is {', '.join(misfits)}")
+
+        recursive = len(known) > 1 and self._again > before
+        return Shape(memoized(build) if recursive else build, plain=all(shape and shape.plain for _, shape in shapes))
+
+    @staticmethod
+    def _one_of(annotation: Any, members: Mapping[bytes, Any], kind: type[Enum] | None) -> Shape:
+        shown = ", ".join(text.decode(errors="replace") for text in list(members)[:10])
+
+        def pick(value: Any) -> Any:
+            found = members.get(codec.encode(value), members)
+            if found is not members:
+                return found
+            if kind is not None and type(value) is not bool:
+                # Combined flags, and values that an enum does not list but accepts.
+                with suppress(BaseException):
+                    return kind(value)
+            raise expected(f"one of {shown}", value)
+
+        return Shape(pick, plain=not any(isinstance(one, Enum) for one in members.values()))
+
+    # -- classes with fields
+
+    def _dataclass(self, kind: Any, args: tuple[Any, ...]) -> Build:
+        hints, unresolved = hints_of(kind)
+        self._unresolved += unresolved
+        known: dict[str, Shape | None] = {}
+        required: set[str] = set()
+        later: set[str] = set()
+        for field in kind.__dataclass_fields__.values():
+            what = field._field_type
+            if what is dataclasses._FIELD_CLASSVAR:  # type: ignore[attr-defined]
+                continue
+            given = variables_of(kind, args, partial(_has_field, field))
+            hint = with_types(hints.get(field.name, Any), given)
+            known[field.name] = self._field(kind, field.name, hint)
+            if field.default is None and (shape := known[field.name]) is not None:
+                # note: str = None, as people write it.
+                known[field.name] = dataclasses.replace(shape, build=partial(_unless_null, shape.build))
+            if not field.init:
+                later.add(field.name)
+            elif field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
+                required.add(field.name)
+        takes = ", ".join(name if name in required else f"{name}?" for name in known if name not in later)
+
+        looked = tuple((name, shape) for name, shape in known.items() if shape is not None)
+
+        def build(value: Any) -> Any:
+            if type(value) is not dict or not required <= value.keys() <= known.keys():
+                raise _no_object(kind, value, known.keys(), required, takes)
+            fields = value.copy()
+            for name, shape in looked:
+                if name in fields and type(one := fields[name]) is not shape.right:
+                    fields[name] = _fit(one, shape, f".{name}")
+            if not later:
+                return _made(kind, **fields)
+            rest = {name: fields.pop(name) for name in later & fields.keys()}
+            made = _made(kind, **fields)
+            for name, one in rest.items():
+                # A field with init=False: no parameter of the constructor, but part of the value that was written.
+                object.__setattr__(made, name, one)
+            return made
+
+        return build
+
+    def _typed_dict(self, kind: Any, args: tuple[Any, ...]) -> Build:
+        hints, unresolved = hints_of(kind)
+        self._unresolved += unresolved
+        if args or "__orig_bases__" in vars(kind):
+            for name, hint in hints.items():
+                given = variables_of(kind, args, partial(_has_key, name))
+                hints[name] = with_types(hint, given)
+        known = {name: self._field(kind, name, hint) for name, hint in hints.items()}
+        # Python itself does not see Required and NotRequired where annotations are text.
+        marks = {name: _mark(hint) for name, hint in hints.items()}
+        required = {name for name in kind.__required_keys__ if marks.get(name) is not typing.NotRequired}
+        required |= {name for name, mark in marks.items() if mark is typing.Required}
+
+        def build(value: Any) -> Any:
+            if type(value) is not dict or not required <= value.keys():
+                raise _no_object(kind, value, None, required, ", ".join(known))
+            return {name: _fit(one, known.get(name), f".{name:.40}") for name, one in value.items()}
+
+        return build
+
+    def _named_tuple(self, kind: Any, args: tuple[Any, ...]) -> Build:
+        hints, unresolved = hints_of(kind)
+        self._unresolved += unresolved
+        given = variables_of(kind, args, lambda base: hasattr(base, "_fields"))
+        shapes = [self._field(kind, name, with_types(hints.get(name, Any), given)) for name in kind._fields]
+        least = len(shapes) - len(kind._field_defaults)
+
+        def build(value: Any) -> Any:
+            if type(value) is not list or not least <= len(value) <= len(shapes):
+                raise expected(f"an array of {', '.join(kind._fields)} for {kind.__name__}", value)
+            names = kind._fields
+            items = [_fit(one, shape, f".{name}") for one, shape, name in zip(value, shapes, names, strict=False)]
+            return _made(kind, *items)
+
+        return build
+
+    def _field(self, kind: Any, name: str, annotation: Any) -> Shape | None:
+        try:
+            return self._shape(annotation)
+        except Unbuildable as error:
+            raise Unbuildable(f"{kind.__name__}.{name}: {error}") from None
+
+
+# -- building
+
+
+def _unless_null(build: Build, value: Any) -> Any:
+    return None if value is None else build(value)
+
+
+def _fit(value: Any, shape: Shape | None, place: str) -> Any:
+    if shape is None or type(value) is shape.right:
+        return value
+    try:
+        return shape.build(value)
+    except Misfit as misfit:
+        raise misfit.within(place) from None
+
+
+def _each(items: list[Any], build: Build) -> list[Any]:
+    built: list[Any] = []
+    try:
+        for item in items:
+            built.append(build(item))
+    except Misfit as misfit:
+        raise misfit.within(f"[{len(built)}]") from None
+    return built
+
+
+def _no_object(kind: Any, value: Any, known: abc.Set[str] | None, required: set[str], takes: str) -> Misfit:
+    if type(value) is not dict:
+        return expected(f"an object for {kind.__name__}", value)
+    names = value.keys()
+    missing = ", ".join(sorted(required - names))
+    unknown = ", ".join(sorted(names - known))[:200] if known is not None and not names <= known else ""
+    parts = ([f"misses {missing}"] if missing else []) + ([f"has the unknown {unknown}"] if unknown else [])
+    return Misfit(f"the object for {kind.__name__} {' and '.join(parts)}; it takes {takes}")
+
+
+def _made(make: Callable[..., Any], *args: Any, **fields: Any) -> Any:
+    """Call a constructor, which may be the user's: any error that it raises means that the value does not fit."""
+    try:
+        return make(*args, **fields)
+    except BaseException as error:
+        raise Misfit(error_text(error), error) from None
+
+
+def _key(annotation: Any) -> Callable[[str], Any] | None:
+    """The function that turns a key of a JSON object into one of a dict; None where it stays text.
+    Raises Unbuildable."""
+    if annotation in (str, *_ANYTHING) or isinstance(annotation, typing.TypeVar):
+        return None
+    if annotation is int:
+        return whole_key
+    if isinstance(annotation, type) and issubclass(annotation, Enum):
+        by_key = {codec.key_of(one): one for one in annotation}
+        if None not in by_key:
+            return partial(member_key, annotation, by_key)
+    if typing.get_origin(annotation) is typing.Literal and all(type(one) is str for one in typing.get_args(annotation)):
+        shape = _Making().shape(annotation)
+        return shape.build if shape is not None else None
+    if annotation in (UUID, date, datetime, time, Path, PurePath):
+        shape = _Making().shape(annotation)
+        return shape.build if shape is not None else None
+    if isinstance(annotation, typing.NewType):
+        return _key(annotation.__supertype__)
+    if not isinstance(annotation, type) and not lacks_a_name(annotation) and hasattr(annotation, "__value__"):
+        # type X = …, of Python 3.12.
+        return _key(annotation.__value__)
+    raise Unbuildable(f"no key of a JSON object stands for {name_of(annotation)}")
+
+
+def _keys_and_values(kind: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    """The types in ``OrderedDict[K, X]``, also where that is the base of ``kind``; () where nobody says them."""
+    for base in vars(kind).get("__orig_bases__", ()):
+        origin = typing.get_origin(base) or base
+        if isinstance(origin, type) and issubclass(origin, OrderedDict):
+            open: Any = getattr(kind, "__parameters__", None) or getattr(base, "__parameters__", ())
+            given = dict(zip(open, args, strict=False))
+            return _keys_and_values(origin, tuple(with_types(one, given) for one in typing.get_args(base)))
+    if kind is OrderedDict:
+        return args if len(args) == 2 else ()
+    return _keys_and_values(next(base for base in kind.__bases__ if issubclass(base, OrderedDict)), args)
+
+
+def _is_named_tuple(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
+
+
+def _is_built_without_fields(kind: Any) -> bool:
+    """Such as an enum, a named tuple, a Path or a URL of pydantic."""
+    if not isinstance(kind, type) or kind in (*KINDS, tuple, set, frozenset) or kind.__module__ == abc.__name__:
+        return False
+    return fields_of(kind) is None and not is_typed_dict(kind)
+
+
+def _is_read_only(origin: Any) -> bool:
+    """That of Python 3.13, or of typing_extensions."""
+    return getattr(origin, "_name", "") == "ReadOnly"
+
+
+def _mark(hint: Any) -> Any:
+    """Required or NotRequired, where the annotation of a key says so."""
+    origin = typing.get_origin(hint)
+    return _mark(typing.get_args(hint)[0]) if origin is typing.Annotated or _is_read_only(origin) else origin
+
+
+def _has_field(field: Any, kind: Any) -> bool:
+    """Whether a dataclass has this very field: those that it inherits are those of its base."""
+    return getattr(kind, "__dataclass_fields__", {}).get(field.name) is field
+
+
+def _has_key(name: str, kind: Any) -> bool:
+    return is_typed_dict(kind) and name in hints_of(kind)[0]
