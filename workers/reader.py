@@ -133,13 +133,13 @@ def extract(kind: str, data: bytes, text: str, path: str) -> tuple[str, str]:
 
 
 def decode(data: bytes, path: str) -> tuple[str, str]:
-    """The text and its encoding: what the byte order mark says, else UTF-8, else Latin-1. Binary data is refused."""
+    """Return text and encoding: by the byte order mark, else UTF-8, Windows-1252 or Latin-1. Rejects binary data."""
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
         attempts = ["utf-16"]
     elif b"\0" in data:
         raise Reject(f"{path} is binary, not text")
     else:
-        attempts = ["utf-8-sig", "latin-1"]
+        attempts = ["utf-8-sig", "cp1252", "latin-1"]
     for encoding in attempts:
         try:
             return data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n"), encoding.removesuffix("-sig")

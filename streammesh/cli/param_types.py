@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 import click
+
+from streammesh.cli.input_files import read_json_text, read_text
 
 __all__ = [
     "DURATION",
@@ -18,7 +19,6 @@ __all__ = [
     "header_pairs",
     "json_of",
     "payload_of",
-    "read_text",
 ]
 
 
@@ -80,21 +80,6 @@ MOMENT = _Moment()
 UNTIL = _Until()
 
 
-def read_text(source: str, what: str) -> str:
-    """The text of ``@file`` or ``-`` (stdin). Raises UsageError."""
-    if source == "-":
-        if sys.stdin.isatty():
-            click.echo(f"reading the {what} from the terminal; end it with Ctrl-D", err=True)
-        return sys.stdin.read().removeprefix("\ufeff")
-    path = source.removeprefix("@")
-    try:
-        return Path(path).expanduser().read_bytes().decode("utf-8-sig")
-    except OSError as error:
-        raise click.UsageError(f"the {what} cannot be read from {path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise click.UsageError(f"the {what} in {path} is not UTF-8 text") from None
-
-
 def json_of(given: str, what: str) -> Any:
     """The JSON value of an option: of its own text, of ``@file`` or of ``-`` (stdin).
 
@@ -102,8 +87,7 @@ def json_of(given: str, what: str) -> Any:
     """
     from streammesh.serialization import codec
 
-    text = read_text(given, what) if given == "-" or given.startswith("@") else given
-    return codec.decode(text, what=what)
+    return codec.decode(read_json_text(given, what), what=what)
 
 
 def payload_of(payload: str | None, fields: Sequence[str]) -> dict[str, Any]:
@@ -115,8 +99,7 @@ def payload_of(payload: str | None, fields: Sequence[str]) -> dict[str, Any]:
     value: dict[str, Any] = {}
     given: set[str] = set()
     if payload is not None:
-        text = read_text(payload, "payload") if payload == "-" or payload.startswith("@") else payload
-        value = codec.decode_object(text)
+        value = codec.decode_object(read_json_text(payload, "payload"))
     for field in fields:
         match = _FIELD.fullmatch(field)
         if not match:
@@ -133,7 +116,7 @@ def payload_of(payload: str | None, fields: Sequence[str]) -> dict[str, Any]:
                 raise click.UsageError(
                     f"{field!r}: there is no file {said[1:]}; for text that begins with @ say {name}:='\"{said}\"'"
                 )
-            said = read_text(said, f"field {name}")
+            said = (read_json_text if sign == ":=" else read_text)(said, f"field {name}")
         value[name] = codec.decode(said, what=f"value of {name!r}") if sign == ":=" else said
     return value
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from streammesh.errors import ConfigError
 from streammesh.store.connections import URLInFile
+from streammesh.wire.text_files import describe_read_error
 
 __all__ = [
     "DEFAULT_EMBEDDED",
@@ -73,5 +74,5 @@ def _secret(environ: Mapping[str, str], name: str) -> str:
         return ""
     try:
         return URLInFile.read(Path(path))
-    except OSError as error:
-        raise ConfigError(f"{name} names {path}, which cannot be read: {error.strerror}") from None
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"{name} names {path}, which cannot be read: {describe_read_error(error)}") from None

@@ -25,6 +25,7 @@ from streammesh.errors import (
 )
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.topology.topology_url import KINDS, Address, TopologyURL, topology_url
+from streammesh.wire.text_files import read_text_file
 
 __all__ = [
     "CALL_TIMEOUT",
@@ -52,8 +53,8 @@ class URLInFile(str):
 
     @classmethod
     def read(cls, file: Path) -> Self:
-        """Raises OSError."""
-        made = cls(file.read_text("utf-8").strip())
+        """Raises OSError and UnicodeDecodeError."""
+        made = cls(read_text_file(file).strip())
         made.file = file
         return made
 
@@ -162,7 +163,7 @@ class _Sockets:
         """User and password as the file has them now; nothing where there is no file, or no URL in it."""
         try:
             parsed = (
-                aconn.parse_url(self._plain(without_durability(self._file.read_text("utf-8").strip())[0]))
+                aconn.parse_url(self._plain(without_durability(read_text_file(self._file).strip())[0]))
                 if self._file
                 else {}
             )

@@ -118,7 +118,8 @@ def test_a_document_is_title_text_and_where_it_came_from(folder: Path) -> None:
     [
         ("Grüße.".encode(), "utf-8", "Grüße."),
         (b"\xef\xbb\xbfMarked.", "utf-8", "Marked."),
-        ("Grüße.".encode("latin-1"), "latin-1", "Grüße."),
+        ("Grüße, 5 € – “net”.".encode("cp1252"), "cp1252", "Grüße, 5 € – “net”."),
+        (b"Gr\xfc\xdfe.\x81", "latin-1", "Grüße.\x81"),
         ("Grüße.".encode("utf-16"), "utf-16", "Grüße."),
         (b"Two\r\nlines.\r\rMac.", "utf-8", "Two lines.\n\nMac."),
     ],

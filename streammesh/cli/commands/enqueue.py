@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import difflib
-import io
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from datetime import datetime
 from itertools import groupby, islice
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from streammesh.cli.exit_codes import Ended, Refused
+from streammesh.cli.input_files import read_json_records
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, MOMENT, UNTIL, fields_argument, header_pairs, payload_of
 from streammesh.cli.session import Session, command
@@ -74,9 +74,7 @@ def _options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 @command(unsafe=False, epilog="Example: streammesh enqueue summarize text=@notes.txt sentences:=3 --id notes")
 @_options
-@click.option(
-    "--lines", is_flag=True, help="One task for each line of JSON of the input (-p @FILE or -p -, the default)."
-)
+@click.option("--lines", is_flag=True, help="One task per JSON line, or per item of a JSON array (-p @FILE, or stdin).")
 @click.option("--id-from", metavar="FIELD", help="With --lines: the id of each task is this field of its payload.")
 def enqueue(session: Session, lines: bool, id_from: str | None, **given: Any) -> int:
     """Enqueue a task for CAPABILITY; prints its id.
@@ -157,21 +155,24 @@ async def _many(mesh: Mesh, out: Output, source: str, id_from: str | None, optio
     capability = options.pop("capability")
     known = conflicts = total = 0
     bad: list[int] = []
+    bad_unit = "line"
 
-    def refuse(number: int, why: str) -> None:
+    def refuse(unit: str, number: int, why: str) -> None:
+        nonlocal bad_unit
+        bad_unit = unit
         bad.append(number)
         if len(bad) <= NAMED:
-            out.warn(f"line {number}: {why}")
+            out.warn(f"{unit} {number}: {why}")
 
-    with _opened(source) as file, _progress(file, out) as advance:
-        parsed = _payloads(file, id_from, refuse)
+    with _progress(out) as advance:
+        parsed = _payloads(source, id_from, refuse)
         while chunk := list(islice(parsed, CHUNK)):
             ids = [str(id) for _, id, _ in chunk] if id_from else None
             verdicts = await mesh.enqueue_many(capability, [payload for _, _, payload in chunk], ids=ids, **options)
-            for (number, _, _), verdict in zip(chunk, verdicts, strict=True):
+            for (position, _, _), verdict in zip(chunk, verdicts, strict=True):
                 if isinstance(verdict, PayloadConflict):
                     conflicts += 1
-                    out.warn(f"line {number}: {verdict}")
+                    out.warn(f"{position}: {verdict}")
                     continue
                 known += not verdict.created
                 if out.json:
@@ -182,11 +183,13 @@ async def _many(mesh: Mesh, out: Output, source: str, id_from: str | None, optio
             advance(len(chunk))
     out.note(f"{total - known - conflicts} enqueued" + (f", {known} known already" if known else ""))
     if bad:
-        raise Ended(f"not enqueued: line {_ranges(bad)}; all others are, so give only these once more", 2)
+        raise Ended(f"not enqueued: {bad_unit} {_ranges(bad)}; all others are, so give only these once more", 2)
     if conflicts:
         raise Refused(f"{conflicts} ids are known with another payload; nothing was changed for them")
     if total:
         await foresee(mesh, out, capability, options["delay"] or options["at"])
+    else:
+        out.warn("the input is empty")
     return 0
 
 
@@ -196,31 +199,15 @@ def _ranges(numbers: list[int]) -> str:
     return ", ".join(f"{row[0]}-{row[-1]}" if len(row) > 1 else str(row[0]) for row in rows)
 
 
-def _opened(source: str) -> Any:
-    if source == "-":
-        if isinstance(sys.stdin, io.TextIOWrapper):
-            sys.stdin.reconfigure(errors="surrogateescape")
-        return nullcontext(sys.stdin)
-    try:
-        # A line that is not UTF-8 is refused alone, by the codec.
-        return open(source.removeprefix("@"), encoding="utf-8-sig", errors="surrogateescape")
-    except OSError as error:
-        raise click.UsageError(f"{source.removeprefix('@')} cannot be read: {error.strerror}") from None
-
-
 def _payloads(
-    file: IO[str], id_from: str | None, refuse: Callable[[int, str], None]
-) -> Iterator[tuple[int, str | None, dict[str, Any]]]:
-    """(number, id, payload) of each line; ``refuse`` gets the number of each that is no payload, and why."""
+    source: str, id_from: str | None, refuse: Callable[[str, int, str], None]
+) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
+    """Yield (position, id, payload) for each valid record, and call ``refuse`` for each invalid one."""
     from streammesh.errors import MeshError
     from streammesh.serialization import codec
     from streammesh.wire.names import check_id
 
-    for number, line in enumerate(file, 1):
-        # The mark that Windows puts before a text.
-        line = line.removeprefix("\ufeff") if number == 1 else line
-        if not line.strip():
-            continue
+    for unit, number, line in read_json_records(source, "payloads"):
         try:
             payload = codec.decode_object(line)
             id = None
@@ -230,12 +217,12 @@ def _payloads(
                     str(id) if isinstance(id, int) and not isinstance(id, bool) else id, f"field {id_from!r} as an id"
                 )
         except MeshError as error:
-            refuse(number, str(error))
+            refuse(unit, number, str(error))
         else:
-            yield number, id, payload
+            yield f"{unit} {number}", id, payload
 
 
-def _progress(file: IO[str], out: Output) -> Any:
+def _progress(out: Output) -> Any:
     """A progress bar on stderr, if that is a terminal."""
     if out.quiet or not sys.stderr.isatty():
         return nullcontext(lambda count: None)

@@ -14,7 +14,7 @@ from streammesh.cli.commands.web import token_in
 from streammesh.cli.exit_codes import Ended
 from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import DURATION, payload_of, read_text
+from streammesh.cli.param_types import DURATION, json_of, payload_of
 from streammesh.cli.session import Noun, command
 from streammesh.wire.printable import clean
 from streammesh.wire.times import iso
@@ -179,11 +179,9 @@ def _login() -> str:
 def _answer(question: Question, words: Sequence[str], payload: str | None) -> Any:
     """The answer as the question expects it. Raises UsageError."""
     from streammesh.runs.inbox import typed
-    from streammesh.serialization import codec
 
     if payload is not None and not words:
-        text = read_text(payload, "answer") if payload == "-" or payload.startswith("@") else payload
-        return codec.decode(text, what="answer")
+        return json_of(payload, "answer")
     schema = question.schema or {}
     if "properties" in schema:
         return payload_of(payload, words)

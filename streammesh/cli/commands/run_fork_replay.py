@@ -9,8 +9,9 @@ import click
 
 from streammesh.cli.commands.run_cancel_pause import run_command as runs
 from streammesh.cli.exit_codes import Ended, Refused
+from streammesh.cli.input_files import read_text
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import json_of, payload_of, read_text
+from streammesh.cli.param_types import json_of, payload_of
 from streammesh.cli.session import Session, command
 
 if TYPE_CHECKING:

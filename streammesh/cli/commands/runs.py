@@ -11,7 +11,7 @@ import click
 from streammesh.cli.exit_codes import Ended, Refused, code_of
 from streammesh.cli.list_options import limit_option, since_option, start_of, state_option
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import DURATION, UNTIL, fields_argument, header_pairs, payload_of, read_text
+from streammesh.cli.param_types import DURATION, UNTIL, fields_argument, header_pairs, json_of, payload_of
 from streammesh.cli.session import Noun, command
 
 if TYPE_CHECKING:
@@ -327,14 +327,12 @@ async def signal(
 ) -> None:
     """Send a signal to a run; it keeps it until its workflow asks for it."""
     from streammesh.inspection.run_waits import signals_of
-    from streammesh.serialization import codec
 
     value: Any = None
     if fields:
         value = payload_of(payload, fields)
     elif payload is not None:
-        text = read_text(payload, "payload") if payload == "-" or payload.startswith("@") else payload
-        value = codec.decode(text)
+        value = json_of(payload, "payload")
     run = mesh.run(id)
     # The signal wakes the run, so look before.
     names = signals_of(await run.head())

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from streammesh.cli.exit_codes import Ended
+from streammesh.cli.input_files import read_text
 from streammesh.cli.session import Session, command
 
 if TYPE_CHECKING:
@@ -88,7 +89,7 @@ def web(
 
 def token_in(file: Path) -> str:
     """The token of a console that is in a file. Raises UsageError."""
-    token = file.read_text(encoding="utf-8").strip()
+    token = read_text(f"@{file}", "token").strip()
     if not token:
         raise click.UsageError(f"{file} is empty; write a token into it: openssl rand -hex 24 > {file}")
     return token
