@@ -1,0 +1,1 @@
+"""Journals that releases recorded. See README.md."""

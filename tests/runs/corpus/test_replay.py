@@ -1,0 +1,44 @@
+"""Journals that releases recorded replay at every prefix. If one fails, fix the engine: see README.md."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from streammesh.runs.replay import read, replay_every_prefix
+from tests.runs.corpus.workflows import agent
+
+JOURNALS = sorted(Path(__file__).parent.glob("*/*.jsonl"))
+ENGINE_MARKS = {
+    "cancel-passed-on",
+    "cancelled-first",
+    "keeps-signals",
+    "undo-after-calls",
+    "undo-as-step",
+    "undo-as-stored",
+    "undo-checked",
+    "undo-fits",
+    "undo-in-closed-generators",
+    "undo-of-a-module-as-step",
+    "undo-without-result",
+}
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("path", JOURNALS, ids=lambda path: f"{path.parent.name}/{path.stem}")
+def test_journal_replays_at_every_prefix(path: Path) -> None:
+    journal = read(path)
+    run = json.loads(path.with_name("index.json").read_text())[path.name]
+    result = replay_every_prefix(agent.workflows[journal[0]["workflow"]], journal, **run)
+    assert result.remark == ""
+    assert result.ended == journal[-1].get("state", "") if journal[-1]["what"] == "end" else not result.ended
+    # The engine may note that an open run keeps an old behavior, but it must not repeat or add any work.
+    assert [asked for asked in result.asks if not asked.startswith("unpatched/")] == []
+
+
+def test_corpus_has_every_engine_mark_and_workflow() -> None:
+    records = [record for path in JOURNALS for record in read(path)]
+    assert {record["name"] for record in records if record["what"] == "patched"} >= ENGINE_MARKS | {"made", "unfit"}
+    assert {record["workflow"] for record in records if record["what"] == "start"} == set(agent.workflows) - {"double"}
