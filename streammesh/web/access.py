@@ -83,7 +83,7 @@ class Access:
         self._tokens: dict[str, type[str]] = {self._token: str} | ({viewer_token: Viewer} if viewer_token else {})
         #: The name of the cookie. Browsers send it to every port of a host, and each console there needs its own.
         self.cookie = f"streammesh-{_signed(self._token, 'cookie')[:8]}"
-        self._hosts = {host.lower().strip("[]") for host in hosts} | LOOPBACK
+        self._hosts = {_host_name(host) for host in hosts} | LOOPBACK
         self.identify = identify
         self.read_only = read_only
         #: Unused one-time codes -> the name of who gets in by them; used ones are remembered as ''.
@@ -136,9 +136,8 @@ class Access:
             said = await said if isinstance(said, Awaitable) else said
             # Nothing but a name lets somebody in.
             return said if isinstance(said, str) and said else None
-        scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        if scheme.lower() == "bearer" and request.method in ("GET", "HEAD"):
-            return self.named(token.strip(), "token")
+        if (bearer := _bearer_token(request)) is not None:
+            return self.named(bearer, "token")
         said, _, signature = request.cookies.get(self.cookie, "").rpartition(".")
         fits = [
             kind
@@ -170,9 +169,13 @@ class Access:
     def known_host(self, request: Request) -> bool:
         """Whether the request names a host of this console. A page of somebody else, whose name was made to point here,
         cannot do that."""
-        host = request.headers.get("host", "").lower()
-        name = host.rpartition("]")[0].strip("[") if host.startswith("[") else host.partition(":")[0]
-        return name in self._hosts or "*" in self._hosts
+        return _host_name(request.headers.get("host", "")) in self._hosts or "*" in self._hosts
+
+    def has_token(self, request: Request) -> bool:
+        """Whether the request is a read with a valid bearer token. Such a request may use any host name: browsers never
+        add the token by themselves, so DNS rebinding cannot produce it."""
+        bearer = _bearer_token(request)
+        return self.identify is None and bearer is not None and self.named(bearer, "token") is not None
 
     def same_origin(self, request: Request) -> bool:
         """Whether a page of this console sent the request, as the browser says."""
@@ -186,6 +189,21 @@ class Access:
     def word(self, request: Request, who: str) -> str:
         """The word that every form of a session carries; no other site can know it."""
         return _signed(self._token, "form", request.cookies.get(self.cookie, ""), who)[:32]
+
+
+def _bearer_token(request: Request) -> str | None:
+    """The bearer token of a GET or HEAD request."""
+    scheme, _, token = request.headers.get("authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" and request.method in ("GET", "HEAD") else None
+
+
+def _host_name(host: str) -> str:
+    """The lowercase name or address in ``host``, without its port and IPv6 brackets."""
+    host = host.lower()
+    if host.startswith("["):
+        return host.rpartition("]")[0].strip("[")
+    # Several colons are a bare IPv6 address.
+    return host.partition(":")[0] if host.count(":") == 1 else host
 
 
 def _signed(token: str, *words: str) -> str:

@@ -88,6 +88,10 @@ class Guard:
                 for name, value in HEADERS.items():
                     headers[name] = value
                 headers.setdefault("cache-control", "no-store")
+                # Starlette's trailing-slash redirects name the Host header, which behind a proxy may be an inner one.
+                path = headers.get("location", "").removeprefix(f"{request.url.scheme}://{request.url.netloc}")
+                if _is_local(path):
+                    headers["location"] = path
             await send(message)
 
         answer = await self._answer(request)
@@ -99,7 +103,7 @@ class Guard:
         if path == "/healthz" and request.method != "POST":
             # Probes have no token, and come by the address; it tells nothing but whether the mesh answers.
             return None
-        if not access.known_host(request):
+        if not access.known_host(request) and not access.has_token(request):
             host = request.headers.get("host", "")
             return _refusal(
                 421, f"this console is not reached as {host!r:.80}; its operator may allow that: --allow-host"

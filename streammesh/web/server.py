@@ -8,9 +8,7 @@ import socket
 from collections.abc import AsyncIterator, Iterator
 
 import uvicorn
-from starlette.applications import Starlette
-from starlette.routing import Mount
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from streammesh.errors import ConfigError
 
@@ -40,11 +38,24 @@ def listen(host: str, port: int) -> socket.socket:
         ) from None
 
 
+def _below(base: str, app: ASGIApp) -> ASGIApp:
+    """``app`` with its links below ``base``. Requests may come with or without that prefix: some proxies strip it, and
+    probes and Prometheus bypass the proxy."""
+
+    async def mounted(scope: Scope, receive: Receive, send: Send) -> None:
+        path = scope["path"]
+        if f"{path}/".startswith(f"{base}/"):
+            path = path.removeprefix(base) or "/"
+        await app({**scope, "root_path": base, "path": base + path}, receive, send)
+
+    return mounted
+
+
 @contextlib.asynccontextmanager
 async def served(app: ASGIApp, listening: socket.socket, base: str = "") -> AsyncIterator[None]:
     """Answer requests on that socket, for paths below ``base``, as long as the body runs."""
     if base:
-        app = Starlette(routes=[Mount(base, app)])
+        app = _below(base, app)
     # The application has no access log: ids and one-time codes are in its paths.
     config = uvicorn.Config(
         app,

@@ -205,3 +205,29 @@ def test_a_console_without_rules_is_refused() -> None:
         Access("short")
     with pytest.raises(ConfigError, match="the same token"):
         Access("a-token-of-the-tests", viewer_token="a-token-of-the-tests")
+
+
+async def test_a_valid_bearer_token_works_with_any_host_name(stranger: Browser, mesh: Mesh) -> None:
+    """Prometheus scrapes pods by their address."""
+    stranger.host = "10.244.1.7:8080"
+    bearer = "Bearer a-token-of-the-tests"
+    assert "streammesh_agents" in (await stranger.request("GET", "/metrics", authorization=bearer)).text
+    assert (await stranger.request("GET", "/metrics", authorization=f"{bearer}x")).status == 421
+    assert (await stranger.request("GET", "/metrics")).status == 421
+    assert (await stranger.request("POST", "/limits", authorization=bearer)).status == 421
+    # With identify=, the token only signs forms.
+    stranger.app = create_app(mesh, token="a-token-of-the-tests", identify=lambda _: "ada")
+    assert (await stranger.request("GET", "/metrics", authorization=bearer)).status == 421
+
+
+@pytest.mark.parametrize(
+    ("allowed", "host"),
+    [
+        ("mesh.example.com:8443", "mesh.example.com:8443"),
+        ("[fd00::7]:8443", "[fd00::7]:8443"),
+        ("fd00::7", "[fd00::7]:8080"),
+    ],
+)
+async def test_an_allowed_host_may_have_a_port(mesh: Mesh, allowed: str, host: str) -> None:
+    browser = Browser(application_of(Console(mesh, Access(hosts=[allowed]))), host=host)
+    assert (await browser.request("GET", "/login")).status == 200

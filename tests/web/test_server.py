@@ -55,6 +55,27 @@ def test_the_console_is_served_and_ends_in_order(cli: Cli, spawn: Spawner, tmp_p
     assert console.err == ""
 
 
+def test_a_proxy_may_strip_the_base_path(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
+    cli.ok("enqueue", "greet", "--id", "t-1")
+    (tmp_path / "token").write_text("a-token-of-the-tests\n")
+    console = spawn("web", "--port", "0", "--token-file", str(tmp_path / "token"), "--base-path", "/me", "--json")
+    console.says("link")
+    link = json.loads(console.out)["link"]
+    origin = link.partition("/me/")[0]
+    assert get(f"{origin}/tasks", accept="text/html").headers["location"] == "/me/login?to=%2Ftasks"
+    cookie, _, rules = get(link.replace("/me/", "/")).headers["set-cookie"].partition(";")
+    assert "Path=/me;" in rules
+    for prefix in ("", "/me"):
+        assert '<a href="/me/tasks/t-1">' in get(f"{origin}{prefix}/tasks", cookie=cookie).text
+        # "/metrics" starts with the letters of the prefix.
+        for path in ("/", "/static/console.css", "/healthz", "/metrics"):
+            assert get(f"{origin}{prefix}{path}", cookie=cookie).status == 200, (prefix, path)
+        assert get(f"{origin}{prefix}/limits/", cookie=cookie).headers["location"] == "/me/limits"
+    assert get(f"{origin}/me", cookie=cookie).status == 200
+    console.send(signal.SIGTERM)
+    assert console.ends() == 143
+
+
 def test_what_would_let_everybody_in_is_refused(cli: Cli, tmp_path: Path) -> None:
     empty, short = tmp_path / "empty", tmp_path / "short"
     empty.touch()

@@ -45,7 +45,7 @@ __all__ = ["console", "token_in", "web_command"]
 @click.option(
     "--allow-host", "hosts", multiple=True, metavar="NAME", help="A name by which browsers reach it; may be repeated."
 )
-@click.option("--base-path", default="", metavar="/PATH", help="Serve it below this path, behind a proxy.")
+@click.option("--base-path", default="", metavar="/PATH", help="The path prefix behind a proxy, which may strip it.")
 def web(
     session: Session,
     host: str,
