@@ -2,7 +2,8 @@
 
 The packages, lowest layer first. A package imports only from those above it in this list:
 
-    errors health                     exceptions; the readiness probe
+    deprecated                        names from earlier releases
+    errors health movable             exceptions; the readiness probe; a deprecated import path
     wire                              stored formats: keys, names, times, error texts, option checks
     serialization runtime             values to and from JSON; calling user code, process exit, forks
     declarations                      signatures of handlers and workflows; typed references to them
@@ -169,7 +170,7 @@ def __getattr__(name: str) -> _typing.Any:
     if name == "errors":
         return _import_module("streammesh.errors")
     if name not in _HOMES:
-        raise AttributeError(f"module 'streammesh' has no attribute {name!r}")
+        return _import_module("streammesh.deprecated").renamed_attribute(__name__, name)
     value = globals()[name] = getattr(_import_module(f"streammesh.{_HOMES[name]}"), name)
     return value
 

@@ -77,7 +77,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from streammesh.deprecated import renamed_attribute
 
 __all__ = [
     "AgentDied",
@@ -545,3 +547,9 @@ class BudgetExceeded(BoundaryError):
 
 class DeadlinePassed(BoundaryError):
     """The deadline of the task or request that this belongs to has passed: this was not begun."""
+
+
+if not TYPE_CHECKING:  # Type checkers would otherwise accept any misspelled error name.
+
+    def __getattr__(name: str) -> Any:
+        return renamed_attribute(__name__, name)

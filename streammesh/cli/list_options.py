@@ -35,9 +35,13 @@ def since_option(help: str = "Only from the last so long, or from then on.") -> 
     return click.option("--since", type=UNTIL, metavar="DURATION|TIME", help=help)
 
 
-def limit_option(default: int = 50, most: int = 10_000, help: str = "At most so many, the newest.") -> Callable[[F], F]:
+def limit_option(
+    default: int = 50, most: int = 10_000, help: str = "At most so many, the newest.", envvar: str | None = None
+) -> Callable[[F], F]:
     """``--limit``, or ``-n``."""
-    return click.option("--limit", "-n", type=click.IntRange(1, most), default=default, show_default=True, help=help)
+    return click.option(
+        "--limit", "-n", type=click.IntRange(1, most), default=default, show_default=True, help=help, envvar=envvar
+    )
 
 
 async def start_of(mesh: Mesh, since: float | datetime | None) -> datetime | None:

@@ -24,6 +24,7 @@ from streammesh.declarations.declared import (
     name_of,
     options_or_fields,
 )
+from streammesh.deprecated import renamed_argument
 from streammesh.errors import InvalidPayload, MeshError, PayloadConflict
 from streammesh.inspection.list_filters import states_of
 from streammesh.runs.handle import RunHandle
@@ -400,14 +401,17 @@ class Mesh(Services):
         since: datetime | None = None,
         limit: int = 50,
         header: Mapping[str, str] | None = None,
+        *,
+        status: str | Collection[str] | None = None,
     ) -> list[RunRecord]:
         """Heads of up to ``limit`` runs, newest first, without results. Parked and ended ones are found among the last
         of each workflow; 1,000 runs are looked at in each shard.
 
         ``state`` is one state or several, or ``open`` for all that have not ended; ``workflow`` a name, or ``name@2``
         for one version; ``since`` (with a time zone) leaves out runs that were started before; ``header`` are headers
-        that they all have, such as {"customer": "ada"}.
+        that they all have, such as {"customer": "ada"}. ``status`` is a deprecated name for ``state``.
         """
+        state = renamed_argument("status", status, "state", state)
         name = workflow if workflow is None or isinstance(workflow, str) else name_of("workflow", workflow)
         listed = await self.runlist.runs(states_of(state, RunState), name, limit, since, headers=header)
         return await self.runlist.with_status(listed.runs)

@@ -266,7 +266,7 @@ class Run:
     ) -> Any: ...
     @overload
     async def step(self, function: Callable[..., Any], /, *args: Any, retries: int, **kwargs: Any) -> Any: ...
-    async def step(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    async def step(self, function: Any = None, /, *args: Any, **kwargs: Any) -> Any:
         """Run ``function(*args, **kwargs)`` in this process, outside the workflow's loop, and journal its result as
         JSON.
 
@@ -275,6 +275,8 @@ class Run:
         after the function has returned: after a crash in the middle it runs again, or raises StepInDoubt with
         ``at_most_once``. Raises StepFailed when the function raises.
         """
+        if function is None:
+            function = kwargs.pop("function", None)  # The first release accepted it by keyword.
         check_uncalled("run.step", function)
         at_most_once, retries = False, 0
         if kwargs:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, Unpack, overloa
 from streammesh.client.many_tasks import ManyOptions, MapOptions, Payloads
 from streammesh.client.mesh import Mesh as AsyncMesh
 from streammesh.declarations.declared import Callee, RemoteFunction
+from streammesh.deprecated import renamed_argument
 from streammesh.errors import ConfigError, MeshError, PayloadConflict
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.membership_events import Membership
@@ -301,8 +302,11 @@ class Mesh:
         since: datetime | None = None,
         limit: int = 50,
         header: Mapping[str, str] | None = None,
+        *,
+        status: str | Collection[str] | None = None,
     ) -> list[RunRecord]:
         """Heads of runs, newest first; arguments as in `streammesh.Mesh.runs`."""
+        state = renamed_argument("status", status, "state", state)
         return self._portal.wait(self._mesh.runs, state, workflow, since, limit, header)
 
     # -- schedules

@@ -19,7 +19,8 @@ from pathlib import Path
 LEVELS: tuple[frozenset[str], ...] = tuple(
     frozenset(line.split())
     for line in (
-        "errors health",
+        "deprecated",
+        "errors health movable",
         "wire",
         "serialization runtime",
         "declarations",

@@ -150,11 +150,12 @@ async def card(mesh: Mesh, out: Output, agent: str) -> None:
 
 @command(agents_command, looks=True)
 @click.option("--after", metavar="PLACE", default="0-0", help="Only what came after this place of the feed.")
-async def members(mesh: Mesh, out: Output, after: str) -> None:
+@click.option("--since", hidden=True, deprecated="Use --after.")
+async def members(mesh: Mesh, out: Output, after: str, since: str | None) -> None:
     """Who joined, changed, left and died, in order; each line begins with its place in the feed."""
     rows = [
         Membership.read(place, dict(zip(flat[::2], flat[1::2], strict=True)))
-        for place, flat in await mesh.store.command("XRANGE", mesh.keys.members, f"({after}", "+")
+        for place, flat in await mesh.store.command("XRANGE", mesh.keys.members, f"({since or after}", "+")
     ]
     if out.json:
         out.lines(

@@ -151,6 +151,7 @@ async def _foresee(mesh: Mesh, out: Output, workflow: str, version: int) -> None
     epilog="Looks at the last 1,000 runs that were started. All that are queued, running, paused or stuck are found.",
 )
 @state_option(STATES)
+@click.option("--status", multiple=True, type=click.Choice([*STATES, "open"]), hidden=True, deprecated="Use --state.")
 @click.option("--workflow", "-w", metavar="NAME", help="Only of this workflow; NAME@2 for one version.")
 @click.option(
     "--header", "headers", multiple=True, metavar="NAME=VALUE", help="Only with this header; may be repeated."
@@ -161,6 +162,7 @@ async def ls(
     mesh: Mesh,
     out: Output,
     states: tuple[str, ...],
+    status: tuple[str, ...],
     workflow: str | None,
     headers: tuple[str, ...],
     since: float | datetime | None,
@@ -170,6 +172,7 @@ async def ls(
     from streammesh.inspection.list_filters import LOOKED_AT, states_of
     from streammesh.runs.record import RunState
 
+    states += status
     wanted, start = states_of(states or None, RunState), await start_of(mesh, since)
     listed = await mesh.runlist.runs(wanted, workflow, limit, start, headers=header_pairs(headers))
     if out.json:

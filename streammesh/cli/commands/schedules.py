@@ -159,7 +159,7 @@ async def show(mesh: Mesh, out: Output, name: str) -> None:
 
 @command(schedule_command, looks=True, name="next")
 @click.argument("name")
-@limit_option(5, 1000, "How many.")
+@limit_option(5, 1000, "How many.", envvar="STREAMMESH_SCHEDULE_NEXT_COUNT")  # its name in the first release
 async def next_(mesh: Mesh, out: Output, name: str, limit: int) -> None:
     """When a schedule comes next, in its time zone and in UTC."""
     schedule = mesh.schedules.named(name)

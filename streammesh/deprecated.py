@@ -1,0 +1,44 @@
+"""Names from earlier releases. They emit a DeprecationWarning that names the replacement, and are never removed."""
+
+from __future__ import annotations
+
+import warnings
+from importlib import import_module
+from typing import Any, TypeVar
+
+__all__ = ["RENAMED", "renamed_argument", "renamed_attribute"]
+
+T = TypeVar("T")
+
+#: Old import path -> current import path.
+RENAMED = {
+    "streammesh.Call": "streammesh.CallForBids",
+    "streammesh.PeerInfo": "streammesh.AgentInfo",
+    "streammesh.Record": "streammesh.TaskRecord",
+    "streammesh.State": "streammesh.TaskState",
+    "streammesh.errors.Defer": "streammesh.Defer",
+    "streammesh.errors.Refuse": "streammesh.Refuse",
+    "streammesh.errors.Reject": "streammesh.Reject",
+    "streammesh.errors.Retry": "streammesh.Retry",
+    "streammesh.movable.MeshClock": "streammesh.testing.MeshClock",
+}
+
+
+def renamed_attribute(module: str, name: str) -> Any:
+    """Return the object that ``module.name`` used to be, or raise AttributeError. Call it from `__getattr__`."""
+    current = RENAMED.get(f"{module}.{name}")
+    if current is None:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    warnings.warn(f"{module}.{name} is deprecated; use {current}", DeprecationWarning, stacklevel=3)
+    home, _, attribute = current.rpartition(".")
+    return getattr(import_module(home), attribute)
+
+
+def renamed_argument(old: str, old_value: T | None, new: str, new_value: T | None) -> T | None:
+    """Return the value of an argument that has two names. Raises TypeError if the caller passed both."""
+    if old_value is None:
+        return new_value
+    if new_value is not None:
+        raise TypeError(f"{old}= is the former name of {new}=; pass only {new}=")
+    warnings.warn(f"{old}= is deprecated; use {new}=", DeprecationWarning, stacklevel=3)
+    return old_value

@@ -1,0 +1,1 @@
+"""Checks that programs and data from every release keep working."""
