@@ -1,4 +1,4 @@
-"""Generates the reference: each page of docs/reference is written anew from its mark on.
+"""Generates the reference: replaces everything after the marker in each generated page of docs/reference.
 
 The public API and the errors come from docstrings and signatures, commands from their help, events from the table of
 their types. (The table of keys is held to its module by tests/docs/test_pages.py.) tests/docs/test_reference.py fails
@@ -20,6 +20,7 @@ import click
 
 import streammesh
 from streammesh import errors, sync, testing
+from streammesh.cli.exit_codes import EXIT_CODES
 from streammesh.cli.main import SECTIONS, root
 from streammesh.client.many_tasks import MapOptions
 from streammesh.declarations.declared import Options
@@ -36,15 +37,15 @@ __all__ = ["PAGES", "REFERENCE", "main", "renewed"]
 
 REFERENCE = Path(__file__).resolve().parents[1] / "docs" / "reference"
 MARK = "<!-- ops/reference writes all that follows. -->\n"
-#: Classes of which users make objects themselves.
+#: Classes that users instantiate.
 MADE = ("Agent", "Bid", "Defer", "Refusal", "Refuse", "Reject", "Retry", "Throttled", "Veto")
-#: Classes that users get from others, without a name of their own in `streammesh`.
+#: Classes that users reach through an attribute, and that `streammesh` does not export.
 REACHED = {"mesh.dead": DeadLetters, "mesh.inbox": Inbox, "mesh.limits": Limits, "run.saga": Saga}
 
-#: Fields by which the package itself works with them.
+#: Internal fields of public dataclasses.
 INNER = frozenset(("beside", "chunks", "emitted", "line", "loop", "report", "settle", "stride", "waits"))
 
-#: Where options are given by a name -> the names.
+#: The methods that share keyword options, and the TypedDict of those options.
 OPTIONS: dict[str, Any] = {
     "with_options": Options,
     "Mesh.map": MapOptions,
@@ -60,10 +61,10 @@ def api() -> Iterator[str]:
     for name in streammesh.__all__:
         if name != "errors":
             yield from _described(name, getattr(streammesh, name))
-    yield "## Parts of a client and of a run\n"
+    yield "## Objects reached through a client or a run\n"
     for name, part in REACHED.items():
         yield from _described(name, part)
-    yield "## Options of several calls\n"
+    yield "## Shared options\n"
     for name, options in OPTIONS.items():
         yield f"### {name}\n\n{_text(options)}\n"
         yield from (f"- `{word}: {kind.__forward_arg__}`" for word, kind in options.__annotations__.items())
@@ -121,23 +122,23 @@ def _member(word: str, member: Any) -> Iterator[str]:
 
 def _signature(function: Callable[..., Any]) -> str:
     """As it stands in the code, on every Python: without quotes, and without ``self``."""
-    said: list[str] = []
+    parts: list[str] = []
     before = None
     for one in inspect.signature(function).parameters.values():
         if one.name in ("self", "cls"):
             before = one.kind
             continue
         if before is one.POSITIONAL_ONLY and one.kind is not before:
-            said += ["/"] if said else []
+            parts += ["/"] if parts else []
         if one.kind is one.KEYWORD_ONLY and before not in (one.KEYWORD_ONLY, one.VAR_POSITIONAL):
-            said.append("*")
+            parts.append("*")
         stars = "*" if one.kind is one.VAR_POSITIONAL else "**" if one.kind is one.VAR_KEYWORD else ""
         kind = f": {one.annotation}" if isinstance(one.annotation, str) else ""
         default = "…" if callable(one.default) else repr(one.default)
-        said.append(f"{stars}{one.name}{kind}" + ("" if one.default is one.empty else f" = {default}"))
+        parts.append(f"{stars}{one.name}{kind}" + ("" if one.default is one.empty else f" = {default}"))
         before = one.kind
     returned = inspect.signature(function).return_annotation
-    return f"({', '.join(said)})" + (f" -> {returned}" if isinstance(returned, str) and returned != "None" else "")
+    return f"({', '.join(parts)})" + (f" -> {returned}" if isinstance(returned, str) and returned != "None" else "")
 
 
 def _text(thing: Any) -> str:
@@ -154,8 +155,16 @@ def _first(thing: Any) -> str:
 
 def commands() -> Iterator[str]:
     """Every command with its arguments and options, as `--help` has them."""
-    yield "## All commands\n"
     context = click.Context(root, info_name="streammesh")
+    yield "## Overview\n\n| Command | Purpose | Subcommands |\n|---|---|---|"
+    for section in SECTIONS.values():
+        for name, (_, purpose) in section.items():
+            group = root.get_command(context, name)
+            inside = group.list_commands(context) if isinstance(group, click.Group) else []
+            yield f"| `streammesh {name}` | {purpose} | {' '.join(f'`{word}`' for word in inside)} |"
+    yield "\n## Exit codes\n\n| Exit code | Meaning |\n|---|---|"
+    yield from (f"| {code} | {meaning} |" for code, meaning in EXIT_CODES.items())
+    yield "\n## All commands\n"
     for names in SECTIONS.values():
         for name in names:
             command = root.get_command(context, name)
@@ -177,20 +186,20 @@ def _command(command: click.Command, context: click.Context) -> Iterator[str]:
     options = [one for one in command.get_params(context) if isinstance(one, click.Option) and "--help" not in one.opts]
     rows = [row for one in options if (row := one.get_help_record(context))]
     if rows:
-        yield "| option | |\n|---|---|"
+        yield "| Option | Meaning |\n|---|---|"
         cells = [[" ".join(cell.split()).replace("|", "\\|") for cell in row] for row in rows]
         yield from (f"| `{option}` | {about} |" for option, about in cells)
         yield ""
 
 
 def events() -> Iterator[str]:
-    yield "| type | |\n|---|---|"
+    yield "| Type | Meaning |\n|---|---|"
     yield from (f"| `{kind}` | {about} |" for kind, about in EVENTS.items())
 
 
 def error_list() -> Iterator[str]:
     """Every error, each under those that it is a kind of."""
-    yield "## Each error\n"
+    yield "## All errors\n"
 
     def below(kind: type[BaseException], depth: int) -> Iterator[str]:
         for one in kind.__subclasses__():

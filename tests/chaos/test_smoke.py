@@ -3,7 +3,7 @@ done twice.
 
 `--chaos-seed N` chooses the tasks and the faults. A run that fails prints its report and keeps its histories. The
 server fsyncs always: with everysec, a disk that is slow to sync lets a killed server lose up to two seconds that it had
-acknowledged, which is the disk's doing (docs/promises.md says so) and would be blamed on the scripts here.
+acknowledged, which is the disk's doing (see docs/guarantees.md) and would be blamed on the scripts here.
 """
 
 from __future__ import annotations

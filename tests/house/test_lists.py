@@ -1,6 +1,4 @@
-"""Lists for readers are complete: commands, exit codes and errors in docs/reference; the modules of the package; the
-scripts.
-"""
+"""The hand-written lists of errors, events, packages and scripts are complete."""
 
 from __future__ import annotations
 
@@ -8,12 +6,8 @@ import inspect
 import re
 from pathlib import Path
 
-import click
-
 import streammesh
 from streammesh import errors
-from streammesh.cli.exit_codes import EXIT_CODES
-from streammesh.cli.main import root
 from streammesh.wire.event_types import EVENTS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -27,25 +21,9 @@ def rows(page: str, head: str) -> list[list[str]]:
     return [[cell.strip() for cell in row.strip("|").split("|")] for row in table.splitlines()[2:]]
 
 
-def test_every_command_is_in_the_list() -> None:
-    """Of groups with a row of their own, also what is in them."""
-    context = click.Context(root)
-    shown = "\n".join(" ".join(row) for row in rows("commands.md", "command"))
-    words = set(re.findall(r"`(?:streammesh )?([\w-]+)`", shown))
-    assert words >= {name for name, command in root.commands.items() if not command.hidden}
-    for name, command in root.commands.items():
-        if isinstance(command, click.Group) and name != "task":
-            row = next(line for line in shown.splitlines() if re.search(rf"`(streammesh )?{name}`", line))
-            assert set(re.findall(r"`([\w-]+)`", row)) >= set(command.list_commands(context)) - {name}, name
-
-
-def test_the_exit_codes_are_those_of_the_command_line() -> None:
-    assert rows("commands.md", "exit code") == [[str(code), text] for code, text in EXIT_CODES.items()]
-
-
 def test_every_error_is_in_the_table_under_its_own() -> None:
     """And all of them in the tree at the head of their module."""
-    told = {kind: re.findall(r"`(\w+)`", cell) for kind, cell in rows("errors.md", "error")}
+    told = {kind: re.findall(r"`(\w+)`", cell) for kind, cell in rows("errors.md", "Error")}
     for kind in vars(errors).values():
         if not inspect.isclass(kind) or not issubclass(kind, errors.MeshError) or kind is errors.MeshError:
             continue
@@ -75,7 +53,7 @@ def test_every_module_is_in_the_layout_of_the_package() -> None:
 
 
 def test_every_script_is_in_the_tables_of_states_or_in_the_readme_of_the_scripts() -> None:
-    pages = (ROOT / "docs" / "states.md", ROOT / "streammesh" / "lua" / "README.md")
+    pages = (ROOT / "docs" / "reference" / "states.md", ROOT / "streammesh" / "lua" / "README.md")
     told = {word for page in pages for word in re.findall(r"\w+", page.read_text(encoding="utf-8"))}
     scripts = {path.stem for path in (ROOT / "streammesh" / "lua").glob("*.lua")}
     assert scripts <= told

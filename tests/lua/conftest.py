@@ -75,7 +75,7 @@ class Watched(Shard):
         return dict(zip(flat[::2], flat[1::2], strict=True))
 
     def unlisted(self) -> list[tuple[str, Arrow]]:
-        """Arrows that docs/states.md does not have."""
+        """Arrows that docs/reference/states.md does not have."""
 
         def listed(noun: str, arrow: Arrow) -> bool:
             begin, end, script = arrow
@@ -89,7 +89,7 @@ class Watched(Shard):
 @pytest.fixture
 def shard(each_server: Server, namespace: str) -> Iterator[Shard]:
     """An empty shard; what is left in it is judged, then deleted. No script changes a state in a way that
-    docs/states.md lacks.
+    docs/reference/states.md lacks.
     """
     one = Watched(each_server.scratch, namespace)
     try:

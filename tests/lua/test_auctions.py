@@ -1,4 +1,4 @@
-"""The scripts of auctions: every arrow of docs/states.md, every refused one, and who wins."""
+"""The scripts of auctions: every arrow of docs/reference/states.md, every refused one, and who wins."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables and diagrams of docs/states.md: each arrow of tasks is walked here, and the scripts write no state that
+"""Walks every task transition in docs/reference/states.md, and checks that the scripts write no state that
 the table lacks.
 
 The arrows of runs, votes, auctions and schedules are held by `Watched` in conftest.py, in every test of the scripts.

@@ -1,4 +1,4 @@
-"""docs/states.md as data: the arrows of its tables, and those of its diagrams."""
+"""docs/reference/states.md as data: the arrows of its tables, and those of its diagrams."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 __all__ = ["NOUNS", "Arrow", "arrows", "drawn", "tables"]
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "states.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "states.md"
 NOUNS = ("task", "run", "vote", "auction", "schedule")
 #: (from, to, script)
 Arrow = tuple[str, str, str]
