@@ -10,8 +10,8 @@
 --        'weight'  2 capability  3 key  4 weight
 -- Returns 'ok', and after 'skip' the ids of the dead | 'missing' (there is no such limit) | 'unfair' (keys of that
 --         capability do not share turns)
-
--- Called by -- Called by limits.limit_store.Limits._act, limits.limit_store.Limits.close, limits.limit_store.Limits.spend, limits.limit_store.Limits.weigh
+-- Called by limits.limit_store.Limits._act, limits.limit_store.Limits.close
+-- Called by limits.limit_store.Limits.spend, limits.limit_store.Limits.weigh
 local verb, name, now = ARGV[1], ARGV[2], clock()
 if verb == 'weight' then
   if string.sub(gates_of(name) or '', 1, 4) ~= 'fair' then return 'unfair' end
