@@ -17,6 +17,7 @@ from typing import Any
 from streammesh.agent import shutdown
 from streammesh.agent.agent_card import AgentCard
 from streammesh.agent.assembly import Declared, Parts, assemble
+from streammesh.agent.claiming.claimed_entry import StopReason
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.slots import Slots
@@ -448,7 +449,7 @@ class AgentRuntime:
         for one in self.parts.task_claimers:
             held = one.settler.find(id)
             if held and held.work and not held.stopping:
-                one.slots.stop(held, "cancel")
+                one.slots.stop(held, StopReason.CANCEL)
 
     def _lose(self, id: str, attempt: int) -> None:
         """Another attempt owns the task or run: stop the code of this one."""
@@ -462,5 +463,5 @@ class AgentRuntime:
                 _log.warning(
                     "agent=%s task=%s attempt=%d is lost to another attempt, stopping it", self.id, id, attempt
                 )
-                one.slots.stop(held, "lost")
+                one.slots.stop(held, StopReason.LOST)
             return

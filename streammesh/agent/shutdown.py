@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from streammesh.agent.assembly import Parts
-from streammesh.agent.claiming.claimed_entry import Claim
+from streammesh.agent.claiming.claimed_entry import Claim, StopReason
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.liveness.sweep import Sweep
 from streammesh.client.mesh import Mesh
@@ -77,7 +77,7 @@ async def _abandon(parts: Parts, loops: Loops) -> None:
             if held.work:
                 running.append(held.work)
                 # For this agent it is as if others had it already: it settles nothing, and reports no failure.
-                one.slots.stop(held, "lost")
+                one.slots.stop(held, StopReason.LOST)
     _, left = await asyncio.wait(running, timeout=1.0)
     for task in left:
         listed(task)
@@ -109,7 +109,7 @@ async def _finish(me: str, claimer: Claimer, grace: float, what: str) -> None:
         await asyncio.wait(now, timeout=grace)
         late = [one for one in claimer.settler.held.values() if one.work in running()]
         for held in late:
-            claimer.slots.stop(held, "release")
+            claimer.slots.stop(held, StopReason.RELEASE)
         if late:
             _log.warning("agent=%s %d %s did not finish in time and are handed back", me, len(late), what)
             await claimer.slots.unwound(late)

@@ -50,10 +50,15 @@ class Around:
         """The same with what lifespans yield, which ``fill`` gives a function."""
         return Around([fill(function) for function in self._given])
 
-    async def call(self, work: Work, inner: Callable[[], Awaitable[Any]]) -> Any:
-        """Do ``inner`` within them. They see its errors, and cannot swallow them. Raises Raised with the error of
-        ``inner``, or with their own."""
-        return await on_loop(self._within, work, inner) if self._functions else await inner()
+    async def call(
+        self, work: Work, inner: Callable[[], Awaitable[Any]], inside: Callable[[], None] = lambda: None
+    ) -> Any:
+        """Await ``inner`` within the middleware, which sees its errors and cannot swallow them.
+
+        ``inside`` is called after the middleware was entered, and again before it exits. Raises Raised with the error
+        of ``inner`` or of the middleware.
+        """
+        return await on_loop(self._within, work, inner, inside) if self._functions else await inner()
 
     async def outside(self, work: Work, inner: Callable[[], Awaitable[Any]]) -> Any:
         """As `call`, where ``inner`` is the agent's own code: its errors are raised as they are."""
@@ -76,7 +81,7 @@ class Around:
                 raise
         raise failures[0]
 
-    async def _within(self, work: Work, inner: Callable[[], Awaitable[Any]]) -> Any:
+    async def _within(self, work: Work, inner: Callable[[], Awaitable[Any]], inside: Callable[[], None]) -> Any:
         result, failure = None, None
         async with AsyncExitStack() as stack:
             # Other code around it is open already, for its run, and may hold what this one waits for.
@@ -85,12 +90,14 @@ class Around:
                 for function in self._functions:
                     await stack.enter_async_context(function(work))
             finally:
+                inside()
                 if late is not None:
                     late.cancel()
             try:
                 result = await inner()
             except BaseException as error:
                 failure = error.error if isinstance(error, Raised) else error
+            inside()
             if failure is not None:
                 # Not inside the `except`: the error keeps its own cause and context.
                 raise failure

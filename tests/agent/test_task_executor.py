@@ -194,7 +194,7 @@ async def test_an_attempt_is_freed_without_the_collector(mesh: Mesh) -> None:
     try:
         async with serving(mesh, agent):
             await mesh.results(await mesh.enqueue_many("noop", [{}] * 50), timeout=20)
-            assert not [one for one in gc.get_objects() if type(one) is Attempt and one._shared.mesh is mesh]
+            assert not [one for one in gc.get_objects() if type(one) is Attempt and one._services.mesh is mesh]
     finally:
         gc.enable()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Any
 
 from streammesh.errors import InvalidPayload, PayloadError
@@ -18,6 +19,22 @@ __all__ = [
     "RunClaim",
     "TaskClaim",
 ]
+
+
+class StopReason(StrEnum):
+    """Why the code of a claim is being stopped. The value is the message of its CancelledError."""
+
+    #: A client or an operator cancelled the task.
+    CANCEL = "cancel"
+    TIMEOUT = "timeout"
+    CAN_HANDLE_TIMEOUT = "can_handle"
+    DEADLINE = "deadline"
+    #: Another attempt owns the work now.
+    LOST = "lost"
+    #: The agent is handing the work back, as at the end of a drain.
+    RELEASE = "release"
+    #: Middleware stopped waiting for the handler's thread.
+    MIDDLEWARE = "around"
 
 
 def _nothing() -> None: ...
@@ -40,8 +57,7 @@ class Claim:
     work: asyncio.Task[None] | None = None
     #: Whether its outcome is being sent: then it is not lost, when the server no longer has it as running.
     settling: bool = False
-    #: Why it is being stopped: '' (it is not), 'cancel', 'timeout', 'deadline', 'lost', 'release', 'around'.
-    stopping: str = ""
+    stopping: StopReason | None = None
     #: Whether its attempt is over though its code goes on: see `Slots.give_up`.
     over: bool = False
     #: Called when its code is asked to stop, and when that goes on all the same: then the attempt is settled without

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Collection, Coroutine
 from typing import Any
 
-from streammesh.agent.claiming.claimed_entry import Claim
+from streammesh.agent.claiming.claimed_entry import Claim, StopReason
 from streammesh.runtime.guarded_call import UNWINDS
 from streammesh.runtime.protected_tasks import cancel_in_its_body, listed, unlisted
 
@@ -96,14 +96,14 @@ class Slots:
         claim.on_stop = on_stop or claim.on_stop
         claim.work = unlisted(work)
 
-    def stop(self, claim: Claim, why: str) -> None:
-        """Ask the code that works on ``claim`` to stop; its cancellation says ``why``. The attempt is over soon, even
+    def stop(self, claim: Claim, reason: StopReason) -> None:
+        """Ask the code that works on ``claim`` to stop; its cancellation carries ``reason``. The attempt is over soon, even
         if the code goes on."""
         if claim.stopping or claim.work is None or claim.work.done():
             return
-        claim.stopping = why
+        claim.stopping = reason
         claim.on_stop()
-        cancel_in_its_body(claim.work, why)
+        cancel_in_its_body(claim.work, str(reason))
         asyncio.get_running_loop().call_later(UNWINDS, self.give_up, claim)
 
     def give_up(self, claim: Claim) -> bool:

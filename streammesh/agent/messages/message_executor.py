@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 
-from streammesh.agent.claiming.claimed_entry import Claim
+from streammesh.agent.claiming.claimed_entry import Claim, StopReason
 from streammesh.agent.claiming.outcome import Ack
 from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.settler import Settler
@@ -104,11 +104,11 @@ class MessageExecutor:
         except InvalidPayload:
             return None
         # The handler may notice its deadline itself, and end in order.
-        return self._loop.call_later(max(left, 0.0) + UNWINDS, self._slots.stop, held, "deadline")
+        return self._loop.call_later(max(left, 0.0) + UNWINDS, self._slots.stop, held, StopReason.DEADLINE)
 
     def _give_up(self, held: Claim) -> None:
         """The code of a message was asked to stop and goes on: it takes a slot until it ends."""
-        if held.stopping == "deadline":
+        if held.stopping == StopReason.DEADLINE:
             self._settler.settle(held, self._expired(held))
         else:
             # It stays pending, and moves on with the mail when the agent has left.
@@ -127,7 +127,7 @@ class MessageExecutor:
 
     def _left(self, held: Claim) -> bool:
         """Whether a message that was stopped keeps its slot until its thread ends."""
-        return (held.stopping != "deadline" or not self._threads.spare) and self._slots.give_up(held)
+        return (held.stopping != StopReason.DEADLINE or not self._threads.spare) and self._slots.give_up(held)
 
     async def _message(self, held: Claim) -> None:
         verdict: Ack | None = None
@@ -166,7 +166,7 @@ class MessageExecutor:
                 raise asyncio.CancelledError
             return Ack(id, client, said)
         except asyncio.CancelledError as error:
-            if held.stopping == "deadline":
+            if held.stopping == StopReason.DEADLINE:
                 return None if held.over else self._expired(held)
             if held.stopping:
                 # It stays pending with this agent, and moves on with the mail when the agent has left.

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from streammesh.agent.claiming.claimed_entry import RunClaim
+from streammesh.agent.claiming.claimed_entry import RunClaim, StopReason
 from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
 from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.slots import Slots
@@ -356,7 +356,7 @@ class RunActivation:
                     return
             elif self._steps.tasks:
                 await self._wait()
-        self._a.slots.stop(self._held, "release")
+        self._a.slots.stop(self._held, StopReason.RELEASE)
         await asyncio.sleep(0)
 
     async def _enter(self) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from streammesh.agent.claiming.claimed_entry import RunClaim
+from streammesh.agent.claiming.claimed_entry import RunClaim, StopReason
 from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
 from streammesh.agent.claiming.outcome import Release
 from streammesh.agent.claiming.server_clock import ServerClock
@@ -97,7 +97,7 @@ class RunExecutor:
         if former and former.work and not former.work.done() and not former.stopping:
             # The server handed out the run again, because it lost data or took this agent for dead: the former
             # activation is void.
-            former.stopping = "lost"
+            former.stopping = StopReason.LOST
             cancel_in_its_body(former.work)
         self._held[held.id] = held
         self.slots.begin(held, self._activate(held), partial(self._settler.forget, held))
@@ -107,7 +107,7 @@ class RunExecutor:
         for held in list(self._held.values()):
             activation = self._active.get(held)
             if not (held.settling if activation is None else activation.drain()):
-                self.slots.stop(held, "release")
+                self.slots.stop(held, StopReason.RELEASE)
         # Steps that still wait may run once at most, and count as begun: they need the whole grace.
         self.shared.threads.open_all()
 
@@ -141,9 +141,9 @@ class RunExecutor:
         """An activation was interrupted: its run is handed back. After the third time an operator has to act."""
         me = asyncio.current_task()
         if isinstance(error, asyncio.CancelledError) and me is not None and me.cancelling():
-            if held.stopping == "":
+            if held.stopping is None:
                 raise error
-            if held.stopping == "release":
+            if held.stopping == StopReason.RELEASE:
                 self._settler.settle(held, Release())
             else:
                 self._settler.forget(held)

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from streammesh.agent.claiming.claimed_entry import TaskClaim
+from streammesh.agent.claiming.claimed_entry import StopReason, TaskClaim
 from streammesh.agent.claiming.dead_letter_log import log_dead
 from streammesh.agent.claiming.outcome import Dead, Delegate, Outcome, RetryLater
 from streammesh.agent.claiming.server_clock import ServerClock
@@ -111,7 +111,9 @@ class RefusedTasks:
         # A payload of its own: the handler must not find what the predicate did to it.
         payload = codec.decode_object(claim.fields.get("payload", ""))
         load = Load(self._slots.count, self._slots.running)
-        late = CallTimeout(asyncio.get_running_loop(), patience(handler), self._slots.stop, claim, "can_handle")
+        late = CallTimeout(
+            asyncio.get_running_loop(), patience(handler), self._slots.stop, claim, StopReason.CAN_HANDLE_TIMEOUT
+        )
         try:
             verdict = await call_function(
                 predicate, payload, load, threads=threads, left=partial(self._slots.give_up, claim)

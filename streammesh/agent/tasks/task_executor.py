@@ -16,10 +16,12 @@ from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
 from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.suspects import Suspects
-from streammesh.agent.tasks.attempt import Attempt, Shared
+from streammesh.agent.tasks.attempt import Attempt
+from streammesh.agent.tasks.attempt_services import AttemptServices
 from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.agent.tasks.cross_shard_limits import ForwardedTasks
 from streammesh.agent.tasks.refused_tasks import RefusedTasks
+from streammesh.agent.tasks.runners import BatchRunner, InlineRunner, ProcessRunner, RqRunner, ThreadRunner
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
 from streammesh.handlers.around import Around
@@ -68,34 +70,39 @@ class TaskExecutor:
         self._reports: set[asyncio.Task[None]] = set()
         self._chunks = ChunkWriter(mesh, me)
         self._forwarded = ForwardedTasks(mesh, wakeup) if mesh.keys.shards > 1 else None
-        self._shared = Shared(
-            mesh,
-            me,
-            handlers,
-            settler,
-            refused,
-            clock,
-            wakeup,
-            resources,
-            around,
-            self._threads,
-            self.workers,
-            self.horses,
-            self._report,
-            self._chunks,
-            asyncio.get_running_loop(),
-            self._forwarded,
-            set(),
-            Suspects(partial(self._note_turn, "now"), partial(self._note_turn, "over")),
+        self._services = AttemptServices(
+            mesh=mesh,
+            agent_id=me,
+            handlers=handlers,
+            runners={
+                "inline": InlineRunner(),
+                "batch": BatchRunner(),
+                "thread": ThreadRunner(self._threads),
+                "process": ProcessRunner(workers, clock, self._threads),
+                "rq": RqRunner(workers, clock, self.horses),
+            },
+            settler=settler,
+            refused=refused,
+            clock=clock,
+            wakeup=wakeup,
+            resources=resources,
+            around=around,
+            threads=self._threads,
+            report_progress=self._report,
+            chunks=self._chunks,
+            loop=asyncio.get_running_loop(),
+            forwarded=self._forwarded,
+            loop_calls=set(),
+            suspects=Suspects(partial(self._note_turn, "now"), partial(self._note_turn, "over")),
         )
 
     def start(self, claim: TaskClaim) -> None:
         """Begin the work on a fresh entry."""
-        _begin(self._shared, claim)
+        _begin(self._services, claim)
 
     def starting(self, settler: Settler) -> Callable[[TaskClaim], None]:
         """The same for claims of ``settler``, in its slots."""
-        return partial(_begin, replace(self._shared, settler=settler))
+        return partial(_begin, replace(self._services, settler=settler))
 
     async def _note_turn(self, turn: Turn, id: str, attempt: int) -> None:
         with suppress(MeshError):
@@ -128,7 +135,7 @@ class TaskExecutor:
     async def close(self) -> None:
         """End the worker processes, and close the threads; calls that still run end with the process, and what they run
         on the loop with that."""
-        for task in self._shared.beside:
+        for task in self._services.loop_calls:
             listed(task)
         await self.horses.close()
         await self.workers.close()
@@ -138,7 +145,7 @@ class TaskExecutor:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
-def _begin(shared: Shared, claim: TaskClaim) -> None:
-    attempt = Attempt(shared, claim)
-    shared.settler.counted.began(claim)
-    shared.settler.slots.begin(claim, attempt.work(), attempt.give_up, attempt.asked_to_stop)
+def _begin(services: AttemptServices, claim: TaskClaim) -> None:
+    attempt = Attempt(services, claim)
+    services.settler.counted.began(claim)
+    services.settler.slots.begin(claim, attempt.run(), attempt.give_up, attempt.request_stop)

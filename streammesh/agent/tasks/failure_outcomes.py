@@ -1,0 +1,143 @@
+"""Choose the outcome of an attempt that did not return a result, and log it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextvars import Context, copy_context
+from dataclasses import dataclass
+
+from streammesh.agent.claiming.claimed_entry import StopReason, TaskClaim
+from streammesh.agent.claiming.dead_letter_log import log_dead
+from streammesh.agent.claiming.outcome import Cancel, Dead, Expire, Fail, Outcome, Reject, Release, RetryLater
+from streammesh.agent.tasks.attempt_services import AttemptServices
+from streammesh.agent.tasks.refused_tasks import patience
+from streammesh.agent.tasks.runners import seconds_since_first_attempt
+from streammesh.errors import BoundaryError, ConfigError
+from streammesh.handlers.handler import Handler
+from streammesh.handlers.results import Unfit
+from streammesh.handlers.retry_delay import next_delay
+from streammesh.isolation.carried_errors import detail_of
+from streammesh.isolation.process_pool import NOT_LOADED
+from streammesh.runtime import task_control_exceptions as control
+from streammesh.runtime.guarded_call import single_error
+from streammesh.wire.error_text import error_text, reason_text
+from streammesh.wire.retention import TASK_RETENTION
+from streammesh.wire.text_checks import truncated
+
+#: About 300 years.
+MAX_RETRY_DELAY_S = 10.0**10
+
+_log = logging.getLogger("streammesh.agent")
+
+
+def retention_ms(handler: Handler | None) -> int:
+    """Return how long the record of a finished task is kept."""
+    seconds = handler.retention if handler and handler.retention is not None else TASK_RETENTION
+    return max(1, int(seconds * 1000))
+
+
+@dataclass(frozen=True, slots=True)
+class FailureOutcomes:
+    """Maps the stop reason or the exception of one attempt to its outcome."""
+
+    services: AttemptServices
+    claim: TaskClaim
+    handler: Handler | None
+    started: float
+    #: The context variables inside the middleware. Middleware may replace an exception, so a failure is logged only
+    #: after it has exited. Logging in this context keeps the task's trace, log fields and error-reporting scope.
+    middleware_context: Context | None
+
+    def stopped(self, error: BaseException | None = None) -> Outcome:
+        """Return the outcome of an attempt that was asked to stop. ``error`` shows where its code was."""
+        claim, handler = self.claim, self.handler
+        match claim.stopping:
+            case StopReason.CANCEL:
+                return Cancel("cancelled while running", retention_ms(handler))
+            case StopReason.DEADLINE:
+                return Expire("its deadline passed while it ran", retention_ms(handler))
+            case StopReason.TIMEOUT if handler is not None:
+                timeout = TimeoutError(f"{claim.capability} took longer than {handler.timeout:.3g} s")
+            case StopReason.CAN_HANDLE_TIMEOUT if handler is not None:
+                timeout = TimeoutError(f"can_handle of {claim.capability} took longer than {patience(handler):.3g} s")
+            case _:
+                return Release()
+        timeout.__cause__ = error
+        return self.failed(timeout)
+
+    async def raised(self, error: BaseException) -> Outcome:
+        """Return the outcome for an exception of the handler, which may be a control exception such as `Retry`."""
+        claim, refused = self.claim, self.services.refused
+        match inner := single_error(error):
+            case control.Reject() if claim.stopping in (StopReason.RELEASE, StopReason.CANCEL):
+                # A bare `except` may have turned the cancellation into Reject.
+                return self.stopped()
+            case control.Reject():
+                subclass = "" if type(inner) is control.Reject else type(inner).__name__
+                return Reject(reason_text(getattr(inner, "reason", inner)), retention_ms(self.handler), subclass)
+            case control.Refuse() | control.Defer():
+                return await refused.hand_on(claim, inner)
+            case control.Retry() if inner.after <= MAX_RETRY_DELAY_S:
+                return RetryLater(reason_text(inner.args[0]), int(inner.after * 1000))
+            case control.Throttled() if inner.after <= MAX_RETRY_DELAY_S:
+                if not await self.services.mesh.limits.close(inner.limit, inner.after, claim.fields.get("key", "")):
+                    _log.warning("task=%s is throttled by %r, which is no limit of the mesh", claim.id, inner.limit)
+                return RetryLater(reason_text(inner.args[0]), int(inner.after * 1000))
+            case BoundaryError():
+                return self.dead(error_text(error), "boundary", error)
+            case Unfit() if inner.reason == "invalid_payload":
+                return await self.invalid_payload(reason_text(inner.args[0]), inner.__cause__)
+            case Unfit() if inner.reason == NOT_LOADED:
+                message = reason_text(inner.args[0])
+                return await refused.misfit(claim, message, anybody=True) or self.failed(ConfigError(message))
+            case Unfit():
+                return self.dead(reason_text(inner.args[0]), inner.reason)
+        return self.failed(error)
+
+    async def invalid_payload(self, message: str, cause: BaseException | None) -> Outcome:
+        """Forward the task to an agent with a different signature, or make it a dead letter."""
+        return await self.services.refused.misfit(self.claim, message) or self.dead(message, "invalid_payload", cause)
+
+    def failed(self, error: BaseException) -> Outcome:
+        """Apply the retry policy to ``error``: return another attempt or a dead letter."""
+        claim, handler, clock = self.claim, self.handler, self.services.clock
+        if claim.over:
+            return Release()
+        if claim.stopping in (StopReason.CANCEL, StopReason.LOST, StopReason.RELEASE):
+            # The error was raised while the handler unwound.
+            return self.stopped()
+        if claim.stopping and isinstance(error, asyncio.CancelledError):
+            # The handler called `Task.uncancel` and then raised the cancellation.
+            return self.stopped(error)
+        if claim.deadline is not None and clock.now() >= claim.deadline:
+            return Expire("its deadline passed while it ran", retention_ms(handler))
+        message = error_text(error)
+        try:
+            elapsed_s = seconds_since_first_attempt(claim, self.started, clock)
+            delay = next_delay(handler.policy, error, claim.failures, elapsed_s) if handler is not None else "failed"
+            if not isinstance(delay, str) and not 0 <= delay <= MAX_RETRY_DELAY_S:
+                raise ValueError(f"it says to wait {delay} s")
+        except BaseException as policy_error:
+            policy_error.__cause__ = error
+            message = f"the retry policy of {claim.capability} failed, {error_text(policy_error)}, on {message}"
+            return self.dead(truncated(message), "retry_policy", policy_error)
+        if isinstance(delay, str):
+            return self.dead(message, delay, error)
+        line = "agent=%s task=%s attempt=%d failed, again in %.3f s: %s"
+        self._log_context().run(
+            lambda: _log.info(line, self.services.agent_id, claim.id, claim.attempt, delay, message)
+        )
+        return Fail(message, int(delay * 1000), detail_of(error))
+
+    def dead(self, message: str, reason: str, error: BaseException | None = None) -> Outcome:
+        """Log the dead letter, with the traceback of ``error`` if given, and return it."""
+        claim = self.claim
+        if claim.over:
+            return Release()
+        agent_id = self.services.agent_id
+        self._log_context().run(log_dead, agent_id, claim.id, claim.capability, claim.attempt, reason, message, error)
+        return Dead(message, reason, detail_of(error) if error is not None else "")
+
+    def _log_context(self) -> Context:
+        return copy_context() if self.middleware_context is None else self.middleware_context

@@ -1,0 +1,229 @@
+"""Run a task's handler in the place that its isolation names: on the event loop, in a thread, or in a process."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable
+from concurrent.futures import Executor, Future
+from datetime import datetime
+from functools import partial
+from typing import Any, cast
+
+from streammesh.agent.claiming.claimed_entry import StopReason, TaskClaim
+from streammesh.agent.claiming.server_clock import ServerClock
+from streammesh.agent.claiming.slots import Slots
+from streammesh.errors import PayloadError
+from streammesh.handlers.context import TaskContext
+from streammesh.handlers.handler import Handler
+from streammesh.handlers.results import Unfit, written_result
+from streammesh.handlers.yielded_parts import generate, generate_async
+from streammesh.isolation.process_pool import Workers, result_of_parts
+from streammesh.rq.worker_pool import RqWorkers
+from streammesh.runtime.call_timeout import CallTimeout
+from streammesh.runtime.guarded_call import Raised, in_thread, on_loop
+
+
+class HandlerCall:
+    """The inputs and the timeout of one call of a handler. ``started`` is the attempt's monotonic start time."""
+
+    __slots__ = ("_slots", "_timer", "abandoned", "arguments", "claim", "context", "handler", "provided", "started")
+
+    def __init__(
+        self, handler: Handler, claim: TaskClaim, slots: Slots, started: float, arguments: dict[str, Any]
+    ) -> None:
+        self.handler = handler
+        self.claim = claim
+        self.started = started
+        #: What `Runner.bind` returned.
+        self.arguments = arguments
+        #: Arguments that do not come from the payload: the context and injected resources.
+        self.provided: dict[str, Any] = {}
+        self.context: TaskContext | None = None
+        #: The handler's thread, if middleware stopped waiting for it.
+        self.abandoned: Future[Any] | None = None
+        self._slots = slots
+        self._timer: asyncio.TimerHandle | CallTimeout | None = None
+
+    def start_timeout(self, extra_s: float = 0.0) -> None:
+        """Start or restart the handler's timeout, extended by ``extra_s``."""
+        if self.handler.timeout is None:
+            return
+        self.stop_timeout()
+        loop = asyncio.get_running_loop()
+        # CallTimeout allows for a blocked event loop, which only a handler that runs elsewhere can work through.
+        timer = loop.call_later if self.handler.isolation == "inline" else partial(CallTimeout, loop)
+        self._timer = timer(self.handler.timeout + extra_s, self._slots.stop, self.claim, StopReason.TIMEOUT)
+
+    def ensure_timeout(self) -> None:
+        """Start the timeout, unless it was already started for the middleware."""
+        if self._timer is None and self.handler.timeout is not None:
+            self.start_timeout()
+
+    def stop_timeout(self) -> bool:
+        """Cancel the timeout. Return whether it was running."""
+        if self._timer is None:
+            return False
+        self._timer.cancel()
+        self._timer = None
+        return True
+
+    def request_stop(self) -> None:
+        """Set the flag that a handler's thread can check, and interrupt its waits for the event loop."""
+        if self.context is not None:
+            self.context.cancel_requested = True
+            for wait in self.context.waits:
+                wait.cancel()
+
+    def abandon_thread(self, thread: Future[Any]) -> bool:
+        """Stop waiting for the handler's thread, which keeps its slot. Return whether the attempt was settled."""
+        if not self.claim.stopping:
+            # A timeout in middleware cancelled the call, and that middleware still decides the outcome.
+            self.abandoned = thread
+            self.request_stop()
+        return self._slots.give_up(self.claim)
+
+
+class Runner(ABC):
+    """Runs the handlers of one kind of isolation."""
+
+    def bind(self, handler: Handler, payload: dict[str, Any]) -> dict[str, Any]:
+        """Prepare the arguments before middleware runs. Raises PayloadError.
+
+        Deserializing can run user code, so by default it is left to the handler's thread or process.
+        """
+        return payload
+
+    @abstractmethod
+    async def run(self, call: HandlerCall) -> bytes:
+        """Call the handler and return its result as JSON. Raises Raised with the handler's exception."""
+
+
+class InlineRunner(Runner):
+    """Runs ``async def`` handlers on the agent's event loop."""
+
+    def bind(self, handler: Handler, payload: dict[str, Any]) -> dict[str, Any]:
+        return handler.bind(payload)
+
+    async def run(self, call: HandlerCall) -> bytes:
+        handler = call.handler
+        call.ensure_timeout()
+        if handler.yields:
+            result = await on_loop(generate_async, handler, call.context, call.arguments | call.provided)
+        else:
+            result = await on_loop(handler.function, **call.arguments, **call.provided)
+        return _serialize(handler, result)
+
+
+class BatchRunner(InlineRunner):
+    """Adds a task to a batch, which applies the timeout and serializes the results itself."""
+
+    async def run(self, call: HandlerCall) -> bytes:
+        # Middleware gets the full timeout before the batch, and again after it.
+        in_middleware = call.stop_timeout()
+        try:
+            return cast(bytes, await on_loop(call.handler.function, **call.arguments, **call.provided))
+        finally:
+            if in_middleware:
+                call.start_timeout()
+
+
+class ThreadRunner(Runner):
+    """Runs ``def`` handlers in the agent's thread pool."""
+
+    def __init__(self, threads: Executor) -> None:
+        self._threads = threads
+
+    async def run(self, call: HandlerCall) -> bytes:
+        call.ensure_timeout()
+        result = await in_thread(partial(self._call_handler, call), self._threads, call.abandon_thread)
+        if inspect.isawaitable(result):
+            # The handler is a plain wrapper around an async function.
+            return _serialize(call.handler, await on_loop(lambda: result))
+        return cast(bytes, result)
+
+    @staticmethod
+    def _call_handler(call: HandlerCall) -> bytes | Awaitable[Any]:
+        """Deserialize, call and serialize. Each can run slow user code, so all three happen in the thread."""
+        handler = call.handler
+        try:
+            arguments = handler.bind(call.arguments) | call.provided
+        except PayloadError as error:
+            raise Unfit(str(error), "invalid_payload") from error.__cause__
+        if handler.yields:
+            assert call.context is not None
+            return written_result(handler.function, generate(handler, call.context, arguments))
+        result = handler.function(**arguments)
+        return result if inspect.isawaitable(result) else written_result(handler.function, result)
+
+
+class _SubprocessRunner(Runner):
+    """Runs handlers in another process, which starts the timeout when the handler is about to be called."""
+
+    def __init__(self, workers: Workers, clock: ServerClock) -> None:
+        self._workers = workers
+        self._clock = clock
+
+    async def run(self, call: HandlerCall) -> bytes:
+        # Process startup does not count toward the timeout.
+        call.stop_timeout()
+        elapsed_s = seconds_since_first_attempt(call.claim, call.started, self._clock)
+        try:
+            return cast(bytes, await on_loop(self._submit, call, call.claim.fields.get("payload", ""), elapsed_s))
+        finally:
+            self._workers.restore_log()
+
+    @abstractmethod
+    async def _submit(self, call: HandlerCall, payload: str, elapsed_s: float) -> bytes:
+        """Send the task to a process and wait for its result."""
+
+
+class ProcessRunner(_SubprocessRunner):
+    """Runs handlers with ``isolation="process"`` in the agent's worker processes."""
+
+    def __init__(self, workers: Workers, clock: ServerClock, threads: Executor) -> None:
+        super().__init__(workers, clock)
+        self._threads = threads
+
+    async def _submit(self, call: HandlerCall, payload: str, elapsed_s: float) -> bytes:
+        handler, claim = call.handler, call.claim
+        result = await self._workers.run(
+            handler, claim.id, payload, claim.failures, elapsed_s, call.start_timeout, context=call.context
+        )
+        if handler.result is None:
+            return result
+        return cast(bytes, await in_thread(partial(result_of_parts, handler, result), self._threads))
+
+
+class RqRunner(_SubprocessRunner):
+    """Runs handlers with ``isolation="rq"`` in RQ's workers."""
+
+    def __init__(self, workers: Workers, clock: ServerClock, rq_workers: RqWorkers) -> None:
+        super().__init__(workers, clock)
+        self._rq_workers = rq_workers
+
+    async def _submit(self, call: HandlerCall, payload: str, elapsed_s: float) -> bytes:
+        claim = call.claim
+        return await self._rq_workers.run(
+            call.handler, claim.id, claim.attempt, payload, claim.failures, elapsed_s, call.start_timeout
+        )
+
+
+def seconds_since_first_attempt(claim: TaskClaim, started: float, clock: ServerClock) -> float:
+    """Return the elapsed time that retry policies such as ``stop_after_delay`` see."""
+    this_attempt = time.monotonic() - started
+    try:
+        # Any client can write this field.
+        first = datetime.fromisoformat(claim.fields["first_attempt_at"]).timestamp()
+    except (KeyError, ValueError, OverflowError):
+        return this_attempt
+    return max(this_attempt, clock.now() / 1000 - first)
+
+
+def _serialize(handler: Handler, result: Any) -> bytes:
+    try:
+        return written_result(handler.function, result)
+    except BaseException as error:
+        raise Raised(error) from None
