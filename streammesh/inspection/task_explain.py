@@ -171,6 +171,8 @@ class TaskExplainer:
         due = number(record.fields.get("due"), now)
         retry = "failures" in record.fields or record.error
         why = f"after error in attempt {record.attempt}: {record.error}" if retry else "as it was asked to"
+        if due <= now and (previous := record.fields.get("debounce_after")):
+            return "delayed", f"waits for task {previous}, which has the same debounce key and has not ended"
         if due <= now:
             anybody = await self._registry.seen()
             who = "an agent is about to queue it" if anybody else "but no live agent is there to queue it"

@@ -1,7 +1,7 @@
 #!lua flags=allow-oom
 -- Puts tasks whose time has come at the tail of their streams, ends those whose deadline has, tells runs of their
 -- timers, and names what else is due.
--- Uses deadlines, list_updates, journal, questions, replies, limits, tasks, statistics, runs
+-- Uses deadlines, list_updates, journal, questions, replies, limits, tasks, statistics, runs, debounce_order
 -- KEYS 1 prefix of the shard
 -- ARGV 1 limit  2 how far ahead of now to look, ms (0, except in tests)
 --        (schedules and deadlines wait for their own time: there would always be one more schedule, and a deadline
@@ -68,6 +68,11 @@ local function fire(member)
     if r.err then return event('due.set_aside', 'task', id, 'msg', tostring(r.err), 'at', iso(now)) end
     r = fields(r)
     if r.state ~= 'delayed' then return false end
+    if is_unfinished(r.debounce_after) then
+      -- The end of that task makes this one due again. The second look is for agents of earlier releases.
+      redis.call('ZADD', due, text(horizon + 5000), member)
+      return false, true
+    end
     redis.call('HDEL', TAG .. 'task:' .. id, 'due', 'delay')
     return requeue_task(id, r, now)
   end

@@ -43,12 +43,12 @@ class Unique:
 
 @dataclass(frozen=True, slots=True)
 class Debounce:
-    """One task for many calls in a row: it begins ``wait`` seconds after the last of them, with its payload; at most
-    ``longest`` seconds after the first one.
+    """Merges a series of calls into one task, which starts ``wait`` seconds after the last call and at most ``longest``
+    seconds after the first. The task has the payload, headers and options of the last call. It does not start before
+    the previous task with the same debounce key has ended.
 
-    Calls with the same ``key`` count; without one as in `Unique`. With ``collect`` nothing is dropped: the payload has
-    one field, a list, and the task gets the lists of all calls as one; about a thousand calls, or 1 MiB, are the most
-    for one task.
+    ``key`` defaults to the task's key, and then to the capability. With ``collect``, each payload has one field, a
+    list, and the task receives the concatenated lists of up to about a thousand calls or 1 MiB.
     """
 
     wait: float | timedelta

@@ -60,7 +60,7 @@ the same words.
     {mesh}:weights:<capability>    HASH    key -> how many turns it has for each one of the others
     {mesh}:arrivals                STRING  the last place that was given out in a line
     {mesh}:unique:<capability>:<key>   STRING  the unique task that has the key, and until when it keeps it
-    {mesh}:debounce:<capability>:<key> STRING  the task that waits until no more calls come, and since when; TTL
+    {mesh}:debounce:<capability>:<key> STRING  the newest unfinished debounced task, and its first call's time; TTL
     {mesh}:dead:<capability>       STREAM  dead letters
     {mesh}:bulk:<act>              HASH    an act on many tasks or letters chosen together; TTL once it has ended
     {mesh}:chosen:<act>            LIST    those that it has not come to; TTL until it begins

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
 import pytest
 
-from tests.lua.shard import New, Shard, complete, fail, reject
+from tests.lua.shard import Claimed, New, Shard, complete, dead, fail, reject
 
 HOUR = 3_600_000
 
@@ -143,3 +144,77 @@ def test_a_key_of_another_type_holds_nobody_back(shard: Shard, verb: str) -> Non
     said = "finished 0 keep k" if verb == "unique" else "5000 0 0 k"
     assert shard.deduplicate("a", said, verb) == "ok"
     assert shard.enqueue(New("b")) == ["ok"]
+
+
+def debounce(shard: Shard, id: str, **options: Any) -> str:
+    """A call that is due a millisecond later."""
+    return shard.deduplicate(id, "1 0 0 k", "debounce", payload=f'{{"call":"{id}"}}', **options)
+
+
+def started(shard: Shard, ahead: int = 1000) -> list[Claimed]:
+    shard.fire(ahead=ahead)
+    return shard.claim()
+
+
+def test_a_debounced_task_waits_until_the_previous_one_has_ended(shard: Shard) -> None:
+    debounce(shard, "a")
+    (first,) = started(shard)
+    assert debounce(shard, "b") == "ok"
+    assert started(shard) == []
+    shard.settle("ann.1", fail(first, wait=9000))
+    assert debounce(shard, "c") == "debounced b"
+    assert debounce(shard, "a") == "ok", "a call that is sent again does not overwrite the newer payload"
+    (retried,) = started(shard, 10_000)
+    assert retried.id == "a"
+    shard.settle("ann.1", complete(retried))
+    (second,) = started(shard, 10)
+    assert second.fields["payload"] == '{"call":"c"}'
+    shard.settle("ann.1", complete(second))
+    assert shard.ttl("debounce:x:k") == -2
+
+
+def test_debounce_order_holds_if_the_task_in_between_is_cancelled(shard: Shard) -> None:
+    debounce(shard, "a")
+    (first,) = started(shard)
+    debounce(shard, "b")
+    shard.cancel("b")
+    assert debounce(shard, "c") == "ok"
+    assert started(shard) == []
+    shard.settle("ann.1", dead(first))
+    assert [one.id for one in started(shard, 10)] == ["c"]
+
+
+def test_full_collections_run_one_after_the_other(shard: Shard) -> None:
+    large = json.dumps({"docs": ["x" * 700_000]}, separators=(",", ":"))
+    for id in "abc":
+        assert shard.deduplicate(id, "1 0 1 k", "debounce", payload=large) == "ok"
+    shard.cancel("b")
+    (first,) = started(shard)
+    shard.settle("ann.1", complete(first))
+    assert [first.id, *(one.id for one in started(shard, 10))] == ["a", "c"]
+
+
+def test_a_debounced_task_starts_if_the_previous_record_is_deleted(shard: Shard) -> None:
+    debounce(shard, "a")
+    started(shard)
+    debounce(shard, "b")
+    assert started(shard) == []
+    shard.redis.delete(shard.key("task:a"))
+    assert [one.id for one in started(shard, 10_000)] == ["b"]
+
+
+def test_a_debounced_task_waits_for_one_that_an_earlier_release_enqueued(shard: Shard) -> None:
+    first = shard.running("a")
+    shard.redis.set(shard.key("debounce:x:k"), f"a {shard.now()}", px=60_000)
+    debounce(shard, "b")
+    assert started(shard) == []
+    shard.settle("ann.1", complete(first))
+    assert [one.id for one in started(shard, 10)] == ["b"]
+
+
+def test_a_debounced_task_has_the_headers_and_options_of_the_last_call(shard: Shard) -> None:
+    debounce(shard, "a", priority="low", extra={"header.user": "ada", "header.draft": "1", "key": "ada", "cost": "9"})
+    debounce(shard, "b", priority="high", extra={"header.user": "bob", "key": "bob"})
+    shard.fire(ahead=1000)
+    fields = shard.take(streams=["tasks:x:high"]).fields
+    assert [fields.get(name) for name in ("user", "key", "draft", "cost")] == ["bob", "bob", None, None]

@@ -1,5 +1,5 @@
 -- Tasks of which there is one at a time (`unique`), and those that wait until no more of them come (`debounce`).
--- Uses journal, deadlines, runaway_limits, tasks, enqueue
+-- Uses journal, deadlines, runaway_limits, tasks, enqueue, debounce_order
 
 -- The key `unique:<capability>:<key>` says which task has it, and until when that one keeps it after it has succeeded.
 -- Who comes next looks at the record of that task: one that has ended, or is gone, holds nobody back. So no key stays
@@ -61,53 +61,68 @@ end
 -- The longest payload that an agent takes; and about a thousand ids of those that have come together.
 local LARGEST, MOST_IDS = 1048576, 24000
 
--- The task `id` is given to the one that waits already, with the record `r`: put off again, with the newest payload, or
--- with all of them. Returns its verdict; nothing where that one is full, and begins now.
-local function put_off(name, first, r, id, payload, due, collect, deadline, now)
-  if deadline and due >= tonumber(deadline) then return 'refused due ' .. text(due - tonumber(deadline)) end
-  local key = TAG .. 'task:' .. first
-  if collect then payload = joined_lists(r[3], payload) end
-  if not payload or #payload > LARGEST then
-    soft('ZADD', TAG .. 'due', text(now), 'task:' .. first)
-    return nil
+-- Record fields that describe the call, apart from its headers.
+local CALL_FIELDS = {priority = true, to = true, chosen = true, key = true, cost = true, correlation = true,
+  causation = true, hops = true, via = true, traceparent = true, by = true}
+
+local function belongs_to_call(name) return CALL_FIELDS[name] or string.sub(name, 1, 7) == 'header.' end
+
+-- Replaces the headers and options in the record `r`, stored at `key`, with those in the flat list `extra`.
+local function replace_call(key, r, extra)
+  for name in pairs(r) do
+    if belongs_to_call(name) then redis.call('HDEL', key, name) end
   end
-  local ids = (r[4] or '') .. ' ' .. id
-  if collect and #ids > MOST_IDS then due = now end
+  for j = 1, #extra, 2 do
+    if belongs_to_call(extra[j]) then redis.call('HSET', key, extra[j], extra[j + 1]) end
+  end
+end
+
+-- Merges the call `id` into the waiting task `first` with the record `r`, and returns the verdict. Returns nothing if
+-- the lists cannot be joined: `first` is then due immediately.
+local function merge_call(first, r, id, payload, extra, due, collect, now)
+  local key, deadline = TAG .. 'task:' .. first, nil
+  for j = 1, #extra, 2 do
+    if extra[j] == 'deadline' then deadline = earliest(extra[j + 1], now) end
+  end
+  if deadline and due >= tonumber(deadline) then return 'refused due ' .. text(due - tonumber(deadline)) end
+  if collect then payload = joined_lists(r.payload, payload) end
+  local fits, ids = payload and #payload <= LARGEST, (r.joined or '') .. ' ' .. id
+  if not fits or collect and #ids > MOST_IDS then due = now end
   if not soft('ZADD', TAG .. 'due', text(due), 'task:' .. first) then return 'unusable ' .. TAG .. 'due' end
-  redis.call('HSET', key, 'payload', payload, 'due', text(due), 'delay', text(due - now))
+  redis.call('HSET', key, 'due', text(due), 'delay', text(due - now))
+  if not fits then return nil end
+  redis.call('HSET', key, 'payload', payload)
+  replace_call(key, r, extra)
   if collect then redis.call('HSET', key, 'joined', ids) end
-  unwatch_deadline(first, r[5])
+  unwatch_deadline(first, r.deadline)
   if deadline then redis.call('HSET', key, 'deadline', deadline) else redis.call('HDEL', key, 'deadline') end
   watch_deadline(first, deadline)
-  if due == now then redis.call('DEL', name) else redis.call('PEXPIRE', name, text(due - now + 60000)) end
   return 'debounced ' .. first
 end
 
--- The key `debounce:<capability>:<key>` says which task waits, and since when.
+-- The key `debounce:<capability>:<key>` names the newest unfinished task, and the time of its first call.
 local function enqueue_debounced(stream, kind, capability, id, payload, extra, now, at)
   local wait, longest, collect, key = string.match(extra[2], '^(%d+) (%d+) (%d) (%S+)$')
-  local name = TAG .. 'debounce:' .. capability .. ':' .. key
+  local name = capability .. ':' .. key
   wait, longest, collect = tonumber(wait), tonumber(longest), collect == '1'
-  local first, since = string.match(soft('GET', name) or '', '^(%S+) (%d+)$')
-  if first == id then return 'ok', kind end
-  local r = first and soft('HMGET', TAG .. 'task:' .. first, 'state', 'attempt', 'payload', 'joined', 'deadline') or {}
-  if string.find((r[4] or '') .. ' ', ' ' .. id .. ' ', 1, true) then
-    -- Its reply was lost, and it comes again: it is in that list already.
-    return 'debounced ' .. first, kind
-  end
-  local pairs, deadline = {unpack(extra, 3)}, nil
-  for j = 1, #pairs, 2 do
-    if pairs[j] == 'deadline' then deadline = earliest(pairs[j + 1], now) end
-  end
-  if r[1] == 'delayed' and not r[2] then
+  local first, since = string.match(soft('GET', TAG .. 'debounce:' .. name) or '', '^(%S+) (%d+)$')
+  -- The client sends a call again if the reply was lost.
+  if first == id or first and is_unfinished(id) then return 'ok', kind end
+  local r = fields(first and soft('HGETALL', TAG .. 'task:' .. first) or {})
+  if string.find((r.joined or '') .. ' ', ' ' .. id .. ' ', 1, true) then return 'debounced ' .. first, kind end
+  local options, verdict = {unpack(extra, 3)}, nil
+  if r.state == 'delayed' and not r.attempt and #(r.joined or '') <= MOST_IDS then
     local due = now + wait
     if longest > 0 then due = math.max(now, math.min(due, tonumber(since) + longest)) end
-    local verdict = put_off(name, first, r, id, payload, due, collect, deadline, now)
-    if verdict then return verdict, kind end
+    verdict = merge_call(first, r, id, payload, options, due, collect, now)
+    if verdict then
+      join_debounce(name, first)
+      redis.call('PEXPIRE', TAG .. 'debounce:' .. name, text(wait + DEBOUNCE_TTL))
+      return verdict, kind
+    end
   end
-  local verdict
-  verdict, kind = enqueue(stream, kind, capability, id, payload, '+' .. text(wait), pairs, now, at)
-  if verdict == 'ok' then redis.call('SET', name, id .. ' ' .. text(now), 'PX', text(wait + 60000)) end
+  verdict, kind = enqueue(stream, kind, capability, id, payload, '+' .. text(wait), options, now, at)
+  if verdict == 'ok' then append_debounced(name, id, first, wait, now) end
   return verdict, kind
 end
 

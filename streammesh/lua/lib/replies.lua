@@ -1,5 +1,5 @@
 -- Who is told of an outcome: the run that waits for it, clients, auctions.
--- Uses journal
+-- Uses journal, debounce_order
 -- Ends with auction_endings
 
 -- The key of a record: ids of runs, auctions, votes and updates are passed about as 'run <id>', 'auction <id>' and so
@@ -70,6 +70,8 @@ local function notify_waiters(id, r, state, value, now)
   for client in string.gmatch(waiters, '%S+') do
     if client == 'watched' then
       -- No client: the next word is one that watches.
+    elseif client == DEBOUNCE_WAITER then
+      leave_debounce(id, now)
     elseif client == 'auction' then
       ENDINGS.auction(string.gsub(id, '/work$', ''), state, value or '', now)
     elseif string.find(client, '=', 1, true) then

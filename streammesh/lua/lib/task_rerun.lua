@@ -40,7 +40,7 @@ local function retry_task(id, capability, letter, word, now)
     'retried', word)
   requeue_task(id, r, now)
   -- It has its unique key again, unless another one has it by now.
-  for name in string.gmatch(r.waiters or '', 'unique=(%S+)') do
+  for name in string.gmatch(r.waiters or '', 'unique=(%S+:%S+)') do
     soft('SET', TAG .. 'unique:' .. name, id .. ' 0', 'NX')
   end
   -- A letter that could not be kept has no place ('').
