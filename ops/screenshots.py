@@ -1,0 +1,114 @@
+"""Runs a small shop on an embedded server and takes screenshots of its console for the docs."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import secrets
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+from playwright.async_api import async_playwright
+
+from streammesh import Agent, Mesh, Run
+from streammesh.errors import TaskDead
+from streammesh.testing import working
+from streammesh.web import create_app
+from streammesh.web.server import listen, served
+
+IMAGES = Path(__file__).resolve().parents[1] / "docs" / "images"
+#: File name -> path in the console, and height in pixels.
+SHOTS = {"overview": ("/", 720), "run": ("/runs/order-1041", 720), "inbox": ("/inbox", 560)}
+WIDTH_PX = 1200
+
+agent = Agent("shop", lease=2)
+
+
+@agent.capability("reserve_stock")
+async def reserve_stock(item: str) -> str:
+    await asyncio.sleep(0.15)
+    return f"reserved {item}"
+
+
+@agent.capability("charge_card", retries=3)
+async def charge_card(euros: int) -> str:
+    await asyncio.sleep(0.4)
+    return f"charged {euros} EUR"
+
+
+@agent.capability("send_email")
+async def send_email(to: str) -> str:
+    await asyncio.sleep(0.2)
+    if "@" not in to:
+        raise ValueError("the address has no domain")
+    return f"sent to {to}"
+
+
+@agent.workflow("checkout")
+async def checkout(run: Run, items: list[str], euros: int) -> str:
+    await asyncio.gather(*(run.call(reserve_stock, item=item) for item in items))
+    if euros > 500:
+        question = f"Approve an order of {euros} EUR for a {items[0]}?"
+        if await run.ask(question, options=["approve", "decline"], to="sales") == "decline":
+            return "declined"
+    await run.call(charge_card, euros=euros)
+    return await run.call(send_email, to="customer@example.org")
+
+
+async def fill(mesh: Mesh) -> None:
+    """Create finished runs, open questions and a dead letter."""
+    for number, (item, euros) in enumerate([("piano", 2900), ("sofa", 740)], 1042):
+        await mesh.start(checkout.with_options(id=f"order-{number}"), items=[item], euros=euros)
+    for number in range(1036, 1042):
+        order = checkout.with_options(id=f"order-{number}")
+        await (await mesh.start(order, items=["lamp", "bulb", "cable"], euros=64)).result(timeout=60)
+    try:
+        await mesh.call(send_email, to="customer")
+    except TaskDead:
+        return
+    raise AssertionError("the invalid address should have produced a dead letter")
+
+
+async def take(folder: Path, chromium: str) -> None:
+    """Write the screenshots into ``folder``."""
+    token = secrets.token_hex(16)
+    with tempfile.TemporaryDirectory() as data, listen("127.0.0.1", 0) as socket:
+        address = f"http://127.0.0.1:{socket.getsockname()[1]}"
+        async with (
+            Mesh.connect(f"embedded://{data}") as mesh,
+            working(mesh, agent),
+            served(create_app(mesh, token=token), socket),
+            async_playwright() as playwright,
+        ):
+            await fill(mesh)
+            browser = await playwright.chromium.launch(executable_path=chromium)
+            page = await browser.new_page(extra_http_headers={"Authorization": f"Bearer {token}"})
+            for name, (path, height) in SHOTS.items():
+                await page.set_viewport_size({"width": WIDTH_PX, "height": height})
+                await page.goto(address + path)
+                # The overview names the temporary directory of the server.
+                await page.evaluate(
+                    "data => { document.body.innerHTML = document.body.innerHTML.replaceAll(data, '/srv/shop') }", data
+                )
+                await page.screenshot(path=folder / f"{name}.png")
+                print(folder / f"{name}.png")
+            await browser.close()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="ops/screenshots", description=__doc__)
+    parser.add_argument("folder", nargs="?", type=Path, default=IMAGES, help="output directory (default: docs/images)")
+    folder = parser.parse_args().folder
+    chromium = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+    if chromium is None:
+        sys.exit("ops/screenshots: Chromium is not on the PATH. On Debian, run: apt-get install chromium")
+    folder.mkdir(parents=True, exist_ok=True)
+    logging.getLogger("streammesh").setLevel(logging.CRITICAL)  # the dead letter is intended
+    asyncio.run(take(folder, chromium))
+
+
+if __name__ == "__main__":
+    main()
