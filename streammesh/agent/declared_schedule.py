@@ -97,7 +97,7 @@ class DeclaredSchedule:
     async def _check_free(self, mesh: Mesh, agent: str, known: ScheduleRecord) -> None:
         owner = known.fields.get("declared")
         for one in await mesh.agents():
-            if one.name == owner and self.name in one.fields.get("schedules", "").split():
+            if one.name == owner and self.name in one.schedules:
                 raise ConfigError(
                     f"agent {agent} declares the schedule {self.name} for {self.target.name}, and agent {owner} does "
                     f"for {known.target}; give one of them another name=, or end agent {owner} first"

@@ -22,6 +22,7 @@ from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.collaboration.builtin_messages import BUILTIN
+from streammesh.agent.live_declarations import LiveDeclarations
 from streammesh.agent.liveness.heartbeat import Renewal
 from streammesh.agent.supervisor import run_supervised
 from streammesh.client.mesh import Mesh
@@ -320,6 +321,7 @@ class AgentRuntime:
             "disconnects": parts.disconnects.loop,
             "handover": parts.handover.loop,
             "declarations": partial(self._declare_again, parts),
+            "live declarations": LiveDeclarations(self._mesh, parts.id, declared).loop,
             **{f"topic {one.name} for {one.target.name}": partial(one.read, self._mesh) for one in declared.topics},
         }
 

@@ -5,6 +5,7 @@
 -- ARGV 1 name  2 revision and 3 occurrence (ms since 1970) that the caller reckoned with  4 the occurrence after these,
 --      ms ('' when there is none)  5 when that one is due, ms  6 retention of what is replaced, ms  7 how many were
 --      missed and are left out then for each occurrence to start: its id, its time (ISO-8601)
+--      last, optional: the id of an earlier occurrence that no agent can execute, and that does not count as an overlap
 -- Returns 'ok' | 'stale' (it was fired, or changed, meanwhile; nothing changed) | 'missing' | 'unusable' (the key of
 --         the task's stream holds another type; nothing was started)
 -- Called by scheduling.schedules.Schedules.fire
@@ -21,8 +22,9 @@ end
 if r.state ~= 'active' or r.revision ~= ARGV[2] or r.next ~= ARGV[3] then return 'stale' end
 if not stream_kind(r.task and TAG .. 'tasks:' .. r.task or runs_of(r.workflow or '', r.version)) then
   return 'unusable' end
-for i = 8, #ARGV, 2 do
-  local busy = r.overlap ~= 'allow' and still_works(r)
+local stranded = #ARGV % 2 == 0 and ARGV[#ARGV]
+for i = 8, #ARGV - 1, 2 do
+  local busy = r.overlap ~= 'allow' and r.last ~= stranded and still_works(r)
   if busy and r.overlap == 'skip' then
     redis.call('HINCRBY', key, 'skipped', 1)
     event('schedule.skipped', 'schedule', name, 'occurrence', ARGV[i + 1], 'msg', r.last .. ' has not ended', 'at',

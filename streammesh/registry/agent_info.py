@@ -92,6 +92,11 @@ class AgentInfo:
         return tuple(self.fields.get("topics", "").split())
 
     @property
+    def schedules(self) -> tuple[str, ...]:
+        """The names of the schedules that it declares; of a whole card."""
+        return tuple(self.fields.get("schedules", "").split())
+
+    @property
     def behind(self) -> tuple[str, ...]:
         """Tasks that were asked to stop, whose attempt is over, but whose code still runs there: each takes a slot. Of
         a whole card."""

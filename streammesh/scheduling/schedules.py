@@ -18,10 +18,11 @@ from zlib import crc32
 from streammesh.declarations.declared import RemoteFunction, checked_payload
 from streammesh.errors import InvalidSchedule, MeshError, ScheduleNotFound
 from streammesh.registry.agent_info import AgentInfo
+from streammesh.registry.registry import Registry
 from streammesh.scheduling.record import ScheduleRecord
 from streammesh.scheduling.recurrence import Recurrence, zone_of
 from streammesh.serialization import codec
-from streammesh.store.lenient_replies import fields_of, number
+from streammesh.store.lenient_replies import fields_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire import option_checks
 from streammesh.wire.deduplication import Debounce, Deduplication, Unique, deduplication
@@ -29,6 +30,7 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.limit_options import gate_pairs
 from streammesh.wire.names import check_name, new_id
 from streammesh.wire.option_checks import one_of, seconds
+from streammesh.wire.printable import logger
 from streammesh.wire.retention import RUN_RETENTION
 from streammesh.wire.text_checks import is_text, plain
 
@@ -50,6 +52,8 @@ CAUGHT_UP = 100
 
 OVERLAPS = ("skip", "allow", "replace")
 MISSED = ("latest", "skip", "all")
+
+_log = logger("streammesh.agent")
 
 
 class ScheduleOptions(TypedDict, total=False):
@@ -172,8 +176,10 @@ class Schedules:
                 f"the unique key {once.key!r} is in another shard of this mesh than schedule {name}, whose tasks live "
                 f"with it; give it the key {name!r}, or one that begins with {name}: (a colon)"
             )
-        now, _ = await self._look(name)
-        rhythm = replace(rhythm, anchor=now // 1000 * 1000)
+        now, known = await self._look(name)
+        # An interval restarts only if its length changes.
+        anchor = whole(known.get("anchor")) if whole(known.get("every")) * 1000 == rhythm.every else 0
+        rhythm = replace(rhythm, anchor=anchor if 0 < anchor <= now else now // 1000 * 1000)
         definition = {
             **target,
             **_rhythm_fields(rhythm),
@@ -225,21 +231,21 @@ class Schedules:
 
     async def unserved(self, agents: Iterable[AgentInfo]) -> list[ScheduleRecord]:
         """Active schedules whose workflow, in its version, or whose capability none of ``agents`` has."""
-        known: set[tuple[str, str]] = set()
-        for agent in agents:
-            known.update(("task", name) for name in agent.capabilities)
-            known.update(("workflow", name) for name in agent.fields.get("workflows", "").split())
+        known = _served(agents)
         return [one for one in await self.all() if one.state == "active" and (one.kind, _versioned(one)) not in known]
 
     async def stale(self, agents: Collection[AgentInfo]) -> list[ScheduleRecord]:
-        """Schedules that an agent once declared, of which live ``agents`` of that name declare none any more."""
-        declared = {(one.name, name) for one in agents for name in one.fields.get("schedules", "").split()}
-        alive = {one.name for one in agents}
-        return [
-            record
-            for record in await self.all()
-            if (by := record.fields.get("declared")) in alive and (by, record.name) not in declared
-        ]
+        """The `undeclared` schedules whose service is running: one of ``agents`` has the name of the declaring agent,
+        or offers the schedule's workflow or capability. A service that is scaled to zero has no stale schedules."""
+        names = {one.name for one in agents}
+        served = {(kind, name.partition("@")[0]) for kind, name in _served(agents)}
+        found = await self.undeclared(agents)
+        return [one for one in found if one.fields["declared"] in names or (one.kind, one.target) in served]
+
+    async def undeclared(self, agents: Iterable[AgentInfo]) -> list[ScheduleRecord]:
+        """Schedules that an agent once declared and that none of ``agents`` declares."""
+        declared = {name for one in agents for name in one.schedules}
+        return [one for one in await self.all() if "declared" in one.fields and one.name not in declared]
 
     async def next(self, name: str, count: int) -> list[datetime]:
         """Up to ``count`` occurrences from now on, in the schedule's time zone. Raises ScheduleNotFound."""
@@ -288,7 +294,7 @@ class Schedules:
         now, fields = await self._look(name)
         record = ScheduleRecord(name, fields)
         starts: list[Any] = []
-        left_out, following = 0, None
+        left_out, following, stranded = 0, None, ""
         if "next" in fields:
             expected, rhythm, jitter = int(fields["next"]), record.rhythm, _jitter(record)
             if _due(name, expected, jitter) > now:
@@ -299,6 +305,8 @@ class Schedules:
             if fields.get("missed") == "skip" and now > _due(name, due[-1], jitter) + GRACE * 1000:
                 wanted = []
             left_out = len(due) - len(wanted)
+            if wanted and record.last and "changed_at" in fields and fields.get("overlap") == "skip":
+                stranded = await self._stranded(record)
             starts = [word for at in wanted for word in (f"{name}~{_stamp(at)}", _iso(at))]
         word: str = await self._store.run(
             "schedule_fire",
@@ -311,11 +319,27 @@ class Schedules:
                 int(RUN_RETENTION * 1000),
                 left_out,
                 *starts,
+                *([stranded] if stranded else []),
             ],
         )
         if word == "unusable":
             raise self._unusable(record)
+        if word == "ok" and stranded:
+            said = "schedule %s no longer waits for %s, which no live agent can execute; cancel it if it is obsolete"
+            _log.warning(said, name, stranded)
         return None if following is None else max(0.0, (_due(name, following, _jitter(record)) - now) / 1000)
+
+    async def _stranded(self, record: ScheduleRecord) -> str:
+        """The ID of the last occurrence if it waits for a former target that no live agent has, such as a workflow
+        version that was rolled back, else ''. With ``overlap="skip"`` it would block the schedule forever."""
+        key = (self._keys.run if record.kind == "workflow" else self._keys.task)(record.last)
+        reply = await self._store.look("HMGET", key, "state", "capability", "version")
+        state, name, version = reply or (None, None, None)
+        target = name if version in (None, "1") else f"{name}@{version}"
+        if state not in ("queued", "running") or target == _versioned(record):
+            return ""
+        served = _served(await Registry(self._store, self._keys).agents())
+        return "" if (record.kind, target) in served else record.last
 
     async def check(self, name: str) -> None:
         """Compute the next time of the schedule again, where a clock that was ahead had set it too late."""
@@ -447,6 +471,15 @@ def _timed(name: str, at: int | None, jitter: float) -> tuple[str | int, str | i
 def _due(name: str, at: int, jitter: float) -> int:
     """When the occurrence ``at`` is to be started: the same for everybody who asks."""
     return at + (crc32(f"{name}:{at}".encode()) % int(jitter * 1000) if jitter else 0)
+
+
+def _served(agents: Iterable[AgentInfo]) -> set[tuple[str, str]]:
+    """('task', capability) and ('workflow', name[@version]) for everything that ``agents`` offer."""
+    found: set[tuple[str, str]] = set()
+    for agent in agents:
+        found.update(("task", name) for name in agent.capabilities)
+        found.update(("workflow", name) for name in agent.fields.get("workflows", "").split())
+    return found
 
 
 def _versioned(record: ScheduleRecord) -> str:

@@ -131,7 +131,7 @@ def test_overlap(shard: Shard, definition: dict[str, str]) -> None:
     assert not shard.redis.exists(shard.key(f"{word}:s:2"))
     assert record(shard)["skipped"] == "1"
     put(shard, {**definition, "overlap": "replace"})
-    assert fire(shard, "s:3", revision="2") == "ok"
+    assert fire(shard, "s:3", revision="2", expected=NEXT) == "ok"
     if definition is RUN:
         # It undoes its sagas, and ends by itself.
         assert '"what":"cancel","by":"s:3, which takes its place"' in shard.redis.lindex(shard.key("journal:s:1"), -1)
@@ -139,7 +139,7 @@ def test_overlap(shard: Shard, definition: dict[str, str]) -> None:
         assert shard.redis.hget(shard.key("task:s:1"), "state") == "cancelled"
         assert "s:3" in shard.redis.hget(shard.key("task:s:1"), "error")
     put(shard, {**definition, "overlap": "allow"})
-    assert fire(shard, "s:4", "s:5", revision="3", missed=7) == "ok"
+    assert fire(shard, "s:4", "s:5", revision="3", expected=NEXT, missed=7) == "ok"
     states = [shard.redis.hget(shard.key(f"{word}:s:{n}"), "state") for n in (3, 4, 5)]
     assert states == ["queued"] * 3
     assert (record(shard)["fired"], record(shard)["missed_count"]) == ("4", "7")
