@@ -8,7 +8,7 @@ The packages, lowest layer first. A package imports only from those above it in 
     serialization runtime             values to and from JSON; calling user code, process exit, forks
     declarations                      signatures of handlers and workflows; typed references to them
     store gossip                      the Redis connection and the scripts in lua/; the gossip protocol
-    registry messaging                live agents; messages and topics
+    registry messaging migration      live agents; messages and topics; converting key layout 1
     tasks voting scheduling limits    one package for each kind of object in Redis
     auctions routing                  awarding work to the best bidder; choosing an agent for a request
     runs                              durable workflows; runs/engine replays a journal without Redis

@@ -49,6 +49,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "keys": ("keys", "The keys of this mesh, with a redis-cli line for each."),
         "doctor": ("doctor", "Judge server, mesh and client; say the cure."),
         "acl": ("acl", "Print the server's ACL rule for a role."),
+        "migrate": ("migrate", "Convert a mesh from key layout 1 to the current layout."),
     },
     "Run": {
         "agent": ("agent", "Run the agent of an app."),

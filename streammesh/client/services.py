@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 from streammesh.client.otel_spans import Spans, TracedJournal, TracedTasks
 from streammesh.client.settings import from_env
 from streammesh.errors import ConfigError, MeshMismatch
+from streammesh.migration.layout1 import IN_PROGRESS
 from streammesh.registry.registry import Registry
 from streammesh.registry.roster import Roster
 from streammesh.runs.run_store import Journal
@@ -356,6 +357,12 @@ class Services:
         else:
             found = await create_mesh(self.store, keys, self._shards or self._usual_shards())
             _, layout, shards, clock, tags, self.created_at = found
+        if layout in ("1", IN_PROGRESS):
+            problem = "has key layout 1, from an earlier release" if layout == "1" else "is only partly migrated"
+            raise MeshMismatch(
+                f"mesh {self.namespace!r} {problem}. Stop its agents and clients, then run "
+                f"`streammesh migrate --namespace {self.namespace}` against the same Redis"
+            )
         if layout != str(LAYOUT):
             cure = (
                 "upgrade streammesh"

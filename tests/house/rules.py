@@ -25,7 +25,7 @@ LEVELS: tuple[frozenset[str], ...] = tuple(
         "serialization runtime",
         "declarations",
         "store gossip",
-        "registry messaging",
+        "registry messaging migration",
         "tasks voting scheduling limits",
         "auctions routing",
         "runs",
