@@ -1,4 +1,4 @@
-"""ops/bootstrap, from a folder with a space in its path: does nothing when all is there, and names cause and cure."""
+"""ops/bootstrap, from a folder with a space in its path: skips a current install, and explains each failure."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ def checkout(tmp_path: Path) -> Path:
     return top
 
 
-def bootstrap(checkout: Path, **environment: str) -> tuple[int, str]:
+def bootstrap(checkout: Path, *extras: str, **environment: str) -> tuple[int, str]:
     """Call it from another folder; return its exit code and what it said."""
     path = {"PATH": str(checkout.parent / "bin")}
-    command = [str(checkout / "ops" / "bootstrap")]
+    command = [str(checkout / "ops" / "bootstrap"), *extras]
     done = subprocess.run(
         command, cwd="/", env=path | environment, capture_output=True, text=True, timeout=100, check=False
     )
@@ -51,7 +51,7 @@ def test_without_python_it_says_what_to_install(checkout: Path) -> None:
     code, words = bootstrap(checkout)
     assert code == 1
     assert "streammesh needs Python 3.11 or newer, and there is no python3 on the PATH" in words
-    assert words.count("cure: ") == 2
+    assert words.count("fix: ") == 2
 
 
 def test_an_old_python_is_named(checkout: Path) -> None:
@@ -75,12 +75,29 @@ def test_an_interpreter_that_was_asked_for_is_never_replaced_by_another(checkout
     program(checkout, "python3", "exit 0")
     code, words = bootstrap(checkout, PYTHON="/nowhere/python3")
     assert code == 1
-    assert "PYTHON=/nowhere/python3 is not a Python 3.11 or newer" in words
+    assert "PYTHON=/nowhere/python3 is not Python 3.11 or newer" in words
 
 
 def test_when_all_is_there_it_says_nothing_and_needs_no_python(checkout: Path) -> None:
     ready(checkout)
     assert bootstrap(checkout) == (0, "")
+
+
+def test_the_demo_is_satisfied_by_a_full_install(checkout: Path) -> None:
+    ready(checkout)
+    assert bootstrap(checkout, "cli,embedded") == (0, "")
+
+
+def test_the_demo_installs_its_extras_and_the_tests_add_the_rest(checkout: Path) -> None:
+    ready(checkout, "outdated")
+    calls = checkout.parent / "calls"
+    (checkout / ".venv" / "bin" / "python").write_text(f'#!/bin/sh\necho "$@" >> "{calls}"\n')
+    program(checkout, "python3", "exit 0")
+    for extras in (["cli,embedded"], ["cli,embedded"], [], []):
+        assert bootstrap(checkout, *extras)[0] == 0
+    installs = [line.split()[-1] for line in calls.read_text().splitlines() if "pip install" in line]
+    assert installs == [".[cli,embedded]", ".[dev]"]
+    assert '"$root/ops/bootstrap" cli,embedded' in (ROOT / "ops" / "demo").read_text()
 
 
 @pytest.mark.parametrize("change", ["another folder", "another pyproject.toml", "no interpreter"])
@@ -110,14 +127,14 @@ def test_without_a_network_it_says_so(checkout: Path) -> None:
     assert not (checkout / ".venv" / "bootstrap.stamp").exists()
 
 
-def ready(checkout: Path) -> None:
+def ready(checkout: Path, extras: str = "dev") -> None:
     """The files that a finished bootstrap leaves, as far as the next one looks at them."""
     (checkout / ".venv" / "bin").mkdir(parents=True)
     python = checkout / ".venv" / "bin" / "python"
     python.write_text("#!/bin/sh\nexit 1\n")
     python.chmod(0o755)
     stated = subprocess.run(["cksum"], input=stamped(checkout), capture_output=True, timeout=20, check=True)
-    (checkout / ".venv" / "bootstrap.stamp").write_text(f"{checkout.resolve()}\n{stated.stdout.decode()}")
+    (checkout / ".venv" / "bootstrap.stamp").write_text(f"{checkout.resolve()}\n{stated.stdout.decode()}{extras}\n")
 
 
 def stamped(checkout: Path) -> bytes:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from ops.lost_or_doubled import Audit
+
 ROOT = Path(__file__).resolve().parents[2]
 
 SENTENCES = (
@@ -60,21 +62,22 @@ def test_the_run_survives_a_death_in_each_phase_and_that_of_its_executor(tmp_pat
     assert (documents, runs, lost, doubled) == ("48", "50", "0", "0")
     assert int(steps) > 48 * 6
     assert int(taken_over) >= 1
-    assert [one.partition(":")[0] for one in re.findall(r"SIGKILL to librarian\.\d+, (.+)", done.stdout)] == [
-        "in a brainstorm",
-        "in an auction",
-        "in a critique",
-        "in a vote",
-        "the executor of the run",
+    assert re.findall(r"SIGKILL to librarian\.\d+ while it was (\w+)", done.stdout) == [
+        "proposing",
+        "working",
+        "scoring",
+        "voting",
+        "executing",
     ]
+    assert "planned kills" not in done.stdout
     row, counted = "", dict.fromkeys(("auctions", "brainstorms", "votes"), 0)
     for what, count in re.findall(r"│ (\w*) +│ +(\d+) │", done.stdout):
         row = what or row
         counted[row] += int(count)
     assert (counted["auctions"], counted["brainstorms"]) == (16, 32), "each document is one or the other"
-    killed = re.search(r"SIGKILL to (librarian\.\d+), the executor of the run", done.stdout)
+    killed = re.search(r"SIGKILL to (librarian\.\d+) while it was executing", done.stdout)
     assert killed, done.stdout
-    assert f"* {killed[1]} is dead; another agent replays the journal and goes on" in done.stdout
+    assert f"* {killed[1]} died; another agent replays the journal and continues" in done.stdout
     assert "end succeeded" in done.stdout
     assert "broken.txt is binary, not text" in done.stdout
     text = digest.read_text()
@@ -88,7 +91,7 @@ def test_the_run_survives_a_death_in_each_phase_and_that_of_its_executor(tmp_pat
 def test_a_folder_that_is_not_there_is_named(tmp_path: Path) -> None:
     done = demo(tmp_path / "nowhere")
     assert done.returncode == 1
-    assert "nowhere; give one that holds documents" in done.stderr
+    assert "nowhere is not a folder" in done.stderr
 
 
 @pytest.mark.full
@@ -96,12 +99,38 @@ def test_a_folder_without_documents_is_no_success(tmp_path: Path) -> None:
     (tmp_path / "bare").mkdir()
     done = demo(tmp_path / "bare", "-o", tmp_path / "digest.md")
     assert done.returncode == 1
-    assert "no readable document" in done.stdout
+    assert "no readable documents" in done.stdout
+    assert not (tmp_path / "digest.md").exists()
+
+
+def test_an_output_path_in_a_missing_folder_fails_before_the_run(tmp_path: Path) -> None:
+    done = demo(tmp_path, "-o", tmp_path / "nowhere" / "digest.md")
+    assert done.returncode == 1
+    assert "pass -o a file name in an existing folder" in done.stderr
+
+
+@pytest.mark.full
+def test_a_small_folder_succeeds_without_all_kills(tmp_path: Path) -> None:
+    folder, digest = tmp_path / "notes", tmp_path / "digest.md"
+    folder.mkdir()
+    for number in range(4):
+        (folder / f"note-{number}.md").write_text(" ".join(SENTENCES[number:]))
+    done = demo(folder, "-o", digest)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "of 5 planned kills" in done.stdout
+    assert all(f"note-{number}" in digest.read_text() for number in range(4))
+
+
+def test_the_audit_reports_lost_and_doubled_steps() -> None:
+    audit = Audit()
+    calls = [{"what": "call", "path": path} for path in ("read.0", "read.1")]
+    audit.check("digest", [*calls, *[{"what": "done", "of": "read.1"}] * 2])
+    assert audit.lost == ["digest: read.0 has no outcome", "digest: the run has not ended"]
+    assert audit.doubled == ["digest: read.1 has 2 outcomes"]
 
 
 @pytest.mark.full
 def test_a_person_chooses_a_summary_by_the_command_that_is_printed(tmp_path: Path) -> None:
-    """One document is done before anybody could be killed, which the demonstration reports by its exit code."""
     folder, digest = tmp_path / "library", tmp_path / "digest.md"
     folder.mkdir()
     (folder / "tides.md").write_text(" ".join(SENTENCES))
@@ -112,5 +141,6 @@ def test_a_person_chooses_a_summary_by_the_command_that_is_printed(tmp_path: Pat
         answer = [sys.executable, "-m", *shlex.split(line)]
         said = subprocess.run(answer, capture_output=True, text=True, cwd=ROOT, timeout=30, check=False)
         assert (said.returncode, said.stdout) == (0, "digest-1/ask.0\n"), said
-        assert "the work was over too soon" in running.stdout.read()
+        running.stdout.read()
+    assert running.returncode == 0
     assert f"*Summary:* {answer[-1]}, by a person" in digest.read_text()
