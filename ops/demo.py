@@ -34,7 +34,7 @@ from typing import Any
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
-from rich.table import Table
+from rich.table import Column, Table
 
 from ops.lost_or_doubled import Audit
 from streammesh import Chunk, Mesh, MeshError, RunHandle
@@ -330,11 +330,13 @@ async def main(
     started = time.monotonic()
     with Progress(
         TextColumn("{task.description}"),
-        BarColumn(),
+        BarColumn(bar_width=20),
         MofNCompleteColumn(),
         TextColumn("documents"),
         TimeElapsedColumn(),
-        TextColumn("{task.fields[summary]}", style="dim", markup=False),
+        # The summary takes only the remaining width, so that it cannot push the bar out of a narrow terminal.
+        TextColumn("{task.fields[summary]}", style="dim", markup=False, table_column=Column(ratio=1, no_wrap=True)),
+        expand=True,
         console=console,
     ) as progress:
         # Accepted work survives the primary only if a replica has confirmed it.

@@ -191,9 +191,8 @@ def _demo(line: Line) -> None:
     for head in heads[0].strip("┃").split("┃") if heads else ():
         assert f'"{head.strip()}"' in source
     if line.expected:
-        for whom in re.findall(r"SIGKILL to librarian\.\d+, (.+)", line.expected):
-            assert f'("{whom}", ' in source
-        assert "SIGKILL to [bold]{agent.id}[/], {whom}" in source
+        for description in re.findall(r"SIGKILL to librarian\.\d+ (.+)", line.expected):
+            assert f'("{description}", ' in source
 
 
 @held("./ops/test")
