@@ -41,6 +41,16 @@ def test_python_names_and_arguments_remain(release: str) -> None:
     assert sorted(set(public_surface.python_breaks(RELEASES[release]["python"])) - HARMLESS) == []
 
 
+@pytest.mark.parametrize(
+    "method", ["Mesh.enqueue", "Mesh.call", "Mesh.start", "Run.call", "Run.child", "Run.auction", "Run.step"]
+)
+def test_no_new_option_takes_a_keyword_from_the_payload(method: str) -> None:
+    """These methods pass unknown keywords to user code, so a new option breaks every handler with such a parameter."""
+    path = f"streammesh:{method}"
+    options = public_surface.signature(public_surface.resolve(path))["keywords"]
+    assert sorted(set(options) - set(RELEASES["53baeb4f"]["python"][path]["keywords"])) == []
+
+
 @pytest.mark.parametrize("kind", public_surface.LISTS)
 def test_listed_names_remain(kind: str) -> None:
     assert sorted(released(kind) - set(public_surface.LISTS[kind]())) == []
