@@ -18,11 +18,15 @@ from typing import cast
 from zlib import crc32
 
 import pytest
+from redis.asyncio import Redis, RedisCluster
 
-from streammesh import Mesh
+from streammesh import Agent, Mesh
 from streammesh.testing import plugin
+from streammesh.testing.leaks import leaked_keys
 from tests.support import programs
+from tests.support.eventually import eventually
 from tests.support.servers import FLAVOURS, Server, find_binary
+from tests.support.serving import Serve
 from tests.support.topologies import Cluster
 
 
@@ -43,7 +47,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     parser.addoption(
         "--cluster",
         action="store_true",
-        help="run the tests of tests/lua and tests/guide on a cluster of three primaries, meshes with six shards",
+        help="run the tests on a cluster of three primaries, with six shards; for tests/lua and tests marked sharded",
     )
     parser.addoption(
         "--chaos-seed", type=int, default=7, metavar="N", help="decides the tasks and faults of chaos runs"
@@ -63,6 +67,12 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 SURROUNDINGS = ("each_server", "server", "mesh", "mesh_url")
 #: The cases of one test that a quick run takes.
 CASES = 8
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    chosen = any(mark.args[0] == "mesh" for mark in metafunc.definition.iter_markers("parametrize"))
+    if metafunc.definition.get_closest_marker("sharded") and "mesh" in metafunc.fixturenames and not chosen:
+        metafunc.parametrize("mesh", [1, 3], ids=["one-shard", "three-shards"], indirect=True)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -202,10 +212,51 @@ def namespace() -> str:
 
 
 @pytest.fixture
-async def mesh(url: str, namespace: str) -> AsyncIterator[Mesh]:
-    """An open client of a new mesh."""
-    async with Mesh.connect(url, namespace=namespace) as mesh:
+async def mesh(request: pytest.FixtureRequest, url: str, namespace: str) -> AsyncIterator[Mesh]:
+    """An open client of a new mesh. A test marked `sharded` also must not leave keys that never expire."""
+    shards = getattr(request, "param", None)
+    if request.config.option.cluster and (shards or 1) > 1:
+        shards = 6
+    async with Mesh.connect(url, namespace=namespace, shards=shards) as mesh:
         yield mesh
+        if shards and not request.node.get_closest_marker("leaves_work"):
+            assert await leaked_keys(mesh) == []
+
+
+@pytest.fixture
+async def serve(mesh: Mesh) -> AsyncIterator[Serve]:
+    """``id = await serve(agent)``: runs the agent on a separate connection until the test ends."""
+    running: list[tuple[Agent, asyncio.Task[None]]] = []
+
+    async def work(agent: Agent) -> None:
+        async with Mesh.connect(mesh.url, namespace=mesh.namespace, patience=None) as own:
+            await agent.serve(own)
+
+    async def start(agent: Agent) -> str:
+        known = {one.id for one in await mesh.agents()}
+        running.append((agent, asyncio.create_task(work(agent))))
+
+        async def ready() -> str:
+            return next((one.id for one in await mesh.agents() if one.id not in known and one.state == "ready"), "")
+
+        return await eventually(ready, what=f"{agent.name} is ready")
+
+    yield start
+    for agent, _ in running:
+        agent.stop()
+    await asyncio.gather(*(working for _, working in running))
+
+
+@pytest.fixture
+async def redis(url: str) -> AsyncIterator[Redis]:
+    """A plain Redis client."""
+    if url.startswith("redis+cluster"):
+        host, port = url.rpartition("//")[2].partition(",")[0].split(":")
+        async with RedisCluster(host, int(port), decode_responses=True) as cluster:
+            yield cluster
+        return
+    async with Redis.from_url(url, decode_responses=True) as redis:
+        yield redis
 
 
 # -- programs of their own

@@ -24,10 +24,8 @@ from streammesh import Agent, AgentInfo, Membership, Mesh, Message, TaskContext
 from streammesh.errors import AgentDied, NotUnderstood, PayloadTooLarge
 from streammesh.messaging.messages import BROADCAST_LENGTH
 from streammesh.registry.roster import why_none
-from tests.guide.conftest import Serve, serve
 from tests.support.eventually import eventually
-
-__all__ = ["serve"]
+from tests.support.serving import Serve
 
 on_server = pytest.mark.parametrize("mesh", ["server"], indirect=True)
 

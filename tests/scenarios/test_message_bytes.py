@@ -7,11 +7,10 @@ from collections.abc import AsyncIterator
 import pytest
 
 from streammesh import Agent, Mesh, Message
-from tests.guide.conftest import Serve, serve
 from tests.support.eventually import eventually
 from tests.support.servers import Server
+from tests.support.serving import Serve
 
-__all__ = ["serve"]
 pytestmark = pytest.mark.anyio
 HOUR = 3_600_000
 

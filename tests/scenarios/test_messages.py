@@ -17,10 +17,8 @@ import pytest
 
 from streammesh import Agent, Mesh, Message, TaskContext, new_flow
 from streammesh.errors import BudgetExceeded, Cycle, HopLimit, NoCapableAgent, RemoteError, RequestTimeout, TaskDead
-from tests.guide.conftest import Serve, serve
 from tests.support.eventually import eventually
-
-__all__ = ["serve"]
+from tests.support.serving import Serve
 
 
 @pytest.fixture(params=["memory", "server"])

@@ -13,11 +13,11 @@ from streammesh import Agent, Ballot, Mesh, Message, Run, TaskContext
 from streammesh.inspection.trace import Traced, Traces
 from streammesh.messaging import messages
 from streammesh.wire.lineage import lineage
-from tests.guide.conftest import Serve, serve
 from tests.scenarios.test_messages import mesh
 from tests.support.eventually import eventually
+from tests.support.serving import Serve
 
-__all__ = ["mesh", "serve"]
+__all__ = ["mesh"]
 
 
 @pytest.mark.full

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 from streammesh import Agent, Mesh
 from tests.support.eventually import eventually
+
+#: The `serve` fixture: starts an agent and returns its ID when it is ready.
+Serve = Callable[[Agent], Awaitable[str]]
 
 
 @asynccontextmanager

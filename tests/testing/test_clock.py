@@ -18,7 +18,6 @@ from streammesh.store.scripts import load_script
 from streammesh.sync import Mesh as SyncMesh
 from streammesh.testing import clock
 from streammesh.testing.clock import MeshClock
-from tests.guide.conftest import serve  # noqa: F401 (a fixture)
 from tests.support.eventually import eventually
 from tests.support.servers import Server
 
@@ -51,7 +50,7 @@ def sleeper() -> Agent:
     return agent
 
 
-async def test_a_sleep_of_thirty_days_takes_a_moment(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:  # noqa: F811
+async def test_a_sleep_of_thirty_days_takes_a_moment(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     await serve(sleeper())
     once, thrice = await mesh.start("hibernate"), await mesh.start("hibernate", naps=3)
     await mesh_clock.advance(days=31)
@@ -61,7 +60,7 @@ async def test_a_sleep_of_thirty_days_takes_a_moment(mesh: Mesh, mesh_clock: Mes
     assert 90 <= await thrice.result(5) < 90.1
 
 
-async def test_delayed_tasks_retries_and_deadlines_move(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:  # noqa: F811
+async def test_delayed_tasks_retries_and_deadlines_move(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     delayed = await mesh.enqueue("echo", {"word": "hello"}, delay=86_400)
     late = await mesh.enqueue("echo", {"word": "late"}, deadline=3600)
     await mesh_clock.jump(hours=2)
@@ -74,7 +73,7 @@ async def test_delayed_tasks_retries_and_deadlines_move(mesh: Mesh, mesh_clock: 
     assert await again.result(5) == 2
 
 
-async def test_agents_live_through_a_jump_and_notice_it(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:  # noqa: F811
+async def test_agents_live_through_a_jump_and_notice_it(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     id = await serve(sleeper())
     run = await mesh.start("hibernate")
 
@@ -93,7 +92,7 @@ async def test_agents_live_through_a_jump_and_notice_it(mesh: Mesh, mesh_clock: 
     assert "died" not in str(members)
 
 
-async def test_a_run_that_goes_on_as_new_sleeps_again(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:  # noqa: F811
+async def test_a_run_that_goes_on_as_new_sleeps_again(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     agent = Agent("watch")
 
     @agent.workflow("daily")
@@ -166,7 +165,7 @@ async def test_a_mesh_whose_clock_was_not_taken_never_looks_at_it(url: str, name
     assert "TAG .. 'clock'" not in load_script("due_fire").text
 
 
-async def test_a_handler_that_waits_does_not_stop_time(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:  # noqa: F811
+async def test_a_handler_that_waits_does_not_stop_time(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     agent, go = sleeper(), asyncio.Event()
 
     @agent.capability("stubborn")
@@ -181,7 +180,7 @@ async def test_a_handler_that_waits_does_not_stop_time(mesh: Mesh, mesh_clock: M
     await task.result(5)
 
 
-async def test_the_deadline_of_a_vote_moves(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:  # noqa: F811
+async def test_the_deadline_of_a_vote_moves(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     agent, go = Agent("sleepy", grace=0.1), asyncio.Event()
 
     @agent.votes()
@@ -213,7 +212,7 @@ def test_servers_can_load_every_script(each_server: Server, movable: bool) -> No
 async def test_a_schedule_of_every_second_is_named_before_a_test_takes_hours(
     mesh: Mesh,
     mesh_clock: MeshClock,
-    serve,  # noqa: F811
+    serve,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(clock, "STOPS", 3)
@@ -224,7 +223,7 @@ async def test_a_schedule_of_every_second_is_named_before_a_test_takes_hours(
     await mesh_clock.advance(seconds=2)
 
 
-async def test_what_a_schedule_makes_up_for_knows_its_day(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:  # noqa: F811
+async def test_what_a_schedule_makes_up_for_knows_its_day(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     agent = Agent("accounts")
 
     @agent.workflow("nightly")

@@ -10,10 +10,7 @@ from streammesh import Mesh
 from streammesh.web.access import Access
 from streammesh.web.application import application_of
 from streammesh.web.console import Console
-from tests.guide.conftest import redis, serve
 from tests.web.browser import Browser
-
-__all__ = ["redis", "serve"]
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ import pytest
 from redis.asyncio import Redis
 
 from streammesh import Agent, Mesh
-from tests.guide.conftest import Serve
 from tests.support.eventually import eventually
+from tests.support.serving import Serve
 from tests.web.browser import Browser
 
 LETTERS = 10_000

@@ -12,8 +12,8 @@ from streammesh.web.access import Access, QuestionLink
 from streammesh.web.application import PAGES, application_of
 from streammesh.web.console import Console
 from streammesh.web.server import listen, served
-from tests.guide.conftest import Serve
 from tests.support.chromium import browsing, needs_chromium
+from tests.support.serving import Serve
 from tests.web.test_pages import parked, shop
 
 pytestmark = needs_chromium

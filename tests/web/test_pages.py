@@ -22,10 +22,10 @@ from streammesh.voting.motion import Motion
 from streammesh.web.access import Access
 from streammesh.web.application import PAGES, application_of
 from streammesh.web.console import Console
-from tests.guide.conftest import Serve
 from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.servers import Server
+from tests.support.serving import Serve
 from tests.web.browser import Browser
 
 #: The cause of the dead letters of the shop, as a command takes it.

@@ -14,7 +14,7 @@ from streammesh.web.access import Access
 from streammesh.web.application import application_of
 from streammesh.web.console import Console
 from tests.cli.conftest import Cli
-from tests.guide.conftest import Serve
+from tests.support.serving import Serve
 from tests.web.browser import Browser
 from tests.web.test_pages import parked, shop
 

@@ -18,7 +18,8 @@ from streammesh.runs.handle import RunHandle
 from streammesh.scheduling.schedules import Schedule
 from streammesh.tasks.handle import Task
 from streammesh.testing.until_idle import run_until_idle
-from tests.guide.conftest import mesh, redis, serve  # noqa: F401
+
+pytestmark = pytest.mark.sharded
 
 #: As os.listdir gives it, and half an emoji, as a stream that was cut gives it.
 BAD = ["caf\udce9", "\ud83d"]
@@ -162,7 +163,7 @@ async def refused(call: Any, args: tuple[Any, ...], options: dict[str, Any], dum
 @pytest.mark.parametrize("name", CALLS)
 async def test_the_client_refuses_it(url: str, namespace: str, dump: Dump, name: str) -> None:
     args, options = CALLS[name]
-    async with Mesh.connect(url, namespace=namespace) as mesh:  # noqa: F811
+    async with Mesh.connect(url, namespace=namespace) as mesh:
         before = await dump()
         for some, more in ways(args, options):
             await refused(getattr(mesh, name), some, more, dump, before)
@@ -171,7 +172,7 @@ async def test_the_client_refuses_it(url: str, namespace: str, dump: Dump, name:
 @pytest.mark.parametrize("kind", HANDLES, ids=lambda kind: f"{kind[0].__name__}.{kind[1]}")
 async def test_a_handle_refuses_it(url: str, namespace: str, dump: Dump, kind: tuple[type, str]) -> None:
     args, options = HANDLES[kind]
-    async with Mesh.connect(url, namespace=namespace) as mesh:  # noqa: F811
+    async with Mesh.connect(url, namespace=namespace) as mesh:
         handle: Any = {
             Task: mesh.task("t-1"),
             RunHandle: await mesh.start("wait", id="r-1"),
@@ -187,7 +188,7 @@ async def test_a_handle_refuses_it(url: str, namespace: str, dump: Dump, kind: t
 # -- in workflows
 
 
-async def test_a_workflow_hears_of_it_where_it_asks(mesh: Mesh) -> None:  # noqa: F811
+async def test_a_workflow_hears_of_it_where_it_asks(mesh: Mesh) -> None:
     """And can go on: nothing of it is in the journal."""
     agent = Agent("asker")
     refusals: list[str] = []
@@ -231,7 +232,7 @@ async def test_a_workflow_hears_of_it_where_it_asks(mesh: Mesh) -> None:  # noqa
 
 
 @pytest.mark.parametrize("field", ["correlation", "traceparent", "by", "a header", "via"])
-async def test_an_entry_that_is_no_utf_8_is_a_dead_letter(mesh: Mesh, redis: Redis, field: str) -> None:  # noqa: F811
+async def test_an_entry_that_is_no_utf_8_is_a_dead_letter(mesh: Mesh, redis: Redis, field: str) -> None:
     agent = Agent("taker")
 
     @agent.capability("take")
@@ -247,7 +248,7 @@ async def test_an_entry_that_is_no_utf_8_is_a_dead_letter(mesh: Mesh, redis: Red
     assert letter.error == f"the entry's field {field!r} is not UTF-8 text"
 
 
-async def test_a_run_whose_input_is_no_utf_8_fails(mesh: Mesh, redis: Redis) -> None:  # noqa: F811
+async def test_a_run_whose_input_is_no_utf_8_fails(mesh: Mesh, redis: Redis) -> None:
     agent = Agent("runner")
 
     @agent.workflow("take")
@@ -264,7 +265,7 @@ async def test_a_run_whose_input_is_no_utf_8_fails(mesh: Mesh, redis: Redis) -> 
 
 
 @pytest.mark.parametrize("what", ["step", "child", "task"])
-async def test_an_error_that_is_no_utf_8_is_told_with_escapes(mesh: Mesh, what: str) -> None:  # noqa: F811
+async def test_an_error_that_is_no_utf_8_is_told_with_escapes(mesh: Mesh, what: str) -> None:
     agent = Agent("failing")
 
     def fail(*_: Any) -> None:

@@ -1,0 +1,454 @@
+"""A declaration that cannot work is refused where it stands, with the option's name and the cure; an awaitable that a
+function returns is awaited.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import re
+from collections.abc import AsyncIterator, Callable, Iterator
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, cast
+
+import pytest
+import tenacity
+from pydantic import JsonValue
+
+from streammesh import Agent, Mesh, Message, Run, TaskContext
+from streammesh.errors import ConfigError, TaskDead
+from streammesh.serialization import codec
+from streammesh.serialization.value_builders import shape_of
+from streammesh.testing.until_idle import run_until_idle, working
+
+pytestmark = pytest.mark.sharded
+
+
+async def double(x: int) -> int:
+    await asyncio.sleep(0)
+    return 2 * x
+
+
+class Shop:
+    async def method(self, x: int) -> int:
+        return x
+
+    def plain(self, x: int) -> int:
+        return x
+
+    @staticmethod
+    def static(x: int) -> int:
+        return x
+
+
+class Doubling:
+    async def __call__(self, x: int) -> int:
+        return await double(x)
+
+
+def generator(x: int) -> Iterator[int]:
+    yield x
+
+
+async def async_generator(x: int) -> AsyncIterator[int]:
+    yield x
+
+
+# -- functions
+
+WRONG: dict[str, tuple[Any, str]] = {
+    "a generator": (generator, "has a yield"),
+    "an async generator": (async_generator, "has a yield"),
+    "a partial of a generator": (functools.partial(generator), "has a yield"),
+    "a class": (Shop, "is a class"),
+    "a method of no object": (Shop.method, "without its object"),
+    "a plain method of no object": (Shop.plain, "without its object"),
+    "a staticmethod": (Shop.__dict__["static"], "above the decorator"),
+    "a text": ("double", "expected a function"),
+    "nothing": (None, "expected a function"),
+    "a coroutine": (42, "expected a function"),
+}
+DECORATORS: dict[str, Callable[[Agent], Any]] = {
+    "capability": lambda agent: agent.capability("x"),
+    "workflow": lambda agent: agent.workflow("x"),
+    "on": lambda agent: agent.on("x"),
+    "votes": lambda agent: agent.votes("x"),
+    "bids": lambda agent: agent.bids("x"),
+    "can_handle": lambda agent: agent.can_handle("x"),
+    "on_join": lambda agent: agent.on_join,
+    "on_leave": lambda agent: agent.on_leave,
+}
+
+
+@pytest.mark.parametrize("wrong", WRONG)
+@pytest.mark.parametrize("decorator", DECORATORS)
+def test_what_cannot_be_called_as_it_is_is_refused(decorator: str, wrong: str) -> None:
+    function, said = WRONG[wrong]
+    if said == "has a yield" and decorator == "capability":
+        # It gives out what it yields.
+        DECORATORS[decorator](Agent("confused"))(function)
+        return
+    with pytest.raises(ConfigError, match=said):
+        DECORATORS[decorator](Agent("confused"))(function)
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "said"),
+    [
+        (
+            generator,
+            {"isolation": "rq"},
+            "a handler that RQ runs cannot yield parts of its result; use isolation='process'",
+        ),
+        (async_generator, {"isolation": "thread"}, "an async def runs on the loop"),
+        (generator, {"isolation": "inline"}, "a plain def cannot run inline"),
+        (generator, {"result": ", "}, "result=', ' is not usable; expected a def of one list"),
+        (generator, {"result": double}, "expected a def of one list"),
+        (double, {"result": "".join}, "result= is for a handler that yields"),
+    ],
+)
+def test_a_generator_that_cannot_work_is_refused(function: Any, options: dict[str, Any], said: str) -> None:
+    with pytest.raises(ConfigError, match=re.escape(said)):
+        Agent("confused").capability("x", **options)(function)
+
+
+@pytest.mark.parametrize("decorator", ["capability", "workflow", "on", "votes", "bids", "can_handle"])
+def test_a_decorator_without_its_name_is_refused(decorator: str) -> None:
+    with pytest.raises(
+        ConfigError, match=rf"@agent\.{decorator} was written without its name, over double; write @agent"
+    ):
+        getattr(Agent("confused"), decorator)(double)
+
+
+@pytest.mark.parametrize("decorator", ["on", "votes", "bids", "can_handle", "on_join", "on_leave"])
+def test_what_takes_something_else_is_refused(decorator: str) -> None:
+    with pytest.raises(ConfigError, match=r"expected a function of (one|two) parameter"):
+        DECORATORS[decorator](Agent("confused"))(lambda: None)
+
+
+@pytest.mark.parametrize("isolation", [None, "process", "rq"])
+def test_parameters_without_a_name_are_refused(isolation: Any) -> None:
+    def positional(x: int, /) -> None: ...
+    def variable(*x: int) -> None: ...
+
+    for function in (positional, variable):
+        with pytest.raises(ConfigError, match="is positional"):
+            Agent("confused").capability("x", isolation=isolation)(function)
+
+
+def test_a_function_without_a_signature_is_refused() -> None:
+    with pytest.raises(ConfigError, match="its parameters cannot be read; declare a def that calls it"):
+        Agent("confused").capability("x")(max)
+
+
+def test_a_workflow_takes_the_run_first() -> None:
+    async def nothing() -> None: ...
+    def plain(run: Run) -> None: ...
+
+    for function in (nothing, plain):
+        with pytest.raises(ConfigError, match="first parameter"):
+            Agent("confused").workflow("x")(function)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("version", [0, "2", 1.5, True, None])
+def test_a_version_is_a_whole_number(version: Any) -> None:
+    async def flow(run: Run) -> None: ...
+
+    with pytest.raises(ConfigError, match="expected a whole number"):
+        Agent("confused").workflow("x", version=version)(flow)
+    with pytest.raises(ConfigError, match="expected a whole number"):
+        Agent("confused").capability("x", version=version)(double)
+
+
+# -- options
+
+NO_SECONDS = [-1, float("nan"), float("inf"), "5m", "5", True, [1], timedelta(seconds=-1), 1e300, double]
+WRONG_OPTIONS: list[tuple[str, Any, str]] = [
+    *[("timeout", value, "expected") for value in (0, timedelta(0), *NO_SECONDS)],
+    *[("retention", value, "expected") for value in NO_SECONDS],
+    *[("retries", value, "expected a whole number") for value in ("3", -1, 1.5, True, None, timedelta(1))],
+    ("retry", 3, "did you mean retries=3"),
+    ("retry", "3", "is no policy"),
+    ("retry", tenacity.Retrying(stop=cast(Any, 3)), "has stop=3; expected one such as"),
+    ("retry", tenacity.Retrying(retry=cast(Any, OSError)), "expected one such as tenacity.retry_if_exception_type"),
+    ("retry", tenacity.Retrying, "is the class Retrying"),
+    ("retry", tenacity.AsyncRetrying, "is the class AsyncRetrying"),
+    ("retry", tenacity.retry(stop=tenacity.stop_after_attempt(3)), "is a decorator"),
+    ("retry", tenacity.retry, "is a decorator"),
+    ("retry", tenacity.stop_after_attempt(3), "is no policy"),
+    ("retry", tenacity.Retrying(retry=tenacity.retry_if_result(bool)), "a result is final; raise Retry"),
+    ("retry", tenacity.Retrying(before_sleep=print), "before_sleep=…, which nobody calls"),
+    ("retry", tenacity.Retrying(retry_error_callback=print), "retry_error_callback=…, which nobody calls"),
+    (
+        "retry",
+        tenacity.Retrying(retry=tenacity.retry_unless_exception_type() | tenacity.retry_if_not_result(bool)),
+        "final",
+    ),
+    ("metadata", [1], "expected a dict of texts"),
+    ("metadata", {"a": 1}, "expected names and values that are texts"),
+    ("isolation", "fiber", "is not known"),
+]
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "said"),
+    WRONG_OPTIONS,
+    ids=[f"{o}={v!r}".partition(" at 0x")[0][:40] for o, v, _ in WRONG_OPTIONS],
+)
+def test_an_option_that_cannot_be_meant_is_refused(option: str, value: Any, said: str) -> None:
+    with pytest.raises(ConfigError, match=rf"(?s)capability 'x'.*{re.escape(option)}.*{said}"):
+        Agent("confused").capability("x", **{option: value})(double)
+
+
+async def asked(*_: Any) -> bool:
+    return True
+
+
+ASYNC_POLICIES = {
+    "a predicate": tenacity.AsyncRetrying(retry=asked),
+    "in a condition": tenacity.Retrying(retry=tenacity.retry_if_exception(asked)),  # type: ignore[arg-type]
+    "in one of two": tenacity.Retrying(
+        retry=tenacity.retry_any(
+            tenacity.retry_never,
+            tenacity.retry_if_exception(asked),  # type: ignore[arg-type]
+        )
+    ),
+    "an async condition": tenacity.AsyncRetrying(retry=tenacity.asyncio.retry_if_exception(asked)),
+    "a stop": tenacity.AsyncRetrying(stop=asked),  # type: ignore[arg-type]
+    "a wait": tenacity.AsyncRetrying(wait=asked),  # type: ignore[arg-type]
+}
+
+
+@pytest.mark.parametrize("policy", ASYNC_POLICIES)
+def test_a_policy_that_has_to_be_awaited_is_refused(policy: str) -> None:
+    with pytest.raises(ConfigError, match="which nobody awaits"):
+        Agent("confused").capability("x", retry=ASYNC_POLICIES[policy])(double)
+
+
+async def test_a_policy_that_hides_it_is_told(mesh: Mesh) -> None:
+    agent = Agent("odd")
+    policy = tenacity.Retrying(retry=tenacity.retry_if_exception(lambda error: asked(error)))  # type: ignore[arg-type,return-value]
+
+    @agent.capability("fail", retry=policy)
+    async def fail() -> None:
+        raise ValueError
+
+    task = await mesh.enqueue("fail")
+    await run_until_idle(mesh, agent)
+    with pytest.raises(TaskDead, match="retry policy of fail"):
+        await task.result()
+
+
+@pytest.mark.parametrize(
+    "policy",
+    [
+        tenacity.AsyncRetrying(stop=tenacity.stop_after_attempt(3)),
+        tenacity.Retrying(
+            retry=tenacity.retry_if_exception_type(OSError) | tenacity.retry_if_exception_message("busy"),
+            stop=tenacity.stop_after_attempt(3) | tenacity.stop_after_delay(60),
+            wait=tenacity.wait_fixed(timedelta(seconds=1)) + tenacity.wait_random(0, 1),
+        ),
+    ],
+)
+def test_other_policies_are_taken(policy: tenacity.BaseRetrying) -> None:
+    Agent("clear").capability("x", retry=policy)(double)
+
+
+def test_the_terms_of_a_schedule_are_checked_where_it_is_declared() -> None:
+    agent = Agent("shop")
+    with pytest.raises(ConfigError, match=r"@agent\.every takes numbers, such as minutes=5"):
+        agent.every(minutes="5")  # type: ignore[arg-type]
+    with pytest.raises(ConfigError, match=r"@agent\.every takes its interval by name"):
+        agent.every(print)  # type: ignore[arg-type]
+    with pytest.raises(ConfigError, match=r"@agent\.cron takes no option jiter=; did you mean jitter=\?"):
+        agent.cron("@daily", jiter=5)  # type: ignore[call-arg]
+
+
+def test_spans_of_time_may_be_timedeltas() -> None:
+    agent = Agent("clear", lease=timedelta(seconds=5), grace=timedelta(minutes=1))
+    agent.capability("x", timeout=timedelta(seconds=1.5), retention=timedelta(hours=1))(double)
+    handler = agent.handlers["x"]
+    assert (agent.lease, agent.grace, handler.timeout, handler.retention) == (5.0, 60.0, 1.5, 3600.0)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"slots": 0},
+        {"slots": "3"},
+        {"slots": 2.0},
+        {"lease": "10s"},
+        {"lease": float("nan")},
+        {"lease": 0.1},
+        {"grace": "1m"},
+        {"grace": -1},
+    ],
+)
+def test_options_of_an_agent_are_checked(options: dict[str, Any]) -> None:
+    (name,) = options
+    with pytest.raises(ConfigError, match=rf"{name}=.* is not usable"):
+        Agent("confused", **options)
+
+
+# -- what gives an awaitable
+
+
+def plainly(function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def in_a_future(x: int) -> Any:
+    class Later:
+        def __await__(self) -> Any:
+            return double(x).__await__()
+
+    return Later()
+
+
+AWAITED: dict[str, Callable[..., Any]] = {
+    "a wrapper": plainly(double),
+    "wrappers in wrappers": plainly(plainly(double)),
+    "an object": Doubling(),
+    "a lambda": lambda x: double(x),
+    "a partial": functools.partial(double),
+    "a partial of an object": functools.partial(Doubling()),
+    "a method": Shop().method,
+    "something to await": in_a_future,
+}
+
+
+@pytest.mark.parametrize("way", AWAITED)
+async def test_what_is_to_be_awaited_is(mesh: Mesh, way: str) -> None:
+    agent = Agent("odd")
+    agent.capability("double", timeout=5)(AWAITED[way])
+    task = await mesh.enqueue("double", x=4)
+    await run_until_idle(mesh, agent)
+    assert await task.result() == (4 if way == "a method" else 8)
+
+
+async def test_a_timeout_stops_what_a_wrapper_gave(mesh: Mesh) -> None:
+    agent, ended = Agent("odd"), []
+
+    async def dream() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.append(True)
+
+    agent.capability("dream", timeout=0.05)(plainly(dream))
+    task = await mesh.enqueue("dream")
+    await run_until_idle(mesh, agent)
+    with pytest.raises(TaskDead, match="took longer"):
+        await task.result()
+    assert ended == [True]
+
+
+async def test_a_wrapper_keeps_the_parameters(mesh: Mesh) -> None:
+    agent = Agent("odd")
+
+    async def who(x: int, ctx: TaskContext) -> str:
+        return f"{x} {ctx.capability}"
+
+    agent.capability("who")(plainly(who))
+    task = await mesh.enqueue("who", x=1)
+    await run_until_idle(mesh, agent)
+    assert await task.result() == "1 who"
+
+
+async def test_a_coroutine_that_was_not_awaited_is_told(mesh: Mesh) -> None:
+    agent = Agent("odd")
+
+    @agent.capability("forget")
+    async def forget() -> Any:
+        return double(1)
+
+    task = await mesh.enqueue("forget")
+    await run_until_idle(mesh, agent)
+    with pytest.raises(TaskDead, match=r"the result is a coroutine \(double\); write await"):
+        await task.result()
+
+
+async def test_an_async_generator_behind_a_wrapper_is_told(mesh: Mesh) -> None:
+    agent = Agent("odd")
+
+    async def words() -> Any:
+        yield "one"
+
+    agent.capability("hidden")(lambda: words())
+    task = await mesh.enqueue("hidden")
+    await run_until_idle(mesh, agent)
+    with pytest.raises(TaskDead, match=r"the result is an async generator .*a decorator hides that a handler yields"):
+        await task.result()
+
+
+async def test_a_capability_that_is_declared_too_late_is_refused(mesh: Mesh) -> None:
+    """Nobody would offer it: its tasks would wait for ever."""
+    agent = Agent("early")
+    agent.capability("double")(double)
+    async with working(mesh, agent):
+        with pytest.raises(ConfigError, match=r"at work already.*await agent\.announce\('late', function\)"):
+            agent.capability("late")(double)
+        await agent.announce("late", double)
+        assert await mesh.call("late", x=1, timeout=10) == 2
+    agent.capability("late")(double)
+
+
+# -- names of parameters
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("isolation", ["inline", "thread"])
+async def test_a_parameter_may_have_any_name(mesh: Mesh, isolation: str) -> None:
+    """Also one that the code on the way to the handler uses itself."""
+    agent = Agent("names")
+
+    async def inline(function: int, work: int, self: int, args: int, handler: int, call: int) -> int:
+        return function + work + self + args + handler + call
+
+    def thread(function: int, work: int, self: int, args: int, handler: int, call: int) -> int:
+        return function + work + self + args + handler + call
+
+    agent.capability("add")(inline if isolation == "inline" else thread)
+    names = ("function", "work", "self", "args", "handler", "call")
+    task = await mesh.enqueue("add", dict.fromkeys(names, 1))
+    await run_until_idle(mesh, agent)
+    assert await task.result() == 6
+
+
+def test_any_json_may_be_called_so_in_the_words_of_pydantic() -> None:
+    value = {"a": [1, None, "x"]}
+    for annotation, given in ((JsonValue, value), (list[JsonValue], [value])):
+        shape = shape_of(annotation)
+        assert shape is not None
+        assert shape.build(given) == given
+
+
+def test_a_bool_of_numpy_is_one() -> None:
+    kind = type("bool_", (), {"__module__": "numpy", "__bool__": lambda _: True})
+    assert codec.encode([kind()]) == b"[true]"
+
+
+@dataclass
+class Order:
+    id: int
+
+
+@pytest.mark.parametrize("decorator", ["on", "bids", "votes"])
+@pytest.mark.parametrize("annotation", [Order, "Order", dict[str, int], str])
+def test_a_parameter_that_gets_no_payload_is_not_annotated_as_one(decorator: str, annotation: Any) -> None:
+    async def hear(it: Message) -> None: ...
+
+    getattr(Agent("shop"), decorator)("order")(hear)
+    hear.__annotations__["it"] = annotation
+    with pytest.raises(ConfigError, match="'it' is annotated as a payload, and nothing is built for it; expected"):
+        getattr(Agent("shop"), decorator)("order")(hear)
+
+    @functools.wraps(hear)
+    async def builds(message: Message) -> None: ...
+
+    getattr(Agent("shop"), decorator)("order")(builds)

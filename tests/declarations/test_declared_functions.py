@@ -1,0 +1,168 @@
+"""Every call takes a declared function in place of its name: arguments, results and options fit it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import date
+
+import pytest
+
+from streammesh import Agent, Mesh, Run, RunHandle, TaskContext
+from streammesh.errors import ConfigError, InvalidName, InvalidPayload, PayloadConflict, TaskDead
+from streammesh.sync import Mesh as SyncMesh
+from streammesh.testing import working
+
+pytestmark = [pytest.mark.anyio, pytest.mark.sharded]
+agent = Agent("clerk")
+
+
+@dataclass
+class Receipt:
+    to: str
+    day: date
+    cents: int = 0
+
+
+@agent.capability("issue")
+async def issue(to: str, cents: int = 100) -> Receipt:
+    return Receipt(to, date(2026, 12, 18), cents)
+
+
+@agent.capability("count")
+def count(ctx: TaskContext, text: str) -> int:
+    return len(text) + ctx.attempt
+
+
+@agent.capability("lies")
+async def lies() -> Receipt:
+    return "no receipt"  # type: ignore[return-value]
+
+
+@agent.workflow("order")
+async def order(run: Run, to: str, items: int = 2) -> list[Receipt]:
+    first = await run.call(issue, to=to)
+    others = await run.map(issue, [{"to": to, "cents": n} for n in range(1, items)])
+    assert isinstance(first, Receipt)
+    return [first, *others]
+
+
+@agent.workflow("orders")
+async def orders(run: Run, to: str) -> int:
+    return len(await run.child(order, to)) + len(await run.child(order.with_options(id="b", close="abandon"), to=to))
+
+
+@pytest.fixture
+async def mesh(url: str, namespace: str) -> AsyncIterator[Mesh]:
+    async with Mesh.connect(url, namespace=namespace) as mesh, working(mesh, agent):
+        yield mesh
+
+
+async def test_a_call_builds_the_result_of_its_function(mesh: Mesh) -> None:
+    """Also where a field has the name of an option."""
+    assert await mesh.call(issue, to="bob@example.org") == Receipt("bob@example.org", date(2026, 12, 18), 100)
+    assert await mesh.call(issue, "ann", 5) == Receipt("ann", date(2026, 12, 18), 5)
+    assert await mesh.call(count, text="four") == 5
+    assert await issue("ann") == Receipt("ann", date(2026, 12, 18), 100), "it is still the function"
+
+
+async def test_options_are_given_apart_from_the_payload(mesh: Mesh) -> None:
+    task = await mesh.enqueue(issue.with_options(id="r-1", headers={"user": "7"}), to="ann")
+    assert (task.id, (await task.result(10)).to) == ("r-1", "ann")
+    assert not (await mesh.enqueue(issue.with_options(id="r-1"), to="ann")).created
+    with pytest.raises(PayloadConflict):
+        await mesh.enqueue(issue.with_options(id="r-1"), to="bob")
+    keyed = await mesh.enqueue(issue.with_options(key="acme", cost=2), to="ann")
+    assert (await keyed.record()).fields["key"] == "acme"
+    with pytest.raises(ConfigError, match="with_options has no 'too'; it takes id, delay"):
+        issue.with_options(too="ann")  # type: ignore[call-arg]
+    with pytest.raises(
+        InvalidPayload, match=r"has no parameter delay; give the option apart: issue.with_options\(delay=…"
+    ):
+        await mesh.enqueue(issue, to="ann", delay=5)  # type: ignore[call-overload]
+    with pytest.raises(InvalidName, match=r"~ and / are only in ids that the mesh has made: derive yours by"):
+        await mesh.enqueue(issue.with_options(id="sweep~20261220.0"), to="ann")
+
+
+async def test_questions_about_a_capability_take_its_function_too(mesh: Mesh) -> None:
+    task, run = await mesh.enqueue(issue, to="ann"), await mesh.start(order, to="ann")
+    await task.result(20)
+    await run.result(20)
+    assert task.id in [one.id for one in await mesh.tasks(capability=issue, state="succeeded")]
+    assert run.id in [one.id for one in await mesh.runs(workflow=order)]
+    assert [one.name for one in await mesh.find(issue)] == [one.name for one in await mesh.peers(issue)] == ["clerk"]
+    assert await mesh.pause(issue)
+    assert await mesh.resume(issue)
+    with pytest.raises(ConfigError, match="neither the name of a workflow nor a function that was declared as one"):
+        await mesh.runs(workflow=issue)
+
+
+async def test_many_at_once(mesh: Mesh) -> None:
+    made = await mesh.enqueue_many(issue, [{"to": "ann"}, {"to": "bob"}], ids=["a", "b"])
+    assert [(await one.result(10)).to for one in made if not isinstance(one, PayloadConflict)] == ["ann", "bob"]
+    assert [one.cents async for one in mesh.map(issue, [{"to": "ann", "cents": n} for n in range(3)])] == [0, 1, 2]
+
+
+async def test_runs_call_and_are_started_by_functions(mesh: Mesh) -> None:
+    run: RunHandle[list[Receipt]] = await mesh.start(order, to="ann", items=3)
+    assert [one.cents for one in await run.result(20)] == [100, 1, 2]
+    assert await (await mesh.start(orders.with_options(id="all"), "ann")).result(20) == 4
+
+
+async def test_the_blocking_client_takes_functions_too(url: str, namespace: str, mesh: Mesh) -> None:
+    import asyncio
+
+    def plainly() -> tuple[int, int, int]:
+        with SyncMesh.connect(url, namespace=namespace) as client:
+            return (
+                client.call(issue, to="ann").cents,
+                client.enqueue(issue, to="ann", cents=3).result(10).cents,
+                len(client.start(order, to="ann").result(20)),
+            )
+
+    if mesh.store.genuine:
+        assert await asyncio.to_thread(plainly) == (100, 3, 2)
+
+
+async def test_what_does_not_fit_the_function_is_refused_at_once(mesh: Mesh) -> None:
+    with pytest.raises(InvalidPayload, match="misses to and has the unknown too; issue takes to, cents"):
+        await mesh.enqueue(issue, too="ann")  # type: ignore[call-overload]
+    with pytest.raises(InvalidPayload, match="'to' of issue is given twice"):
+        await mesh.call(issue, "ann", to="bob")  # type: ignore[misc]
+    with pytest.raises(InvalidPayload, match="3 positional values"):
+        await mesh.call(issue, "ann", 1, 2)  # type: ignore[call-overload]
+    with pytest.raises(InvalidPayload, match="the result of lies is not what its function says"):
+        await mesh.call(lies)
+
+
+async def test_only_declared_functions_are_taken(mesh: Mesh) -> None:
+    async def stranger() -> None: ...
+
+    for call in (mesh.call, mesh.enqueue):
+        with pytest.raises(ConfigError, match=r"stranger' is neither .* declare it with @agent.capability"):
+            await call(stranger)  # type: ignore[call-overload]
+    with pytest.raises(ConfigError, match="neither the name of a workflow"):
+        await mesh.start(issue, to="ann")
+
+
+async def test_an_option_that_is_meant_as_a_field_says_so(mesh: Mesh) -> None:
+    with pytest.raises(InvalidName, match=r"to= is an option, which says which agent: put fields"):
+        await mesh.call("issue", to="bob@example.org")
+    with pytest.raises(InvalidName, match="id= is an option of the call"):
+        await mesh.call("issue", id=17)
+    with pytest.raises(TaskDead, match="has the unknown region"):
+        await mesh.call("issue", {"to": "ann", "region": "eu"}, timeout=10)
+
+
+async def test_schedules_and_auctions_take_functions(mesh: Mesh) -> None:
+    schedule = await mesh.schedule("daily", task=issue, every=86_400, input={"to": "ann"})
+    assert (await schedule.record()).target == "issue"
+    await schedule.remove()
+    auction = await mesh.auction(issue, {"to": "ann"}, window=0.2)
+    assert (await auction.record()).capability == "issue"
+
+
+async def test_a_function_is_called_for_a_key(mesh: Mesh) -> None:
+    task = await mesh.enqueue(issue.with_options(key="acme", cost=2), "ada")
+    await task.result(10)
+    assert await mesh.store.command("HMGET", mesh.keys.task(task.id), "key", "cost") == ["acme", "2"]

@@ -1,0 +1,86 @@
+"""A step whose result has a type variable gives the class that its call names."""
+
+from __future__ import annotations
+
+from typing import Any, Generic, TypeVar, cast
+
+import pytest
+from pydantic import BaseModel
+
+from streammesh import Agent, Mesh, Run
+from streammesh.errors import ConfigError, RunFailed
+from streammesh.testing import working
+from streammesh.testing.replay import assert_replays
+
+pytestmark = pytest.mark.sharded
+
+
+class Document(BaseModel):
+    pass
+
+
+class Invoice(Document):
+    total: int
+
+
+M = TypeVar("M", bound=BaseModel)
+D = TypeVar("D", bound=Document)
+T = TypeVar("T")
+
+
+def ask(schema: type[M]) -> M:
+    return schema.model_validate({"total": 1})
+
+
+async def ask_many(*, schema: type[D]) -> list[D]:
+    return [schema.model_validate({"total": 2})]
+
+
+class Repo(Generic[T]):
+    def get(self) -> T | None:
+        found: Any = Invoice(total=3)
+        return found
+
+
+class Invoices(Repo[Invoice]):
+    pass
+
+
+async def test_live_and_in_a_replay(mesh: Mesh) -> None:
+    agent, seen = Agent("clerk"), []
+
+    @agent.workflow("read")
+    async def read(run: Run) -> None:
+        one, many = await run.step(ask, Invoice), await run.step(ask_many, schema=Invoice)
+        seen.append([one, *many, await run.step(Invoices().get), await run.step(Repo[Invoice]().get)])
+
+    async with working(mesh, agent):
+        run = await mesh.start(read)
+        await run.result(10)
+    live = len(seen)
+    assert_replays(read, await run.history(), id=run.id)
+    assert 0 < live < len(seen)
+    assert all(one == [Invoice(total=total) for total in (1, 2, 3, 3)] for one in seen)
+
+
+async def test_a_subclass_that_would_lose_its_fields_is_refused(mesh: Mesh) -> None:
+    agent = Agent("clerk")
+
+    def load(kind: type[D]) -> D:
+        found: Any = Invoice(total=1)
+        return cast(D, found)
+
+    @agent.workflow("read")
+    async def read(run: Run) -> None:
+        await run.step(load, Document)
+
+    async with working(mesh, agent):
+        with pytest.raises(RunFailed, match="Invoice would arrive as Document"):
+            await (await mesh.start(read)).result(10)
+
+
+def test_a_parameter_of_any_model_is_refused() -> None:
+    async def keep(model: BaseModel) -> None: ...
+
+    with pytest.raises(ConfigError, match="BaseModel does not say which model it is"):
+        Agent("clerk").capability("keep")(keep)

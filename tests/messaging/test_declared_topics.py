@@ -1,0 +1,147 @@
+"""`@agent.topic`: each message of a topic starts a task or run, once, whoever reads it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from streammesh import Agent, Mesh, Run, TaskContext
+from streammesh.errors import ConfigError
+from streammesh.inspection.doctor import examine_mesh
+from streammesh.testing import working
+from streammesh.wire.lineage import Lineage, lineage
+from tests.support.eventually import eventually
+from tests.support.serving import Serve
+
+pytestmark = pytest.mark.sharded
+
+
+def shop(name: str, done: list[str]) -> Agent:
+    agent = Agent(name, lease=2.0)
+
+    @agent.topic("orders")
+    @agent.capability("bill", retries=1)
+    async def bill(order: str, ctx: TaskContext) -> None:
+        if order == "first fails" and ctx.attempt == 1:
+            raise RuntimeError
+        done.append(f"{order} billed")
+
+    @agent.topic("orders")
+    @agent.workflow("ship")
+    async def ship(run: Run, order: str) -> None:
+        await run.sleep(0)
+        done.append(f"{order} shipped")
+
+    return agent
+
+
+async def test_each_message_starts_each_function_once_among_many_agents(mesh: Mesh, serve: Serve) -> None:
+    done: list[str] = []
+    for name in ("a", "b", "c"):
+        await serve(shop(name, done))
+    await eventually(lambda: _groups(mesh, 2))
+    orders = [f"order {n}" for n in range(50)]
+    await asyncio.gather(*(mesh.publish("orders", {"order": order}) for order in orders))
+    await eventually(lambda: len(done) >= 100)
+    await mesh.publish("orders", {"order": "first fails"})
+    await eventually(lambda: len(done) >= 102)
+    expected = [*orders, "first fails"]
+    assert sorted(done) == sorted([f"{one} billed" for one in expected] + [f"{one} shipped" for one in expected])
+
+
+async def _groups(mesh: Mesh, count: int) -> bool:
+    try:
+        return len(await mesh.store.command("XINFO", "GROUPS", mesh.keys.topic("orders"))) >= count
+    except Exception:
+        return False
+
+
+async def test_messages_wait_while_no_agent_is_there(mesh: Mesh) -> None:
+    done: list[str] = []
+    async with working(mesh, shop("a", done)):
+        await eventually(lambda: _groups(mesh, 2))
+    await mesh.publish("orders", {"order": "lamp"})
+    async with working(mesh, shop("b", done)):
+        await eventually(lambda: len(done) == 2)
+    assert sorted(done) == ["lamp billed", "lamp shipped"]
+
+
+@pytest.mark.leaves_work
+async def test_a_message_that_no_task_can_have_is_a_dead_letter(mesh: Mesh) -> None:
+    done: list[str] = []
+    async with working(mesh, shop("a", done)):
+        await eventually(lambda: _groups(mesh, 2))
+        await mesh.publish("orders", ["no", "object"])
+        await mesh.publish("orders", {"order": "lamp"})
+        await eventually(lambda: len(done) == 2)
+
+        async def letters() -> list[str]:
+            return [letter.error async for letter in mesh.dead.letters("inbox")]
+
+        async def both() -> bool:
+            return len(await letters()) == 2
+
+        await eventually(both)
+        assert set(await letters()) == {
+            f"message orders, group {group}: the payload is a list; expected a mapping of names to JSON values"
+            for group in ("bill", "ship")
+        }
+
+
+@pytest.mark.leaves_work
+async def test_a_message_that_may_start_nothing_more_holds_up_no_other_one(mesh: Mesh) -> None:
+    done: list[str] = []
+    async with working(mesh, shop("a", done)):
+        await eventually(lambda: _groups(mesh, 2))
+    before = lineage.set(Lineage.of({"correlation": "loop", "hops": "15"}, "x", "me"))
+    await mesh.publish("orders", {"order": "once more"})
+    lineage.reset(before)
+    for n in range(20):
+        await mesh.publish("orders", {"order": f"order {n}"})
+    async with working(mesh, shop("b", done)):
+        await eventually(lambda: len(done) == 40)
+        assert {letter.id async for letter in mesh.dead.letters("inbox")} != set()
+
+
+def test_it_stands_above_the_function_that_it_starts() -> None:
+    agent = Agent("a")
+    with pytest.raises(ConfigError, match=r"@agent.topic is over a function that is neither .* put it above"):
+
+        @agent.topic("orders")
+        async def bill(order: str) -> None: ...
+
+
+@pytest.mark.leaves_work
+async def test_doctor_names_messages_that_nobody_reads(mesh: Mesh) -> None:
+    async def told() -> list[str]:
+        return [one.text for one in await examine_mesh(mesh.store, mesh.keys) if one.subject == "topic"]
+
+    async with working(mesh, shop("a", [])):
+        await eventually(lambda: _groups(mesh, 2))
+    assert await told() == []
+    await mesh.publish("orders", {"order": "lamp"})
+    waiting = "1 message waits in topic orders for the group {}, of which no member is there"
+    assert sorted(await told()) == [waiting.format("bill"), waiting.format("ship")]
+    await mesh.store.command("XGROUP", "DESTROY", mesh.keys.topic("orders"), "ship")
+    assert await told() == [waiting.format("bill")]
+
+
+def test_topic_without_its_name_is_refused() -> None:
+    async def bill(order: str) -> None: ...
+
+    with pytest.raises(ConfigError, match="topic"):
+        Agent("a").topic(bill)  # type: ignore[arg-type]
+
+
+def test_two_functions_of_one_name_cannot_share_a_topic() -> None:
+    agent = Agent("shop")
+
+    async def bill(n: int) -> None: ...
+    async def flow(run: Run, n: int) -> None: ...
+
+    agent.topic("orders")(agent.capability("invoice")(bill))
+    declared = agent.workflow("invoice")(flow)
+    agent.topic("returns")(declared)
+    with pytest.raises(ConfigError, match="starts something called 'invoice' already"):
+        agent.topic("orders")(declared)

@@ -1,0 +1,255 @@
+"""Writes to Redis that commit with the run that asks for them: once, whatever is lost, and readable by anybody."""
+
+from __future__ import annotations
+
+import asyncio
+from enum import Enum
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+
+from streammesh import Agent, Mesh, MeshError, Run
+from streammesh.errors import InvalidPayload, NonDeterminism, RunCancelled, StepFailed
+from streammesh.runs.replay import replay
+from streammesh.runs.user_redis_writes import checked
+from streammesh.runs.workflow import Workflow
+from streammesh.testing.replay import assert_replays
+from tests.support.eventually import eventually
+from tests.support.serving import Serve
+
+pytestmark = [pytest.mark.anyio, pytest.mark.sharded]
+
+
+def shop() -> Agent:
+    agent = Agent("shop", lease=2.0)
+
+    @agent.workflow("sale")
+    async def sale(run: Run, name: str) -> Any:
+        left, _ = await run.redis(("INCRBY", run.key(name), -1), ("RPUSH", run.key(f"{name}-log"), run.id))
+        await run.sleep(0.01)
+        return [run.key(name), left, (await run.redis(("HSET", run.key(f"{name}-last"), "by", run.id)))[0]]
+
+    @agent.workflow("wrong")
+    async def wrong(run: Run, write: list[Any], first: list[Any] | None = None) -> Any:
+        key = run.key("wrong")
+        writes = [[key if word == "KEY" else word for word in one] for one in (first, write) if one]
+        try:
+            return await run.redis(*writes)
+        except (InvalidPayload, StepFailed) as error:
+            return f"{type(error).__name__}: {error}"
+
+    return agent
+
+
+async def test_a_run_changes_its_own_keys_once(mesh: Mesh, serve: Serve, redis: Redis) -> None:
+    await serve(shop())
+    run = await mesh.start("sale", name="tea", id="sale-1")
+    key, left, new = await run.result(10)
+    assert (left, new) == (-1, 1)
+    assert await redis.get(key) == "-1"
+    assert await redis.lrange(f"{key}-log", 0, -1) == ["sale-1"]
+    assert await redis.hgetall(f"{key}-last") == {"by": "sale-1"}
+    assert [record["result"] for record in await run.history() if record["what"] == "step"] == [[-1, 1], [1]]
+    await redis.delete(key, f"{key}-log", f"{key}-last")
+
+
+async def test_a_journal_with_a_key_of_its_own_fits_elsewhere(mesh: Mesh, serve: Serve) -> None:
+    agent = shop()
+
+    @agent.workflow("named")
+    async def named(run: Run) -> list[str]:
+        return [run.key("tea"), await run.step(str.upper, run.key("milk"))]
+
+    await serve(agent)
+    run = await mesh.start("named", id="named-1")
+    assert "MILK" in (await run.result(10))[1]
+    assert_replays(agent, await run.history(), id="named-1")
+
+
+def test_nan_is_not_written() -> None:
+    with pytest.raises(InvalidPayload, match="NaN is no number"):
+        checked([("SET", "own:stock", float("nan"))], "own:")
+
+
+@pytest.mark.parametrize(
+    ("write", "said"),
+    [
+        (["FLUSHALL", "KEY"], "InvalidPayload: run.redis cannot do FLUSHALL"),
+        (["SET", "other", 1], "InvalidPayload: the key 'other' is not one that lives with the run"),
+        (["SET", "KEY", {"a": 1}], "InvalidPayload: {'a': 1} is neither text nor a number"),
+        (["HSET", "KEY", "odd"], "StepFailed: write 1 of 1"),
+    ],
+)
+async def test_what_it_may_not_do(mesh: Mesh, serve: Serve, write: list[Any], said: str) -> None:
+    await serve(shop())
+    assert (await (await mesh.start("wrong", write=write)).result(10)).startswith(said)
+
+
+async def test_a_key_of_another_type_is_found_before_anything_is_written(
+    mesh: Mesh, serve: Serve, redis: Redis
+) -> None:
+    await serve(shop())
+    kept = mesh.keys.user("wrong", mesh.keys.shard_of("typed"))
+    await redis.rpush(kept, "x")
+    other = kept.replace("wrong", "other")
+    run = await mesh.start("wrong", first=["SET", other, "1"], write=["INCR", "KEY"], id="typed")
+    assert "nothing was written: INCR wants a string" in await run.result(10)
+    assert await redis.exists(other) == 0
+    await redis.delete(kept)
+
+
+async def test_what_nobody_waits_for_is_written_all_the_same(mesh: Mesh, serve: Serve, redis: Redis) -> None:
+    agent = shop()
+
+    @agent.workflow("last")
+    async def last(run: Run) -> str:
+        asyncio.get_running_loop().create_task(run.redis(("SET", run.key("last"), "word")))
+        await asyncio.sleep(0)
+        return run.key("last")
+
+    await serve(agent)
+    key = await (await mesh.start("last")).result(10)
+    assert await redis.get(key) == "word"
+    await redis.delete(key)
+
+
+@pytest.mark.leaves_work
+async def test_a_loop_of_writes_can_be_cancelled(mesh: Mesh, serve: Serve) -> None:
+    agent = Agent("till", lease=2.0)
+
+    @agent.workflow("timed")
+    async def timed(run: Run) -> str:
+        try:
+            async with asyncio.timeout(0.1):
+                while True:
+                    await run.redis(("INCR", run.key("rows")))
+        except TimeoutError:
+            # The cancellation was delivered: what comes now is done.
+            return str((await run.redis(("SET", run.key("rows"), 0)))[0])
+
+    @agent.workflow("endless")
+    async def endless(run: Run) -> None:
+        for _ in range(5):
+            await run.redis(("INCR", run.key("rows")))
+        run.continue_as_new()
+
+    await serve(agent)
+    assert await (await mesh.start("timed")).result(20) == "OK"
+    run = await mesh.start("endless")
+    await eventually(lambda: mesh.store.command("EXISTS", mesh.keys.user("rows", mesh.keys.shard_of(run.id))))
+    await run.cancel()
+    with pytest.raises(RunCancelled):
+        await run.result(20)
+
+
+@pytest.mark.full
+async def test_a_workflow_that_goes_on_for_ever_is_stuck_and_its_agent_is_not(mesh: Mesh, serve: Serve) -> None:
+    agent = shop()
+
+    @agent.workflow("mill")
+    async def mill(run: Run) -> None:
+        while True:  # noqa: ASYNC110 - it is the mistake
+            await asyncio.sleep(0)
+
+    await serve(agent)
+    run = await mesh.start("mill")
+
+    async def stuck() -> bool:
+        return (await run.head()).state == "stuck"
+
+    await eventually(stuck, timeout=30)
+    assert "turns without waiting" in (error := (await run.head()).fields["error"])
+    assert f"[{__file__}:" in error
+    key, left, _ = await (await mesh.start("sale", name="after")).result(10)
+    await mesh.store.command("DEL", key)
+    await mesh.store.command("DEL", f"{key}-log")
+    await mesh.store.command("DEL", f"{key}-last")
+    assert left == -1
+    await run.terminate()
+    with pytest.raises(MeshError, match="terminated"):
+        await run.result(5)
+
+
+@pytest.mark.parametrize("write", ["INCR", "DECR", "INCRBY", "DECRBY", "HINCRBY"])
+async def test_a_counter_beyond_what_lua_can_count_is_told_exactly(mesh: Mesh, serve: Serve, write: str) -> None:
+    agent = Agent("counter")
+    by = -1 if write == "DECR" else 1 if write == "INCR" else 7
+    start = 2**53 + 8 if by > 0 else -(2**53) - 8
+
+    @agent.workflow("count")
+    async def count(run: Run) -> list[Any]:
+        key = run.key("n")
+        if write == "HINCRBY":
+            told = await run.redis(("HSET", key, "f", str(start)), (write, key, "f", by), ("EXPIRE", key, 60))
+        else:
+            told = await run.redis(
+                ("SET", key, str(start)), (write, key) if abs(by) == 1 else (write, key, by), ("EXPIRE", key, 60)
+            )
+        return told
+
+    await serve(agent)
+    _, told, _ = await (await mesh.start("count")).result(10)
+    assert told == start + (-by if write == "DECRBY" else by)
+
+
+async def test_a_member_of_an_enum_is_its_value(mesh: Mesh, serve: Serve) -> None:
+    class Status(str, Enum):  # noqa: UP042 - as people wrote it before StrEnum
+        PAID = "paid"
+
+    agent, paid = Agent("till"), Status.PAID
+
+    @agent.workflow("pay")
+    async def pay(run: Run) -> Any:
+        key = run.key("status")
+        return (await run.redis(("SET", key, paid), ("SET", key, "", "GET"), ("DEL", key)))[1]
+
+    await serve(agent)
+    run = await mesh.start("pay")
+    assert await run.result(10) == await (await run.fork("redis.0", id=paid)).result(10) == "paid"
+    tasks = [await mesh.enqueue("report", unique=key, delay=60) for key in (paid, "paid")]
+    assert [task.created for task in tasks] == [True, False]
+    await tasks[0].cancel()
+
+
+async def test_a_reply_that_is_no_utf_8_is_a_failed_step(mesh: Mesh, serve: Serve, redis: Redis) -> None:
+    agent = Agent("reader")
+
+    @agent.workflow("swap")
+    async def swap(run: Run) -> str:
+        try:
+            await run.redis(("SET", run.key("b"), "new", "EX", 60, "GET"))
+        except StepFailed as error:
+            return str(error)
+        return ""
+
+    await serve(agent)
+    for shard in range(mesh.keys.shards):
+        await redis.set(mesh.keys.user("b", shard), b"\xff\xfe", ex=60)
+    run = await mesh.start("swap")
+    assert await run.result(10) == "its result holds bytes that are no UTF-8"
+    assert [record["what"] for record in await run.history()][:2] == ["start", "step"]
+
+
+async def test_another_write_at_its_place_does_not_get_the_reply_of_the_recorded_one(
+    mesh: Mesh, serve: Serve, redis: Redis
+) -> None:
+    await serve(shop())
+    run = await mesh.start("sale", name="milk")
+    key, _, _ = await run.result(10)
+    await redis.delete(key, f"{key}-log", f"{key}-last")
+    journal = await run.history()
+
+    async def sale(run: Run, name: str, by: int = -1) -> Any:
+        await run.redis(("INCRBY", run.key(name), by), ("RPUSH", run.key(f"{name}-log"), run.id))
+        await run.sleep(0.01)
+        return [run.key(name), -1, (await run.redis(("HSET", run.key(f"{name}-last"), "by", run.id)))[0]]
+
+    async def other(run: Run, name: str) -> Any:
+        return await sale(run, name, -2)
+
+    replay(Workflow.make("sale", 1, sale), journal, id=run.id)
+    with pytest.raises(NonDeterminism, match="the journal has step 'redis' with"):
+        replay(Workflow.make("sale", 1, other), journal, id=run.id)
+    older = [{name: value for name, value in record.items() if name != "digest"} for record in journal]
+    replay(Workflow.make("sale", 1, other), older, id=run.id)

@@ -1,0 +1,323 @@
+"""A workflow goes on using what it has given to a step or an undo, and keeps tasks that it does not await."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import csv
+import functools
+import gc
+import io
+import itertools
+import sys
+import zipfile
+from collections.abc import AsyncIterator
+from dataclasses import MISSING
+from importlib import import_module
+from pathlib import Path
+from typing import Any, ClassVar
+from xml.etree.ElementTree import Element
+
+import anyio
+import numpy as np
+import pytest
+from django.utils.datastructures import MultiValueDict
+
+from streammesh import Agent, Mesh, Run, injected
+from streammesh.errors import RunFailed
+from streammesh.runs.engine.event_loop import UNWOUND
+from streammesh.runs.step_arguments.argument_copies import LARGE, Tables, copied, snapshot
+from streammesh.testing import run_until_idle
+from tests.support.eventually import eventually
+from tests.support.library import reaches
+from tests.support.serving import serving
+
+pytestmark = pytest.mark.sharded
+
+
+def release_here(request: dict[str, int]) -> int:
+    return request["seat"]
+
+
+@pytest.mark.parametrize("way", ["name", "declared", "step"])
+async def test_an_undo_gets_its_arguments_as_they_were(mesh: Mesh, way: str, caplog: pytest.LogCaptureFixture) -> None:
+    agent = Agent("theatre")
+
+    @agent.capability("release")
+    async def release(request: dict[str, int]) -> int:
+        return request["seat"]
+
+    undos: dict[str, Any] = {"name": "release", "declared": release, "step": release_here}
+
+    @agent.workflow("book")
+    async def book(run: Run) -> None:
+        request: dict[str, int] = {}
+        async with run.saga() as saga:
+            for request["seat"] in (1, 2, 3):
+                saga.undo(undos[way], request=request)
+            raise ValueError("sold out")
+
+    run = await mesh.start("book")
+    await run_until_idle(mesh, agent)
+    assert [record["result"] for record in await run.history() if "result" in record] == [3, 2, 1]
+    assert caplog.text.count("have changed since saga.undo") == 2
+
+
+def change(numbers: Any, parts: dict[str, Element]) -> None:
+    numbers *= 2
+    parts["head"].set("signed", "yes")
+
+
+async def test_a_step_gets_copies_of_arrays_and_elements(mesh: Mesh) -> None:
+    agent = Agent("office")
+
+    @agent.workflow("file")
+    async def file(run: Run) -> list[Any]:
+        numbers, head = np.array([1, 3]), Element("head")
+        await run.step(change, numbers, {"head": head})
+        return [numbers.tolist(), head.attrib]
+
+    run = await mesh.start("file")
+    await run_until_idle(mesh, agent)
+    assert await run.result() == [[1, 3], {}]
+
+
+def test_steps_share_the_copy_of_a_large_array_until_it_changes() -> None:
+    numbers, tables = np.zeros(LARGE), Tables()
+
+    def copy() -> Any:
+        return copied(change, ({"of": numbers},), {}, tables=tables)[1][0]["of"]
+
+    first = copy()
+    assert copy() is first is not numbers
+    first[0] = 1
+    assert copy()[0] == 0
+
+
+@pytest.mark.parametrize("parks", [True, False])
+async def test_the_error_of_a_kept_task_is_logged(mesh: Mesh, parks: bool, caplog: pytest.LogCaptureFixture) -> None:
+    agent = Agent("office")
+
+    async def remind() -> None:
+        raise KeyError("no address")
+
+    @agent.workflow("wait")
+    async def wait(run: Run) -> None:
+        reminder = asyncio.create_task(remind())
+        await (run.signal("go") if parks else asyncio.sleep(0))
+        reminder.cancel()
+
+    async with serving(mesh, agent):
+        run = await mesh.start("wait")
+        await reaches(run, "parked" if parks else "succeeded")
+        await eventually(lambda: "KeyError: 'no address'" in caplog.text)
+        await run.terminate()
+
+
+def test_a_copy_has_all_values_of_a_key() -> None:
+    form = MultiValueDict({"a": [{"x": 1}, {"x": 2}]})
+    assert snapshot(form).getlist("a") == [{"x": 1}, {"x": 2}]
+
+
+class Report:
+    def __init__(self) -> None:
+        self.text, self.packed, self.notes = io.StringIO(), io.BytesIO(), io.StringIO()
+        self.rows, self.archive = csv.writer(self.text), zipfile.ZipFile(self.packed, "w")
+
+    def render(self) -> list[Any]:
+        self.rows.writerow([1, 2])
+        self.archive.close()
+        self.notes.write("rendered")
+        return [self.text.getvalue(), self.packed.getvalue()[:2].decode()]
+
+
+async def test_a_buffer_stays_with_the_writer_that_cannot_be_copied(mesh: Mesh) -> None:
+    agent = Agent("office")
+
+    def write(text: io.StringIO, rows: Any) -> str:
+        rows.writerow([3])
+        return text.getvalue()
+
+    @agent.workflow("report")
+    async def report(run: Run) -> list[Any]:
+        one, text, letter = Report(), io.StringIO(), io.StringIO("dear")
+        async with run.saga() as saga:
+            # The run leads to this one, and does not write there.
+            saga.undo(lambda: letter)
+            assert [await run.step(lambda: run.id and letter.read()) for _ in range(2)] == ["dear", "dear"]
+        return [*await run.step(one.render), await run.step(write, text, csv.writer(text)), one.notes.getvalue()]
+
+    async with serving(mesh, agent):
+        assert await (await mesh.start("report")).result(20) == ["1,2\r\n", "PK", "3\r\n", ""]
+    assert snapshot(Report()).render() == ["1,2\r\n", "PK"]
+
+
+@pytest.mark.parametrize("recorded", [True, False])
+def test_a_client_of_a_package_in_any_folder_is_not_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded: bool
+) -> None:
+    """As `pip install --target` leaves it, beside the files of the application."""
+    source = "import threading\nclass Client:\n    def __init__(self): self.lock, self.pool = threading.Lock(), []"
+    for name, text in {"web/__init__.py": source, "web-1.dist-info/RECORD": "web/__init__.py,,\n" * recorded}.items():
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "web", None)
+    del sys.modules["web"]
+    client = import_module("web").Client()
+    assert (snapshot(client) is client) == recorded
+
+
+class Payments:
+    """A client whose answers are no JSON."""
+
+    refunded: ClassVar[list[str]] = []
+
+    def refund(self, order: str) -> None:
+        self.refunded.append(order)
+
+
+@functools.cache
+def payments() -> Payments:
+    return Payments()
+
+
+def cancel(order: str) -> Payments:
+    payments().refund(order)
+    return payments()
+
+
+@pytest.mark.parametrize("way", ["cached client", "result without JSON", "object of the run"])
+async def test_an_undo_is_a_step_or_the_log_says_so(mesh: Mesh, way: str, caplog: pytest.LogCaptureFixture) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("order")
+    async def order(run: Run) -> None:
+        async with run.saga() as saga:
+            undo = payments().refund if way == "cached client" else cancel if "JSON" in way else Payments().refund
+            saga.undo(undo, mesh.namespace)
+            raise KeyError("lamp")
+
+    async with serving(mesh, agent):
+        run = await mesh.start("order")
+        await reaches(run, "failed")
+    assert Payments.refunded.count(mesh.namespace) == 1
+    is_step = any(record["what"] == "step" for record in await run.history())
+    warned = "the undo Payments.refund is no step" in caplog.text
+    assert (is_step, warned) == ((False, True) if way == "object of the run" else (True, False))
+
+
+async def test_a_task_that_swallows_its_end_never_runs_again(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+    agent, turns = Agent("shop"), itertools.count()
+
+    @agent.workflow("order")
+    async def order(run: Run) -> None:
+        async def remind() -> None:
+            while next(turns) < 5 * UNWOUND:
+                with contextlib.suppress(BaseException):
+                    await run.signal("remind")
+
+        reminder = asyncio.create_task(remind())
+        await asyncio.sleep(0)
+        assert not reminder.done()
+
+    async with serving(mesh, agent):
+        await (await mesh.start("order")).result(20)
+    gc.collect()
+    assert next(turns) < 2 * UNWOUND
+    said = "a task swallows its end in a loop, and is dropped; write `except Exception`, not a bare `except:`"
+    assert f"{said} [{__file__}" in caplog.text
+
+
+async def test_the_log_says_where_continue_as_new_was_caught(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("poll")
+    async def poll(run: Run) -> None:
+        async def again() -> None:
+            run.continue_as_new()
+
+        await asyncio.gather(again(), return_exceptions=True)
+
+    async with serving(mesh, agent):
+        await (await mesh.start("poll")).result(20)
+    (said,) = (one for one in caplog.records if "does not go on as new" in one.getMessage())
+    assert (said.levelname, f"[{__file__}:" in said.getMessage()) == ("ERROR", True)
+
+
+def test_a_lock_of_anyio_is_not_copied() -> None:
+    for lock in (anyio.Lock(), anyio.Semaphore(1)):
+        assert snapshot(lock) is lock
+
+
+async def refund_later(order: str, client: Payments = injected) -> None:
+    client.refund(order)
+
+
+def refund_now(order: str, client: Payments = injected):
+    client.refund(order)
+    return client
+
+
+@pytest.mark.parametrize("undo", [refund_later, refund_now, functools.partial(refund_now)])
+async def test_an_undo_gets_what_a_lifespan_yields(mesh: Mesh, undo: Any) -> None:
+    agent = Agent("shop")
+
+    @agent.lifespan
+    async def connect() -> AsyncIterator[Payments]:
+        yield Payments()
+
+    @agent.workflow("order")
+    async def order(run: Run) -> None:
+        with contextlib.suppress(KeyError):
+            async with run.saga() as saga:
+                saga.undo(undo, mesh.namespace)
+                raise KeyError("lamp")
+
+    async with serving(mesh, agent):
+        await (await mesh.start("order")).result(20)
+    assert Payments.refunded.count(mesh.namespace) == 1
+
+
+class Outbox:
+    def __init__(self) -> None:
+        self.sent: list[str] = []
+
+    def add(self, line: str) -> None:
+        self.sent.append(line)
+
+
+UNSET, OUTBOX, SEEN = object(), Outbox(), list[str]()
+
+
+@pytest.mark.parametrize("by_partial", [False, True])
+async def test_defaults_that_others_know_are_not_copied(mesh: Mesh, by_partial: bool) -> None:
+    async def notify(run: Run, name: Any = UNSET, other: Any = MISSING, outbox: Any = OUTBOX, seen: Any = SEEN):
+        await run.step(outbox.add, run.id)
+        seen.append(run.id)
+        return [name is UNSET, other is MISSING, len(seen)]
+
+    agent, outbox = Agent("shop"), Outbox() if by_partial else OUTBOX
+    agent.workflow("notify")(functools.partial(notify, outbox=outbox) if by_partial else notify)
+    async with serving(mesh, agent):
+        for _ in range(2):
+            run = await mesh.start("notify")
+            assert (await run.result(20), outbox.sent[-1:]) == ([True, True, 1], [run.id])
+
+
+def yields():
+    yield
+
+
+async def test_an_undo_that_yields_has_not_been_done(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("order")
+    async def order(run: Run) -> None:
+        async with run.saga() as saga:
+            saga.undo(yields)
+            raise KeyError("lamp")
+
+    async with serving(mesh, agent):
+        with pytest.raises(RunFailed, match="could not be undone"):
+            await (await mesh.start("order")).result(20)

@@ -1,0 +1,62 @@
+"""One act on many tasks that were chosen together: each is done once, whoever does the steps."""
+
+from __future__ import annotations
+
+import pytest
+
+from streammesh import Agent, Mesh, Task
+from tests.support.eventually import eventually
+from tests.support.serving import Serve
+
+pytestmark = pytest.mark.sharded
+
+
+async def enqueued(mesh: Mesh, count: int) -> list[str]:
+    tasks = await mesh.enqueue_many("read", [{"n": n} for n in range(count)])
+    return [task.id for task in tasks if isinstance(task, Task)]
+
+
+async def test_all_that_were_chosen_are_cancelled(mesh: Mesh) -> None:
+    ids = await enqueued(mesh, 250)
+    act = await mesh.bulk.cancel([*ids, "unknown"], "capability read", by="ada")
+    before = await mesh.bulk.get(act)
+    assert (before.state, before.count, before.done, before.by) == ("running", 251, 0, "ada")
+    said = dict([one async for one in mesh.bulk.carry_out(act)])
+    assert said == {**dict.fromkeys(ids, "ok"), "unknown": "missing"}
+    after = await mesh.bulk.get(act)
+    assert (after.state, after.done, after.refused) == ("done", 250, 1)
+    assert [one async for one in mesh.bulk.carry_out(act)] == []
+    assert [one.id for one in await mesh.bulk.all()] == [act]
+
+
+async def test_an_agent_goes_on_where_nobody_does(mesh: Mesh, serve: Serve) -> None:
+    """Who began it has died."""
+    ids = await enqueued(mesh, 250)
+    act = await mesh.bulk.cancel(ids, "all")
+    await serve(idle())
+
+    async def done() -> bool:
+        return (await mesh.bulk.get(act)).state == "done"
+
+    await eventually(done)
+    assert (await mesh.bulk.get(act)).done == 250
+
+
+def idle() -> Agent:
+    agent = Agent("idle")
+
+    @agent.capability("other")
+    async def other() -> None: ...
+
+    return agent
+
+
+async def test_the_rest_stays_as_it_is_when_it_is_stopped(mesh: Mesh) -> None:
+    ids = await enqueued(mesh, 3)
+    act = await mesh.bulk.cancel(ids, "all")
+    assert await mesh.bulk.stop(act, by="ada")
+    assert not await mesh.bulk.stop(act)
+    assert [one async for one in mesh.bulk.carry_out(act)] == []
+    assert (await mesh.bulk.get(act)).state == "stopped"
+    assert {(await mesh.task(id).record()).state for id in ids} == {"queued"}
+    assert set(await mesh.queue.cancel(ids)) == {"ok"}

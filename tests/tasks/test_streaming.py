@@ -1,0 +1,163 @@
+"""A task gives out items while it is at work: in order, to any number of readers, also when its agent is killed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from streammesh import Agent, Chunk, Mesh, Restarted, TaskContext
+from streammesh.errors import InvalidPayload, PayloadTooLarge, StreamGap, TaskNotFound
+from streammesh.tasks.result_stream import Given
+from tests.support.serving import Serve
+
+pytestmark = pytest.mark.sharded
+
+
+@pytest.fixture
+def go_on() -> asyncio.Event:
+    return asyncio.Event()
+
+
+async def values(parts: AsyncIterator[Chunk | Restarted]) -> list[object]:
+    return [part.value if isinstance(part, Chunk) else part async for part in parts]
+
+
+def writer(go_on: asyncio.Event) -> Agent:
+    agent = Agent("writer", lease=2.0)
+
+    @agent.capability("write", retries=1)
+    async def write(ctx: TaskContext, words: list[str], fails: int = 0) -> int:
+        for word in words:
+            ctx.emit(word)
+        if ctx.failures < fails:
+            raise OSError("out of ink")
+        await go_on.wait()
+        ctx.emit({"end": True})
+        return len(words)
+
+    @agent.capability("in-a-thread")
+    def in_a_thread(ctx: TaskContext, count: int) -> None:
+        for number in range(count):
+            ctx.emit(number)
+
+    @agent.capability("much")
+    async def much(ctx: TaskContext, drained: bool) -> None:
+        for _ in range(40):
+            ctx.emit("x" * 60_000)
+            if drained:
+                await ctx.drain()
+        await go_on.wait()
+        ctx.emit("end")
+
+    return agent
+
+
+async def test_chunks_come_while_the_task_is_at_work(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+    await serve(writer(go_on))
+    task = await mesh.enqueue("write", words=["once", "upon"])
+    seen, places = [], []
+    async for chunk in task.stream():
+        assert isinstance(chunk, Chunk)
+        seen.append(chunk.value)
+        places.append(chunk.cursor)
+        if chunk.value == "upon":
+            assert (await task.record()).state == "running"
+            go_on.set()
+    assert seen == ["once", "upon", {"end": True}]
+    assert await task.result(5) == 2
+    for number, place in enumerate(places):
+        assert await values(mesh.task(task.id).stream(after=place)) == seen[number + 1 :]
+
+
+@pytest.mark.full
+async def test_many_chunks_of_a_thread_reach_many_readers_in_order(
+    mesh: Mesh, serve: Serve, go_on: asyncio.Event
+) -> None:
+    task, long = await mesh.enqueue("in-a-thread", count=20), await mesh.enqueue("in-a-thread", count=3000)
+    readers = [asyncio.create_task(values(task.stream())) for _ in range(1000)]
+    other = asyncio.create_task(values(long.stream()))
+    await serve(writer(go_on))
+    for found in await asyncio.gather(*readers):
+        assert found == list(range(20))
+    assert await other == list(range(3000))
+    if mesh.store.genuine:
+        # Other tests have agents on this server, in databases of their own.
+        own = f" db={(await mesh.store.command('CLIENT', 'INFO')).partition(' db=')[2].split()[0]} "
+        connections = (await mesh.store.command("CLIENT", "LIST")).splitlines()
+        assert 0 < len([one for one in connections if f"name={mesh.store.name}:" in one and own in one]) <= 16
+
+
+async def test_another_attempt_gives_out_its_own(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+    go_on.set()
+    await serve(writer(go_on))
+    task = await mesh.enqueue("write", words=["a", "b"], fails=1)
+    parts = [part async for part in task.stream()]
+    assert [(part.attempt, getattr(part, "value", Restarted)) for part in parts] == [
+        (1, "a"),
+        (1, "b"),
+        (2, Restarted),
+        (2, "a"),
+        (2, "b"),
+        (2, {"end": True}),
+    ]
+    for number, part in enumerate(parts):
+        assert [one async for one in task.stream(part.cursor)] == parts[number + 1 :]
+
+
+async def test_one_that_lost_its_task_gives_out_nothing_more(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+    id = await serve(writer(go_on))
+    task = await mesh.enqueue("write", words=["a"])
+    await anext(task.stream())
+    add = mesh.queue.chunks.add
+    # The second is repeated, as after a lost reply.
+    assert await add(id, [Given(task.id, 1, 1, [b'"b"']), Given(task.id, 1, 1, [b'"b"'])]) == [True, True]
+    assert await add(id, [Given(task.id, 2, 0, [b'"c"'])]) == [False]
+    assert await add("other.9", [Given(task.id, 1, 0, [b'"c"'])]) == [False]
+    go_on.set()
+    await task.result(5)
+    assert await values(task.stream()) == ["a", "b"]
+
+
+async def test_chunks_beyond_what_may_wait_are_dropped_and_told(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+    await serve(writer(go_on))
+    task = await mesh.enqueue("much", drained=True)
+    go_on.set()
+    assert len(await values(task.stream())) == 41
+    task, found = await mesh.enqueue("much", drained=False), list[object]()
+
+    async def read() -> None:
+        async for part in task.stream():
+            found.append(part)
+
+    with pytest.raises(StreamGap, match="chunks of task") as gap:
+        await read()
+    assert 10 < len(found) < 40
+    # Also the last one, behind which no other shows that it is missing.
+    assert gap.value.lost == 41 - len(found)
+    assert await values(task.stream(gap.value.cursor)) == []
+
+
+async def test_a_reader_is_told_of_chunks_that_are_not_kept(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+    await serve(writer(go_on))
+    go_on.set()
+    task = await mesh.enqueue("write", words=["a"])
+    parts = [part async for part in task.stream()]
+    await mesh.store.command("XDEL", mesh.keys.chunks(task.id), parts[0].cursor.partition("/")[0])
+    with pytest.raises(StreamGap) as gap:
+        await values(task.stream(after=parts[0].cursor))
+    assert gap.value.lost is None
+
+
+async def test_what_cannot_be_read_is_told(mesh: Mesh) -> None:
+    with pytest.raises(TaskNotFound):
+        await values(mesh.task("nobody").stream())
+    with pytest.raises(InvalidPayload, match="cursor"):
+        await values(mesh.task("nobody").stream(after="17"))
+    given: list[object] = []
+    context = TaskContext.fake(emit=given.append)
+    context.emit({"a": (1, 2)})
+    assert given == [{"a": [1, 2]}]
+    with pytest.raises(PayloadTooLarge, match="chunk"):
+        context.emit("x" * 70_000)

@@ -1,0 +1,123 @@
+"""Watchers see what happens to a task while it happens: state and progress, any number of watchers, no polling."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from collections.abc import Callable
+
+import pytest
+
+from streammesh import Agent, Mesh, TaskContext
+from streammesh.errors import TaskNotFound
+from tests.support.eventually import eventually
+from tests.support.serving import Serve
+
+pytestmark = pytest.mark.sharded
+
+
+def baker(baked: asyncio.Queue[int]) -> Agent:
+    agent = Agent("baker")
+
+    @agent.capability("bake", retries=1)
+    async def bake(ctx: TaskContext, fails: int = 0) -> str:
+        if ctx.failures < fails:
+            raise OSError("burnt")
+        while done := await baked.get():
+            ctx.progress(done, 3)
+        return "bread"
+
+    return agent
+
+
+async def test_each_change_is_told_and_the_end_ends_it(mesh: Mesh, serve: Serve) -> None:
+    baked: asyncio.Queue[int] = asyncio.Queue()
+    task = await mesh.enqueue("bake")
+    seen = []
+    async with asyncio.timeout(20):  # less than the 30 s after which a watcher looks by itself
+        async for record in task.watch():
+            seen.append((str(record.state), record.progress and record.progress["done"]))
+            if record.state == "queued":
+                await serve(baker(baked))
+            elif record.state == "running":
+                baked.put_nowait(len(seen) - 1 if len(seen) < 5 else 0)
+    assert seen == [
+        ("queued", None),
+        ("running", None),
+        ("running", 1),
+        ("running", 2),
+        ("running", 3),
+        ("succeeded", 3),
+    ]
+    assert record.result == "bread"
+    assert [one.state async for one in task.watch()] == ["succeeded"]
+
+
+async def test_a_failed_attempt_is_told_too_and_to_all_who_watch(mesh: Mesh, serve: Serve) -> None:
+    baked: asyncio.Queue[int] = asyncio.Queue()
+    task = await mesh.enqueue("bake", {"fails": 1})
+
+    async def states() -> list[str]:
+        return [str(record.state) async for record in task.watch()]
+
+    watchers = [asyncio.create_task(states()) for _ in range(3)]
+    await eventually(lambda: _watched(mesh, task.id))
+    await serve(baker(baked))
+    baked.put_nowait(0)
+    async with asyncio.timeout(20):
+        for seen in await asyncio.gather(*watchers):
+            assert (seen[0], seen[-1]) == ("queued", "succeeded")
+            assert "delayed" in seen
+
+
+async def _watched(mesh: Mesh, id: str) -> bool:
+    return "watched" in ((await mesh.queue.record(id)).fields.get("waiters") or "")
+
+
+async def test_the_death_of_an_agent_is_told_by_the_next_attempt(
+    mesh: Mesh, serve: Serve, script: Callable[..., subprocess.Popen[str]]
+) -> None:
+    first = script(
+        """
+import asyncio
+from streammesh import Agent
+agent = Agent("baker", lease=1.0)
+
+@agent.capability("bake")
+async def bake() -> None:
+    await asyncio.Event().wait()
+
+if __name__ == "__main__":
+    agent.run(URL, namespace=SPACE)
+"""
+    )
+    task = await mesh.enqueue("bake")
+    baked: asyncio.Queue[int] = asyncio.Queue()
+    baked.put_nowait(0)
+    seen = []
+    async with asyncio.timeout(25):
+        async for record in task.watch():
+            seen.append((str(record.state), record.attempt))
+            if seen[-1] == ("running", 1):
+                first.kill()
+                await serve(baker(baked))
+    assert seen == [("queued", 0), ("running", 1), ("running", 2), ("succeeded", 2)]
+
+
+async def test_nothing_is_told_of_a_task_that_is_only_waited_for(mesh: Mesh, serve: Serve) -> None:
+    baked: asyncio.Queue[int] = asyncio.Queue()
+    await serve(baker(baked))
+    for done in (1, 2, 0):
+        baked.put_nowait(done)
+    assert await mesh.call("bake", timeout=10) == "bread"
+    entries = [
+        entry
+        for shard in range(mesh.keys.shards)
+        for entry in await mesh.store.command("XRANGE", mesh.keys.replies(mesh.replies.client, shard), "-", "+")
+    ]
+    assert len(entries) == 1
+
+
+async def test_a_task_that_is_not_there_cannot_be_watched(mesh: Mesh) -> None:
+    with pytest.raises(TaskNotFound):
+        [record async for record in mesh.task("nobody").watch()]
