@@ -213,7 +213,7 @@ def _shape(where: str, name: str, annotation: Any) -> Shape | None:
         raise ConfigError(
             f"{where}: the parameter {name!r} is annotated {name_of(annotation)}, which cannot be built: "
             f"{error}. Annotate it with what JSON has, a dataclass, a pydantic model or a type of the standard "
-            "library that is listed in docs/tasks.md, or with Any"
+            "library that is listed in docs/tasks/serialization.md, or with Any"
         ) from None
     for inner in shape.unresolved if shape is not None else ():
         _warn(where, name, inner)

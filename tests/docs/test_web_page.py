@@ -1,4 +1,4 @@
-"""The web application of docs/streaming.md as its reader saves it: pages are reloaded, and an agent is killed."""
+"""The web application of docs/tasks/streaming.md as its reader saves it: pages are reloaded, and an agent is killed."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ WATCH = """() => {
 @pytest.fixture
 def start(url: str, namespace: str, tmp_path: Path) -> Iterator[Start]:
     """Starts a module in the folder with the files of the page; it is ended with the test."""
-    save(Page(ROOT / "docs" / "streaming.md").blocks, tmp_path)
+    save(Page(ROOT / "docs" / "tasks" / "streaming.md").blocks, tmp_path)
     environment = {
         **os.environ,
         "PYTHONPATH": f"{ROOT}{os.pathsep}{tmp_path}",

@@ -1,5 +1,5 @@
 """A value is the same after it went out as JSON and was built again by its annotation, for every type that
-docs/tasks.md lists, nested.
+docs/tasks/serialization.md lists, nested.
 """
 
 from __future__ import annotations
