@@ -6,8 +6,6 @@ import warnings
 from importlib import import_module
 from typing import Any, TypeVar
 
-__all__ = ["RENAMED", "renamed_argument", "renamed_attribute"]
-
 T = TypeVar("T")
 
 #: Old import path -> current import path.

@@ -50,8 +50,6 @@ from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import Workflow
 from streammesh.store.link import ServerLinks
 
-__all__ = ["Declared", "Parts", "assemble"]
-
 #: Runs that one agent executes at once; parked ones do not count.
 RUNS = 256
 

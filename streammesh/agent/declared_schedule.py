@@ -18,8 +18,6 @@ from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import known_only
 from streammesh.wire.printable import logger
 
-__all__ = ["DeclaredSchedule", "check_terms", "interval"]
-
 _log = logger("streammesh.agent")
 
 

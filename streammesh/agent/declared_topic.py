@@ -16,9 +16,6 @@ from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_name
 from streammesh.wire.printable import logger
 
-__all__ = ["DeclaredTopic"]
-
-
 #: Messages of which the tasks are sent at once.
 AT_ONCE = 100
 #: The most characters of an id.

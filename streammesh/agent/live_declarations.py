@@ -18,8 +18,6 @@ from streammesh.limits.limit_store import LimitState
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.wire.printable import logger
 
-__all__ = ["LiveDeclarations"]
-
 #: Seconds between two looks at the in-memory roster. A look costs no Redis command.
 TICK = 1.0
 #: Seconds after a membership change until a second check, which undoes a write that raced with an agent's start. A

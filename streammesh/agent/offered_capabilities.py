@@ -21,11 +21,6 @@ from streammesh.handlers.handler import Handler
 from streammesh.limits.limit import Limit, gates_word
 from streammesh.wire.keys import GROUP
 
-__all__ = [
-    "OfferedCapabilities",
-]
-
-
 _log = logging.getLogger("streammesh.agent")
 
 

@@ -25,8 +25,6 @@ from streammesh.runtime.to_thread_executor import LoopThreads
 from streammesh.runtime.user_forks import not_in_forks
 from streammesh.wire.printable import logger
 
-__all__ = ["AgentProcess", "check_start"]
-
 #: These signals drain the agent.
 DRAINING = (signal.SIGTERM, signal.SIGINT)
 #: Files that an agent keeps for its own end; and the seconds without a free file or thread after which it ends.

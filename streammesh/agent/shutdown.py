@@ -20,8 +20,6 @@ from streammesh.store.reply_listener import ended
 from streammesh.store.store import BLOCK
 from streammesh.wire.error_text import error_text
 
-__all__ = ["Loops", "close", "drain", "leave"]
-
 #: The claim loops of each claimer.
 Loops = Mapping[Claimer, Sequence[asyncio.Task[None]]]
 

@@ -45,12 +45,6 @@ from streammesh.wire.names import check_id, known_id, new_id
 from streammesh.wire.option_checks import several
 from streammesh.wire.printable import logger
 
-__all__ = [
-    "Auction",
-    "Auctions",
-]
-
-
 _log = logger("streammesh.auctions")
 
 

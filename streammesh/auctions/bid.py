@@ -12,9 +12,6 @@ from streammesh.serialization import codec
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import number, one_of, seconds
 
-__all__ = ["LONGEST_ID", "OPTIONS", "WEIGHTS", "Bid", "BidderAnswer", "CallForBids", "Refusal", "Scorer", "terms_of"]
-
-
 #: The terms of a score, with the weight of each unless the initiator gives another.
 WEIGHTS: Mapping[str, float] = {"eta": 1.0, "cost": 1.0, "quality": 1.0, "history": 1.0}
 #: The terms that weights may name.

@@ -9,8 +9,6 @@ from typing import Any
 from streammesh.auctions.bid import BidderAnswer
 from streammesh.serialization import codec
 
-__all__ = ["ENDED", "AuctionRecord", "bidder_of"]
-
 #: States in which an auction is over.
 ENDED = frozenset(("done", "failed", "cancelled", "expired", "no_bids", "all_refused"))
 

@@ -16,10 +16,6 @@ from streammesh.wire.error_text import error_text
 if TYPE_CHECKING:
     from streammesh.agent.agent import Agent
 
-__all__ = [
-    "find_agent",
-]
-
 
 def find_agent(app: str, *, verbose: bool = False) -> Agent:
     """Import ``module:attribute`` from the current directory or the path, and return the Agent.

@@ -14,8 +14,6 @@ from streammesh.cli.output import Output
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = ["BULK", "confirmed", "follow_act"]
-
 
 BULK = "With a filter it is a bulk act: agents go on with it when this command is interrupted. See streammesh bulk."
 

@@ -16,14 +16,6 @@ if TYPE_CHECKING:
     from streammesh.tasks.handle import Task
     from streammesh.tasks.result_stream import Chunk, Restarted
 
-__all__ = [
-    "chunks",
-    "entries_after",
-    "events",
-    "last_of",
-    "until_ended",
-]
-
 
 #: Seconds between two reads of one task: its progress is written, but not announced.
 LOOK = 0.25

@@ -13,7 +13,6 @@ from streammesh.cli.param_types import UNTIL
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = ["limit_option", "since_option", "start_of", "state_option"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 

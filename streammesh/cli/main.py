@@ -16,13 +16,6 @@ import streammesh
 from streammesh.cli.exit_codes import EXIT_CODES, Unread, report
 from streammesh.cli.session import GLOBALS, Session
 
-__all__ = [
-    "main",
-    "root",
-    "run",
-]
-
-
 #: Section -> command -> (module, its help text). Help and completion need no more than this.
 SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Work": {

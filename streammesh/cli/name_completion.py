@@ -12,7 +12,6 @@ if TYPE_CHECKING:
 
     from streammesh.client.mesh import Mesh
 
-__all__ = ["KnownName", "kind_of"]
 
 #: A shell waits at most so long, in seconds.
 PATIENCE = 1.0

@@ -17,8 +17,6 @@ import click
 from streammesh.wire.printable import clean, json_text
 from streammesh.wire.times import duration, iso
 
-__all__ = ["Output", "milliseconds"]
-
 T = TypeVar("T")
 
 #: State of a task or an agent -> colour.

@@ -9,8 +9,6 @@ import click
 
 from streammesh.cli.param_types import DURATION
 
-__all__ = ["deduplicated", "task_options"]
-
 
 def task_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """--key, --cost, --unique and --debounce, with what belongs to them."""

@@ -12,17 +12,6 @@ from streammesh.runs.step_arguments.argument_copies import as_drawn
 from streammesh.runtime.protected_tasks import behind
 from streammesh.wire.option_checks import Priority, ids_in_order, several
 
-__all__ = [
-    "ManyOptions",
-    "MapOptions",
-    "Payloads",
-    "all_sent",
-    "built_or_error",
-    "made_or_refused",
-    "results_of",
-    "with_ids",
-]
-
 Payloads = Iterable[Mapping[str, Any]]
 
 

@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from streammesh.voting.motion import VoteOptions, Voters
     from streammesh.voting.scatter_gather import Collected, CollectOptions
 
-__all__ = ["Mesh"]
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -31,22 +31,6 @@ from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import Close, OnConflict, Priority, known_only, several
 
-__all__ = [
-    "Callee",
-    "Declaration",
-    "DeclaredFunction",
-    "Given",
-    "Options",
-    "RemoteFunction",
-    "auctioned_payload",
-    "checked_payload",
-    "declare",
-    "given",
-    "given_many",
-    "name_of",
-    "options_or_fields",
-]
-
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])
 R_co = TypeVar("R_co", covariant=True)

@@ -12,8 +12,6 @@ from streammesh.declarations.signature import annotation_of, returned
 from streammesh.serialization.annotations import variables_of
 from streammesh.serialization.value_builders import Shape
 
-__all__ = ["returned_by_call"]
-
 
 def returned_by_call(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Shape | None:
     """As `returned`, with the classes that this call gives to the type variables. Raises Unbuildable."""

@@ -20,8 +20,6 @@ from streammesh.declarations.signature import Arguments
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import whole
 
-__all__ = ["RemoteDecorator", "remote_capability", "remote_workflow"]
-
 P = ParamSpec("P")
 R = TypeVar("R")
 

@@ -31,18 +31,6 @@ from streammesh.serialization.value_builders import Shape, shape_of
 from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.wire.printable import logger
 
-__all__ = [
-    "Arguments",
-    "annotation_of",
-    "asked_shape",
-    "check_unions",
-    "for_callers",
-    "injected",
-    "returned",
-    "written",
-]
-
-
 #: So many return annotations of steps are remembered.
 REMEMBERED = 1000
 

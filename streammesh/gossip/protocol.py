@@ -22,12 +22,6 @@ from typing import Any, NamedTuple
 
 from streammesh.gossip.state import AROUND, BUCKETS, GossipState
 
-__all__ = [
-    "Frame",
-    "Gossip",
-]
-
-
 #: The most bytes of news in one frame.
 NEWS = 1024
 

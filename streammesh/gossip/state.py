@@ -22,9 +22,6 @@ from typing import Any, NamedTuple
 from streammesh.errors import InvalidPayload, PayloadTooLarge
 from streammesh.serialization import codec
 
-__all__ = ["AROUND", "BUCKETS", "FRAME", "Counters", "GossipState"]
-
-
 BUCKETS = 64
 #: The most bytes of a frame.
 FRAME = 16_384

@@ -39,8 +39,6 @@ from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.wire import option_checks
 from streammesh.wire.lineage import lineage
 
-__all__ = ["Batch", "BatchDecorator", "one_task"]
-
 _log = logging.getLogger("streammesh.agent")
 
 P = ParamSpec("P")

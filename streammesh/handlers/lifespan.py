@@ -25,7 +25,6 @@ from streammesh.wire.printable import logger
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = ["Lifespan", "Resources", "StoppedOpening", "given_by", "opened"]
 
 _log = logger("streammesh.agent")
 

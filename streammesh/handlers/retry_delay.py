@@ -8,12 +8,6 @@ from typing import Any, Literal
 
 import tenacity
 
-__all__ = [
-    "JUDGED",
-    "next_delay",
-]
-
-
 #: The wait between attempts where a capability has `retries=` but no policy of its own: seconds, doubling, with jitter.
 DEFAULT_WAIT = tenacity.wait_random_exponential(multiplier=1.0, max=60.0)
 

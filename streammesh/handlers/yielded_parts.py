@@ -17,8 +17,6 @@ from streammesh.serialization import codec
 from streammesh.serialization.pydantic_builder import has_serializer
 from streammesh.serialization.value_errors import Misfit, Unbuildable
 
-__all__ = ["PARTS", "collect", "collect_async", "for_the_agent", "generate", "generate_async", "made_of"]
-
 #: The most bytes of all parts that a worker process sends to its agent for ``result=``.
 PARTS = 64 * 1024 * 1024
 

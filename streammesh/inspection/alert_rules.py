@@ -10,9 +10,6 @@ from typing import Any
 
 from streammesh.wire.times import duration
 
-__all__ = ["ALERTS", "LATE", "Alert", "alert_rules", "rules_text"]
-
-
 #: Seconds that a task may wait, where its capability has no bound of its own.
 LATE = 300.0
 

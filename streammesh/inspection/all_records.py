@@ -9,8 +9,6 @@ from streammesh.store.lenient_replies import list_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-__all__ = ["matching"]
-
 
 async def matching(
     store: Store, keys: Keys, kind: str, names: Sequence[str], fits: Callable[[Mapping[str, Any]], bool]

@@ -9,9 +9,6 @@ from streammesh.store.lenient_replies import entries_of, number
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-__all__ = ["Event", "EventListing"]
-
-
 #: The most entries of each stream that one list looks at.
 LOOKED_AT = 5000
 PAGE = 1000

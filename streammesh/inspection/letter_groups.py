@@ -9,9 +9,6 @@ from hashlib import sha1
 
 from streammesh.tasks.dead_letters import DeadLetter
 
-__all__ = ["LetterGroup", "cause_of", "grouped", "pattern_of"]
-
-
 #: Words with a digit: numbers, ids, addresses, times.
 _VARYING = re.compile(r"[\w.:~/@-]*\d[\w.:~/@-]*")
 _SPECIAL = re.compile(r"[\\.^$*+?{}()|\[\]]")

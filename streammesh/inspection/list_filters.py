@@ -12,8 +12,6 @@ from streammesh.tasks.record import TaskState
 from streammesh.wire.option_checks import several, whole
 from streammesh.wire.times import iso
 
-__all__ = ["LOOKED_AT", "check_limit", "since_text", "states_of"]
-
 State = TypeVar("State", TaskState, RunState)
 #: The most records of a shard that a list reads for a command; a page of the console reads fewer.
 LOOKED_AT = 1000

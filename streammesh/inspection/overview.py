@@ -14,9 +14,6 @@ from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-__all__ = ["PAGE", "CapabilityStatus", "MeshOverview", "Overview", "Rates"]
-
-
 #: Delayed tasks whose capability is looked up, soonest first; the others are only counted, without their capability.
 DELAYED_SEEN = 1000
 #: Capabilities that one overview reads, unless the caller says otherwise.

@@ -16,9 +16,6 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.printable import clean
 from streammesh.wire.task_statistics import BOUNDS, ENDS, bucket_names
 
-__all__ = ["CONTENT_TYPE", "LISTED", "Metric", "metrics_of", "prometheus_text", "read_metrics"]
-
-
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 #: The most capabilities that have numbers of their own; the others are one, ``other``.
 LISTED = 200

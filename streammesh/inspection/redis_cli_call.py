@@ -7,8 +7,6 @@ import shutil
 from pathlib import Path
 from urllib.parse import parse_qs, unquote, urlsplit
 
-__all__ = ["redis_auth", "redis_cli"]
-
 
 def redis_cli(url: str) -> str:
     """The redis-cli call that reaches the server at ``url``; '' for a mesh inside a process.

@@ -22,12 +22,6 @@ from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.times import duration
 
-__all__ = [
-    "RunCause",
-    "RunExplainer",
-]
-
-
 #: How many entries of the audit tail are searched.
 BACK = 1000
 #: How many open children are looked at, and the words of causes that end by no means of their own.

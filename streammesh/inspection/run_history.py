@@ -23,13 +23,6 @@ from streammesh.store.lenient_replies import legible, list_of, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-__all__ = [
-    "RunHistory",
-    "RunSteps",
-    "Step",
-]
-
-
 _ENDS = frozenset(("succeeded", "failed", "cancelled"))
 _FIELDS = ("state", "agent", "attempt", "enqueued_at", "started_at", "finished_at", "error")
 

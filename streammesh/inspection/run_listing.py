@@ -24,9 +24,6 @@ from streammesh.wire.keys import GROUP, Keys
 from streammesh.wire.option_checks import sent_headers
 from streammesh.wire.text_checks import plain
 
-__all__ = ["FINAL", "STATES", "RunListing", "RunNumbers", "RunsListed", "offered_by", "stream_of"]
-
-
 #: Every state of a run; the last three are final.
 STATES = tuple(RunState)
 FINAL = frozenset(STATES[5:])

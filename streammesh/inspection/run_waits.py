@@ -10,9 +10,6 @@ from streammesh.serialization import codec
 from streammesh.store.lenient_replies import legible, number
 from streammesh.wire.times import duration
 
-__all__ = ["Wait", "asked_by_code", "awaited", "in_order", "in_words", "signals_of", "waited", "waits_of_head"]
-
-
 #: Kinds of waits, first those that want somebody to act.
 _KINDS = ("idle", "hold", "ask", "signal", "timer", "call", "vote", "collect", "auction", "child")
 #: The most waits that one line names.

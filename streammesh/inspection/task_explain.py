@@ -22,12 +22,6 @@ from streammesh.wire.keys import GROUP, LANES, Keys
 from streammesh.wire.names import known_id, raw_tag
 from streammesh.wire.times import duration
 
-__all__ = [
-    "Cause",
-    "TaskExplainer",
-]
-
-
 #: How many events of the members feed, and how many entries before a task, are read.
 BACK = 1000
 AHEAD = 100

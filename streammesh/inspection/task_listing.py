@@ -18,12 +18,6 @@ from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire.keys import Keys
 from streammesh.wire.option_checks import sent_headers
 
-__all__ = [
-    "Listed",
-    "TaskListing",
-]
-
-
 #: The fields of a listed record. Payload and result are not read: they may be large.
 FIELDS = (
     "state",

@@ -16,9 +16,6 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.task_statistics import ENDS
 from streammesh.wire.times import iso
 
-__all__ = ["ALL", "SLOT", "Slot", "TaskStatistics"]
-
-
 #: Stands for all capabilities together.
 ALL = "*"
 #: Seconds from one number of a chart to the next.

@@ -18,12 +18,6 @@ from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import known_id
 
-__all__ = [
-    "Traced",
-    "Traces",
-]
-
-
 #: Events of each shard that are searched.
 EVENTS = 10_000
 #: The most things in one trace.

@@ -8,8 +8,6 @@ import sys
 from contextlib import suppress
 from typing import Any, cast
 
-__all__ = ["AgentProgram"]
-
 
 class AgentProgram:
     """Its main module, arguments and folder as they are when this is made, at the agent's start: a handler may change

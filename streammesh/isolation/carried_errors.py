@@ -25,8 +25,6 @@ from streammesh.serialization.value_builders import shape_of
 from streammesh.wire.error_text import TOLD, error_text, leaves_of, traceback_of, traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
-__all__ = ["InItsProcess", "as_its_class", "detail_of", "parts_of", "rebuilt"]
-
 #: The most bytes of JSON that are sent for an error's attributes.
 LONGEST_ATTRIBUTES = 64 * 1024
 #: So many causes of an error are sent along.

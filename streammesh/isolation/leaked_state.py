@@ -15,9 +15,6 @@ from collections.abc import Iterator
 from concurrent.futures.thread import _threads_queues
 from contextlib import contextmanager, suppress
 
-__all__ = ["STANDING", "Surroundings", "busy_threads", "many_files_open", "sparing_files", "standing", "stop_timers"]
-
-
 #: Files that a work-horse needs for its end.
 SPARE = 16
 #: Limits and signals of a process that a handler may change. SIGINT and SIGTERM are set again after each task.

@@ -10,8 +10,6 @@ from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any
 
-__all__ = ["load_script"]
-
 #: The name under which multiprocessing loads a script, too.
 NAME = "__mp_main__"
 

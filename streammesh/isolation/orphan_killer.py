@@ -13,8 +13,6 @@ from contextlib import suppress
 from streammesh.isolation.process_tree import end_marked
 from streammesh.runtime.user_forks import close_in_forks
 
-__all__ = ["OrphanKiller", "main"]
-
 #: Signals to all processes of a service are for the agent. Idle workers get two seconds to end in order.
 _SHELL = "trap '' INT TERM HUP; read -r line; sleep 2; exec \"$@\""
 

@@ -15,8 +15,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["end_descendants", "end_marked", "end_tree", "end_with_programs", "programs_at_work"]
-
 #: How often the processes of a worker are searched while they are killed, and seconds between two searches.
 ROUNDS, PAUSE = 200, 0.01
 

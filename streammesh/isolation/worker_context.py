@@ -14,8 +14,6 @@ from streammesh.wire.error_text import error_text
 from streammesh.wire.lineage import Lineage
 from streammesh.wire.printable import logger
 
-__all__ = ["Outlet", "described", "rebuilt"]
-
 _log = logger("streammesh.agent")
 
 Send = Callable[[socket.socket, Mapping[str, Any], bytes], None]

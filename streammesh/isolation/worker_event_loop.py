@@ -18,8 +18,6 @@ from weakref import WeakSet
 
 from streammesh.runtime.guarded_call import UNWINDS
 
-__all__ = ["allow_own_loop", "close_dropped_generators", "has_timers", "is_loop_lost", "run_on_loop"]
-
 #: The async generators that have outlived a task.
 _kept: WeakSet[Any] = WeakSet()
 

@@ -8,8 +8,6 @@ from collections.abc import Mapping
 
 from streammesh.wire.printable import OneLine
 
-__all__ = ["log_as", "take_levels"]
-
 
 class _Stderr(logging.StreamHandler):  # type: ignore[type-arg]
     """The worker's own handler."""

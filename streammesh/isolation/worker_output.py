@@ -9,8 +9,6 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-__all__ = ["flush_output", "own_pipe", "write_lines"]
-
 
 def own_pipe() -> None:
     """Open the log anew, where it is a pipe, on Linux. Programs such as Node set it to non-blocking, and that holds for

@@ -10,14 +10,6 @@ from streammesh.wire import option_checks
 from streammesh.wire.duration_checks import shown
 from streammesh.wire.names import check_name
 
-__all__ = [
-    "MOST_LIMITS",
-    "Limit",
-    "check_rate",
-    "gates_word",
-    "usual_burst",
-]
-
 #: The most limits of one capability: each is asked for every task.
 MOST_LIMITS = 4
 

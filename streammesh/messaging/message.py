@@ -14,12 +14,6 @@ if TYPE_CHECKING:
     from streammesh.wire.lineage import Lineage
 from streammesh.wire.reserved_entry_fields import ENTRY_FIELDS
 
-__all__ = [
-    "FORWARDED",
-    "Message",
-]
-
-
 #: A handler returns this to say that another agent answers.
 FORWARDED = object()
 

@@ -36,9 +36,6 @@ from streammesh.wire.names import check_id, new_id
 from streammesh.wire.option_checks import seconds_left
 from streammesh.wire.runaway_limits import FlowLimits, refusal, told_refusal
 
-__all__ = ["RESERVED", "Messages", "check_type"]
-
-
 #: About how many broadcast messages are kept for slow readers.
 BROADCAST_LENGTH = 1000
 

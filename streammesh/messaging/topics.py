@@ -34,9 +34,6 @@ from streammesh.wire.option_checks import seconds, whole
 from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import check_entry, truncated
 
-__all__ = ["TOPIC_LENGTH", "Subscription", "Topics"]
-
-
 #: About how many messages of a topic are kept.
 TOPIC_LENGTH = 10_000
 #: Deliveries of one message after which it is a dead letter: so many members died, or gave up, with it.

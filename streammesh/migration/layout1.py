@@ -14,8 +14,6 @@ from streammesh.errors import ConfigError
 from streammesh.store.embedded import Embedded
 from streammesh.wire.keys import Keys
 
-__all__ = ["IN_PROGRESS", "Layout1", "Move", "check_old_embedded_server"]
-
 #: The layout of a half-converted mesh. Earlier releases parse the layout as a number, and refuse one this high.
 IN_PROGRESS = "102"
 

@@ -22,8 +22,6 @@ from streammesh.store.store import Store
 from streammesh.wire.hash_slots import shard_tags
 from streammesh.wire.keys import Keys
 
-__all__ = ["AgentsAlive", "Migration", "Plan", "connect"]
-
 #: Records point into the queues of their shard, and the lists are collected from the records. Hence this order.
 PHASES = ("queues", "records", "lists")
 #: The most keys in one script call.

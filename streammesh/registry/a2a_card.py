@@ -13,15 +13,6 @@ from typing import Any
 from streammesh.errors import PayloadError
 from streammesh.serialization import codec
 
-__all__ = [
-    "PROTOCOL",
-    "Skill",
-    "agent_card",
-    "read_skills",
-    "write_skills",
-]
-
-
 #: The version of the A2A specification whose fields are used.
 PROTOCOL = "1.0"
 

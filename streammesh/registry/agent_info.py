@@ -9,8 +9,6 @@ from dataclasses import dataclass, field
 from streammesh.registry.a2a_card import Skill, read_skills
 from streammesh.store.lenient_replies import number, whole
 
-__all__ = ["AgentInfo"]
-
 #: The share of its lease after which an agent that has not beaten is suspect: it beats four times in each lease.
 SUSPECT = 0.75
 

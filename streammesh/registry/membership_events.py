@@ -11,11 +11,6 @@ from streammesh.runtime.guarded_call import Raised, call_function, in_own_task
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.printable import logger
 
-__all__ = [
-    "Membership",
-    "Watchers",
-]
-
 _log = logger("streammesh.peers")
 
 

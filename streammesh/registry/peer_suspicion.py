@@ -13,13 +13,6 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-__all__ = [
-    "FailureDetector",
-    "Judgement",
-    "SelfHealth",
-]
-
-
 #: Intervals between beats that are remembered of each peer; fewer than `FEW` are not enough to judge by.
 REMEMBERED, FEW = 100, 3
 #: The worst score that an observer may give itself: thresholds are then nine times as long.

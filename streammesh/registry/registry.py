@@ -21,13 +21,6 @@ from streammesh.wire.names import check_name
 from streammesh.wire.text_checks import check_text
 from streammesh.wire.times import iso_now
 
-__all__ = [
-    "Beat",
-    "Card",
-    "Expired",
-    "Registry",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Card:

@@ -21,12 +21,6 @@ from streammesh.store.stream_tail import Tail, place
 from streammesh.wire.keys import Keys
 from streammesh.wire.printable import logger
 
-__all__ = [
-    "Roster",
-    "why_none",
-]
-
-
 #: A picture older than this, in seconds, is renewed in the background when somebody looks at it.
 STALE = 1.0
 #: A client that does not follow the feed waits for a new picture when its own is older than this, in seconds.

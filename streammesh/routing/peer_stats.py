@@ -11,11 +11,6 @@ from typing import TypeVar
 from streammesh.errors import AgentDied, RemoteError, RequestTimeout
 from streammesh.routing.circuit_breaker import Breaker
 
-__all__ = [
-    "PeerStats",
-]
-
-
 #: Outcomes that are remembered of a peer, and for how long (seconds).
 REMEMBERED, RECENT = 20, 60.0
 #: The most peers that `facts` returns, and that are remembered.

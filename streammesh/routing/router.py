@@ -38,11 +38,6 @@ from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import seconds_left, switch, whole
 from streammesh.wire.text_checks import check_text
 
-__all__ = [
-    "Router",
-]
-
-
 _WHY = {
     "none_registered": "none offers it",
     "all_paused": "it is paused; `streammesh caps resume` ends that",

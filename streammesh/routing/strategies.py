@@ -12,9 +12,6 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Protocol, TypeVar
 
-__all__ = ["STRATEGIES", "Choosable", "affine", "least_loaded", "two_choices"]
-
-
 #: The names of the strategies; `pull` chooses nobody: any agent with room takes the task from the queue.
 STRATEGIES = ("pull", "two-choices", "round-robin", "affinity", "least-loaded")
 

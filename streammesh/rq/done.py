@@ -9,8 +9,6 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-__all__ = ["RAISED", "began", "failed", "returned", "stopped", "succeeded"]
-
 #: The key of a job's meta that holds the exception of its function.
 RAISED = "streammesh_raised"
 #: About how many ends are kept for bridges that read late.

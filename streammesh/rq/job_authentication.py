@@ -5,8 +5,6 @@ from __future__ import annotations
 import hmac
 from hashlib import sha256
 
-__all__ = ["proof_of"]
-
 
 def proof_of(secret: str, job: str, order: str) -> str:
     """The signature of an order for a job; only the agent and its workers can compute it."""

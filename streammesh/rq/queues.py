@@ -16,8 +16,6 @@ from streammesh.errors import ConfigError, InvalidName, PayloadConflict, Payload
 from streammesh.serialization import codec
 from streammesh.wire.names import check_id
 
-__all__ = ["Cron", "QueueCounts", "WaitingJob", "capability_of", "crons", "numbers", "take", "waiting"]
-
 #: The list of the jobs that are being moved: after a crash `take` goes on from there.
 LEAVING = "rq:streammesh:leaving:"
 

@@ -35,8 +35,6 @@ from streammesh.store.sync_redis_client import blocking_client, is_passing
 from streammesh.wire.option_checks import switch
 from streammesh.wire.text_checks import is_text, plain
 
-__all__ = ["Bridge", "Job", "bridged", "job_id"]
-
 #: Seconds between two checks of the jobs that are waited for, and between two removals of jobs that dead workers left.
 LOOK, CLEAR = 1.0, 15.0
 #: Seconds between two checks of a job that is about to end or to begin, and for how long it is checked so often.

@@ -26,10 +26,6 @@ from streammesh.serialization import codec
 from streammesh.voting.motion import VoteOptions
 from streammesh.voting.scatter_gather import Collected
 
-__all__ = [
-    "solve",
-]
-
 
 async def solve(
     run: Run,

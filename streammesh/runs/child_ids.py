@@ -6,12 +6,6 @@ import uuid
 
 from streammesh.wire.names import check_id, known_id
 
-__all__ = [
-    "child_id",
-    "named_child",
-]
-
-
 #: The most characters of a task's or child's id.
 LONGEST_TASK = 128
 

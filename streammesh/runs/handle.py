@@ -16,10 +16,6 @@ from streammesh.tasks.queue import Tasks
 from streammesh.tasks.result_stream import Chunk, Restarted
 from streammesh.wire.names import check_id, check_run_id, new_id
 
-__all__ = [
-    "RunHandle",
-]
-
 R = TypeVar("R")
 
 

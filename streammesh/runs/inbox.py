@@ -28,9 +28,6 @@ from streammesh.wire.names import known_id, new_id
 from streammesh.wire.option_checks import whole
 from streammesh.wire.text_checks import check_text
 
-__all__ = ["Inbox", "Question", "texts_of", "typed"]
-
-
 #: Questions that are read in one round trip.
 PAGE = 500
 

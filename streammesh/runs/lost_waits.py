@@ -14,11 +14,6 @@ from streammesh.store.lenient_replies import fields_of, list_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-__all__ = [
-    "LostWaits",
-]
-
-
 #: About how many keys one check reads, and about how many open commands it asks about.
 LOOKED, ASKED = 500, 2000
 #: Seconds between two checks of a shard, by any agent.

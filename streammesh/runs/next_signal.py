@@ -14,8 +14,6 @@ from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.wire import option_checks
 from streammesh.wire.text_checks import check_text
 
-__all__ = ["next_signal"]
-
 
 async def next_signal(execution: Execution, name: str, timeout: float | timedelta | None, as_type: Any) -> Any:
     """Wait for the next signal of that name whose payload fits; see `Run.signal`."""

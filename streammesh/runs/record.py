@@ -10,11 +10,6 @@ from typing import Any
 from streammesh.errors import MeshError
 from streammesh.serialization import codec
 
-__all__ = [
-    "RunRecord",
-    "RunState",
-]
-
 
 class RunState(StrEnum):
     """Where a run is. ``parked`` costs nothing: it waits; ``stuck`` and ``paused`` wait for a person."""

@@ -22,15 +22,6 @@ from streammesh.runs.workflow import Workflow
 from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
 
-__all__ = [
-    "Replay",
-    "journal_of",
-    "read",
-    "replay",
-    "replay_every_prefix",
-]
-
-
 #: The id that a run has here where the caller gives none, and no child's name tells it.
 NOBODY = "replayed"
 #: The beginning of a key of `Run.key`, which has the name of the mesh.

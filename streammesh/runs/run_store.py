@@ -38,11 +38,6 @@ from streammesh.wire.retention import RUN_RETENTION
 from streammesh.wire.runaway_limits import FlowLimits, refusal
 from streammesh.wire.text_checks import check_text
 
-__all__ = [
-    "Commit",
-    "Journal",
-]
-
 #: The number of records from which on a journal accepts no more signals.
 FULL = 100_000
 #: The end of a short record that stands for a large one.

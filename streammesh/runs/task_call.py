@@ -16,8 +16,6 @@ from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import Priority
 from streammesh.wire.times import moment
 
-__all__ = ["TaskCall", "TaskCalls"]
-
 
 class TaskCall(NamedTuple):
     """``body`` is ``values`` as JSON; ``options`` and ``headers`` are pairs for the commit."""

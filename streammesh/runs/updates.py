@@ -23,8 +23,6 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, reason_text
 from streammesh.wire.text_checks import check_text
 
-__all__ = ["answered_by", "unread_updates"]
-
 F = TypeVar("F", bound=Callable[..., Any])
 
 

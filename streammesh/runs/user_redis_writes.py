@@ -17,13 +17,6 @@ from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.input_digest import digested
 
-__all__ = [
-    "COMMANDS",
-    "checked",
-    "write",
-]
-
-
 #: Commands that write to one key, their first argument, and whose reply fits into JSON.
 _NAMES = """
 SET SETNX SETEX PSETEX APPEND INCR INCRBY INCRBYFLOAT DECR DECRBY HSET HSETNX HDEL HINCRBY HINCRBYFLOAT LPUSH RPUSH LREM

@@ -12,11 +12,6 @@ from types import FrameType
 from streammesh.runs.engine.code_location import inside
 from streammesh.runs.engine.cpython.thread_interrupt import driven, interrupt
 
-__all__ = [
-    "Watchdog",
-]
-
-
 #: Seconds without a look, and without computing, after which the process must have been stopped.
 STOPPED = 2.0
 

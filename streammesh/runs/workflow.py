@@ -33,12 +33,6 @@ from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
 from streammesh.wire.retention import RUN_RETENTION
 
-__all__ = [
-    "Workflow",
-    "WorkflowDecorator",
-    "shapes",
-]
-
 P = ParamSpec("P")
 R = TypeVar("R")
 

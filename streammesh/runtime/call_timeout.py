@@ -7,8 +7,6 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["CallTimeout"]
-
 #: A timer that fires so many seconds late was held up; an answer that has waited as well needs as long to arrive.
 MOMENT = 0.05
 #: How often in a row a timer waits for that.

@@ -16,8 +16,6 @@ from itertools import islice
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar, cast
 
-__all__ = ["draw", "draw_some", "wait_here"]
-
 _Drawn = TypeVar("_Drawn")
 _Result = TypeVar("_Result")
 #: A step that the caller's thread is asked to do, and the future of its result.

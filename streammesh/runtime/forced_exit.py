@@ -29,25 +29,6 @@ from streammesh.runtime.protected_tasks import agent_loop
 from streammesh.runtime.to_thread_executor import LoopThreads
 from streammesh.wire.error_text import error_text, exc_info
 
-__all__ = [
-    "HELD",
-    "at_work",
-    "closed",
-    "code_of",
-    "end_now",
-    "end_when_held",
-    "end_when_still",
-    "end_with",
-    "finish_files",
-    "flush_files",
-    "held_for",
-    "keep_threads",
-    "still_for",
-    "through",
-    "watch",
-]
-
-
 #: Seconds that tasks on the loop get to end when they are cancelled, and threads when the program is over.
 LAST = 1.0
 #: Seconds in which the idle threads of a closed pool end.

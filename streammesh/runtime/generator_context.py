@@ -6,8 +6,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Generic, ParamSpec, TypeVar
 
-__all__ = ["generator_context"]
-
 P = ParamSpec("P")
 T = TypeVar("T")
 

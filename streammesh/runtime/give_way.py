@@ -6,9 +6,6 @@ import asyncio
 import time
 from collections.abc import Iterator
 
-__all__ = ["Pieces", "give_way"]
-
-
 #: Seconds after which such work pauses.
 SLICE = 0.01
 #: Seconds that all such works together may have in one turn of the loop.

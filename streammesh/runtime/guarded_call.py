@@ -27,23 +27,6 @@ from streammesh.runtime.task_control_exceptions import Refuse
 from streammesh.wire.error_text import error_text
 from streammesh.wire.text_checks import truncated
 
-__all__ = [
-    "UNWINDS",
-    "Raised",
-    "ThreadCall",
-    "abandoned",
-    "call_function",
-    "end_a_fork",
-    "end_of",
-    "in_own_task",
-    "in_thread",
-    "looked_at",
-    "on_loop",
-    "own_decimals",
-    "single_error",
-]
-
-
 #: Seconds in which code has to end after it was asked to stop; then nobody waits for it any longer.
 UNWINDS = 1.0
 #: Seconds for which an agent that can start no thread or process takes no more tasks that need one.

@@ -23,8 +23,6 @@ from streammesh.runtime.forced_exit import LAST, MOMENT, SILENT, flush_files
 from streammesh.runtime.guarded_call import abandoned
 from streammesh.runtime.protected_tasks import agent_loop
 
-__all__ = ["detach_abandoned", "patched_by_gevent", "serves", "serving"]
-
 _CURE = "join the agent's thread in the main thread, or call agent.run() there"
 
 _log = logging.getLogger("streammesh.agent")

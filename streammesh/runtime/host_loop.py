@@ -26,8 +26,6 @@ from streammesh.runtime.host_exit import detach_abandoned, serves
 from streammesh.runtime.protected_tasks import AgentCoroutine, agent_loop, in_workflow, unlist
 from streammesh.runtime.to_thread_executor import warn_of_left
 
-__all__ = ["defer_exits", "protect", "restore_exits"]
-
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 _log = logging.getLogger("streammesh.agent")

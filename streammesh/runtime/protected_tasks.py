@@ -10,19 +10,6 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
-__all__ = [
-    "AgentCoroutine",
-    "agent_loop",
-    "behind",
-    "cancel_in_its_body",
-    "in_full",
-    "in_workflow",
-    "listed",
-    "unlist",
-    "unlisted",
-]
-
-
 _Result = TypeVar("_Result")
 
 #: The loop of the agent that runs the current code, also in the agent's threads.

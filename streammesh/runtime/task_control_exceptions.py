@@ -7,14 +7,6 @@ from datetime import timedelta
 from streammesh.errors import ConfigError, as_it_is
 from streammesh.wire import duration_checks
 
-__all__ = [
-    "Defer",
-    "Refuse",
-    "Reject",
-    "Retry",
-    "Throttled",
-]
-
 
 class Retry(Exception):
     """Raised by a handler: run this task again ``after`` seconds (or a timedelta), without counting a failure.

@@ -9,8 +9,6 @@ from functools import partial
 from typing import Any
 from weakref import ref
 
-__all__ = ["LoopThreads", "warn_of_left"]
-
 #: Calls at a time that somebody waits for. asyncio itself has six on a small machine.
 THREADS = 256
 

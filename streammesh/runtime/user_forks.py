@@ -22,9 +22,6 @@ from weakref import WeakKeyDictionary
 
 from streammesh.runtime.protected_tasks import agent_loop
 
-__all__ = ["close_in_forks", "not_in_forks"]
-
-
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _before = threading.local()
 _own: set[Callable[..., Any]] = set()

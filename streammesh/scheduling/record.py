@@ -12,10 +12,6 @@ from streammesh.scheduling.recurrence import Recurrence
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import whole
 
-__all__ = [
-    "ScheduleRecord",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class ScheduleRecord:

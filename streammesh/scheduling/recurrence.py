@@ -18,12 +18,6 @@ from cronsim import CronSim, CronSimError
 
 from streammesh.errors import InvalidSchedule
 
-__all__ = [
-    "Recurrence",
-    "zone_of",
-]
-
-
 _WORDS = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",

@@ -34,16 +34,6 @@ from streammesh.wire.printable import logger
 from streammesh.wire.retention import RUN_RETENTION
 from streammesh.wire.text_checks import is_text, plain
 
-__all__ = [
-    "Schedule",
-    "ScheduleOptions",
-    "ScheduleTerms",
-    "Schedules",
-    "task_options",
-    "timing",
-]
-
-
 #: How late, in seconds, an occurrence may be and is still in time.
 GRACE = 60.0
 #: The most missed occurrences that are looked at, and that `missed="all"` starts.

@@ -7,11 +7,6 @@ from dataclasses import dataclass
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-__all__ = [
-    "Fired",
-    "Timers",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Fired:

@@ -12,18 +12,6 @@ from functools import reduce
 from operator import or_
 from typing import Any, cast
 
-__all__ = [
-    "hints_of",
-    "is_typed_dict",
-    "lacks_a_name",
-    "members",
-    "name_of",
-    "resolved",
-    "variables_of",
-    "with_self",
-    "with_types",
-]
-
 
 def resolved(annotation: Any, function: Any) -> Any:
     """An annotation of a function or class, with its names looked up where that was defined.

@@ -34,25 +34,6 @@ from streammesh.serialization.pydantic_models import ARRAYS, check_secret, holds
 from streammesh.wire.error_text import message_of
 from streammesh.wire.text_checks import is_text
 
-__all__ = [
-    "MAX_BYTES",
-    "MAX_DEPTH",
-    "decode",
-    "decode_object",
-    "decode_own",
-    "decode_record",
-    "digest",
-    "either",
-    "encode",
-    "encode_record",
-    "fields_of",
-    "is_json",
-    "key_of",
-    "pretty",
-    "same",
-]
-
-
 #: The most bytes a payload, result or message may have.
 MAX_BYTES = 1024 * 1024
 #: The most bytes of a chunk that a task or run gives out while it is at work.

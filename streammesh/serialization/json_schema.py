@@ -23,9 +23,6 @@ from streammesh.serialization.annotations import hints_of
 from streammesh.serialization.pydantic_builder import is_pydantic, schema_by_pydantic
 from streammesh.serialization.value_errors import Misfit
 
-__all__ = ["check_value", "schema_of"]
-
-
 _PLAIN = {
     str: {"type": "string"},
     int: {"type": "integer"},

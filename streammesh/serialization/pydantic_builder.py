@@ -16,16 +16,6 @@ from streammesh.serialization.pydantic_models import holds_no_number, is_table
 from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.wire.error_text import error_text, message_of
 
-__all__ = [
-    "by_pydantic",
-    "has_serializer",
-    "is_bare_model",
-    "is_pydantic",
-    "lapsing_check",
-    "schema_by_pydantic",
-    "serialized",
-]
-
 #: How such checks look in the text of a core schema.
 _LAPSING = {"'now_op': 'future'": "FutureDatetime or FutureDate", "PathType.validate_new": "NewPath"}
 _SERIALIZERS = ("PlainSerializer", "WrapSerializer", "EncodedStr")

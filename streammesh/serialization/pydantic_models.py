@@ -30,24 +30,6 @@ from weakref import WeakSet
 from streammesh.wire.error_text import error_text
 from streammesh.wire.printable import logger
 
-__all__ = [
-    "ARRAYS",
-    "as_another",
-    "as_shown",
-    "check_secret",
-    "fields_of",
-    "has_factory",
-    "holds_classes",
-    "holds_no_number",
-    "is_default",
-    "is_table",
-    "makes_defaults",
-    "same",
-    "way_to_write",
-    "without_defaults",
-]
-
-
 #: Options of the model's serializer, best first: the defaults;
 #: without computed fields, and `Json` as text; by the names of fields.
 _WAYS: tuple[Mapping[str, bool], ...] = (

@@ -13,8 +13,6 @@ from uuid import UUID
 
 from streammesh.serialization.value_errors import Misfit
 
-__all__ = ["KINDS", "SIMPLE", "exactly", "expected", "member_key", "of_text", "whole_key"]
-
 _EXACT_SECONDS = re.compile(r"-?[0-9]{1,14}\.[0-9]{6}")
 KINDS = {
     dict: "an object",

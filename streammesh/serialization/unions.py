@@ -20,8 +20,6 @@ from streammesh.serialization.annotations import hints_of, is_typed_dict, member
 from streammesh.serialization.pydantic_models import fields_of
 from streammesh.serialization.value_errors import Misfit
 
-__all__ = ["look_alikes", "memoized", "typed_dicts_by_keys", "unless_changed"]
-
 Build = Callable[[Any], Any]
 
 #: The most characters of a misfit: it names those of all classes, and so would double as well.

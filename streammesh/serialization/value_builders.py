@@ -52,13 +52,6 @@ from streammesh.serialization.unions import memoized, typed_dicts_by_keys, unles
 from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.wire.error_text import error_text
 
-__all__ = [
-    "Build",
-    "Shape",
-    "shape_of",
-]
-
-
 Build = Callable[[Any], Any]
 
 

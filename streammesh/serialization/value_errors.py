@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["Misfit", "Unbuildable"]
-
 
 class Misfit(Exception):
     """A value does not fit its annotation; ``place`` is where, such as `lines[3].price`. ``raised`` is the error

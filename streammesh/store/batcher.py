@@ -15,11 +15,6 @@ from streammesh.errors import ConfigError, StoreUnavailable
 from streammesh.runtime.protected_tasks import behind
 from streammesh.store.fork_and_loop_guard import ProcessGuard
 
-__all__ = [
-    "Batch",
-]
-
-
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 

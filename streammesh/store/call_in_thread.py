@@ -8,11 +8,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
-__all__ = [
-    "in_own_thread",
-]
-
-
 _Result = TypeVar("_Result")
 
 

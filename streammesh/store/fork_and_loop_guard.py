@@ -10,12 +10,6 @@ from typing import NoReturn
 from streammesh.errors import ConfigError
 from streammesh.runtime.protected_tasks import agent_loop
 
-__all__ = [
-    "ProcessGuard",
-    "uncopied",
-]
-
-
 _FORKED = (
     "this mesh was opened in process {parent}, and this is its child {child}, which a fork made without its "
     "connections; open one after the fork, in the child: Mesh.connect(…).open(), or open() of this one once more"

@@ -14,17 +14,6 @@ from typing import Any
 
 from streammesh.errors import MeshError, PayloadError
 
-__all__ = [
-    "entries_of",
-    "fields_of",
-    "legible",
-    "list_of",
-    "number",
-    "unreadable",
-    "whole",
-]
-
-
 #: The server's text for a key of another type; its other errors mean that something is not there.
 _WRONG = "wrong kind of value"
 

@@ -21,13 +21,6 @@ from streammesh.store.stream_tail import Tail, place
 from streammesh.wire.keys import Keys
 from streammesh.wire.printable import logger
 
-__all__ = [
-    "Answer",
-    "Replies",
-    "ended",
-]
-
-
 #: How often, in seconds, the records of those that are still waited for are read.
 SECOND_LOOK = 30.0
 #: Until the first such look: one of a client's first calls may name a capability that nobody has.

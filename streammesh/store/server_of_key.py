@@ -11,8 +11,6 @@ from streammesh.store.fork_and_loop_guard import ProcessGuard
 from streammesh.store.topology.primaries import Primaries
 from streammesh.store.topology.topology_url import Address
 
-__all__ = ["Servers", "key_in"]
-
 
 class Servers:
     """The servers at ``url``. A command without a key goes to the one that holds ``prefix``, that of shard 0.

@@ -15,9 +15,6 @@ from typing import Any
 
 from streammesh.store.server_of_key import key_in
 
-__all__ = ["READS", "SHARED", "Read", "SharedReads", "as_read"]
-
-
 #: Seconds for which a reply is good.
 FRESH = 1.0
 #: Seconds for which a read is repeated after somebody has asked for it.

@@ -13,8 +13,6 @@ from itertools import takewhile
 
 from streammesh.store.store import BLOCK, Store
 
-__all__ = ["Tail", "place"]
-
 #: How many ids of entries are remembered: a failover that loses more may hide new ones.
 SEEN = 100
 

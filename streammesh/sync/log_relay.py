@@ -11,8 +11,6 @@ import os
 import threading
 from queue import SimpleQueue
 
-__all__ = ["relay_log"]
-
 #: The loggers of modules that a client imports at their first use.
 _LATER = ("streammesh.auctions", "streammesh.topics")
 

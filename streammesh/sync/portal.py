@@ -27,8 +27,6 @@ from streammesh.runtime.callers_thread import wait_here
 from streammesh.runtime.protected_tasks import agent_loop, in_workflow
 from streammesh.sync.log_relay import relay_log
 
-__all__ = ["Portal"]
-
 _Result = TypeVar("_Result")
 
 #: Seconds to close a client that nobody closed, when the interpreter ends.

@@ -19,9 +19,6 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.names import new_id
 from streammesh.wire.text_checks import check_text
 
-__all__ = ["BulkAct", "BulkActs"]
-
-
 #: Things that one call of a script notes, and acts on.
 NOTED, STEP = 1000, 100
 #: Seconds after which an agent goes on with an act of which nobody has done a step.

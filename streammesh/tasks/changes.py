@@ -13,8 +13,6 @@ from streammesh.tasks.record import TaskRecord
 from streammesh.tasks.result_stream import LOOK
 from streammesh.tasks.results import Results
 
-__all__ = ["changes"]
-
 
 async def changes(
     id: str, read: Callable[[str], Awaitable[TaskRecord]], results: Results, replies: Replies

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = [
-    "Chosen",
-]
-
 
 class Chosen(str):
     """The id of an agent that was chosen for a task, by its name or a strategy:

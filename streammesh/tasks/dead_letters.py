@@ -15,11 +15,6 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.names import new_id
 from streammesh.wire.text_checks import plain
 
-__all__ = [
-    "DeadLetter",
-    "DeadLetters",
-]
-
 #: The most letters that one call reads.
 AT_ONCE = 1000
 

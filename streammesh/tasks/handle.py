@@ -12,8 +12,6 @@ from streammesh.tasks.record import TaskRecord
 from streammesh.tasks.result_stream import Chunk, Chunks, Restarted
 from streammesh.tasks.results import Results
 
-__all__ = ["Task"]
-
 R = TypeVar("R")
 
 

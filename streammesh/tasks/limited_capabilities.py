@@ -13,8 +13,6 @@ from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-__all__ = ["LimitedCapabilities"]
-
 #: Seconds for which an answer of the server is believed, and those that it may take.
 FRESH, PATIENCE = 1.0, 0.5
 

@@ -12,8 +12,6 @@ from streammesh.serialization import codec
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import ids_in_order, length, several
 
-__all__ = ["batches"]
-
 
 def batches(
     payloads: Iterable[Mapping[str, Any] | PayloadError], ids: Iterable[str] | None, new_id: Callable[[], str]

@@ -59,12 +59,6 @@ from streammesh.wire.retention import TASK_RETENTION
 from streammesh.wire.runaway_limits import FlowLimits, refusal
 from streammesh.wire.times import iso_now, moment, when
 
-__all__ = [
-    "Tasks",
-    "options_among",
-]
-
-
 #: The turn of a task that is tried alone: it waits for it, has it, or its agent has outlived it.
 Turn = Literal["later", "now", "over"]
 

@@ -11,12 +11,6 @@ from streammesh.errors import MeshError
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import whole
 
-__all__ = [
-    "POISON",
-    "TaskRecord",
-    "TaskState",
-]
-
 
 class TaskState(StrEnum):
     """Where a task is. The first three are open, the others final."""

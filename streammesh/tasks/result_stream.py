@@ -21,9 +21,6 @@ from streammesh.store.store import Store
 from streammesh.tasks.results import Results, is_open
 from streammesh.wire.keys import Keys
 
-__all__ = ["Chunk", "Chunks", "Given", "Restarted"]
-
-
 #: Entries of one read, each of which may hold many chunks.
 PAGE = 100
 #: How long a reader relies on being told, in seconds, before it looks by itself.

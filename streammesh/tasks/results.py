@@ -39,13 +39,6 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.option_checks import LONGEST_SPAN, seconds
 from streammesh.wire.printable import logger
 
-__all__ = [
-    "ASKING",
-    "Results",
-    "is_open",
-]
-
-
 #: States in which the outcome of a task or run is open.
 _OPEN = frozenset(
     ("queued", "delayed", "running", "parked", "paused", "stuck", "open", "deciding", "awarded", "working")

@@ -17,10 +17,6 @@ from streammesh.wire.times import iso_now
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = [
-    "MeshClock",
-]
-
 
 _log = logger("streammesh.testing")
 #: How many due times are fired in one step.

@@ -8,10 +8,6 @@ if TYPE_CHECKING:
     # Only for the type checker: a test session that uses no fixture of these should not pay for the client.
     from streammesh import Mesh
 
-__all__ = [
-    "leaked_keys",
-]
-
 
 #: The keys of a mesh that may stay without a TTL, by the first word after the prefix.
 _STANDING = """

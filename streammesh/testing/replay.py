@@ -12,10 +12,6 @@ if TYPE_CHECKING:
     # Only for the type checker: a test session that uses no fixture of these should not pay for the client.
     from streammesh import Agent
 
-__all__ = [
-    "assert_replays",
-]
-
 
 def assert_replays(
     workflow: Agent | Callable[..., Any], journal: str | Path | Sequence[Mapping[str, Any]], *, id: str | None = None

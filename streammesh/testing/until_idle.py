@@ -15,14 +15,6 @@ if TYPE_CHECKING:
     from streammesh import sync as plain
 from streammesh.testing.leaks import _keys
 
-__all__ = [
-    "Report",
-    "run_until_idle",
-    "sync_working",
-    "working",
-]
-
-
 #: Everything that is due within so many seconds from now is fired.
 EVER = 10 * 365 * 86_400.0
 #: Seconds after which delayed work is fired though other work goes on, and has not moved: it may wait for that.

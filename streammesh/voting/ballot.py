@@ -10,13 +10,6 @@ from typing import Any
 from streammesh.errors import PayloadError
 from streammesh.serialization import codec
 
-__all__ = [
-    "Ballot",
-    "Veto",
-    "ballot_json",
-    "ballot_words",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Veto:

@@ -6,10 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-__all__ = [
-    "Decision",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Decision:

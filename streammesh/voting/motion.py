@@ -17,9 +17,6 @@ from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import known_only, number, one_of, seconds, several, switch, whole
 from streammesh.wire.text_checks import check_text, is_text, plain
 
-__all__ = ["METHODS", "TIES", "Motion", "VoteOptions", "Voters", "weighed"]
-
-
 #: Method -> its threshold: (numerator, denominator, whether more than that is needed).
 METHODS: dict[str, tuple[int, int, bool]] = {
     "plurality": (0, 1, False),

@@ -10,11 +10,6 @@ from streammesh.voting import tally
 from streammesh.voting.decision import Decision
 from streammesh.wire.times import iso
 
-__all__ = [
-    "Recount",
-    "VoteRecord",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class VoteRecord:

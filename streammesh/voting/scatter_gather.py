@@ -13,13 +13,6 @@ from streammesh.voting.motion import _seconds, roll
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import known_only, whole
 
-__all__ = [
-    "CollectOptions",
-    "Collected",
-    "Collection",
-    "collected",
-]
-
 
 class CollectOptions(TypedDict, total=False):
     """The options of `Mesh.collect` and `Run.collect`: when it ends."""

@@ -9,14 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-__all__ = [
-    "Rules",
-    "Standing",
-    "Verdict",
-    "judge",
-    "stand",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Rules:

@@ -29,11 +29,6 @@ from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_id, known_id, new_id
 from streammesh.wire.option_checks import several
 
-__all__ = [
-    "Receipt",
-    "Votes",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Receipt:

@@ -25,9 +25,6 @@ from starlette.requests import Request
 from streammesh.errors import ConfigError
 from streammesh.wire.text_checks import utf8_safe
 
-__all__ = ["LASTS", "Access", "Identify", "QuestionLink", "Viewer", "is_loopback"]
-
-
 #: Seconds after which a session ends.
 LASTS = 12 * 3600
 #: The fewest characters of a token that somebody has chosen.

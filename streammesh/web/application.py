@@ -51,9 +51,6 @@ from streammesh.web.pages import (
     trace,
 )
 
-__all__ = ["application_of", "create_app"]
-
-
 Page = Callable[[Console, Request], Awaitable[Response]]
 #: Path -> its page, and what a form of that page does.
 PAGES: tuple[tuple[str, Page, Page | None], ...] = (

@@ -11,9 +11,6 @@ from starlette.responses import Response
 from streammesh.web.console import Console
 from streammesh.web.guard import base_of, form_of
 
-__all__ = ["confirmation"]
-
-
 #: Kind of page and act -> its name, and what it does.
 _ASKED = {
     ("agents", "drain"): (

@@ -38,8 +38,6 @@ from streammesh.wire.printable import clean, json_text
 from streammesh.wire.text_checks import truncated
 from streammesh.wire.times import duration, iso
 
-__all__ = ["CAPABILITIES", "LOOKED_AT", "Console", "ms_of", "unknown_act"]
-
 T = TypeVar("T")
 
 #: Overviews that are kept for rates and the small chart: some minutes while somebody looks.

@@ -8,9 +8,6 @@ from dataclasses import dataclass
 from streammesh.inspection.task_statistics import ALL, SLOT, Slot, TaskStatistics
 from streammesh.web.console import Console
 
-__all__ = ["HEIGHT", "DayChart", "day_chart", "drawn"]
-
-
 #: The height of the drawing; it is as wide as it has bars.
 HEIGHT = 60
 

@@ -20,9 +20,6 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from streammesh.web.access import LASTS, Access, QuestionLink, Viewer
 
-__all__ = ["ANSWERS", "HEADERS", "Guard", "base_of", "form_of", "link_of", "only_looks", "who_asks"]
-
-
 HEADERS = {
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "

@@ -7,9 +7,6 @@ from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any
 
-__all__ = ["redacted"]
-
-
 HIDDEN = "(hidden)"
 _WORDS = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")
 #: ``tokens`` is not one of them: max_tokens is a number that people look for.

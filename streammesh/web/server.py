@@ -12,9 +12,6 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from streammesh.errors import ConfigError
 
-__all__ = ["listen", "served"]
-
-
 #: Seconds that open requests have to end when the console stops.
 GRACE = 2
 

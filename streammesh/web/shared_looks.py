@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-__all__ = ["SharedLooks"]
-
 T = TypeVar("T")
 
 #: The share of the time that one kind of read may take: a slow one is repeated less often.

@@ -7,9 +7,6 @@ from dataclasses import dataclass
 
 from streammesh.inspection.run_history import Step
 
-__all__ = ["WIDTH", "Bar", "Waterfall", "waterfall"]
-
-
 #: The width of the line of time, in units of the drawing, and of the smallest bar that can be seen.
 WIDTH = 1000
 THINNEST = 4

@@ -12,8 +12,6 @@ from streammesh.wire.duration_checks import shown
 from streammesh.wire.limit_options import check_key
 from streammesh.wire.option_checks import one_of, seconds, switch
 
-__all__ = ["Debounce", "Deduplication", "Unique", "deduplication"]
-
 
 @dataclass(frozen=True, slots=True)
 class Unique:

@@ -8,8 +8,6 @@ from typing import Any, Self
 
 from streammesh.errors import ConfigError
 
-__all__ = ["Durability"]
-
 
 @dataclass(frozen=True, slots=True)
 class Durability:

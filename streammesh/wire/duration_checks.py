@@ -7,15 +7,6 @@ from datetime import timedelta
 from numbers import Real
 from typing import Any
 
-__all__ = [
-    "LONGEST_SPAN",
-    "figure",
-    "kind",
-    "seconds",
-    "shown",
-]
-
-
 #: The longest span that can be given, in seconds: some 31 years.
 LONGEST_SPAN = 10.0**9
 

@@ -12,18 +12,6 @@ from typing import Any
 
 from streammesh.wire.text_checks import LONGEST_ERROR, truncated, utf8_safe
 
-__all__ = [
-    "TOLD",
-    "error_text",
-    "error_type_of",
-    "exc_info",
-    "leaves_of",
-    "message_of",
-    "reason_text",
-    "traceback_of",
-    "traceback_text",
-]
-
 #: The most characters of one error in a group, and of one note.
 LONGEST_PART = 600
 #: The most characters of a traceback that are kept.

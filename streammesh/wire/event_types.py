@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["EVENTS"]
-
-
 EVENTS = {
     "agent.joined": "an agent has begun to serve",
     "agent.left": "an agent has drained and left",

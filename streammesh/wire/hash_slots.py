@@ -8,9 +8,6 @@ from functools import cache
 from itertools import count, product
 from string import ascii_lowercase
 
-__all__ = ["SLOTS", "shard_tags", "slot_of"]
-
-
 SLOTS = 16384
 
 

@@ -9,8 +9,6 @@ from streammesh.wire.duration_checks import shown
 from streammesh.wire.option_checks import number
 from streammesh.wire.text_checks import plain
 
-__all__ = ["check_key", "gate_pairs"]
-
 #: Also in lua/lib/limits.lua, for tasks that were added by hand.
 _KEY = re.compile(r"[!-z|~]{1,128}\Z")
 

@@ -8,13 +8,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-__all__ = [
-    "Lineage",
-    "lineage",
-    "new_flow",
-    "trace_of",
-]
-
 
 class Lineage(NamedTuple):
     """The fields that a task passes on to the tasks and messages that its handler sends."""

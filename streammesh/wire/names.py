@@ -10,16 +10,6 @@ from hashlib import sha1
 from streammesh.errors import InvalidName
 from streammesh.wire.text_checks import plain
 
-__all__ = [
-    "check_id",
-    "check_name",
-    "check_run_id",
-    "known_id",
-    "new_id",
-    "raw_id",
-    "raw_tag",
-]
-
 #: The most characters of a run's id before its first colon.
 LONGEST_RUN = 80
 

@@ -15,27 +15,6 @@ from streammesh.wire.names import check_id
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
 from streammesh.wire.text_checks import is_text, plain
 
-__all__ = [
-    "LONGEST_SPAN",
-    "Close",
-    "OnConflict",
-    "Priority",
-    "addressee",
-    "header_fields",
-    "ids_in_order",
-    "known_only",
-    "length",
-    "number",
-    "one_of",
-    "priority_of",
-    "seconds",
-    "seconds_left",
-    "sent_headers",
-    "several",
-    "switch",
-    "whole",
-]
-
 #: The words that options take, for type checkers; they are checked at run time as well.
 Priority = Literal["high", "normal", "low"]
 OnConflict = Literal["attach", "fail", "replace", "again"]

@@ -16,18 +16,6 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any
 
-__all__ = [
-    "LINE",
-    "OneLine",
-    "clean",
-    "indented",
-    "is_set_up",
-    "json_text",
-    "logger",
-    "to_stderr",
-]
-
-
 #: A line of an agent's log.
 LINE = "%(asctime)s %(levelname)s %(message)s"
 #: The most characters of one line of a traceback in a log, and of all of them.

@@ -2,12 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = [
-    "ENTRY_FIELDS",
-    "HEADERS_TAKEN",
-]
-
-
 _OF_TASKS_AND_MESSAGES = frozenset(
     [
         "id",

@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = [
-    "TASK_RETENTION",
-]
-
-
 #: How long, in seconds, a finished run is kept.
 RUN_RETENTION = 7 * 86400.0
 

@@ -12,12 +12,6 @@ from dataclasses import dataclass
 from streammesh.errors import BoundaryError, BudgetExceeded, Cycle, DeadlinePassed, HopLimit
 from streammesh.wire.lineage import Lineage
 
-__all__ = [
-    "FlowLimits",
-    "refusal",
-    "told_refusal",
-]
-
 
 @dataclass(slots=True)
 class FlowLimits:

@@ -5,9 +5,6 @@ Agents count what they do. Scripts count the tasks that end without an agent, an
 
 from __future__ import annotations
 
-__all__ = ["BOUNDS", "COUNTED", "ENDS", "bucket_names"]
-
-
 #: The upper bounds of the classes of times, in seconds. A last class has all above them.
 BOUNDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
 #: How a task ends.

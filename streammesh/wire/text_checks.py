@@ -6,19 +6,6 @@ from collections.abc import Iterable, Mapping
 
 from streammesh.errors import InvalidPayload
 
-__all__ = [
-    "LONGEST_ERROR",
-    "LONGEST_TEXT",
-    "check_entry",
-    "check_sendable",
-    "check_text",
-    "is_text",
-    "plain",
-    "truncated",
-    "utf8_safe",
-]
-
-
 #: The most characters of an error that are kept.
 LONGEST_ERROR = 4096
 #: The most characters of a name, a reason or a note that a client gives.

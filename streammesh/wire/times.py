@@ -10,16 +10,6 @@ from functools import lru_cache
 from streammesh.errors import InvalidPayload
 from streammesh.wire.option_checks import seconds, seconds_left
 
-__all__ = [
-    "duration",
-    "iso",
-    "iso_now",
-    "milliseconds",
-    "moment",
-    "scheduled_time",
-    "when",
-]
-
 #: The end of the id that a schedule gives. An occurrence that an operator starts has a word more, and so has the seed
 #: of a run.
 _OCCURRENCE = re.compile(r"~(\d{8}T\d{6}Z)(\.\w+)?(~\w+)?$")

@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from streammesh import errors
-from streammesh.runtime import task_control_exceptions
+from streammesh import Defer, Refuse, Reject, Retry, Throttled, errors
 
-KINDS = [getattr(module, name) for module in (errors, task_control_exceptions) for name in module.__all__]
+KINDS = [*(getattr(errors, name) for name in errors.__all__), Defer, Refuse, Reject, Retry, Throttled]
 
 
 @pytest.mark.every_case

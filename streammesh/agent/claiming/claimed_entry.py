@@ -14,12 +14,6 @@ from streammesh.wire.lineage import Lineage
 from streammesh.wire.text_checks import check_entry
 from streammesh.wire.times import milliseconds
 
-__all__ = [
-    "Claim",
-    "RunClaim",
-    "TaskClaim",
-]
-
 
 class StopReason(StrEnum):
     """Why the code of a claim is being stopped. The value is the message of its CancelledError."""

@@ -6,8 +6,6 @@ import logging
 
 from streammesh.wire.error_text import exc_info
 
-__all__ = ["log_dead"]
-
 _log = logging.getLogger("streammesh.agent")
 
 

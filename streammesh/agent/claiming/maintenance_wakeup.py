@@ -6,8 +6,6 @@ import asyncio
 import math
 import time
 
-__all__ = ["MaintenanceWakeup"]
-
 
 class MaintenanceWakeup:
     """``due_at`` and ``sweep_at`` are the monotonic times of the next work on what is due, and of the next sweep."""

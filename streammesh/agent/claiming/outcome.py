@@ -4,20 +4,6 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-__all__ = [
-    "Ack",
-    "Cancel",
-    "Complete",
-    "Dead",
-    "Delegate",
-    "Expire",
-    "Fail",
-    "Outcome",
-    "Reject",
-    "Release",
-    "RetryLater",
-]
-
 #: Verb and arguments, as the script takes them.
 Args = tuple[str, Any, Any, Any]
 

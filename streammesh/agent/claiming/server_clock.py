@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import time
 
-__all__ = ["ServerClock"]
-
 
 class ServerClock:
     """Set by every beat, from any thread; ``now_ms`` is ms since 1970."""

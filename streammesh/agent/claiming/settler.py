@@ -20,8 +20,6 @@ from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import error_text
 
-__all__ = ["Settler"]
-
 #: The most outcomes of one settlement.
 SETTLE = 500
 #: Outcomes that may wait for a settlement before the agent stops claiming, and bytes of their results.

@@ -15,12 +15,6 @@ from itertools import count
 from streammesh.agent.claiming.claimed_entry import RunClaim, TaskClaim
 from streammesh.runtime.protected_tasks import unlisted
 
-__all__ = [
-    "SUSPECT",
-    "Suspects",
-]
-
-
 #: Deaths of agents, of a run in a row and without progress in between, after which it is tried alone; as in task_claim.
 SUSPECT = 2
 #: Seconds that one has for itself, a run once its journal is replayed. Then others may have their turn beside it.

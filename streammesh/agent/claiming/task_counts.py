@@ -20,9 +20,6 @@ from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.store.lenient_replies import number, whole
 from streammesh.wire.task_statistics import BOUNDS, COUNTED
 
-__all__ = ["CountedTasks"]
-
-
 #: The most bytes of one report: each is a part of a heartbeat. The rest goes with the next one.
 LARGEST = 1400
 #: ms from which on a waiting time is read from the text of the entry: that is slower, and right also where the clock of

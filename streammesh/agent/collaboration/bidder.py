@@ -24,12 +24,6 @@ from streammesh.messaging.message import Message
 from streammesh.runtime.guarded_call import Raised, in_own_task
 from streammesh.wire.error_text import error_text, exc_info
 
-__all__ = [
-    "BidFunction",
-    "Bidder",
-]
-
-
 BidFunction = Callable[[CallForBids], Bid | Refusal | Awaitable[Bid | Refusal]]
 
 _log = logging.getLogger("streammesh.agent")

@@ -15,13 +15,6 @@ from streammesh.agent.collaboration.gossip import GossipLoop
 from streammesh.messaging.message import Message
 from streammesh.registry.registry import Card
 
-__all__ = [
-    "BUILTIN",
-    "builtin_handlers",
-    "stops",
-]
-
-
 #: The types that every agent understands.
 BUILTIN = ("ping", "info", "stats", "gossip")
 

@@ -18,11 +18,6 @@ from streammesh.serialization import codec
 from streammesh.store.store import BLOCK
 from streammesh.store.stream_tail import Tail
 
-__all__ = [
-    "FeedReader",
-]
-
-
 #: The beginning of the last id that a stream can have.
 LAST = "18446744073709551615-"
 _log = logging.getLogger("streammesh.agent")

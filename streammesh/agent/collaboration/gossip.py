@@ -28,9 +28,6 @@ from streammesh.serialization import codec
 from streammesh.store.stream_tail import Tail
 from streammesh.wire.names import check_id
 
-__all__ = ["ENOUGH", "INTERVAL", "GossipLoop"]
-
-
 #: Seconds between two exchanges that an agent begins.
 INTERVAL = 2.0
 #: How many times as long that may be while nobody has news.

@@ -21,11 +21,6 @@ from streammesh.serialization import codec
 from streammesh.voting.ballot import Ballot, ballot_json, ballot_words
 from streammesh.wire.error_text import error_text, exc_info
 
-__all__ = [
-    "Voter",
-]
-
-
 _log = logging.getLogger("streammesh.agent")
 
 

@@ -24,11 +24,6 @@ from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import error_text, exc_info
 
-__all__ = [
-    "Maintenance",
-]
-
-
 #: Seconds between two checks of an agent for runs that wait for lost things.
 AUDIT = 2.0
 #: How long, in seconds, work on one shard may delay that on the others: its server may be away.

@@ -15,11 +15,6 @@ from streammesh.agent.claiming.upkeep_counters import Counters
 from streammesh.client.mesh import Mesh
 from streammesh.registry.peer_suspicion import FailureDetector, SelfHealth
 
-__all__ = [
-    "DetectionLoop",
-]
-
-
 _log = logging.getLogger("streammesh.agent")
 
 

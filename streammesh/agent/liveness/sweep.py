@@ -20,11 +20,6 @@ from streammesh.tasks.record import POISON
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import raw_tag
 
-__all__ = [
-    "Report",
-    "Sweep",
-]
-
 #: The most inboxes of dead agents that one pass clears; as in task_find_orphans.
 INBOXES = 50
 

@@ -29,11 +29,6 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, exc_info, reason_text
 from streammesh.wire.times import milliseconds
 
-__all__ = [
-    "MessageExecutor",
-]
-
-
 #: Seconds after which the log names the types of messages that take all slots.
 FULL = 5.0
 #: Besides requests: types whose senders wait until the deadline.

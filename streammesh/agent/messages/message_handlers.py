@@ -21,8 +21,6 @@ from streammesh.wire.lineage import Lineage, lineage
 from streammesh.wire.text_checks import check_entry
 from streammesh.wire.times import milliseconds
 
-__all__ = ["MessageHandlers", "kind_of"]
-
 #: Seconds after which the log names a handler that still runs.
 LONG = 60.0
 

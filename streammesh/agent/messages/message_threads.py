@@ -10,8 +10,6 @@ from typing import Any
 
 from streammesh.runtime.guarded_call import call_function
 
-__all__ = ["MAIL_SLOTS", "MessageThreads"]
-
 #: Messages that one agent handles at once, whatever its tasks do.
 MAIL_SLOTS = 64
 #: Threads that may go on after their messages were given up, before they take slots.

@@ -14,8 +14,6 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import traceback_text
 from streammesh.wire.text_checks import truncated
 
-__all__ = ["check_weight", "next_part", "notes_for_head", "waits_of"]
-
 #: Bytes of records and effects that are committed together.
 PART = 8 * 1024 * 1024
 #: The most bytes that one commit may have: signals that a run takes along, chunks and answers cannot be shared out.

@@ -25,10 +25,6 @@ from streammesh.client.mesh import Mesh
 from streammesh.runtime.forced_exit import HELD
 from streammesh.serialization import codec
 
-__all__ = [
-    "Witness",
-]
-
 
 class Witness:
     """The witness of the agent ``me``; it starts with the first step that it watches, and ends with the agent."""

@@ -4,11 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-__all__ = [
-    "JournalMemory",
-]
-
-
 #: Seconds without anybody leaving after which those inside count no more: they may wait for the first in line, or for a
 #: step that takes hours.
 PATIENCE = 5.0

@@ -32,13 +32,6 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.lineage import Lineage, lineage
 
-__all__ = [
-    "LocalSteps",
-    "Threads",
-    "blocking_step",
-]
-
-
 #: Threads for steps; and seconds after which a step gets a thread though all slots are taken: a step in a slot may wait
 #: for it, by waiting for its run.
 THREADS, PATIENCE = 256, 1.0

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-__all__ = ["Misfit", "MisfitRuns"]
-
 #: How many such runs an agent remembers.
 REMEMBERED = 10_000
 

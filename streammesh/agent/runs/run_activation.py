@@ -57,12 +57,6 @@ from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.text_checks import is_text
 from streammesh.wire.times import iso
 
-__all__ = [
-    "RunActivation",
-    "Shared",
-]
-
-
 #: Bytes of records that are read without room for them.
 SHORT = 64 * 1024
 #: How often a run comes back to agents whose code does not fit it, while others may have the right code; and the

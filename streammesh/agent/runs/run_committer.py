@@ -14,8 +14,6 @@ from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.engine.signals import unread_effect
 from streammesh.runs.run_store import Commit, Journal
 
-__all__ = ["RunCommitter", "known_by"]
-
 #: The last bytes of the last record that identify a journal that was read before: the record's time stands at its end.
 KNOWN_BY = 40
 

@@ -32,11 +32,6 @@ from streammesh.runtime.guarded_call import Raised
 from streammesh.runtime.protected_tasks import cancel_in_its_body
 from streammesh.wire.error_text import error_text, exc_info
 
-__all__ = [
-    "RunExecutor",
-]
-
-
 #: How long, in seconds, an activation waits for the next answer before it parks its run.
 LINGER = 0.2
 #: How many long journals an agent reads and replays at a time; and the most bytes that the long journals of all its

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-__all__ = ["TimedEvent"]
-
 
 class TimedEvent:
     """Says to one waiting task that something has happened. An `asyncio.Event` under a timeout costs more than most

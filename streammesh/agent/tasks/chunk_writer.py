@@ -14,9 +14,6 @@ from streammesh.runtime.protected_tasks import unlisted
 from streammesh.tasks.result_stream import Given
 from streammesh.wire.printable import logger
 
-__all__ = ["ChunkWriter"]
-
-
 #: Seconds between two writes; what comes after a longer pause is written at once.
 PAUSE = 0.02
 #: The most chunks of one entry, and the bytes after which it takes no more.

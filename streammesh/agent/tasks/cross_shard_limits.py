@@ -24,8 +24,6 @@ from streammesh.wire.printable import logger
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
 from streammesh.wire.text_checks import truncated
 
-__all__ = ["ForwardedTasks"]
-
 #: Fields of an entry that the other task has as well, beside headers.
 PASSED_ON = frozenset(["deadline", "hops", "via", "traceparent", "by", "key", "cost"])
 #: Seconds after which a forwarded task looks for the other one by itself: soon where it was not there, since the agent

@@ -35,13 +35,6 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import reason_text
 from streammesh.wire.text_checks import truncated
 
-__all__ = [
-    "Load",
-    "RefusedTasks",
-    "patience",
-]
-
-
 #: After so many refusals a task is no longer handed to a chosen agent.
 REFUSALS = 2
 #: The longest wait, in seconds, before a task that everybody refused is offered again; the first is half a second, then

@@ -17,11 +17,6 @@ from streammesh.agent.tasks.refused_tasks import REFUSALS
 from streammesh.client.mesh import Mesh
 from streammesh.routing.strategies import two_choices
 
-__all__ = [
-    "TaskHandover",
-]
-
-
 #: How often, in seconds, an agent without a free slot checks its inbox, and how long a task must have waited there.
 PACE = PATIENCE = 0.25
 #: About how many tasks are handed on in one step.

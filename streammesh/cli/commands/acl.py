@@ -12,8 +12,6 @@ from streammesh.cli.session import command
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = ["acl_command"]
-
 
 @command(
     looks=True,

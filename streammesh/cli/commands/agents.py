@@ -20,10 +20,6 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.registry.agent_info import AgentInfo
 
-__all__ = [
-    "agents_command",
-]
-
 
 HEADS = ("AGENT", "STATE", "BUSY", "BEAT", "LEASE", "HOST", "PID", "CAPABILITIES")
 

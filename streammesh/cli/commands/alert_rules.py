@@ -8,8 +8,6 @@ from streammesh.cli.param_types import DURATION
 from streammesh.cli.session import Session, command
 from streammesh.wire.names import check_name
 
-__all__ = ["alerts_command"]
-
 
 @command(epilog="Save it where rule_files of your Prometheus finds it, and check it: promtool check rules FILE")
 @click.option(

@@ -17,10 +17,6 @@ if TYPE_CHECKING:
     from streammesh.auctions.record import AuctionRecord
     from streammesh.client.mesh import Mesh
 
-__all__ = [
-    "auction_command",
-]
-
 
 HEADS = ("AUCTION", "STATE", "CAPABILITY", "BIDDERS", "WINNER", "OPENED", "")
 BIDS = ("BIDDER", "ANSWER", "SCORE", "ETA", "COST", "QUALITY", "FREE", "")

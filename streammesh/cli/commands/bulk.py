@@ -15,8 +15,6 @@ from streammesh.cli.session import Noun, command
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = ["bulk_command"]
-
 
 @click.group("bulk", cls=Noun)
 def bulk_command() -> None:

@@ -16,10 +16,6 @@ from streammesh.inspection.overview import PAGE
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = [
-    "caps_command",
-]
-
 
 #: As in ops/kubernetes/keda.yaml.
 TRIGGER = """\

@@ -6,10 +6,6 @@ import click
 
 from streammesh.cli.session import Session, command
 
-__all__ = [
-    "completion_command",
-]
-
 
 @command(epilog='Example: eval "$(streammesh completion bash)", in ~/.bashrc to keep it.')
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))

@@ -20,10 +20,6 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.tasks.dead_letters import DeadLetter
 
-__all__ = [
-    "dead_command",
-]
-
 
 @click.group("dead", cls=Noun)
 def dead_command() -> None:

@@ -25,10 +25,6 @@ from streammesh.wire.printable import LINE
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = [
-    "dev_command",
-]
-
 
 @command(epilog="In another terminal, in the same folder, every other command works without --url: streammesh info")
 @agent_options

@@ -13,10 +13,6 @@ from streammesh.cli.session import Session, command
 if TYPE_CHECKING:
     from streammesh.inspection.server_checks import Finding
 
-__all__ = [
-    "doctor_command",
-]
-
 
 MARKS = {"ok": ("✔", "green"), "note": ("!", "yellow"), "fault": ("✘", "red")}
 

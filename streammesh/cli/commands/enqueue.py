@@ -22,12 +22,6 @@ from streammesh.cli.task_options import deduplicated, task_options
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = [
-    "call_command",
-    "enqueue_command",
-    "foresee",
-]
-
 
 #: Lines that go into one call.
 CHUNK = 1000

@@ -19,12 +19,6 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.registry.agent_info import AgentInfo
 
-__all__ = [
-    "convergence",
-    "gossip_command",
-    "gossip_line",
-]
-
 
 CURE = "agents gossip from ten of them on, or with Agent(..., gossip=True)"
 DIGEST = ("AGENT", "ROOT", "OWNERS", "BEHIND", "TOMBSTONES", "BEGUN", "EQUAL", "")

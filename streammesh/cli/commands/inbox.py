@@ -25,10 +25,6 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.runs.inbox import Question
 
-__all__ = [
-    "inbox_command",
-]
-
 
 @click.group("inbox", cls=Noun)
 def inbox_command() -> None:

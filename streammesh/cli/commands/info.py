@@ -19,11 +19,6 @@ if TYPE_CHECKING:
     from streammesh.inspection.overview import CapabilityStatus, Overview, Rates
     from streammesh.inspection.run_listing import RunNumbers
 
-__all__ = [
-    "info_command",
-    "top_command",
-]
-
 
 HEADS = ("CAPABILITY", "WAITING", "RUNNING", "DELAYED", "DEAD", "OLDEST", "IN/s", "OUT/s", "AGENTS", "")
 

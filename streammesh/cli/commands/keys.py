@@ -15,10 +15,6 @@ from streammesh.inspection.redis_cli_call import redis_auth, redis_cli
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = [
-    "keys_command",
-]
-
 
 _ROW = re.compile(r"^ {4}(\{mesh\}:\S+) +(STREAM|HASH|ZSET|SET|LIST) +(.+)$", re.MULTILINE)
 

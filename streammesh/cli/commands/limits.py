@@ -15,10 +15,6 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.limits.limit_store import LimitState
 
-__all__ = [
-    "limits_command",
-]
-
 
 _RATE = re.compile(r"(\d+)/(\d+(?:\.\d+)?)?(s|min|m|h|d)")
 _SECONDS = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}

@@ -14,8 +14,6 @@ from streammesh.cli.session import Session, command
 if TYPE_CHECKING:
     from streammesh.migration.migration import Migration, Plan
 
-__all__ = ["migrate_command"]
-
 
 @command(
     epilog="Stop all agents and clients of the mesh first, and back up Redis. If the command is interrupted, run it "

@@ -19,10 +19,6 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.rq.queues import WaitingJob
 
-__all__ = [
-    "rq_command",
-]
-
 
 @click.group("rq", cls=Noun)
 def rq_command() -> None:

@@ -24,10 +24,6 @@ if TYPE_CHECKING:
     from streammesh.runs.handle import RunHandle
     from streammesh.runs.record import RunRecord
 
-__all__ = [
-    "run_command",
-]
-
 
 run_command = runs
 

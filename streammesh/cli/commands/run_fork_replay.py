@@ -17,10 +17,6 @@ from streammesh.cli.session import Session, command
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
-__all__ = [
-    "run_command",
-]
-
 
 #: The group with all of its commands: those of `runs` and `run_cancel_pause`, and the ones below.
 run_command = runs

@@ -24,10 +24,6 @@ if TYPE_CHECKING:
     from streammesh.runs.record import RunRecord
     from streammesh.wire.option_checks import OnConflict
 
-__all__ = [
-    "run_command",
-]
-
 
 HEADS = ("RUN", "STATE", "WORKFLOW", "ACTIVATION", "AGENT", "STARTED", "")
 STATES = ("queued", "running", "parked", "paused", "stuck", "succeeded", "failed", "cancelled")

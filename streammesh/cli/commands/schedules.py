@@ -21,10 +21,6 @@ if TYPE_CHECKING:
     from streammesh.scheduling.record import ScheduleRecord
     from streammesh.scheduling.schedules import Schedule
 
-__all__ = [
-    "schedule_command",
-]
-
 
 HEADS = ("SCHEDULE", "STATE", "STARTS", "WHEN", "NEXT", "LAST", "FIRED", "")
 

@@ -15,8 +15,6 @@ if TYPE_CHECKING:
     from streammesh.cli.views.stubs import Offered
     from streammesh.client.mesh import Mesh
 
-__all__ = ["stubs_command"]
-
 
 @command(epilog="Example: streammesh stubs --app library:agent > library_stubs.py")
 @click.option("--app", metavar="MODULE:AGENT", help="The agent, from the current folder or the path.")

@@ -22,10 +22,6 @@ if TYPE_CHECKING:
     from streammesh.tasks.record import TaskRecord
 from streammesh.cli.views.task_json import _JSON, _rank, decoded, record_json
 
-__all__ = [
-    "task_command",
-]
-
 HEADS = ("ID", "STATE", "CAPABILITY", "ATTEMPT", "AGENT", "ENQUEUED", "")
 STATES = ("queued", "delayed", "running", "succeeded", "failed", "cancelled", "dead", "expired")
 _MOMENTS = ("enqueued_at", "started_at", "finished_at", "due", "deadline")

@@ -17,11 +17,6 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.inspection.trace import Traced
 
-__all__ = [
-    "events_command",
-    "trace_command",
-]
-
 
 BAD = frozenset(("failed", "dead", "died", "boundary", "not_understood", "expired", "cancelled", "stuck"))
 

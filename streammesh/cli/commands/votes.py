@@ -19,10 +19,6 @@ if TYPE_CHECKING:
     from streammesh.voting.decision import Decision
     from streammesh.voting.record import VoteRecord
 
-__all__ = [
-    "vote_command",
-]
-
 
 METHODS = ("plurality", "majority", "weighted", "supermajority", "unanimity", "approval", "ranked")
 

@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.web.access import Access
 
-__all__ = ["console", "token_in", "web_command"]
-
 
 @command(
     epilog="The link opens one session: for another one start the console anew, or give the token at its login page. "

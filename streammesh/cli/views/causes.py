@@ -11,8 +11,6 @@ if TYPE_CHECKING:
     from streammesh.inspection.run_explain import RunCause
     from streammesh.inspection.task_explain import Cause
 
-__all__ = ["show_causes", "unwanted"]
-
 
 async def show_causes(
     out: Output, ids: Sequence[str], explain: Callable[[str], Awaitable[Cause]] | Callable[[str], Awaitable[RunCause]]

@@ -18,14 +18,6 @@ if TYPE_CHECKING:
     from streammesh.inspection.run_waits import Wait
     from streammesh.runs.record import RunRecord
 
-__all__ = [
-    "head_json",
-    "listed_json",
-    "record_row",
-    "show_run",
-    "step_json",
-]
-
 
 HEADS = ("STEP", "WHAT", "STATE", "TOOK", "AGENT", "ATTEMPT", "")
 #: The most characters of a value that is shown as one of many.

@@ -17,14 +17,6 @@ from streammesh.wire.times import duration
 if TYPE_CHECKING:
     from streammesh.inspection.run_history import RunSteps, Step
 
-__all__ = [
-    "Node",
-    "dot",
-    "flow",
-    "mermaid",
-    "tree",
-]
-
 
 _COLOURS = {
     "succeeded": "#d7f0d7",

@@ -23,8 +23,6 @@ from streammesh.declarations.signature import Arguments, annotation_of
 from streammesh.serialization.annotations import hints_of, is_typed_dict
 from streammesh.wire.printable import clean
 
-__all__ = ["Offered", "module_text"]
-
 #: Types that JSON carries as text or numbers, and that the stubs import.
 _SCALARS = {
     one: f"{one.__module__}.{one.__name__}"

@@ -41,18 +41,6 @@ from weakref import getweakrefcount
 
 from streammesh.errors import ConfigError
 
-__all__ = [
-    "Owners",
-    "Tables",
-    "as_drawn",
-    "content_of",
-    "copied",
-    "detached",
-    "is_record",
-    "snapshot",
-]
-
-
 _Value = TypeVar("_Value")
 
 #: Types whose values cannot be changed.

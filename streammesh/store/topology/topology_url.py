@@ -8,9 +8,6 @@ from urllib.parse import parse_qsl, quote, urlencode
 
 from streammesh.errors import InvalidURL
 
-__all__ = ["KINDS", "Address", "TopologyURL", "topology_url"]
-
-
 #: A server's host and port.
 Address = tuple[str, int]
 

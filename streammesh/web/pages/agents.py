@@ -14,9 +14,6 @@ from streammesh.web.console import Console, unknown_act
 from streammesh.web.guard import form_of
 from streammesh.wire.times import duration
 
-__all__ = ["act", "listing", "show"]
-
-
 LIMIT = 100
 #: The newest entries of the members feed in which an agent that has gone is looked for.
 BACK = 1000

@@ -19,9 +19,6 @@ from streammesh.tasks.record import TaskState
 from streammesh.web.console import Console, unknown_act
 from streammesh.web.guard import form_of
 
-__all__ = ["act", "begin", "choose", "listing", "show"]
-
-
 #: The preview counts so many, and then says "at least".
 COUNTED = 10_000
 #: Of more than so many a person types the number, before anything is done.

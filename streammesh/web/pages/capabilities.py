@@ -15,8 +15,6 @@ from streammesh.web.guard import form_of
 from streammesh.web.pages.limits import full_limits
 from streammesh.web.pages.overview import rates
 
-__all__ = ["act", "listing", "show"]
-
 
 async def listing(console: Console, request: Request) -> Response:
     seen, cards = await asyncio.gather(

@@ -14,9 +14,6 @@ from streammesh.web.console import Console, unknown_act
 from streammesh.web.guard import form_of
 from streammesh.wire.text_checks import LONGEST_TEXT, truncated
 
-__all__ = ["act", "listing", "show"]
-
-
 #: The newest letters that are looked at, and those of one group that a page has.
 LOOKED_AT = 300
 LIMIT = 100

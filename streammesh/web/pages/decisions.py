@@ -13,9 +13,6 @@ from streammesh.voting.votes import Votes
 from streammesh.web.console import Console, unknown_act
 from streammesh.web.guard import form_of
 
-__all__ = ["cancel_auction", "close_vote", "listing", "show_auction", "show_vote"]
-
-
 LIMIT = 50
 
 

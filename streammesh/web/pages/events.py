@@ -8,9 +8,6 @@ from starlette.responses import Response
 from streammesh.inspection.event_listing import EventListing
 from streammesh.web.console import Console
 
-__all__ = ["listing"]
-
-
 LIMIT = 200
 
 

@@ -13,9 +13,6 @@ from streammesh.limits.limit_store import LimitState
 from streammesh.web.console import Console, unknown_act
 from streammesh.web.guard import form_of
 
-__all__ = ["act", "full_limits", "listing"]
-
-
 #: Holders of one limit that a page looks at.
 LOOKED_AT = 100
 

@@ -20,9 +20,6 @@ from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.web.console import Console
 from streammesh.web.day_chart import day_chart
 
-__all__ = ["doctor", "healthy", "metrics", "overview"]
-
-
 #: Seconds over which rates are measured, and the size of the small chart.
 WINDOW = 10.0
 WIDTH, HEIGHT = 240, 36

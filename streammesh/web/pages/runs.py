@@ -18,9 +18,6 @@ from streammesh.web.console import LOOKED_AT, Console, ms_of, unknown_act
 from streammesh.web.guard import form_of
 from streammesh.web.waterfall import waterfall
 
-__all__ = ["act", "known_workflows", "listing", "show", "start"]
-
-
 LIMIT = 50
 #: The newest steps that a page draws.
 STEPS = 500

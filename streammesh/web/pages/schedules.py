@@ -10,9 +10,6 @@ from starlette.responses import Response
 from streammesh.web.console import Console, unknown_act
 from streammesh.web.guard import form_of
 
-__all__ = ["act", "listing", "show"]
-
-
 #: How many of the next times a page shows.
 NEXT = 5
 

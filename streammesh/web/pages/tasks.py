@@ -14,9 +14,6 @@ from streammesh.web.console import LOOKED_AT, Console, unknown_act
 from streammesh.web.guard import form_of
 from streammesh.web.redaction import redacted
 
-__all__ = ["act", "listing", "show"]
-
-
 #: How many a list shows, and how many it may be asked for.
 LIMIT, MOST = 50, LOOKED_AT
 #: Fields of a record that have a place of their own on its page, and those that only the engine needs.

@@ -10,9 +10,6 @@ from starlette.responses import Response
 from streammesh.inspection.trace import Traced, Traces
 from streammesh.web.console import Console
 
-__all__ = ["show"]
-
-
 #: The most things on one page.
 LIMIT = 500
 #: Kind of a thing -> where its own page is.
