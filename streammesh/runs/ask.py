@@ -47,15 +47,44 @@ async def ask(
         left = max(1, int((end - execution.loop.now) * 1000)) if end is not None else 0
         given = {**({"to": to} if to else {}), **digested([question, body.get("options")])}
         text = codec.encode(body, limit=LONGEST_QUESTION, what="question")
-        execution.command("ask", name, given, Effect("ask", path, (left, to, text)), path)
+        reworded = _check_wording(execution, path, name, given.get("digest"))
+        effect = Effect("ask", path, (left, to, text))
+        execution.command("ask", reworded["name"] if reworded else name, reworded or given, effect, path)
         answer = await execution.outcome(path, ("ask",))
         try:
+            if reworded and "options" in body and answer not in body["options"]:
+                raise Misfit(f"{answer!r:.80} is no longer one of the options")
             return answer if shape is None else with_defaults(execution, path, shape.build, answer)
         except Misfit as misfit:
-            # Only the code knows all that its type refuses. A slip of the pen ends no run: it asks once more.
+            # Only the workflow can run custom validators. An invalid answer does not fail the run: it asks again.
             body["problem"] = truncated(str(misfit), NAME)
             path = execution.path(place)
             execution.check_past(path, f"the answer to {question!r:.80} does not fit: {misfit}")
+
+
+def _check_wording(execution: Execution, path: str, name: str, digest: str | None) -> dict[str, Any] | None:
+    """Return the journal's record of this question if the code has since changed its text or options.
+
+    A question is identified by its path, so a changed text counts as rewording. If the old text then appears at another
+    path, the question was moved instead, and its answer went to the wrong question: that raises NonDeterminism.
+    """
+    record = execution.known.get(path)
+    if record is not None and (record["what"] != "ask" or record.get("digest") == digest):
+        return None
+    if digest in execution.reworded:
+        execution.mismatch(
+            f"the journal has the question {name!r} at path {execution.reworded[digest]!r}, and the code asks another "
+            f"question there and this one at {path!r}"
+        )
+    # A fork with a new input, or a replay without the run's ID, may build any text.
+    if (
+        record
+        and "digest" in record
+        and execution.compares
+        and not (execution.forked and execution.forked.has_new_input)
+    ):
+        execution.reworded[record["digest"]] = path
+    return record
 
 
 def _checked(question: Any, options: Sequence[str] | None, schema: Any, to: str) -> tuple[dict[str, Any], Shape | None]:

@@ -208,3 +208,15 @@ def test_a_run_that_is_parked_in_a_scope_of_anyio_is_freed() -> None:
     execute(scoped, [{"what": "start", "workflow": "scoped", "version": 1, "input": {}}]).close()
     collect_what_others_left()
     assert held[0]() is None
+
+
+def test_parking_inside_an_opentelemetry_span_logs_no_error(caplog: pytest.LogCaptureFixture) -> None:
+    tracer = pytest.importorskip("opentelemetry.sdk.trace").TracerProvider().get_tracer("orders")
+
+    async def waits(run: Run) -> None:
+        with tracer.start_as_current_span("cool off"):
+            await run.signal("never")
+
+    execute(waits, World(Shape("waits", waits)).journal).close()
+    gc.collect()
+    assert caplog.messages == []

@@ -203,7 +203,7 @@ async def test_an_undo_is_a_step_or_the_log_says_so(mesh: Mesh, way: str, caplog
         await reaches(run, "failed")
     assert Payments.refunded.count(mesh.namespace) == 1
     is_step = any(record["what"] == "step" for record in await run.history())
-    warned = "the undo Payments.refund is no step" in caplog.text
+    warned = "compensation Payments.refund is not journaled" in caplog.text
     assert (is_step, warned) == ((False, True) if way == "object of the run" else (True, False))
 
 

@@ -35,6 +35,12 @@ class Scope:
         self.last = f"{self.path}:{name}.{number}" if self.path else f"{name}.{number}"
         return self.last
 
+    def peek_path(self, name: str) -> str:
+        """Return the path that the next command called ``name`` would get, without taking it."""
+        copy = Scope(self.path)
+        copy.given = self.given.copy()
+        return copy.next_path(name)
+
 
 class RunTask(asyncio.Task[Any]):
     """A task of a workflow."""

@@ -40,7 +40,7 @@ from streammesh.runs.engine.timers import Timers
 from streammesh.runs.engine.unawaited_errors import Report, Reporter
 from streammesh.runs.engine.winding_up import Undoing, unfinished, wind_up
 from streammesh.runs.step_arguments.argument_copies import Tables, detached
-from streammesh.runs.step_arguments.shared_objects import Owners
+from streammesh.runs.step_arguments.shared_objects import Lifetime, Owners, lifetime_of
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
 from streammesh.wire.error_text import error_text
@@ -59,7 +59,7 @@ _ATTRIBUTES = (
     "_settled", "_tables", "_write", "compares", "consumed", "doubts", "effects", "ended_after", "failure",
     "generation", "given_up", "holds", "id", "known", "late_cancel", "leaves_misfits", "life", "loop", "pending",
     "read", "records", "rested", "sagas", "seed", "seen", "signals", "starts", "status", "timers", "typed", "updates",
-    "version", "winding_up", "workflow",
+    "version", "winding_up", "workflow", "reworded",
 )  # fmt: skip
 asyncio_waits.install()
 
@@ -130,6 +130,7 @@ class Execution:
         #: Whether the arguments of commands are compared. Not where nobody knows the run's id: it may be part of them.
         self.compares = True
         self._end: tuple[str, Any] | None = None
+        self.reworded: dict[str, str] = {}
 
     # -- reading the journal
 
@@ -321,14 +322,14 @@ class Execution:
 
     def _check_passed(self, asks: str = "") -> None:
         if self.passed and (why := astray(self, asks)):
-            self._break(why)
+            self.mismatch(why)
 
     def _check_given(self) -> None:
         while self._expected and self._expected[0]["after"] <= self.consumed:
             record = self._expected.popleft()
             if record["path"] not in self._given:
                 how = f"failed before it: {error_text(self.failure)}" if self.failure else "did not come to it"
-                self._break(
+                self.mismatch(
                     f"the journal has {named(record)} at path {record['path']!r} (after {record['after']} "
                     f"notifications), and the code {how}"
                 )
@@ -380,12 +381,14 @@ class Execution:
             child = was == now or (self._fork and was and now and self._fork.same_child(path, was, now, self.id))
             if not same or known.get("name", name) != name or not child:
                 to = f" {journal['run']}" if "run" in journal else ""
-                self._break(f"at path {path!r} the journal has {named(known)}, and the code gives {what} {name!r}{to}")
+                self.mismatch(
+                    f"at path {path!r} the journal has {named(known)}, and the code gives {what} {name!r}{to}"
+                )
             differs = difference(known, journal) if self.compares else ""
             if differs and not (self._fork and self._fork.excuses(known, journal)):
-                self._break(f"at path {path!r} the journal has {named(known)} with {differs}")
+                self.mismatch(f"at path {path!r} the journal has {named(known)} with {differs}")
             if known["after"] != self.consumed:
-                self._break(
+                self.mismatch(
                     f"at path {path!r} the journal has {named(known)} after {known['after']} notifications, and the "
                     f"code gives it after {self.consumed}"
                 )
@@ -393,7 +396,7 @@ class Execution:
                 self._fork.given(path, effect)
             return False
         if self._settled > self.consumed:
-            self._break(
+            self.mismatch(
                 f"the code gives {what} {name!r} at path {path!r} after {self.consumed} notifications, and the "
                 f"journal, which goes on to {self._settled}, does not have it"
             )
@@ -408,7 +411,7 @@ class Execution:
         """The id of the child that the command at ``path`` began; in a fork it may be a child of the original run."""
         return self._fork.child(path, self.known[path]["run"], id) if self._fork and path in self.known else id
 
-    def _break(self, why: str, cure: str = "run.patched(…) keeps the old way for old runs") -> NoReturn:
+    def mismatch(self, why: str, cure: str = "run.patched(…) keeps the old way for old runs") -> NoReturn:
         """The code does not fit the journal: raised here, and again where the workflow cannot catch it."""
         self._broken = NonDeterminism(f"{why}; {cure}{self.where()}")
         raise self._broken
@@ -420,7 +423,7 @@ class Execution:
         if path in self.known or self._over():
             return
         if max(self._heard, self._settled - 1) >= self.consumed:
-            self._break(f"an earlier execution took a value that no longer fits the code: {why}", cure)
+            self.mismatch(f"an earlier execution took a value that no longer fits the code: {why}", cure)
         if self.leaves_misfits():
             self._broken = journal_records.Unread(f"a value does not fit the code: {why}; {cure}{self.where()}")
             raise asyncio.CancelledError("no `except` of the workflow is to see that")
@@ -466,9 +469,19 @@ class Execution:
         if self._settled <= self.consumed and not theirs:
             add(self.effects, Effect(verb, path, args))
 
-    def outlives(self, function: Any, value: object) -> bool:
-        """Whether ``value``, which belongs to ``function``, is there for other runs, too."""
-        return Owners(self._root, self.loop, function).outlives(value)
+    def has_mark(self, id: str, answer: bool | None = None) -> bool:
+        """Return whether the journal has recorded the patch ``id``, optionally with the given answer."""
+        return (answer is not False and f"patched/{id}" in self.known) or (
+            answer is not True and f"unpatched/{id}" in self.known
+        )
+
+    def is_mark_due(self, id: str) -> bool:
+        """Return whether the journal records the patch ``id`` at this point, and the code has not asked for it yet."""
+        return id not in self._patches.answers and self.known.get(f"patched/{id}", {}).get("after") == self.consumed
+
+    def lifetime(self, function: Any, values: list[Any]) -> Lifetime:
+        """Return the shortest lifetime among the objects that ``function`` uses."""
+        return lifetime_of(values, self._root, self.loop, function)
 
     def local(
         self,
@@ -494,7 +507,7 @@ class Execution:
                 self.doubts[path] = known or {}
                 return
         elif known is not None:
-            self._break(f"at path {path!r} the journal has {named(known)}, and the code gives step {name!r}")
+            self.mismatch(f"at path {path!r} the journal has {named(known)}, and the code gives step {name!r}")
         # Nobody sees changes that the function makes to them, as after a crash, when the step is not run again.
         owners = partial(Owners, self._root, self.loop, function)
         call = detached(function, args, kwargs, owners, f"{self.seed} {self.generation} {path}", tables=self._tables)

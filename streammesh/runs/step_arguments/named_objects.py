@@ -45,11 +45,13 @@ Names = frozenset[str]
 _Place = tuple[Any, Names, int]
 
 
-def named_objects(codes: Iterable[tuple[CodeType, dict[str, Any]]], starts: Iterable[object], calls: int) -> set[int]:
-    """The ids of the objects to which the names in ``codes`` lead, from the variables of their modules and ``starts``.
+def named_objects(
+    codes: Iterable[tuple[CodeType, dict[str, Any]]], starts: Iterable[object], calls: int, max_items: float
+) -> tuple[set[int], bool]:
+    """Return the IDs of the objects that the names in ``codes`` lead to, and whether the search was complete.
 
-    With ``calls`` above 0 the way also goes through so many getters, through the results in their caches, and through
-    the items of dicts whose keys the code names.
+    The search starts at the globals of the code and at ``starts``. If ``calls`` is positive, it also follows that many
+    getters, their cached results, and the named keys of dicts with up to ``max_items`` items.
     """
     codes = [*codes]
     # The run may have put an object of its own into an attribute that it sets.
@@ -62,11 +64,11 @@ def named_objects(codes: Iterable[tuple[CodeType, dict[str, Any]]], starts: Iter
         value, names, calls = ahead.popleft()
         if type(value) not in FIXED and (id(value), names) not in seen:
             seen[id(value), names] = value
-            ahead += _next_to(value, names, calls)
-    return {key for key, _ in seen}
+            ahead += _next_to(value, names, calls, max_items)
+    return {key for key, _ in seen}, not ahead
 
 
-def _next_to(value: Any, names: Names, calls: int) -> Iterator[_Place]:
+def _next_to(value: Any, names: Names, calls: int, max_items: float) -> Iterator[_Place]:
     kind = type(value)
     if kind is FunctionType:
         if calls and _is_getter(value):
@@ -77,7 +79,7 @@ def _next_to(value: Any, names: Names, calls: int) -> Iterator[_Place]:
         if calls:
             yield from ((one, names, calls) for one in _results_in(value))
     elif kind is dict:
-        if calls and len(value) <= ITEMS:
+        if calls and len(value) <= max_items:
             # A container of services has their classes for keys.
             items = (one for key, one in [*value.items()] if _name_of(key) in names)
             # A run may have put data of its own there.

@@ -8,11 +8,14 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import math
 import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Mapping
 from contextlib import suppress
+from enum import IntEnum
 from functools import cached_property, partial
+from itertools import filterfalse
 from types import (
     AsyncGeneratorType,
     BuiltinFunctionType,
@@ -34,12 +37,6 @@ from streammesh.runs.engine.code_location import is_ours, own_frames
 from streammesh.runs.engine.event_loop import RunLoop
 from streammesh.runs.step_arguments.argument_copies import content_of, is_record
 from streammesh.runs.step_arguments.named_objects import CACHE, FIXED, ITEMS, is_others, named_objects
-
-__all__ = [
-    "LASTING",
-    "Owners",
-]
-
 
 #: The attribute in which a workflow, or a function of ours, has the objects that are known to outlive the run.
 LASTING = "_streammesh_lasting"
@@ -64,11 +61,39 @@ _places: WeakKeyDictionary[ModuleType, tuple[list[Mapping[str, Any]], int, list[
 )
 
 
-class Owners:
-    """The owners of objects, at the place where a run begins a step with ``function``. ``root`` is the task of the
-    workflow on its ``loop``."""
+class Lifetime(IntEnum):
+    """How long an object lives, from the weakest to the strongest evidence that it outlives the run."""
 
-    def __init__(self, root: RunTask | None, loop: RunLoop, function: Any) -> None:
+    RUN = 0
+    #: Found only in a collection of more than ITEMS items, or the search was inconclusive.
+    LARGE_COLLECTION = 1
+    PROCESS = 2
+
+
+def lifetime_of(values: list[Any], root: RunTask | None, loop: RunLoop, function: Any) -> Lifetime:
+    """Return the shortest lifetime among the objects that a compensation uses.
+
+    Unlike the search that each step makes, this one has no size limit: a wrong answer would repeat a compensation.
+    """
+    values = values and [*filterfalse(Owners(root, loop, function).outlives, values)]
+    if not values:
+        return Lifetime.PROCESS
+    owners = Owners(root, loop, function, max_items=math.inf)
+    shared = all(owners.outlives(value) or (owners.inconclusive and not _is_container(value)) for value in values)
+    return Lifetime.LARGE_COLLECTION if shared else Lifetime.RUN
+
+
+def _is_container(value: object) -> bool:
+    return type(value).__module__ == "builtins" or is_record(type(value))
+
+
+class Owners:
+    """Finds the owners of objects at the point where the workflow task ``root`` starts a step with ``function``."""
+
+    def __init__(self, root: RunTask | None, loop: RunLoop, function: Any, max_items: float = ITEMS) -> None:
+        self._max_items = max_items
+        #: Whether a search stopped before it had seen every object.
+        self.inconclusive = False
         self._frames = [*own_frames(sys._getframe(1))]
         #: The ids of objects that outlive the run, and the modules whose variables are among them.
         self._lasting: set[int] = set()
@@ -125,7 +150,7 @@ class Owners:
                 self._add(around := [*map(content_of, cells)])
                 self._starts += around
             elif type(one) in _COLLECTIONS:
-                if type(one) is CACHE or len(one) <= ITEMS:
+                if type(one) is CACHE or len(one) <= self._max_items:
                     self._collections.append(one)
             elif type(one).__dictoffset__:
                 with suppress(Exception):
@@ -142,19 +167,20 @@ class Owners:
             self._add_module(kind.__module__)
             if any(one is value for home in kind.__mro__[:-1] for one in [*vars(home).values()]):
                 return True
-        if id(value) in self._lasting or kind.__module__ == "builtins" or is_record(kind):
+        if id(value) in self._lasting or _is_container(value):
             return id(value) in self._lasting or self._is_named(value, CALLS if id(value) == self._method_of else 0)
         while self._collections:
             items = gc.get_referents(holder := self._collections.pop())
             self._lasting.update(map(id, items))
             if type(holder) is CACHE:
                 # One without a bound keeps its results in a dict.
-                self._collections += [one for one in items if type(one) is dict and len(one) <= ITEMS]
+                self._collections += [one for one in items if type(one) is dict and len(one) <= self._max_items]
         return id(value) in self._lasting or id(value) in self._of_neighbours or self._is_named(value, CALLS)
 
     def _is_named(self, value: object, calls: int) -> bool:
         if calls not in self._named:
-            self._named[calls] = named_objects(self._codes, self._starts, calls)
+            self._named[calls], complete = named_objects(self._codes, self._starts, calls, self._max_items)
+            self.inconclusive |= not complete
         return id(value) in self._named[calls]
 
     @cached_property

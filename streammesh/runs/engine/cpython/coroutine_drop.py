@@ -55,10 +55,6 @@ _FRAMES = frozenset((CoroutineType, GeneratorType, AsyncGeneratorType))
 #: Objects that lead to such an object: blocks of `with`, and the things that are awaited in them.
 _WAYS = _FRAMES | {
     MethodType,
-    contextlib._GeneratorContextManager,
-    contextlib._AsyncGeneratorContextManager,
-    contextlib.ExitStack,
-    contextlib.AsyncExitStack,
     asyncio.Timeout,
     asyncio.TaskGroup,
     CellType,
@@ -70,15 +66,8 @@ _WAYS = _FRAMES | {
 #: Blocks of `with` that change the whole process: they are left, else everybody would have their changes for ever.
 _FOR_ALL = frozenset((contextlib.redirect_stdout, contextlib.redirect_stderr, warnings.catch_warnings))
 _COLLECTIONS = frozenset((tuple, list, deque))
-#: Instances that keep their contents in a dict, which CPython shows in one way or the other.
-_WITH_DICT = frozenset(
-    (
-        contextlib._GeneratorContextManager,
-        contextlib._AsyncGeneratorContextManager,
-        contextlib.ExitStack,
-        contextlib.AsyncExitStack,
-    )
-)
+#: Context managers that hold generators. Libraries such as OpenTelemetry subclass them.
+_MANAGERS = (contextlib._GeneratorContextManagerBase, contextlib._BaseExitStack)
 #: From the address of an object back to the lowest byte of the word that holds the mark, and the mark.
 _BACK, _MARK = 8, 1
 #: The longest collection that is searched, and the most objects for each task; objects beyond them are closed.
@@ -132,7 +121,7 @@ def _frames(ways: list[Any], blocks: list[Any]) -> list[Any]:
         found = gc.get_referents(way)
         if kind is CellType and found and isinstance(found[0], asyncio.Task):
             del way.cell_contents
-        elif kind in _WITH_DICT and type(found[0]) is dict:
+        elif kind not in _WAYS:
             found = [*way.__dict__.values()]
         for one in found:
             made = type(one)
@@ -140,7 +129,7 @@ def _frames(ways: list[Any], blocks: list[Any]) -> list[Any]:
                 blocks.append(one.__self__)
             elif made in _FOR_ALL and kind in _FRAMES and _is_open(one, found):
                 blocks.append(one)
-            if made in _WAYS and id(one) not in seen:
+            if (made in _WAYS or issubclass(made, _MANAGERS)) and id(one) not in seen:
                 seen.add(id(one))
                 if len(seen) < most:
                     ways.append(one)

@@ -1,0 +1,75 @@
+"""A release can reword a question while runs are waiting for its answer."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from streammesh import Agent, Mesh, Run
+from streammesh.errors import NonDeterminism
+from tests.runs.shapes import Function
+from tests.runs.world import replayed
+from tests.support.eventually import eventually
+from tests.support.serving import serving
+
+PARKED_BY_53BAEB4F = Path(__file__).parent / "corpus" / "53baeb4f" / "questions.waiting.jsonl"
+ORIGINAL = ("Refund order 7?\nIt arrived damaged.", ["refund", "refuse"])
+ANSWER = {"what": "done", "of": "ask.0", "result": "refund"}
+
+
+def asking(*questions: tuple[str, list[str]]) -> Function:
+    async def workflow(run: Run, order: int) -> list[str]:
+        return [await run.ask(text, options=options) for text, options in questions]
+
+    return workflow
+
+
+def journal(*more: dict[str, Any]) -> list[dict[str, Any]]:
+    return [*map(json.loads, PARKED_BY_53BAEB4F.read_text().splitlines()), *more]
+
+
+@pytest.mark.parametrize(
+    "question",
+    [
+        ("Do you want to refund order 7?", ORIGINAL[1]),
+        ("Refund order 7?\nIt arrived broken.", ORIGINAL[1]),
+        (ORIGINAL[0], ["refuse", "refund", "replace"]),
+    ],
+)
+def test_answer_to_the_old_wording_counts(question: tuple[str, list[str]]) -> None:
+    assert replayed(asking(question), journal()) == ([], [], None)
+    assert replayed(asking(question), journal(ANSWER)) == ([], [], ("succeeded", b'["refund"]'))
+
+
+def test_removed_option_is_a_mismatch_once_the_run_has_acted_on_it() -> None:
+    acted = {"what": "call", "path": "pay.0", "name": "pay", "after": 1}
+    later = [{**ANSWER, "of": "pay.0"}, {**acted, "path": "pay.1", "after": 2}]
+    with pytest.raises(NonDeterminism, match="no longer one of the options"):
+        replayed(asking((ORIGINAL[0], ["replace", "refuse"])), journal(ANSWER, acted, *later))
+
+
+def test_question_inserted_before_an_answered_one_is_a_mismatch() -> None:
+    with pytest.raises(NonDeterminism, match="asks another question there"):
+        replayed(asking(("Refund all orders?", ORIGINAL[1]), ORIGINAL), journal(ANSWER))
+
+
+@pytest.mark.anyio
+async def test_run_asks_again_if_the_chosen_option_was_removed(mesh: Mesh) -> None:
+    def release(question: tuple[str, list[str]]) -> Agent:
+        agent = Agent("shop")
+        agent.workflow("refund")(asking(question))
+        return agent
+
+    async with serving(mesh, release(ORIGINAL)):
+        run = await mesh.start("refund", order=7)
+        await eventually(mesh.inbox.questions)
+    await mesh.inbox.answer(run.id, "refund")
+    async with serving(mesh, release(("Replace order 7?", ["replace", "refuse"]))):
+        (question,) = await eventually(mesh.inbox.questions)
+        assert (question.text, question.options) == ("Replace order 7?", ("replace", "refuse"))
+        assert "'refund'" in question.problem
+        await mesh.inbox.answer(question, "replace")
+        assert await run.result(10) == ["replace"]
