@@ -1,8 +1,9 @@
 # Scales the agents by the work that they could do now, down to none. `streammesh caps ls --keda` prints the triggers for the
-# capabilities of your mesh.
+# capabilities and workflows of your mesh. Give each Deployment the triggers of its own agents, and give one of them the
+# last trigger: it starts an agent if none is alive to fire timers and schedules.
 #
-# Tasks that wait for a limit are not counted: more agents would not help them. Running tasks are counted, so that no
-# busy agent is taken away. The target is the number of slots of one agent.
+# Tasks that are paused or wait for a limit are not counted: more agents would not help them.
+# Running tasks are counted, so that no busy agent is removed. The target is the number of slots of one agent.
 apiVersion: keda.sh/v1alpha1
 kind: TriggerAuthentication
 metadata:
@@ -28,5 +29,13 @@ spec:
         format: prometheus
         valueLocation: 'streammesh_tasks_runnable{capability="summarize"}'
         targetValue: "8"
+        authMode: bearer
+      authenticationRef: { name: streammesh }
+    - type: metrics-api
+      metadata:
+        url: http://streammesh-console.default:8080/metrics
+        format: prometheus
+        valueLocation: 'streammesh_wakeup_needed'
+        targetValue: "1"
         authMode: bearer
       authenticationRef: { name: streammesh }

@@ -76,10 +76,12 @@ groups:
         expr: |
           max by (mesh, limit) (streammesh_limit_waiting{mesh="mesh"}) > 0
           and max by (mesh, limit) (streammesh_limit_slots_used{mesh="mesh"}) == 0
+          unless on (mesh, limit) (streammesh_limit_capability{mesh="mesh"}
+            and on (mesh, capability) increase(streammesh_tasks_started_total{mesh="mesh"}[15m]) > 0)
         for: 5m
         labels: { severity: "warning" }
         annotations:
-          summary: "Tasks wait for the limit {{ $labels.limit }}, and none runs under it"
+          summary: "Tasks wait for the limit {{ $labels.limit }}, and none has started under it for 15 minutes"
           cure: "streammesh limits show {{ $labels.limit }}: it may be closed, or its agents are gone"
       - alert: StreammeshQuestionsWait
         expr: |

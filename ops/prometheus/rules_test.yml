@@ -17,6 +17,11 @@ tests:
       - { series: 'streammesh_runs{mesh="mesh",state="stuck"}', values: '0x80' }
       - { series: 'streammesh_limit_waiting{mesh="mesh",limit="openai"}', values: '4x80' }
       - { series: 'streammesh_limit_slots_used{mesh="mesh",limit="openai"}', values: '20x80' }
+      # A healthy rate limit with short tasks: no scrape sees one running.
+      - { series: 'streammesh_limit_waiting{mesh="mesh",limit="mail"}', values: '400x80' }
+      - { series: 'streammesh_limit_slots_used{mesh="mesh",limit="mail"}', values: '0x80' }
+      - { series: 'streammesh_limit_capability{mesh="mesh",limit="mail",capability="send"}', values: '1x80' }
+      - { series: 'streammesh_tasks_started_total{mesh="mesh",capability="send"}', values: '0+60x80' }
       - { series: 'streammesh_question_oldest_age_seconds{mesh="mesh"}', values: '0x80' }
       - { series: 'streammesh_unreadable_keys{mesh="mesh"}', values: '0x80' }
       - { series: 'streammesh_agents{mesh="mesh",state="ready"}', values: '2x80' }
@@ -140,13 +145,16 @@ tests:
     input_series:
       - { series: 'streammesh_limit_waiting{mesh="mesh",limit="openai"}', values: '4x10' }
       - { series: 'streammesh_limit_slots_used{mesh="mesh",limit="openai"}', values: '0x10' }
+      - { series: 'streammesh_limit_capability{mesh="mesh",limit="openai",capability="ask"}', values: '1x10' }
+      - { series: 'streammesh_tasks_started_total{mesh="mesh",capability="ask"}', values: '9x10' }
+      - { series: 'streammesh_tasks_started_total{mesh="mesh",capability="read"}', values: '0+60x10' }
     alert_rule_test:
       - eval_time: 6m
         alertname: StreammeshLimitStarves
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh, limit: openai }
             exp_annotations:
-              summary: "Tasks wait for the limit openai, and none runs under it"
+              summary: "Tasks wait for the limit openai, and none has started under it for 15 minutes"
               cure: "streammesh limits show openai: it may be closed, or its agents are gone"
   - name: StreammeshQuestionsWait fires
     interval: 1m

@@ -115,10 +115,13 @@ ALERTS = (
     Alert(
         "StreammeshLimitStarves",
         "max by (mesh, limit) (streammesh_limit_waiting{}) > 0\n"
-        "and max by (mesh, limit) (streammesh_limit_slots_used{}) == 0",
+        "and max by (mesh, limit) (streammesh_limit_slots_used{}) == 0\n"
+        # Short tasks under a rate limit hold no slot in most scrapes.
+        "unless on (mesh, limit) (streammesh_limit_capability{}\n"
+        "  and on (mesh, capability) increase(streammesh_tasks_started_total{}[15m]) > 0)",
         "5m",
         "warning",
-        "Tasks wait for the limit {{ $labels.limit }}, and none runs under it",
+        "Tasks wait for the limit {{ $labels.limit }}, and none has started under it for 15 minutes",
         "streammesh limits show {{ $labels.limit }}: it may be closed, or its agents are gone",
     ),
     Alert(

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any
 
 from streammesh.registry.agent_info import AgentInfo
@@ -14,8 +17,10 @@ from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-#: Delayed tasks whose capability is looked up, soonest first; the others are only counted, without their capability.
+#: Timers of a shard that one script call looks up. With more, it takes a sample of that size.
 DELAYED_SEEN = 1000
+#: The most script calls per shard that `MeshOverview.delayed` makes.
+DELAYED_CALLS = 10
 #: Capabilities that one overview reads, unless the caller says otherwise.
 PAGE = 500
 
@@ -63,8 +68,8 @@ class Rates:
 @dataclass(frozen=True, slots=True)
 class Overview:
     """The state of a mesh at one moment. ``now_ms`` is the server's clock, ``next_due`` seconds until the next delayed
-    task, ``inboxes`` entries that wait in inboxes of agents, ``unsorted`` delayed tasks beyond those whose capability
-    was looked up, ``refused`` how often each limit of flows (hops, messages, tasks, fan_out, cycle, deadline) refused
+    task, ``inboxes`` entries that wait in inboxes of agents, ``unsorted`` delayed tasks whose capability was
+    estimated from a sample, ``refused`` how often each limit of flows (hops, messages, tasks, fan_out, cycle, deadline) refused
     something, ``unreadable`` keys that hold another type than they should. ``known`` is the number of capabilities,
     approximate where there are more than in ``capabilities``: then those that live agents offer come first."""
 
@@ -154,6 +159,17 @@ class MeshOverview:
         """Numbers for each capability of a page."""
         return list((await self.overview()).capabilities)
 
+    async def delayed(self) -> Counter[str]:
+        """Delayed tasks by capability, from up to ten times as many records as in `overview`. One call after the other,
+        so that Redis serves other clients in between."""
+        replies = []
+        for shard in range(self._keys.shards):
+            size = whole(await self._store.look("ZCARD", self._keys.due(shard)))
+            calls = min(DELAYED_CALLS, math.ceil(size / DELAYED_SEEN))
+            for part in range(calls):
+                replies.append(await self._store.view("delayed", self._keys.prefix(shard), DELAYED_SEEN, part, calls))
+        return _delayed(replies)
+
     async def overview(self, limit: int = PAGE) -> Overview:
         """Numbers for everything, and for up to ``limit`` capabilities: one call for each shard."""
         names, known = ([], 0) if self._keys.shards == 1 else await self.page(limit)
@@ -164,12 +180,10 @@ class MeshOverview:
         now = int(replies[0][0])
         agents = tuple(_agent(card, now) for card in reversed(replies[0][2]))
         offered = Counter(name for agent in agents if agent.state != "draining" for name in agent.capabilities)
-        delayed = Counter[str]()
-        for _, _, *counts in (reply[4] for reply in replies):
-            delayed.update(dict(zip(counts[::2], counts[1::2], strict=True)))
+        delayed = _delayed(reply[4] for reply in replies)
         capabilities = _capabilities([reply[3] for reply in replies], delayed, offered, now)
         total = sum(reply[4][0] for reply in replies)
-        due = [max(0.0, (number(reply[4][1]) - now) / 1000) for reply in replies if reply[4][1]]
+        due = [max(0.0, (number(reply[8]) - now) / 1000) for reply in replies if reply[8]]
         refused = Counter[str]()
         for reply in replies:
             refused.update({name: whole(count) for name, count in fields_of(reply[6]).items()})
@@ -178,7 +192,7 @@ class MeshOverview:
             agents,
             capabilities,
             total,
-            max(0, total - sum(delayed.values())),
+            total - sum(reply[4][1] for reply in replies),
             min(due, default=None),
             sum(reply[5] for reply in replies),
             dict(refused),
@@ -194,6 +208,14 @@ def _agent(card: Sequence[Any], now: int) -> AgentInfo:
     return AgentInfo.of(id, fields, max(0.0, (now - number(beat)) / 1000), whole_card=True)
 
 
+def _delayed(replies: Iterable[Sequence[Any]]) -> Counter[str]:
+    """The sum of several replies of the script's `count_delayed`."""
+    found = Counter[str]()
+    for _, _, *counts in replies:
+        found.update(dict(zip(counts[::2], counts[1::2], strict=True)))
+    return found
+
+
 def _capabilities(
     shards: Iterable[Sequence[Sequence[Any]]], delayed: Counter[str], offered: Counter[str], now: int
 ) -> tuple[CapabilityStatus, ...]:
@@ -201,11 +223,15 @@ def _capabilities(
     sums: dict[str, list[int]] = {}
     paused: dict[str, str] = {}
     oldest: dict[str, float] = {}
-    for name, by, *counts, first in (row for rows in shards for row in rows):
+    for name, by, *counts, first, first_in_line in (row for rows in shards for row in rows):
         sums[name] = [had + more for had, more in zip(sums.get(name, [0] * 5), counts, strict=True)]
         paused[name] = paused.get(name) or by
         if first:
             oldest[name] = max(oldest.get(name, 0.0), (now - number(first)) / 1000)
+        # Empty without a line. A raw XADD may have put any string there.
+        with contextlib.suppress(ValueError, OverflowError):
+            since = datetime.fromisoformat(first_in_line).timestamp()
+            oldest[name] = max(oldest.get(name, 0.0), round(now / 1000 - since, 3))
     found = []
     for name in sorted(sums):
         dead, waiting, running, entered, left = sums[name]

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate
 
-from streammesh.inspection.overview import CapabilityStatus, Overview
+from streammesh.inspection.overview import CapabilityStatus, MeshOverview, Overview
 from streammesh.inspection.run_listing import RunNumbers
+from streammesh.inspection.runnable_work import RunnableWork, read_runnable_work
 from streammesh.inspection.task_statistics import TaskStatistics
 from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.store.lenient_replies import list_of, number, whole
@@ -45,6 +46,8 @@ _TIMES = (
 )
 #: The highest of them is the number of several capabilities; all others are added up.
 _HIGHEST = frozenset(("task_oldest_age_seconds", "capability_paused"))
+#: A missing sample is an error for KEDA.
+_NEVER_FOLDED = frozenset(("tasks_runnable", "limit_capability"))
 
 Sample = tuple[Mapping[str, str], float]
 
@@ -65,7 +68,12 @@ class Metric:
 async def read_metrics(store: Store, keys: Keys, seen: Overview, runs: RunNumbers) -> list[Metric]:
     """The metrics of a mesh, of which the state was just ``seen``."""
     totals = await TaskStatistics(store, keys).totals(one.capability for one in seen.capabilities)
-    found = metrics_of(seen, runs, totals, await Limits(store, keys).all())
+    if seen.unsorted:
+        delayed = await MeshOverview(store, keys).delayed()
+        counted = tuple(replace(one, delayed=delayed[one.capability]) for one in seen.capabilities)
+        seen = replace(seen, capabilities=counted)
+    limits = await Limits(store, keys).all()
+    found = metrics_of(seen, runs, totals, limits, await read_runnable_work(store, keys, seen, runs, limits))
     return [*found, *await _questions(store, keys, seen.now_ms)]
 
 
@@ -82,43 +90,57 @@ async def _questions(store: Store, keys: Keys, now_ms: int) -> list[Metric]:
 
 
 def metrics_of(
-    seen: Overview, runs: RunNumbers, totals: Mapping[str, Mapping[str, int]], limits: Sequence[LimitState]
+    seen: Overview,
+    runs: RunNumbers,
+    totals: Mapping[str, Mapping[str, int]],
+    limits: Sequence[LimitState],
+    work: RunnableWork | None = None,
 ) -> list[Metric]:
     """The metrics of one look at the mesh. ``totals``: capability -> what was counted of it."""
     ranked = sorted(seen.capabilities, key=lambda one: (-one.waiting - one.running - one.agents, one.capability))
-    folded = {one.capability for one in ranked[LISTED:]}
-    names = [one.capability for one in seen.capabilities]
+    names = sorted(one.capability for one in seen.capabilities)
+    # Gauges fold the idlest capabilities. Counters fold by name: `other` would decrease whenever a capability left it.
+    folded = {"gauge": _beyond([one.capability for one in ranked]), "counter": _beyond(names)}
+    if seen.known > len(names):
+        # Not all capabilities were read, and the next read may get different ones.
+        names = names[:LISTED]
     found: list[Metric] = []
 
     def add(name: str, kind: str, about: str, samples: Iterable[tuple[Mapping[str, str], float | None]]) -> None:
         said = [(labels, float(value or 0)) for labels, value in samples]
-        together = max if name in _HIGHEST else sum
-        found.append(_metric(name, kind, about, [("", *one) for one in _fold(said, folded, together)]))
+        if name not in _NEVER_FOLDED:
+            said = list(_fold(said, folded[kind], max if name in _HIGHEST else sum))
+        found.append(_metric(name, kind, about, [("", *one) for one in said]))
 
+    counted = set(names)
     for name, kind, about, read in _CAPABILITY:
-        add(name, kind, about, (({"capability": one.capability}, read(one)) for one in seen.capabilities))
-    runnable = (({"capability": one.capability}, _runnable(one, limits)) for one in seen.capabilities)
-    add("tasks_runnable", "gauge", "Tasks that run, and those that could begin now: scale agents by it.", runnable)
+        some = (one for one in seen.capabilities if kind == "gauge" or one.capability in counted)
+        add(name, kind, about, (({"capability": one.capability}, read(one)) for one in some))
+    _add_work(add, work or RunnableWork())
     for name, about, count in _COUNTED:
         add(name, "counter", about, (({"capability": one}, totals[one].get(count)) for one in names))
     ends = (({"capability": one, "outcome": end}, totals[one].get(end)) for one in names for end in ENDS)
     add("tasks_finished_total", "counter", "Tasks that have ended.", ends)
     for name, about, what in _TIMES:
-        found.append(_histogram(name, about, what, totals, names, folded))
+        found.append(_histogram(name, about, what, totals, names, folded["counter"]))
     _add_limits(add, limits)
     _add_mesh(add, seen, runs)
-    add("metrics_folded", "gauge", "Capabilities that are counted as one, `other`.", [({}, len(folded))])
+    add("metrics_folded", "gauge", "Capabilities that are counted as one, `other`.", [({}, len(ranked[LISTED:]))])
     return found
 
 
-def _runnable(one: CapabilityStatus, limits: Iterable[LimitState]) -> int:
-    """More agents do not help a task that waits for a limit. Those for each key are not looked at."""
-    room = one.waiting
-    for limit in limits:
-        if one.capability in limit.capabilities and not limit.each:
-            slots = room if limit.concurrency is None else limit.concurrency - len(limit.holders)
-            room = min(room, slots, room if limit.tokens is None else limit.tokens)
-    return one.running + max(0, room)
+def _beyond(names: Sequence[str]) -> set[str]:
+    """The capabilities to fold. A real capability named `other` joins them, or its series would appear twice."""
+    return {*names[LISTED:], "other"} if names[LISTED:] else set()
+
+
+def _add_work(add: Callable[..., None], work: RunnableWork) -> None:
+    tasks = (({"capability": name}, count) for name, count in sorted(work.tasks.items()))
+    add("tasks_runnable", "gauge", "Tasks that are running or could start now: scale agents by it.", tasks)
+    runs = (({"workflow": name}, count) for name, count in sorted(work.runs.items()))
+    add("runs_runnable", "gauge", "Runs that are executing or could continue now: scale agents by it.", runs)
+    about = "1 if no agent is alive while a timer is overdue, a run is queued or an inbox has entries."
+    add("wakeup_needed", "gauge", about, [({}, work.wakeup)])
 
 
 def _add_limits(add: Callable[..., None], limits: Iterable[LimitState]) -> None:
@@ -129,6 +151,8 @@ def _add_limits(add: Callable[..., None], limits: Iterable[LimitState]) -> None:
     add("limit_slots_used", "gauge", "Tasks that run under the limit.", used)
     waiting = ((labels, one.waiting) for labels, one in known)
     add("limit_waiting", "gauge", "Tasks in the lines of its capabilities.", waiting)
+    pairs = (({**labels, "capability": name}, 1) for labels, one in known for name in one.capabilities)
+    add("limit_capability", "gauge", "1 for each capability that has the limit.", pairs)
 
 
 def _add_mesh(add: Callable[..., None], seen: Overview, runs: RunNumbers) -> None:

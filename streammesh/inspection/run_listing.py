@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
@@ -71,6 +71,8 @@ class RunNumbers:
     ended: Mapping[str, int]
     #: workflow[@version] of the live agents.
     offered: Collection[str] = ()
+    #: workflow -> its queued and running runs, over all versions.
+    active: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def any(self) -> bool:
@@ -188,10 +190,11 @@ class RunListing:
         shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
         replies = await asyncio.gather(*(self._store.view("runs", one, NAMES) for one in shards))
         offered = {name for _, names, _ in replies for name in names}
-        states, nobody = Counter[str](), Counter[str]()
+        states, nobody, active = Counter[str](), Counter[str](), Counter[str]()
         for name, *counts in (row for _, _, rows in replies for row in rows):
             # A waiting run that somebody deletes by hand leaves its number behind.
             states.update({state: max(0, whole(count)) for state, count in zip(STATES, counts, strict=True)})
+            active[name.partition("@")[0]] += counts[0] + counts[1]
             if counts[0] and name not in offered:
                 nobody[name] += counts[0]
         return RunNumbers(
@@ -200,6 +203,7 @@ class RunListing:
             all(complete for complete, _, _ in replies),
             {state: states[state] for state in STATES[5:]},
             offered,
+            active,
         )
 
     async def waiting(self, names: Sequence[str]) -> tuple[Counter[str], Counter[str]]:

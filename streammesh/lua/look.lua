@@ -1,9 +1,11 @@
 #!lua flags=no-writes
 -- Reads for people who look: lists and numbers, each bounded whatever the size of the mesh. Changes nothing.
--- Uses streams, newest_entries, task_list, run_list, overview_counts
+-- Uses streams, newest_entries, task_list, run_list, overview_counts, runnable_counts
 -- KEYS 1 prefix of the shard
 -- ARGV for each look: number of its words, then these:
 --      numbers  the most capabilities, delayed tasks to look at, then the capabilities ('' for those of the mesh)
+--      delayed  the most tasks to look at, a share of the timers (from 0), the number of shares: see count_delayed
+--      runnable the most timers and keys to look at, then the capabilities with per-key limits: see count_runnable
 --      runs     the most workflows: how many runs of each are in which state
 --      tasks    most, limit, names, capability, since, states, number of words for headers, these, fields: see
 --               list_tasks
@@ -74,6 +76,8 @@ local VIEWS = {
   letters = function(most, payloads) return newest_letters(tonumber(most), payloads == '1') end,
   each = read_each,
   numbers = function(most, due, ...) return count_mesh(tonumber(most), tonumber(due), {...}) end,
+  delayed = function(most, part, parts) return count_delayed(tonumber(most), tonumber(part), tonumber(parts)) end,
+  runnable = function(most, ...) return count_runnable(tonumber(most), {...}) end,
   runs = function(most) return count_runs(tonumber(most)) end,
   tasks = function(most, limit, names, capability, since, states, headers, ...)
     return list_tasks({most = tonumber(most), limit = tonumber(limit), names = tonumber(names), capability = capability,

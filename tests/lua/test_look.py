@@ -35,6 +35,7 @@ def test_it_reads_and_never_goes_through_all_keys() -> None:
     assert called <= {
         *("EXISTS", "HGET", "HGETALL", "HKEYS", "HLEN", "HMGET", "LLEN", "LRANGE", "SCARD", "SISMEMBER", "SMEMBERS"),
         *("SRANDMEMBER", "SSCAN", "TIME", "XINFO", "XLEN", "XPENDING", "XRANGE", "XREVRANGE", "ZCARD", "ZRANGE"),
+        *("GET", "ZCOUNT", "ZLEXCOUNT"),
     }
 
 

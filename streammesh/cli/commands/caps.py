@@ -23,11 +23,13 @@ TRIGGER = """\
   metadata:
     url: http://streammesh-console.default:8080/metrics
     format: prometheus
-    valueLocation: 'streammesh_tasks_runnable{{capability="{capability}"}}'
-    targetValue: "{slots}"
+    valueLocation: '{metric}'
+    targetValue: "{target}"
     authMode: bearer
   authenticationRef: {{ name: streammesh }}
 """
+#: Queued and running runs for which KEDA starts one agent.
+RUNS_PER_AGENT = 100
 
 
 @click.group("caps", cls=Noun)
@@ -37,14 +39,17 @@ def caps_command() -> None:
 
 @command(caps_command, looks=True)
 @limit_option(PAGE, 1_000_000, "At most so many; those that live agents offer first.")
-@click.option("--keda", is_flag=True, help="Print triggers for KEDA, which scales agents by the work of each.")
+@click.option("--keda", is_flag=True, help="Print KEDA triggers for all capabilities and workflows, and for timers.")
 async def ls(mesh: Mesh, out: Output, limit: int, keda: bool) -> None:
     """List every capability that was ever used: who offers it, what it takes."""
     seen = await mesh.status.overview(limit)
     if keda:
         for one in seen.capabilities:
             slots = max((agent.slots for agent in seen.agents if one.capability in agent.capabilities), default=8)
-            out.part(TRIGGER.format(capability=one.capability, slots=slots))
+            out.part(TRIGGER.format(metric=f'streammesh_tasks_runnable{{capability="{one.capability}"}}', target=slots))
+        for name in sorted({name.partition("@")[0] for name in await mesh.runlist.workflows(seen.agents)}):
+            out.part(TRIGGER.format(metric=f'streammesh_runs_runnable{{workflow="{name}"}}', target=RUNS_PER_AGENT))
+        out.part(TRIGGER.format(metric="streammesh_wakeup_needed", target=1))
         return
     numbers = {one.capability: one for one in seen.capabilities}
     cards = await mesh.registry.capabilities(numbers)

@@ -154,7 +154,7 @@ def footer(seen: Overview) -> str:
     if seen.next_due is not None:
         parts.append(f"next delayed task in {duration(seen.next_due)}")
     if seen.unsorted:
-        parts.append(f"{seen.unsorted} more delayed tasks, not told apart")
+        parts.append("the numbers of delayed tasks are estimates")
     if seen.refused:
         parts.append(
             "boundaries of flows: " + ", ".join(f"{guard} {count}" for guard, count in sorted(seen.refused.items()))

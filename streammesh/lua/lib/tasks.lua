@@ -27,7 +27,10 @@ end
 
 -- Takes the queued task `id` out of its stream, or out of the line of its capability.
 local function take_away(id, r)
-  if r.entry == '' then leave_line(id, r) else ack_and_delete(lane_of(r), {r.entry}) end
+  if r.entry ~= '' then return ack_and_delete(lane_of(r), {r.entry}) end
+  leave_line(id, r)
+  -- The metrics count arrivals by stream entries, and this task never gets one.
+  soft('HINCRBY', TAG .. 'totals:' .. r.capability, 'left_line', 1)
 end
 
 -- Ends the task `id` as a dead letter. Kept for a week as a record, until somebody replays or removes it as a letter.
@@ -96,6 +99,8 @@ local function requeue_task(id, r, now)
   r.to = nil
   local place = join_line(id, r, gates, now)
   if not place then return bury_task(id, r, 'stream_unusable', 'the key of its line holds another type', now) end
+  -- Metrics count the wait from here. A task in a stream has the time in its entry ID.
+  redis.call('HSET', TAG .. 'task:' .. id, 'queued_at', iso(now))
   tell_watchers(id, r.waiters, 'queued')
   watch_deadline(id, r.deadline)
   return place
