@@ -19,7 +19,7 @@ from typing import Any, Self
 
 import redis
 
-from streammesh.store.embedded import find_server
+from streammesh.store.server_binary import find_server
 
 __all__ = ["Child", "Server", "quiet", "until"]
 

@@ -37,6 +37,7 @@ from streammesh.registry.membership_events import Membership
 from streammesh.runtime.protected_tasks import in_full
 from streammesh.scheduling.schedules import ScheduleOptions
 from streammesh.serialization.annotations import name_of
+from streammesh.store.credentials import CredentialProvider
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.printable import is_set_up, logger, to_stderr
@@ -567,6 +568,7 @@ class Agent:
         burst: bool = False,
         ready_file: Path | str | None = None,
         unsafe: bool = False,
+        credential_provider: CredentialProvider | None = None,
     ) -> int:
         """Connect and serve until SIGTERM or SIGINT, which drain; a second one stops at once. Returns the exit code.
 
@@ -582,7 +584,14 @@ class Agent:
 
         async def connected() -> None:
             name = f"streammesh:{self.name}"
-            async with Mesh.connect(url, namespace=namespace, patience=None, name=name, unsafe=unsafe) as mesh:
+            async with Mesh.connect(
+                url,
+                namespace=namespace,
+                patience=None,
+                name=name,
+                unsafe=unsafe,
+                credential_provider=credential_provider,
+            ) as mesh:
                 await self.serve(mesh, burst=burst, ready_file=ready_file)
 
         process = AgentProcess(self.name, self.grace, self.lease, connected, lambda: bool(self._serving), self.stop)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import os
 import platform
 import secrets
 import socket
+import time
 from collections.abc import Mapping
 from zlib import crc32
 
@@ -18,6 +20,8 @@ __all__ = ["AgentCard"]
 
 #: The most tasks that a card names whose code still runs after their attempt.
 BEHIND = 50
+#: Seconds for which a repeated failure of a claim loop stays on the card. Longer than the pause between two restarts.
+FAILING = 10.0
 
 
 class AgentCard:
@@ -38,6 +42,11 @@ class AgentCard:
         self._takes = ""
         #: starting, ready, draining, left.
         self.state = "starting"
+        self._failure, self._failed_at = "", -math.inf
+
+    def claim_failed(self, error: Exception) -> None:
+        """Record that a claim loop keeps failing. The agent is not ready while the card says so."""
+        self._failure, self._failed_at = type(error).__name__, time.monotonic()
 
     def now(self, root: str = "", deaf: str = "") -> Card:
         """The card as of now; ``root`` is the root hash of the agent's gossip, ``deaf`` the types of messages that take
@@ -56,6 +65,7 @@ class AgentCard:
             "root": root,
             "behind": behind,
             "deaf": deaf,
+            "failing": self._failure if time.monotonic() - self._failed_at < FAILING else "",
         }
         return Card(self._name, self._boot, self._lease, tuple(one.capability for one in handlers), fields)
 

@@ -236,7 +236,10 @@ class AgentRuntime:
         offered = ",".join(declared.handlers), ",".join(declared.workflows)
         _log.info("agent=%s ready capabilities=%s workflows=%s slots=%d", id, *offered, slots.count)
         claiming = {
-            one: [unlisted(self._supervised("claim", partial(one.loop, shard))) for shard in range(mesh.keys.shards)]
+            one: [
+                unlisted(run_supervised(id, "claim", partial(one.loop, shard), card.claim_failed))
+                for shard in range(mesh.keys.shards)
+            ]
             for one in parts.claimers
         }
         others = [unlisted(self._supervised(name, loop)) for name, loop in self._loops(parts).items()]

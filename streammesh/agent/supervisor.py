@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 
-from streammesh.errors import Forbidden, MeshError
+from streammesh.errors import Forbidden, MeshError, StoreUnavailable
 from streammesh.runtime.guarded_call import end_a_fork
 
 __all__ = [
@@ -19,9 +19,11 @@ __all__ = [
 _log = logging.getLogger("streammesh.agent")
 
 
-async def run_supervised(me: str, name: str, loop: Callable[[], Awaitable[None]]) -> None:
+async def run_supervised(
+    me: str, name: str, loop: Callable[[], Awaitable[None]], keeps_failing: Callable[[Exception], None] | None = None
+) -> None:
     """Run a loop of the agent ``me`` until it returns or is cancelled; after any error it starts again, after a pause
-    that doubles."""
+    that doubles. ``keeps_failing`` gets each error that follows another within 10 s."""
     pause, here = 0.1, os.getpid()
     while True:
         began = time.monotonic()
@@ -33,6 +35,10 @@ async def run_supervised(me: str, name: str, loop: Callable[[], Awaitable[None]]
         except Exception as error:
             # Connections and timers of the agent fail in a fork that a handler made.
             end_a_fork(here)
+            again = pause > 0.1 and time.monotonic() - began <= 10
+            # The heartbeat itself notices an unavailable server and a missing permission.
+            if keeps_failing and again and not isinstance(error, StoreUnavailable | Forbidden):
+                keeps_failing(error)
             if isinstance(error, Forbidden):
                 # The log says it already, and no more often than is needed.
                 pause = 2.5

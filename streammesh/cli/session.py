@@ -9,6 +9,7 @@ import contextlib
 import functools
 import inspect
 import os
+import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -60,6 +61,9 @@ class Session:
 
         known = from_env(os.environ)
         url = known.server(self.url)
+        if "credential_provider=" in url and os.getcwd() not in sys.path:
+            # The provider's module is found like that of --app.
+            sys.path.insert(0, os.getcwd())
         if known.implied and not self.url and not self.quiet and not self._noted:
             from streammesh.store.embedded import Embedded
 
@@ -76,8 +80,10 @@ class Session:
         """A client that is not open yet. ``unsafe``: a server that may evict keys is accepted; ``looking``: it creates
         nothing."""
         from streammesh.client.mesh import Mesh
+        from streammesh.client.settings import from_env
 
         url, namespace = self.settings()
+        unsafe = unsafe or from_env(os.environ).unsafe
         return Mesh(
             url, namespace, shards=None, patience=PATIENCE, name="streammesh:cli", unsafe=unsafe, looking=looking
         )

@@ -21,6 +21,7 @@ from streammesh.registry.roster import Roster
 from streammesh.runs.run_store import Journal
 from streammesh.runtime.protected_tasks import agent_loop, in_workflow
 from streammesh.store.call_in_thread import in_own_thread
+from streammesh.store.credentials import CredentialProvider, with_provider
 from streammesh.store.embedded import Embedded
 from streammesh.store.fork_and_loop_guard import uncopied
 from streammesh.store.lenient_replies import whole
@@ -148,11 +149,13 @@ class Services:
         unsafe: bool = False,
         durability: str | None = None,
         tracing: bool = False,
+        credential_provider: CredentialProvider | None = None,
     ) -> Self:
         """A client for the mesh ``namespace`` at ``url``; nothing is sent before ``async with`` or `open`.
 
-        Without ``url``: ``$STREAMMESH_REDIS_URL``, ``$REDIS_URL``, else an embedded server in ``.streammesh``, which is
-        started with a warning, or refused (ConfigError) with ``STREAMMESH_EMBEDDED=0``. ``shards`` is fixed when the
+        Without ``url``, the first of ``$STREAMMESH_REDIS_URL``, ``$STREAMMESH_REDIS_URL_FILE`` and ``$REDIS_URL`` is
+        used. If none is set, an embedded server starts in ``.streammesh`` with a warning; ``STREAMMESH_EMBEDDED=0``
+        raises ConfigError instead. ``shards`` is fixed when the
         mesh is created (1 unless given; on a cluster at least two for each primary). ``patience`` is how many seconds a
         call is repeated while the server is away. ``unsafe`` accepts a server that may evict keys, and so lose work.
 
@@ -163,15 +166,18 @@ class Services:
 
         ``tracing`` makes spans for OpenTelemetry (extra `otel`), also of an agent that serves on this mesh;
         ``STREAMMESH_TRACING=1`` says the same for a process.
+
+        ``credential_provider`` is a redis-py credential provider for IAM or Entra ID tokens. It replaces the password
+        in the URL. ``?credential_provider=myapp.auth:provider`` in the URL does the same, also for the command line.
         """
         settings = from_env()
         made = cls(
-            settings.server(url),
+            with_provider(settings.server(url), credential_provider),
             namespace or settings.namespace,
             shards=shards,
             patience=patience and seconds(patience, "patience"),
             name=name,
-            unsafe=unsafe,
+            unsafe=switch(unsafe, "unsafe") or settings.unsafe,
             durability=durability,
             tracing=switch(tracing or False, "tracing") or settings.tracing,
         )
@@ -221,7 +227,8 @@ class Services:
             self.store.servers.use(self.url)
         await self.store.judge(unsafe=self._unsafe, looking=self._looking)
         self.keys, self.store.movable = await self._find_mesh()
-        await self.store.confirmations.able(self.store.confirmations.own)
+        if not self._looking:
+            await self.store.confirmations.able(self.store.confirmations.own)
         self.replies = Replies(self.store, self.keys)
         self.boundaries = FlowLimits()
         spans, sent = self.spans, (self.store, self.keys, self.replies, self.boundaries)

@@ -36,6 +36,8 @@ class Settings:
     embedded: bool = True
     #: Whether there are spans for OpenTelemetry.
     tracing: bool = False
+    #: Whether a server that may evict keys is accepted.
+    unsafe: bool = False
 
     def server(self, url: str | None = None) -> str:
         """``url``, else the environment's, else the embedded one. Raises ConfigError where the embedded one is
@@ -64,6 +66,7 @@ def from_env(environ: Mapping[str, str] | None = None) -> Settings:
         namespace=environ.get("STREAMMESH_NAMESPACE") or "mesh",
         implied=not url,
         embedded=environ.get("STREAMMESH_EMBEDDED", "1").strip().lower() not in NO,
+        unsafe=(environ.get("STREAMMESH_UNSAFE") or "0").strip().lower() not in NO,
         tracing=(environ.get("STREAMMESH_TRACING") or "0").strip().lower() not in NO,
     )
 

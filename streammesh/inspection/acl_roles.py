@@ -76,7 +76,7 @@ def _names(commands: Iterable[str]) -> tuple[str, ...]:
 
 
 _OF_PRODUCERS = (*_PRODUCER_COMMANDS.split(), *_DURABILITY, *_LOOKS)
-_OF_AGENTS = (*_names(RIGHTS), "client|list", *_DURABILITY)
+_OF_AGENTS = (*_names(RIGHTS), "client|list", "client|unblock", *_DURABILITY)
 _READ_BY_CLIENTS = ("agent:*", "agents", "cap:*", "limit:*", "members", "meta", "weights:*")
 
 ROLES = {

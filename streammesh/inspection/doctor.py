@@ -130,6 +130,9 @@ def _agents(seen: Overview) -> list[Finding]:
         return [Finding("agents", "note", "none is alive", "streammesh agent --app MODULE:AGENT")]
     found = [Finding("agents", "ok", states)]
     for agent in seen.agents:
+        if failing := agent.fields.get("failing"):
+            text = f"{agent.id} cannot claim work: its claim loop keeps failing with {failing}"
+            found.append(Finding("claims", "fault", text, "read the error in the agent's log"))
         if deaf := agent.fields.get("deaf"):
             text = f"{agent.id} hears none: all slots for them are taken, by handlers of {deaf}"
             found.append(

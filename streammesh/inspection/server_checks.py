@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from importlib import metadata
 from typing import Literal
 
+from streammesh.errors import ConfigError, Forbidden
 from streammesh.store.server_fitness import doubts
 from streammesh.store.store import Store
 from streammesh.wire.durability import Durability
@@ -57,7 +58,7 @@ def examine_client() -> list[Finding]:
     )
     for name, verdict, lack, cure in (
         ("hiredis", "note", "not installed: replies are parsed in Python, several times slower", "pip install hiredis"),
-        ("uvloop", "ok", "not installed: agents use asyncio's own loop", "pip install 'streammesh[fast]'"),
+        ("uvloop", "ok", "not installed: agents use asyncio's own loop", "pip install '/path/to/streammesh[fast]'"),
     ):
         try:
             found.append(Finding(name, "ok", metadata.version(name)))
@@ -74,14 +75,40 @@ async def examine_server(store: Store, *, brief: bool = False) -> list[Finding]:
     if not store.genuine:
         return [Finding("server", "note", f"{store.where} lives in this process only", "use it for tests")]
     found: list[Finding] = []
-    settings = {} if brief else await store.settings(*SETTINGS)
-    for server, info in (await store.about()).items():
+    servers = await store.about()
+    # Whether a server without an append-only file is at fault depends on whether CONFIG is available.
+    unsure = any(info.get("aof_enabled") != "1" or _evicts(info) for info in servers.values())
+    settings = {} if brief and not unsure else await store.settings(*SETTINGS)
+    for server, info in servers.items():
         config = settings.get(store.named(server), {})
         found += _version(info, store.named(server), alone=server is None)
         found += [Finding("version", "fault", text, cure) for text, cure in doubts(info, store.confirmations.own)]
         found += [*_memory(info, config), *_durability(info, config), *_clients(info, config)]
         found += _replicas(info, store.confirmations.own)
-    return found if brief else [*found, *await _clock(store)]
+    return found if brief else [*found, *await _confirmations(store), *await _clock(store)]
+
+
+def _evicts(info: dict[str, str]) -> bool:
+    return info.get("maxmemory_policy", "noeviction") != "noeviction"
+
+
+def _how_to_set(config: dict[str, str], name: str, value: str) -> str:
+    """The fix for a setting. ``config`` is empty if CONFIG is unavailable, as on most hosted servers."""
+    if config:
+        return f"CONFIG SET {name} {value}"
+    return f"set {name} to {value} in your provider's settings (parameter group), or in the server's configuration file"
+
+
+async def _confirmations(store: Store) -> list[Finding]:
+    """Whether the servers can confirm the URL's durability level."""
+    try:
+        await store.confirmations.able(store.confirmations.own)
+    except Forbidden as error:
+        # Read-only users need no WAIT.
+        return [Finding("durability", "note", str(error), "check again with the URL of an agent")]
+    except ConfigError as error:
+        return [Finding("durability", "fault", str(error), "see the message")]
+    return []
 
 
 def _version(info: dict[str, str], where: str, *, alone: bool) -> list[Finding]:
@@ -95,7 +122,9 @@ def _version(info: dict[str, str], where: str, *, alone: bool) -> list[Finding]:
         if int(version.split(".")[0]) >= floor
         else Finding("server", "fault", f"{text} is too old", "upgrade to Redis 7.0 or Valkey 8, or newer")
     ]
-    if info.get("role") != "master":
+    if "role" not in info:
+        found.append(Finding("role", "note", "unknown: the server does not report whether it is a primary"))
+    elif info["role"] != "master":
         found.append(
             Finding("role", "fault", f"it is a {info.get('role')}: writes are refused", "give the URL of the primary")
         )
@@ -105,26 +134,28 @@ def _version(info: dict[str, str], where: str, *, alone: bool) -> list[Finding]:
 
 
 def _memory(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
-    policy = info.get("maxmemory_policy", "noeviction")
-    found = [
-        Finding("eviction", "ok", "noeviction: accepted tasks are never dropped")
-        if policy == "noeviction"
-        else Finding(
-            "eviction",
-            "fault",
-            f"maxmemory-policy {policy} deletes tasks in silence when memory runs out",
-            "CONFIG SET maxmemory-policy noeviction",
-        )
-    ]
+    policy, fix = info.get("maxmemory_policy"), _how_to_set(config, "maxmemory-policy", "noeviction")
+    if policy is None:
+        found = [Finding("eviction", "note", "unknown: the server does not report its eviction policy", fix)]
+    elif policy == "noeviction":
+        found = [Finding("eviction", "ok", "noeviction: accepted tasks are never dropped")]
+    else:
+        text = f"maxmemory-policy {policy} silently deletes tasks when memory runs out"
+        found = [Finding("eviction", "fault", text, fix)]
     used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
     shown = info.get("used_memory_human", "?")
-    if not limit:
+    if "maxmemory" not in info or "used_memory" not in info:
+        text = "unknown: the server does not report its memory use and limit"
+        found.append(Finding("memory", "note", text, "watch memory use in your provider's console"))
+    elif not limit:
         found.append(
             Finding(
                 "memory",
                 "note",
                 f"{shown} used, no limit: a full machine would kill the server",
-                "CONFIG SET maxmemory, to what the machine can spare",
+                "CONFIG SET maxmemory, to what the machine can spare"
+                if config
+                else _how_to_set(config, "maxmemory", "a limit"),
             )
         )
     else:
@@ -147,7 +178,21 @@ def _memory(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
 
 
 def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
-    if info.get("aof_enabled") != "1":
+    if "aof_enabled" not in info:
+        text = "unknown: the server does not report whether it writes to disk"
+        found = [Finding("durability", "note", text, "check persistence and replication in your provider's settings")]
+    elif info["aof_enabled"] != "1" and not config:
+        replicated = info.get("connected_slaves", "0") != "0"
+        text = "no append-only file: " + (
+            "the data survives only while a replica does"
+            if replicated
+            else "a crash of the server loses what came after its last snapshot"
+        )
+        fix = "turn on persistence (appendonly) or add a replica in your provider's settings"
+        # A provider may hide its replicas, too.
+        known_alone = info.get("connected_slaves") == "0"
+        found = [Finding("durability", "fault" if known_alone else "note", text, "" if replicated else fix)]
+    elif info["aof_enabled"] != "1":
         found = [
             Finding(
                 "durability",
@@ -157,8 +202,13 @@ def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
             )
         ]
     else:
-        sync = config.get("appendfsync", "everysec")
+        sync = config.get("appendfsync", "")
         levels: dict[str, tuple[Verdict, str, str]] = {
+            "": (
+                "note",
+                "append-only file, fsync policy unknown: the server does not report it",
+                "check in your provider's settings that it is everysec or always",
+            ),
             "always": ("ok", "append-only file, fsync always: an accepted task survives a power cut", ""),
             "everysec": ("ok", "append-only file, fsync every second: a power cut may lose the last second", ""),
             "no": (
@@ -187,6 +237,8 @@ def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
 
 def _replicas(info: dict[str, str], wanted: Durability) -> list[Finding]:
     """How many replicas can confirm a write; nothing where there are none and none are needed."""
+    if "connected_slaves" not in info and wanted.replicas:
+        return [Finding("replicas", "note", "unknown: the server does not report its replicas")]
     count = int(info.get("connected_slaves", 0))
     if count < wanted.replicas:
         return [
@@ -203,14 +255,14 @@ def _replicas(info: dict[str, str], wanted: Durability) -> list[Finding]:
 
 
 def _clients(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
-    now, most = int(info.get("connected_clients", 0)), int(config.get("maxclients") or info.get("maxclients") or 10000)
-    crowded = now > 0.8 * most
+    now, most = info.get("connected_clients"), config.get("maxclients") or info.get("maxclients")
+    crowded = bool(now and most and int(now) > 0.8 * int(most))
     found = [
         Finding(
             "clients",
-            "note" if crowded else "ok",
-            f"{now} of {most} connections",
-            "raise maxclients" if crowded else "",
+            "note" if crowded or not (now and most) else "ok",
+            f"{now or 'unknown'} of {most or 'unknown'} connections",
+            "raise maxclients, or choose a plan with more connections" if crowded else "",
         )
     ]
     if config.get("timeout", "0") not in ("0", ""):

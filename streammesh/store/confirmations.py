@@ -9,9 +9,10 @@ from typing import Any
 
 from redis.exceptions import ResponseError
 
-from streammesh.errors import ConfigError
+from streammesh.errors import ConfigError, Forbidden
 from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.link import Link, Reply, ServerLinks
+from streammesh.store.server_errors import forbidden
 from streammesh.wire.durability import Durability
 
 __all__ = ["CONFIRM", "Confirmations", "Unsure"]
@@ -30,9 +31,16 @@ class Unsure(str):
 
 
 class Confirmations:
-    """Confirms at the level ``own`` unless a call asks for another one. ``settings`` gives those of each server."""
+    """Confirms at the level ``own`` unless a call asks for another one. ``settings`` gives those of each server, and
+    ``ask_each`` sends a command to each server and returns its reply or error."""
 
-    def __init__(self, own: str, settings: Callable[[], Awaitable[Mapping[str, Mapping[str, str]]]]) -> None:
+    def __init__(
+        self,
+        own: str,
+        settings: Callable[[], Awaitable[Mapping[str, Mapping[str, str]]]],
+        ask_each: Callable[..., Awaitable[Mapping[str, Reply]]],
+    ) -> None:
+        self._ask_each = ask_each
         self.own = Durability.named(own)
         self._settings = settings
         #: The name of a level -> the one that does the same at these servers.
@@ -49,8 +57,20 @@ class Confirmations:
                     _check_disk(where, said, level)
             # Where every write is on the disk before its reply, nothing is to be waited for but replicas.
             known = Durability(level.name) if level.disk and not level.replicas else level
+            if known.replicas:
+                await self._check_wait(level)
             self._able[level.name] = known
         return known
+
+    async def _check_wait(self, level: Durability) -> None:
+        """Raise ConfigError if a server rejects the command that confirms writes. The probe waits for nothing."""
+        probe = ("WAITAOF", 0, 0, 1) if level.disk else ("WAIT", 0, 1)
+        for where, reply in (await self._ask_each(*probe)).items():
+            if isinstance(reply, ResponseError):
+                raise (Forbidden if forbidden(reply) else ConfigError)(
+                    f"durability={level.name} needs the {probe[0]} command, which the server at {where} rejects "
+                    f"({reply}); use durability=primary, or a server and user that allow {probe[0]}"
+                )
 
     async def confirm(
         self, prefix: str, link: Link | ServerLinks, level: Durability, words: Sequence[Any] = ()
@@ -67,9 +87,8 @@ class Confirmations:
         reply = replies[0] if words else None
         if wait is None:
             return reply, True
-        if isinstance(replies[-1], ResponseError):
-            raise replies[-1]
-        reached = level.reached(replies[-1])
+        # The script has run even if WAIT was rejected. Raising here would make the caller repeat finished work.
+        reached = not isinstance(replies[-1], ResponseError) and level.reached(replies[-1])
         if not reached and not brief:
             self._brief_until[prefix] = time.monotonic() + 1.0
         return reply, reached

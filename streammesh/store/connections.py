@@ -17,6 +17,7 @@ import redis.asyncio.connection as aconn
 import redis.connection as sconn
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
+from redis.exceptions import ResponseError
 from redis.retry import Retry as SyncRetry
 
 from streammesh.errors import (
@@ -24,6 +25,8 @@ from streammesh.errors import (
     InvalidURL,
 )
 from streammesh.store.call_in_thread import in_own_thread
+from streammesh.store.credentials import RECHECK_WAIT, Credentials, credentials_for, without_option
+from streammesh.store.server_errors import passing
 from streammesh.store.topology.topology_url import KINDS, Address, TopologyURL, topology_url
 from streammesh.wire.text_files import read_text_file
 
@@ -32,8 +35,10 @@ __all__ = [
     "Connections",
     "URLInFile",
     "connections_for",
+    "for_redis_py",
+    "reauthenticate",
+    "reauthenticate_sync",
     "redacted",
-    "without_durability",
 ]
 
 
@@ -68,6 +73,8 @@ class Connections(Protocol):
     topology: TopologyURL | None
     #: The level of durability that the URL names, if any.
     durability: str
+    #: Set if a credential provider supplies the username and password.
+    credentials: Credentials | None
 
     def asynchronous(self, name: str, to: Address | None = None) -> Any: ...
 
@@ -132,9 +139,13 @@ class _Sockets:
     def __init__(self, url: str, *, asking: bool = False) -> None:
         self.where = redacted(url)
         self._file, self._asking = url.file if isinstance(url, URLInFile) else None, asking
-        url, self.durability = without_durability(url)
+        given, url = url, for_redis_py(url)
+        self.durability = without_option(given, "durability")[1]
         self.topology = topology_url(url)
         url = self._plain(url)
+        self.credentials: Credentials | None = None
+        if without_option(url, "ssl_cert_reqs")[1] not in ("", "none", "optional", "required"):
+            raise InvalidURL(f"the URL {self.where} cannot be used: ssl_cert_reqs must be required, optional or none")
         try:
             parts = urlsplit(url)
             if "@" in url.partition("?")[0] and "@" not in parts.netloc + (
@@ -153,6 +164,9 @@ class _Sockets:
                 _ENCODE if "@" in url else re.sub(r".*unexpected keyword argument", "there is no option", str(error))
             )
             raise InvalidURL(f"the URL {self.where} cannot be used: {cause}") from None
+        # Sentinels have separate credentials.
+        if not (asking and self.topology and self.topology.kind == "sentinel"):
+            self.credentials = credentials_for(given, self._async.get("username"))
 
     def _plain(self, url: str) -> str:
         """The URL of one server, whose host is to be replaced where there are several."""
@@ -163,22 +177,22 @@ class _Sockets:
         """User and password as the file has them now; nothing where there is no file, or no URL in it."""
         try:
             parsed = (
-                aconn.parse_url(self._plain(without_durability(read_text_file(self._file).strip())[0]))
-                if self._file
-                else {}
+                aconn.parse_url(self._plain(for_redis_py(read_text_file(self._file).strip()))) if self._file else {}
             )
         except (OSError, ValueError, InvalidURL):
             return {}
         return {name: value for name, value in parsed.items() if name in ("username", "password")}
 
-    def _options(self, parsed: dict[str, Any], default: Any, retry: Any, name: str) -> Any:
+    def _options(self, parsed: dict[str, Any], default: Any, retry: Any, handshake: Callable[[Any], Any]) -> Any:
         options = dict(parsed) | self._renewed()
         kind = options.pop("connection_class", default)
         options.update(
             protocol=2,
             decode_responses=True,
             encoding_errors="surrogateescape",
-            client_name=name,
+            redis_connect_func=handshake,
+            # Saves the round trip of CLIENT SETINFO.
+            driver_info=None,
             retry=retry,
             socket_timeout=None,
             socket_connect_timeout=CALL_TIMEOUT,
@@ -187,20 +201,66 @@ class _Sockets:
         return kind, options
 
     def asynchronous(self, name: str, to: Address | None = None) -> Any:
-        kind, options = self._options(self._async, _Plain, AsyncRetry(NoBackoff(), 0), name)
+        kind, options = self._options(self._async, _Plain, AsyncRetry(NoBackoff(), 0), partial(self._handshake, name))
         return (_Encrypted if kind is aconn.SSLConnection else kind)(**options | _at(to))
 
     def synchronous(self, name: str, to: Address | None = None, timeout: float = CALL_TIMEOUT) -> Any:
-        kind, options = self._options(self._sync, sconn.Connection, SyncRetry(NoBackoff(), 0), name)
+        handshake = partial(self._handshake_sync, name, timeout)
+        kind, options = self._options(self._sync, sconn.Connection, SyncRetry(NoBackoff(), 0), handshake)
         return kind(**options | _at(to) | {"socket_timeout": timeout, "socket_connect_timeout": timeout})
 
+    async def _handshake(self, name: str, connection: Any) -> None:
+        """Authenticate and name a new connection. redis-py's ``client_name`` would fail on a server without CLIENT."""
+        if self.credentials is not None:
+            _set_auth(connection, await in_own_thread(partial(self.credentials.fetch, CALL_TIMEOUT - 1)))
+        await connection.on_connect_check_health(check_health=False)
+        await connection.send_command("CLIENT", "SETNAME", name, check_health=False)
+        try:
+            await connection.read_response()
+        except ResponseError as error:
+            if passing(error):
+                raise
 
-def without_durability(url: str) -> tuple[str, str]:
-    """The URL without its level of durability, and that level."""
-    found = re.search(r"[?&]durability=([^&]*)", url)
-    if found is None:
-        return url, ""
-    return url.replace(found[0], "?" if found[0][0] == "?" else "").rstrip("?"), found[1]
+    def _handshake_sync(self, name: str, timeout: float, connection: Any) -> None:
+        if self.credentials is not None:
+            _set_auth(connection, self.credentials.fetch(timeout))
+        connection.on_connect_check_health(check_health=False)
+        connection.send_command("CLIENT", "SETNAME", name, check_health=False)
+        try:
+            connection.read_response()
+        except ResponseError as error:
+            if passing(error):
+                raise
+
+
+def _set_auth(connection: Any, words: tuple[str, ...]) -> None:
+    connection.auth = words
+    connection.username, connection.password = words if len(words) == 2 else (None, words[0])
+
+
+async def reauthenticate(connection: Any, credentials: Credentials) -> None:
+    """Send AUTH on an open connection if the provider has a new token. Servers cut connections whose token expired."""
+    if credentials.stale:
+        await in_own_thread(partial(credentials.fetch, RECHECK_WAIT))
+    if (words := credentials.latest) != connection.auth:
+        await connection.send_command("AUTH", *words, check_health=False)
+        await connection.read_response()
+        connection.auth = words
+
+
+def reauthenticate_sync(connection: Any, credentials: Credentials) -> None:
+    """`reauthenticate` for a blocking connection."""
+    if credentials.stale:
+        credentials.fetch(RECHECK_WAIT)
+    if (words := credentials.latest) != connection.auth:
+        connection.send_command("AUTH", *words, check_health=False)
+        connection.read_response()
+        connection.auth = words
+
+
+def for_redis_py(url: str) -> str:
+    """``url`` without the options that only streammesh knows."""
+    return without_option(without_option(url, "durability")[0], "credential_provider")[0]
 
 
 def _check_files(options: dict[str, Any]) -> None:
@@ -220,12 +280,13 @@ class _Memory:
     genuine = False
     topology: TopologyURL | None = None
     durability = ""
+    credentials: Credentials | None = None
 
     def __init__(self, name: str) -> None:
         try:
             from fakeredis import FakeAsyncRedis, FakeRedis, FakeServer
         except ImportError:
-            raise ConfigError("memory:// needs fakeredis: pip install 'streammesh[memory]'") from None
+            raise ConfigError("memory:// needs fakeredis: pip install '/path/to/streammesh[memory]'") from None
         self.where = f"memory://{name}"
         server = _memory_server(name, FakeServer)
         options: dict[str, Any] = {

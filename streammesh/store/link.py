@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from hiredis import pack_command
-from redis.exceptions import DataError, MovedError, ResponseError
+from redis.exceptions import DataError, MovedError, RedisError, ResponseError
 
-from streammesh.store.connections import CALL_TIMEOUT
+from streammesh.store.connections import CALL_TIMEOUT, reauthenticate
 from streammesh.store.server_errors import StoodStill, outdated, passing
 from streammesh.store.server_of_key import Servers, key_in
 from streammesh.store.topology.primaries import Primaries
@@ -25,6 +25,8 @@ _Judge = Callable[[ResponseError], bool]
 
 #: Seconds by which a timeout comes late where something has blocked the event loop.
 LATE = 0.5
+#: Seconds without a call after which the server or a load balancer may have closed a connection.
+IDLE = 0.25
 
 
 def as_bytes(args: Sequence[Any]) -> list[Any]:
@@ -41,6 +43,14 @@ def packed(commands: Sequence[Sequence[Any]]) -> list[bytes]:
         return [pack_command(tuple(as_bytes(command))) for command in commands]
     except TypeError as error:
         raise DataError(str(error)) from None
+
+
+async def _closed_by_peer(connection: Any) -> bool:
+    """No reply is outstanding between calls, so anything readable means that the connection has ended."""
+    try:
+        return bool(connection.is_connected and await connection.can_read())
+    except (RedisError, OSError):
+        return True
 
 
 class Link:
@@ -87,7 +97,7 @@ class Link:
         where it is not, and closed after any error but a refusal."""
         servers = self._servers
         servers.check()
-        self.used = time.monotonic()
+        last_used, self.used = self.used, time.monotonic()
         if servers.primaries is not None:
             await self._go_to(key_in(commands[0]), servers.primaries)
         if self._connection is None:
@@ -96,9 +106,13 @@ class Link:
         replies: list[Reply] = []
         try:
             async with asyncio.timeout(timeout):
+                if genuine and self.used - last_used > IDLE and await _closed_by_peer(connection):
+                    await connection.disconnect(nowait=True)
                 if not connection.is_connected:
                     self.client_id, self.since = None, time.monotonic()
                     await connection.connect()
+                elif servers.connections.credentials is not None:
+                    await reauthenticate(connection, servers.connections.credentials)
                 if genuine:
                     await connection.send_packed_command(packed(commands), check_health=False)
                 for command in commands:

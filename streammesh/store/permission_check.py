@@ -24,7 +24,7 @@ _NONE, _META = "none", "meta"
 
 #: Command -> arguments with which it changes nothing. All commands that the scripts and an agent's own calls use.
 RIGHTS: dict[str, tuple[str, ...]] = {
-    "CLIENT ID": (), "CLIENT UNBLOCK": ("0",), "DEL": (_NONE,), "EVAL": ("return 1", "0"), "EVALSHA": ("0" * 40, "0"),
+    "DEL": (_NONE,), "EVAL": ("return 1", "0"), "EVALSHA": ("0" * 40, "0"),
     "EVAL_RO": ("return 1", "0"), "EVALSHA_RO": ("0" * 40, "0"),
     "EXISTS": (_NONE,), "GET": (_NONE,), "HDEL": (_NONE, "x"), "HEXISTS": (_NONE, "x"), "HGET": (_NONE, "x"),
     "HGETALL": (_NONE,), "HINCRBY": (_NONE, "x", "no number"), "HSCAN": (_NONE, "0"), "HLEN": (_NONE,),
@@ -46,8 +46,9 @@ RIGHTS: dict[str, tuple[str, ...]] = {
     "ZSCAN": (_NONE, "0"), "ZSCORE": (_NONE, "x"),
 }  # fmt: skip
 
-#: Commands that only inspection and tests need; and CLIENT LIST, by which the death of an agent is noticed sooner.
+#: Commands that only inspection and tests need. With the CLIENT commands, agents react sooner but also work without.
 LOOKING: dict[str, tuple[str, ...]] = {
+    "CLIENT ID": (), "CLIENT UNBLOCK": ("0",),
     "CLIENT LIST": (), "CONFIG GET": ("appendonly",), "HKEYS": (_NONE,), "SMISMEMBER": (_NONE, "x"),
     "SSCAN": (_NONE, "0"), "XINFO STREAM": (_NONE,), "ZLEXCOUNT": (_NONE, "-", "+"),
 }  # fmt: skip

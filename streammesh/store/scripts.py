@@ -9,6 +9,8 @@ from functools import cache
 from hashlib import sha1
 from importlib import resources
 
+from streammesh.store.long_calls import UNPACK
+
 __all__ = [
     "Script",
     "load_script",
@@ -161,6 +163,7 @@ def load_script(name: str, *, shebang: bool = True, movable: bool = False) -> Sc
     made = [f"if name == '{part.name}' then made = {part.source}" for part in library if part.name in needed]
     text = "".join(
         (
+            UNPACK,
             "local lib\n",
             *(part.source for part in library if not part.name),
             "lib = setmetatable({}, {__index = function(lib, name)\nlocal made\n",

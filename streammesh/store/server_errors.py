@@ -17,6 +17,7 @@ from streammesh.errors import (
     ServerUnfit,
     StoreUnavailable,
 )
+from streammesh.store.credentials import ProviderFailed
 from streammesh.store.server_fitness import inability
 from streammesh.store.tls_errors import tls_mistake
 
@@ -26,6 +27,7 @@ __all__ = [
     "meaning",
     "outdated",
     "passing",
+    "unknown_command",
 ]
 
 
@@ -101,6 +103,10 @@ def meaning(error: BaseException, where: str) -> MeshError:
         )
     if mistake := tls_mistake(error):
         return ConfigError(f"no connection to the server at {where}: {mistake}")
+    if isinstance(error, ProviderFailed):
+        return StoreUnavailable(
+            f"cannot log in to the server at {where}: {error}; call its get_credentials() yourself to see why"
+        )
     if isinstance(error, StoodStill):
         return StoreUnavailable(
             f"the answer of the server at {where} was not read in time: this process {error}; code in an async def "
@@ -130,6 +136,11 @@ def forbidden(error: BaseException) -> bool:
     """Whether the user lacks a right; within a script the servers say it in other words."""
     said = _said(error)
     return said.startswith("NOPERM") or any(word in said for word in _FORBIDDEN)
+
+
+def unknown_command(error: BaseException) -> bool:
+    """Whether the server lacks the command, or its operator has disabled it."""
+    return str(error).lower().removeprefix("err ").startswith(("unknown command", "unknown subcommand"))
 
 
 def outdated(error: BaseException) -> bool:

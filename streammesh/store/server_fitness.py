@@ -55,8 +55,9 @@ def check_fit(
     policy = info.get("maxmemory_policy", "noeviction")
     if policy != "noeviction" and not unsafe:
         raise ServerUnfit(
-            f"the server at {where} has maxmemory-policy {policy}: when memory runs out it would delete tasks "
-            "in silence; CONFIG SET maxmemory-policy noeviction"
+            f"the server at {where} has maxmemory-policy {policy}: when memory runs out it would silently "
+            "delete tasks; run CONFIG SET maxmemory-policy noeviction, or on a hosted server choose noeviction in the "
+            "provider's settings (parameter group, eviction policy). STREAMMESH_UNSAFE=1 or unsafe=True accepts the risk"
         )
     if level.disk and level.replicas and _redis(info) < (7, 2, 0):
         raise ConfigError(

@@ -19,14 +19,16 @@ from typing import Any
 from redis.exceptions import MovedError, NoScriptError, RedisError, ResponseError
 from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, wait_random_exponential
 
-from streammesh.errors import ConfigError, Forbidden, MeshError, StoreUnavailable, Unconfirmed
+from streammesh.errors import ConfigError, Forbidden, MeshError, ServerUnfit, Unconfirmed
 from streammesh.store.confirmations import CONFIRM, Confirmations
 from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.fork_and_loop_guard import ProcessGuard, uncopied
+from streammesh.store.lenient_replies import fields_of
 from streammesh.store.link import Link, Reply, ServerLinks
+from streammesh.store.long_calls import MAX_ARGUMENTS, within_limit
 from streammesh.store.permission_check import RIGHTS, calls, lack
 from streammesh.store.scripts import Script, load_script
-from streammesh.store.server_errors import forbidden, meaning, passing
+from streammesh.store.server_errors import forbidden, meaning, passing, unknown_command
 from streammesh.store.server_fitness import check_fit, doubts
 from streammesh.store.server_of_key import Servers, key_in
 from streammesh.store.shared_reads import READS, SHARED, Read, as_read
@@ -112,7 +114,9 @@ class Store:
         #: Set for a moment when another server has become a primary.
         self.switched = asyncio.Event()
         own = durability or self.servers.connections.durability or "primary"
-        self.confirmations = Confirmations(own, self.settings)
+        self.confirmations = Confirmations(own, self.settings, self.ask_each)
+        #: False once a server has rejected CLIENT ID or CLIENT UNBLOCK: blocking reads cannot be interrupted.
+        self.can_unblock = True
         #: Whether the mesh is under test, and its clock may be moved.
         self.movable = False
         #: When the server last refused a right (monotonic), and when the log last said so.
@@ -208,7 +212,7 @@ class Store:
         if link is None:
             async with self._borrowed(str(keys[0])) as borrowed:
                 return await self.run(name, keys, args, borrowed, durability)
-        script = self.script(name)
+        script, args = self.script(name), within_limit(keys, args)
         level = durability or self.confirmations.own
         if level.name != "primary" and (name in _PROMISED or name in _RECORDED):
             return await self._run_confirmed(name, script, keys, args, link, level)
@@ -308,6 +312,9 @@ class Store:
     ) -> Reply:
         """One plain command that is safe to repeat. Without a key it goes to ``server``, or to the one that holds the
         first shard."""
+        if len(args) > MAX_ARGUMENTS and args[0] == "HMGET":
+            read = partial(self.command, *args[:2], link=link, timeout=timeout, patient=patient)
+            return [*await read(*args[2:MAX_ARGUMENTS]), *await read(*args[MAX_ARGUMENTS:])]
         shares = link is None and args[0] in READS and SHARED.get() is not None
         if link is None and not shares:
             async with self._borrowed(key_in(args), server) as borrowed:
@@ -357,7 +364,7 @@ class Store:
 
     async def check_rights(self, prefix: str) -> None:
         """Raise Forbidden, which names them, where the user lacks rights in the mesh with that ``prefix``.
-        One round trip, changes nothing."""
+        Raises ServerUnfit if the server lacks a command. One round trip, changes nothing."""
         if not self.genuine:
             return
         replies = await self.commands(calls(prefix), strict=False)
@@ -368,6 +375,12 @@ class Store:
         }
         if refused:
             raise lack(self.where, prefix, refused)
+        errors = {name: reply for name, reply in zip(RIGHTS, replies, strict=True) if isinstance(reply, ResponseError)}
+        if missing := [name for name, error in errors.items() if unknown_command(error)]:
+            raise ServerUnfit(
+                f"the server at {self.where} lacks commands that agents need: {', '.join(missing)}; enable them, or "
+                "use another server"
+            )
 
     async def watch_rights(self, prefix: str) -> None:
         """Check the rights again and again, for ever, once `check_rights` has done so:
@@ -529,15 +542,15 @@ class Store:
 
     async def settings(self, *names: str) -> dict[str, dict[str, str]]:
         """Settings of each server, by its name; none of one that does not tell them, as many hosted ones."""
+        replies = await self.ask_each("CONFIG", "GET", *(names or ("appendonly", "appendfsync")))
+        return {where: fields_of(reply) for where, reply in replies.items()}
+
+    async def ask_each(self, *words: Any) -> dict[str, Reply]:
+        """Send an optional command to each server. Returns the reply or error by server name, and logs no error."""
         found = {}
         for server in self.servers.all():
-            try:
-                flat = await self.command("CONFIG", "GET", *(names or ("appendonly", "appendfsync")), server=server)
-            except StoreUnavailable:
-                raise
-            except MeshError:
-                flat = []
-            found[self.named(server)] = dict(zip(flat[::2], flat[1::2], strict=True))
+            async with self._borrowed(None, server) as link:
+                (found[self.named(server)],) = await self._patiently(partial(link.pipeline, [words]))
         return found
 
     def named(self, server: Address | None) -> str:
@@ -559,15 +572,25 @@ class Store:
             raise self.meaning(error) from error
 
     async def identify(self, link: Link, key: str) -> None:
-        """Connect ``link`` to the server that holds ``key``, and ask for the number by which `unblock` finds it."""
-        replies = await self._patiently(lambda: link.pipeline([("EXISTS", key), ("CLIENT", "ID")]))
-        link.client_id = int(replies[1])
+        """Connect ``link`` to the server that holds ``key``, and ask for the number by which `unblock` finds it.
+        Clears `can_unblock` if the server does not support that."""
+        if not self.can_unblock:
+            return
+        probes = [("CLIENT", "ID"), ("CLIENT", "UNBLOCK", 0)] if self.genuine else [("CLIENT", "ID")]
+        _, *replies = await self._patiently(lambda: link.pipeline([("EXISTS", key), *probes]))
+        if all(isinstance(reply, int) for reply in replies):
+            link.client_id = replies[0]
+        else:
+            self.can_unblock = False
 
     async def unblock(self, link: Link) -> None:
         """Wake ``link`` from its blocking read, as if the time had run out. Safe when it is not blocked, and when it is
         not known by `identify`."""
         if link.client_id is not None:
-            await self.command("CLIENT", "UNBLOCK", link.client_id, patient=False, server=link.server)
+            try:
+                await self.command("CLIENT", "UNBLOCK", link.client_id, patient=False, server=link.server)
+            except Forbidden:
+                self.can_unblock, link.client_id = False, None
 
     async def close(self) -> None:
         """Close every connection; later calls raise StoreUnavailable. Those of another process, or of a loop that has

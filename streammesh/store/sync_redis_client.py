@@ -15,7 +15,8 @@ from redis.retry import Retry
 from redis.sentinel import Sentinel
 
 from streammesh.errors import Forbidden, InvalidURL
-from streammesh.store.connections import CALL_TIMEOUT, URLInFile, redacted, without_durability
+from streammesh.store.connections import CALL_TIMEOUT, URLInFile, for_redis_py, redacted
+from streammesh.store.credentials import Credentials, credentials_for
 from streammesh.store.topology.topology_url import topology_url
 
 __all__ = ["blocking_client", "check_for_rq", "is_passing"]
@@ -44,15 +45,32 @@ class _InFile(CredentialProvider):
         return (unquote(parts.username), password) if parts.username else (password,)
 
 
+class _FromProvider(CredentialProvider):
+    """Gives redis-py the credentials of the application's provider."""
+
+    def __init__(self, credentials: Credentials) -> None:
+        self._credentials = credentials
+
+    def get_credentials(self) -> Any:
+        """For each new connection."""
+        try:
+            return self._credentials.fetch(CALL_TIMEOUT)
+        except ConnectionError as error:
+            raise exceptions.ConnectionError(str(error)) from None
+
+
 def blocking_client(url: str, *, patient: bool = False) -> Any:
     """Blocking, safe to share between threads, in bytes. A ``patient`` one repeats each command for as long as the
     server cannot serve. Its writes wait for no level of durability. Raises InvalidURL, as for a cluster."""
-    plain = without_durability(url)[0]
+    plain = for_redis_py(url)
     options: dict[str, Any] = {"socket_connect_timeout": CALL_TIMEOUT}
     if patient:
         options |= {"retry": Retry(ConstantBackoff(0.25), -1), "retry_on_error": _PASSING}
-    if isinstance(url, URLInFile) and urlsplit(url).password:
+    if (credentials := credentials_for(url, unquote(urlsplit(url).username or ""))) is not None:
+        options["credential_provider"] = _FromProvider(credentials)
+    elif isinstance(url, URLInFile) and urlsplit(url).password:
         options["credential_provider"] = _InFile(url)
+    if "credential_provider" in options:
         plain = re.sub(r"(?<=://)[^/]*@", "", plain, count=1)
     topology: Any = topology_url(plain)
     if topology is not None and topology.kind == "sentinel" and not topology.mapped:

@@ -8,8 +8,9 @@ from typing import Any
 from redis.exceptions import NoScriptError, RedisError, ResponseError
 
 from streammesh.errors import MeshError
-from streammesh.store.connections import CALL_TIMEOUT
+from streammesh.store.connections import CALL_TIMEOUT, reauthenticate_sync
 from streammesh.store.link import Reply, as_bytes
+from streammesh.store.long_calls import within_limit
 from streammesh.store.server_errors import outdated
 from streammesh.store.store import Store
 from streammesh.store.topology.topology_url import Address
@@ -41,6 +42,13 @@ class ThreadLink:
 
         All are sent before the first reply is read: a server that does not answer keeps none of the others waiting.
         """
+        calls = [(name, keys, within_limit(keys, args)) for name, keys, args in calls]
+        if (credentials := self._store.servers.connections.credentials) is not None:
+            for server, connection in list(self._open.items()):
+                try:
+                    reauthenticate_sync(connection, credentials)
+                except (RedisError, OSError):
+                    self._hang_up(server)
         servers = [self._store.servers.owner(keys[0]) for _, keys, _ in calls]
         # Connecting may take long: servers that are connected come first.
         order = sorted(range(len(calls)), key=lambda at: servers[at] not in self._open)
@@ -86,7 +94,9 @@ class ThreadLink:
             raise ConnectionError("no server is known to serve this shard")
         if server not in self._open:
             connections = self._store.servers.connections
-            self._open[server] = connections.synchronous(self._name, server, self._timeout)
+            connection = connections.synchronous(self._name, server, self._timeout)
+            connection.connect()
+            self._open[server] = connection
         try:
             self._open[server].send_command(*words, check_health=False)
         except UnicodeEncodeError:

@@ -14,8 +14,9 @@ _SAID = {
     "Hostname mismatch": "its certificate is for another name than the URL's: use the name that it has, or "
     "ssl_check_hostname=false",
     "has expired": "its certificate has expired: renew it",
-    "CERTIFICATE_VERIFY_FAILED": "nobody that this machine trusts has signed its certificate: name the file of your "
-    "authority by ssl_ca_certs=/path/ca.crt in the URL",
+    "CERTIFICATE_VERIFY_FAILED": "its certificate is not signed by an authority that this machine trusts: add "
+    "ssl_ca_certs=/path/ca.crt to the URL. If your provider publishes no CA file, ssl_cert_reqs=none turns the check "
+    "off, but then anyone on the network path can impersonate the server",
     "CERTIFICATE_REQUIRED": "it wants a certificate of the client: ssl_certfile=…&ssl_keyfile=… in the URL",
     "UNKNOWN_CA": "it does not trust the client's certificate (ssl_certfile): have it signed by the server's authority",
     "KEY_VALUES_MISMATCH": "ssl_certfile and ssl_keyfile in the URL do not belong together",

@@ -16,6 +16,7 @@ from streammesh.errors import ConfigError, MeshError, PayloadConflict
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.membership_events import Membership
 from streammesh.runs.record import RunRecord
+from streammesh.store.credentials import CredentialProvider
 from streammesh.sync.handles import Auction, DeadLetters, Inbox, RunHandle, Schedule, Subscription, Task
 from streammesh.sync.portal import Portal
 from streammesh.tasks.handle import Task as AsyncTask
@@ -60,6 +61,7 @@ class Mesh:
         unsafe: bool = False,
         durability: str | None = None,
         tracing: bool = False,
+        credential_provider: CredentialProvider | None = None,
     ) -> Self:
         """A client for the mesh ``namespace`` at ``url``; nothing is sent before ``with``, `open` or the first call.
 
@@ -75,6 +77,7 @@ class Mesh:
                 unsafe=unsafe,
                 durability=durability,
                 tracing=tracing,
+                credential_provider=credential_provider,
             )
         )
 

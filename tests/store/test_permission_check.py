@@ -85,7 +85,7 @@ def test_the_table_has_every_command_that_is_called_otherwise(users: Users) -> N
     # LATENCY is also the head of a column, ASKING the name of a constant, READONLY a refusal; CLUSTER is for clusters,
     # and WAIT for those who ask for a level of durability.
     known = {name.decode().upper() for name in users.client.execute_command("COMMAND LIST")} - {
-        *("LATENCY", "ASKING", "READONLY", "CLUSTER", "WAIT", "WAITAOF")
+        *("AUTH", "LATENCY", "ASKING", "READONLY", "CLUSTER", "WAIT", "WAITAOF")
     }
     called: dict[str, str] = {}
     for path in sorted(PACKAGE.rglob("*.py")):
@@ -95,7 +95,7 @@ def test_the_table_has_every_command_that_is_called_otherwise(users: Users) -> N
             said = [str(one.value) if isinstance(one, ast.Constant) else "" for one in found]
             if said and said[0] in known:
                 called[f"{said[0]} {said[1]}" if said[0] in CONTAINERS else said[0]] = path.name
-    assert {name: where for name, where in called.items() if name not in RIGHTS and name not in LOOKING} == {}
+    assert {name: where for name, where in called.items() if name not in {*RIGHTS, *LOOKING, "CLIENT SETNAME"}} == {}
     assert called.keys() >= LOOKING.keys()
 
 
@@ -140,8 +140,7 @@ async def test_what_only_those_need_who_look_an_agent_can_do_without(users: User
 
 @pytest.mark.everywhere
 async def test_exactly_these_rights_are_enough(users: Users, namespace: str) -> None:
-    """And `client|setname`, with which every connection begins."""
-    url = users("-@all", "+client|setname", *(f"+{rule(right)}" for right in RIGHTS))
+    url = users("-@all", *(f"+{rule(right)}" for right in RIGHTS))
     async with Mesh.connect(url, namespace=namespace) as mesh:
         task = await mesh.enqueue("sound")
         await worker().serve(mesh, burst=True)

@@ -24,6 +24,8 @@ __all__ = ["ShardReader"]
 #: How long, in seconds, a read waits for loops that are still busy with what the last one brought: a loop that comes
 #: later has to end it, which costs two calls more.
 GATHER = 0.1
+#: The longest read, in seconds, on a server without CLIENT UNBLOCK. Other loops have to wait until it ends.
+SHORT_BLOCK = 0.25
 
 
 @dataclass(slots=True, eq=False)
@@ -108,7 +110,8 @@ class ShardReader:
             self._end.set()
 
     async def _read(self, streams: Sequence[str]) -> None:
-        words = ["XREADGROUP", "GROUP", GROUP, self._me, "COUNT", 1, "BLOCK", int(BLOCK * 1000), "STREAMS"]
+        block = BLOCK if self._store.can_unblock else SHORT_BLOCK
+        words = ["XREADGROUP", "GROUP", GROUP, self._me, "COUNT", 1, "BLOCK", int(block * 1000), "STREAMS"]
         got = await self._store.command(*words, *streams, *([">"] * len(streams)), link=self.link, timeout=BLOCK + 3)
         for stream, entries in got or ():
             for one in self._served or ():
@@ -125,7 +128,7 @@ class ShardReader:
 
     async def _unblock(self) -> None:
         # An UNBLOCK that overtakes a read that is just being sent misses it, hence more than one.
-        while not self._stopped.is_set():
+        while self._store.can_unblock and not self._stopped.is_set():
             try:
                 await self._store.unblock(self.link)
             except MeshError:

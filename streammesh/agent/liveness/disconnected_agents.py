@@ -99,6 +99,9 @@ class VanishedAgents:
             self._away = time.monotonic()
         self._seen = self._mesh.keys.seen(found[1] if found else "")
         self._link.client_id = int(await self._ask("CLIENT", "ID"))
+        # An agent that lists itself as seen while its connections have no name would be declared dead by the others.
+        if self._me not in self._named.findall(await self._ask("CLIENT", "LIST", "ID", self._link.client_id)):
+            raise MeshError("connection names are not listed")
         await self._note([self._me])
 
     async def _note(self, agents: Sequence[str]) -> None:

@@ -198,6 +198,7 @@ class Heartbeat(threading.Thread):
         now = time.monotonic()
         # An agent that has lost one of its rights is not ready.
         fit = now - self._tick() < max(10.0, card.lease) and now - self._store.forbidden_at > ALLOWED
+        fit = fit and not card.fields.get("failing")
         self._write_ready(str(card.fields.get("state", "")) if fit else "")
 
     def _connect(self, card: Card) -> ThreadLink:

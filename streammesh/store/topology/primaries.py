@@ -7,6 +7,7 @@ to the sentinels' messages would say it as soon, but its loss cannot be told fro
 from __future__ import annotations
 
 import asyncio
+import time
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from typing import Any
 
 from streammesh.errors import ConfigError, MeshError, StoreUnavailable
 from streammesh.runtime.protected_tasks import behind, listed, unlist
+from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.server_errors import meaning
 from streammesh.store.topology.topology_url import Address, TopologyURL
 from streammesh.wire.hash_slots import SLOTS, slot_of
@@ -24,7 +26,7 @@ __all__ = ["Primaries"]
 
 #: Seconds between two questions when all is well, and at least between two that failed calls ask for.
 PACE, AGAIN = 0.5, 0.1
-#: How long, in seconds, one answer may take. A frozen server never answers.
+#: How long, in seconds, one answer may take on a fast network. A frozen server never answers.
 PATIENCE = 0.4
 
 _log = logger("streammesh.store")
@@ -42,6 +44,8 @@ class View:
     lasts: tuple[int, ...]
     owners: tuple[Address | None, ...]
     others: tuple[Address, ...] = ()
+    #: Whether a primary has no owner entry because the cluster does not know its hostname.
+    unnamed: bool = False
 
 
 class Primaries:
@@ -65,6 +69,8 @@ class Primaries:
         self._looking = asyncio.Lock()
         self._follower: asyncio.Task[None] | None = None
         self._at_work = False
+        #: `PATIENCE`, or more if connecting to these servers has taken long.
+        self._patience = PATIENCE
 
     # -- for calls
 
@@ -89,6 +95,11 @@ class Primaries:
             self._follower = behind(self._follow())
             self.serve(self._at_work)
         found = self.owner(key)
+        if found is None and self._view.unnamed:
+            raise ConnectionError(
+                f"no address is known for the slot {slot_of(key)}: the cluster reports a hostname as '?'; set "
+                "cluster-announce-hostname on every node, or cluster-preferred-endpoint-type ip"
+            )
         if found is None:
             raise ConnectionError(f"no server serves the slot {slot_of(key)}")
         return found
@@ -105,7 +116,8 @@ class Primaries:
 
     def moved(self, slot: int, to: Address) -> None:
         """A server says that it does not hold ``slot``, but ``to`` does."""
-        self._moved[slot] = self._url.reached(*to)
+        if (address := self._url.reached(*to))[0] != "?":
+            self._moved[slot] = address
         self.doubt()
 
     def all(self) -> list[Address]:
@@ -156,7 +168,7 @@ class Primaries:
                 if self._view is not None and found.epoch == self._view.epoch:
                     return found
         asked = dict.fromkeys((*self._url.hosts, *(self._view.others if self._view else ())))
-        replies = dict(zip(asked, await asyncio.gather(*map(self._ask, asked), return_exceptions=True), strict=True))
+        replies = await self._ask_all(list(asked))
         views = {one: reply for one, reply in replies.items() if isinstance(reply, View)}
         best = max(views, key=lambda one: views[one].epoch, default=None)
         for one in list(self._open):
@@ -171,18 +183,37 @@ class Primaries:
         first = next((str(reply) for reply in replies.values() if str(reply)), "no answer")
         raise ConnectionError(f"none of the {len(asked)} {name} says which servers are primaries ({first})")
 
+    async def _ask_all(self, servers: Sequence[Address]) -> dict[Address, View | BaseException]:
+        """The view or error of each server. Once one has answered, a frozen server must not delay a failover."""
+        began = time.monotonic()
+        asking = [behind(self._ask(one)) for one in servers]
+        try:
+            pending = set(asking)
+            while pending:
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                if pending and any(not task.cancelled() and task.exception() is None for task in done):
+                    await asyncio.wait(pending, timeout=max(0.0, began + self._patience - time.monotonic()))
+                    break
+        finally:
+            for task in asking:
+                task.cancel()
+            replies = await asyncio.gather(*asking, return_exceptions=True)
+        return dict(zip(servers, replies, strict=True))
+
     async def _ask(self, one: Address) -> View:
         connection = self._open.get(one) or self._connect(one)
         self._open[one] = connection
         questions = _QUESTIONS[self._url.kind](self._url.service)
-        replies = []
         try:
-            async with asyncio.timeout(PATIENCE):
-                if not connection.is_connected:
+            if not connection.is_connected:
+                began = time.monotonic()
+                async with asyncio.timeout(CALL_TIMEOUT):
                     await connection.connect()
-                for words in questions:
-                    await connection.send_command(*words, check_health=False)
-                    replies.append(await connection.read_response())
+                # Enough for another server at this distance to accept a connection and answer.
+                self._patience = min(CALL_TIMEOUT, max(PATIENCE, 3 * (time.monotonic() - began)))
+            async with asyncio.timeout(self._patience):
+                await connection.send_packed_command(connection.pack_commands(questions), check_health=False)
+                replies = [await connection.read_response() for _ in questions]
         except BaseException as error:
             await self._hang_up(one)
             if isinstance(error, Exception):
@@ -193,6 +224,8 @@ class Primaries:
         return _of_cluster(self._url, one, *replies)
 
     def _refused(self, error: Exception) -> Exception:
+        if isinstance(error, ConfigError):
+            return error
         said = str(error)
         if "No such master" in said:
             return ConfigError(
@@ -235,23 +268,23 @@ def _of_sentinel(url: TopologyURL, flat: Sequence[Any] | dict[str, Any]) -> View
 
 
 def _of_cluster(url: TopologyURL, asked: Address, ranges: Sequence[Any], info: str) -> View:
-    """The view of the node ``asked``. A node that names no host for another, or '?', means its own."""
+    """The view of the node ``asked``. An empty host means that of ``asked``; '?' means that the host is unknown."""
     epoch = next(int(line.partition(":")[2]) for line in info.splitlines() if line.startswith("cluster_current_epoch:"))
     lasts: list[int] = []
     owners: list[Address | None] = []
     others: dict[Address, None] = {}
-    end = -1
+    end, unnamed = -1, False
     for first, last, *nodes in sorted(ranges, key=lambda one: int(one[0])):
-        known = [url.reached(str(host or "?"), int(port)) for host, port, *_ in nodes]
-        known = [(asked[0], port) if host == "?" else (host, port) for host, port in known]
+        known = [url.reached(str(host or asked[0]), int(port)) for host, port, *_ in nodes]
         if first > end + 1:
             lasts.append(first - 1)
             owners.append(None)
         lasts.append(last)
-        owners.append(known[0])
-        others.update(dict.fromkeys(known))
+        unnamed |= known[0][0] == "?"
+        owners.append(None if known[0][0] == "?" else known[0])
+        others.update(dict.fromkeys(one for one in known if one[0] != "?"))
         end = last
     if end < SLOTS - 1:
         lasts.append(SLOTS - 1)
         owners.append(None)
-    return View(epoch, tuple(lasts), tuple(owners), tuple(others))
+    return View(epoch, tuple(lasts), tuple(owners), tuple(others), unnamed)
