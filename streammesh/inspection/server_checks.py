@@ -206,8 +206,8 @@ def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
         levels: dict[str, tuple[Verdict, str, str]] = {
             "": (
                 "note",
-                "append-only file, fsync policy unknown: the server does not report it",
-                "check in your provider's settings that it is everysec or always",
+                "append-only file, fsync policy unknown: check the provider's settings for everysec or always",
+                "",
             ),
             "always": ("ok", "append-only file, fsync always: an accepted task survives a power cut", ""),
             "everysec": ("ok", "append-only file, fsync every second: a power cut may lose the last second", ""),

@@ -48,7 +48,7 @@ def packed(commands: Sequence[Sequence[Any]]) -> list[bytes]:
 async def _closed_by_peer(connection: Any) -> bool:
     """No reply is outstanding between calls, so anything readable means that the connection has ended."""
     try:
-        return bool(connection.is_connected and await connection.can_read())
+        return bool(connection is not None and connection.is_connected and await connection.can_read())
     except (RedisError, OSError):
         return True
 
@@ -100,14 +100,14 @@ class Link:
         last_used, self.used = self.used, time.monotonic()
         if servers.primaries is not None:
             await self._go_to(key_in(commands[0]), servers.primaries)
+        if self.used - last_used > IDLE and servers.connections.genuine and await _closed_by_peer(self._connection):
+            await self.close()
         if self._connection is None:
             self._connection = servers.connections.asynchronous(self._name, self.server)
         connection, genuine = self._connection, servers.connections.genuine
         replies: list[Reply] = []
         try:
             async with asyncio.timeout(timeout):
-                if genuine and self.used - last_used > IDLE and await _closed_by_peer(connection):
-                    await connection.disconnect(nowait=True)
                 if not connection.is_connected:
                     self.client_id, self.since = None, time.monotonic()
                     await connection.connect()

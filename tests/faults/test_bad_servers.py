@@ -70,7 +70,7 @@ def own(_own: Server) -> Iterator[Server]:
         ({"redis_version": "2.8.4"}, r"is version 2\.8\.4"),
         ({"role": "slave"}, "read-only replica; give the URL of its primary"),
         ({"maxmemory_policy": "allkeys-lru"}, "allkeys-lru.*CONFIG SET maxmemory-policy noeviction"),
-        ({"maxmemory_policy": "volatile-ttl"}, "would delete tasks in silence"),
+        ({"maxmemory_policy": "volatile-ttl"}, "would silently delete tasks"),
         ({"dragonfly_version": "df-v1.25.0"}, r"is Dragonfly df-v1\.25\.0, which does not run scripts as Redis does"),
     ],
 )

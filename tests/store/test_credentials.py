@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -94,6 +95,25 @@ async def test_an_agent_continues_when_its_token_expires(server, url, namespace,
         await agent.serve(mesh, burst=True)
         assert await task.result(10) == "sent"
         assert await mesh.store.command("ACL", "WHOAMI") == f"{namespace}-2"
+
+
+async def test_an_outcome_waits_for_a_token_that_comes_late(server, url, namespace, tokens, caplog) -> None:
+    agent = Agent("mailer")
+
+    @agent.capability("send")
+    async def send() -> str:
+        ask(server, "ACL", "DELUSER", tokens.user)
+        return "sent"
+
+    async with Mesh.connect(url, namespace=namespace, credential_provider=tokens) as mesh:
+        task = await mesh.enqueue("send")
+        serving = asyncio.create_task(agent.serve(mesh))
+        await eventually(lambda: "could not be settled" in caplog.text)
+        tokens.rotate()
+        assert await task.result(20) == "sent"
+        assert await mesh.store.command("HGET", mesh.keys.task(task.id), "attempt") == "1"
+        agent.stop()
+        await serving
 
 
 async def test_a_failing_or_hanging_provider_leaves_the_old_token(url, namespace, tokens, monkeypatch, caplog) -> None:

@@ -80,8 +80,9 @@ async def test_certificates_that_fit_and_are_renewed(
 ) -> None:
     authority = str(certificates.folder / "ca.crt")
     await opened(at(secured, ssl_ca_certs=authority), namespace)
-    with pytest.raises(ConfigError, match="nobody that this machine trusts has signed"):
+    with pytest.raises(ConfigError, match=r"not signed by an authority .* ssl_cert_reqs=none turns the check off"):
         await opened(at(secured), namespace)
+    await opened(at(secured, ssl_cert_reqs="none"), namespace)
     with pytest.raises(InvalidURL, match="ssl_ca_certs names /nowhere, and there is no such file"):
         await opened(at(secured, ssl_ca_certs="/nowhere"), namespace)
     certificates.sign("DNS:redis.test")

@@ -15,7 +15,7 @@ from streammesh.agent.claiming.outcome import Complete, Dead, Outcome
 from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.task_counts import CountedTasks
 from streammesh.client.mesh import Mesh
-from streammesh.errors import Forbidden, StoreUnavailable
+from streammesh.errors import ConfigError, Forbidden, StoreUnavailable
 from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import error_text
@@ -96,7 +96,8 @@ class Settler:
             # The log says it already.
             self._unsettled[shard][:0] = batch
             await asyncio.sleep(5.0)
-        except StoreUnavailable as error:
+        except (StoreUnavailable, ConfigError) as error:
+            # A rejected login, such as with an expired token, is not the fault of any outcome.
             _log.error("agent=%s %d outcomes could not be settled, trying again: %s", self._me, len(batch), error)
             self._unsettled[shard][:0] = batch
             await asyncio.sleep(0.5)
