@@ -1,7 +1,6 @@
-"""Builds the site of the documents: README.md and docs/ as static pages with a search, by Zensical.
+"""Builds README.md and docs/ into a static, searchable site with Zensical.
 
-The Markdown stays as it is: folders and links are those of the checkout. The build fails where a link leads nowhere,
-and where a page would load anything from another place.
+The build fails if a link is broken, or if a page would load anything from another host.
 """
 
 from __future__ import annotations
@@ -52,13 +51,13 @@ FOREIGN = re.compile(r"""<(?:script|link|img|iframe)\b[^>]*?(?:src|href)=["']?((
 
 def navigation() -> str:
     """The menu, as TOML: the pages in the order of the table in README.md."""
-    table = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Pages\n")[2]
-    groups: dict[str, list[str]] = {"Guide": [], "How to": [], "Reference": []}
-    for name, path in re.findall(r"\[([^]]+)\]\((docs/[\w/-]+\.md)\)", table):
-        group = {"docs/howto": "How to", "docs/reference": "Reference"}.get(str(Path(path).parent), "Guide")
-        groups[group].append(f"{{ {json.dumps(name[0].upper() + name[1:])} = {json.dumps(path)} }}")
-    listed = [f"{{ {json.dumps(name)} = [{', '.join(pages)}] }}" for name, pages in groups.items()]
-    return f'[{{ "Start" = "README.md" }}, {", ".join(listed)}]'
+    table = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Documentation\n")[2]
+    sections = ['{ "Home" = "README.md" }']
+    for section, links in re.findall(r"^\| (\w+) \| (\[.*) \|$", table, re.MULTILINE):
+        pages = re.findall(r"\[([^]]+)\]\(([^)]+)\)", links)
+        entries = ", ".join(f"{{ {json.dumps(name)} = {json.dumps(path)} }}" for name, path in pages)
+        sections.append(f"{{ {json.dumps(section)} = [{entries}] }}")
+    return f"[{', '.join(sections)}]"
 
 
 def foreign(site: Path) -> list[str]:

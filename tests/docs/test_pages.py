@@ -215,6 +215,12 @@ def _chaos(line: Line) -> None:
     helped([sys.executable, "-m", "tests.chaos"], [word for word in line.words[3:] if word[0] == "-"])
 
 
+@held("pip install '.[all]'")
+def _install(line: Line) -> None:
+    """tests/house/test_packaging.py builds and installs the package."""
+    assert "all" in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+
+
 @held(". .venv/bin/activate")
 def _activate(line: Line) -> None:
     """Made by ops/bootstrap, which tests/ops/test_bootstrap.py runs."""
@@ -381,8 +387,14 @@ def test_every_kind_of_block_is_known(page: Page) -> None:
     assert page.text.count("\n```") == 2 * len(page.blocks)
 
 
+@pytest.mark.parametrize("image", sorted((ROOT / "docs" / "images").iterdir()), ids=lambda path: path.name)
+def test_a_screenshot_is_small_and_shown(image: Path) -> None:
+    assert image.stat().st_size < 150_000
+    assert any(f"images/{image.name})" in page.text for page in PAGES)
+
+
 def test_the_readme_is_short() -> None:
-    assert len(PAGES[0].text.splitlines()) <= 250
+    assert len(PAGES[0].text.splitlines()) <= 150
 
 
 @every_page

@@ -37,7 +37,7 @@ def test_every_page_is_built_and_in_the_menu(folder: Path) -> None:
 
 def test_what_is_wrong_fails_the_build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "docs").mkdir()
-    (tmp_path / "README.md").write_text("# Start\n\n## Pages\n\n[Tasks](docs/tasks.md)\n")
+    (tmp_path / "README.md").write_text("# Start\n\n## Documentation\n\n| Start | [Tasks](docs/tasks.md) |\n")
     (tmp_path / "docs" / "tasks.md").write_text("# Tasks\n\nSee [dead letters](#dead-letters).\n")
     monkeypatch.setattr(site, "ROOT", tmp_path)
     monkeypatch.setattr(site, "SOURCES", ("README.md", "docs"))
@@ -62,13 +62,13 @@ async def test_a_reader_finds_a_page_by_its_words(folder: Path) -> None:
     try:
         async with browsing(place, but="Autofocus processing") as context:
             page = await context.new_page()
-            await page.goto(f"{place}docs/tasks.html")
+            await page.goto(f"{place}docs/concepts.html")
             await page.keyboard.press("/")
             await page.locator("input:focus").fill("noeviction")
-            found = page.locator("a[href*='deployment.html?h=noeviction']").first
+            found = page.locator("a[href*='servers.html?h=noeviction']").first
             await expect(found).to_be_visible(timeout=60_000)
             await found.click()
-            await expect(page.get_by_role("heading", name="The server", exact=False).first).to_be_visible()
+            await expect(page.get_by_role("heading", name="server", exact=False).first).to_be_visible()
     finally:
         server.shutdown()
         thread.join()
