@@ -41,6 +41,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         action="store_true",
         help=f"leave out the tests marked full, and all but {CASES} cases of each matrix",
     )
+    parser.addoption("--long", action="store_true", help="run only the tests that --quick leaves out")
     parser.addoption(
         "--docker", action="store_true", help="run the tests that need a Docker engine (DOCKER_HOST) as well"
     )
@@ -82,9 +83,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     left_out = {item for item in items if any(item.get_closest_marker(kind) for kind in kinds)}
     if not (config.option.slow or config.option.cluster):
         left_out |= _elsewhere([item for item in items if item not in left_out])
-    if config.option.quick:
-        left_out |= {item for item in items if item.get_closest_marker("full")}
-        left_out |= _beyond_the_sample([item for item in items if item not in left_out])
+    if config.option.quick or config.option.long:
+        long = {item for item in items if item.get_closest_marker("full")}
+        long |= _beyond_the_sample([item for item in items if item not in left_out and item not in long])
+        left_out |= long if config.option.quick else set(items) - long
     items[:] = [item for item in items if item not in left_out]
     config.hook.pytest_deselected(items=list(left_out))
 
