@@ -64,14 +64,14 @@ async def connect(url: str, namespace: str) -> AsyncIterator[Migration]:
 
 
 class Migration:
-    """The migration of one mesh. Call `plan`, then `run`."""
+    """The migration of one mesh."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._link = store.link("call")
         self._keys = keys
         self._old = Layout1(keys)
-        #: The stored layout, or None if the mesh does not exist. Set by `plan`.
+        #: The stored layout, or None if the mesh does not exist. Set by `plan` and `run`.
         self.layout: str | None = None
 
     async def plan(self) -> Plan | None:
@@ -79,27 +79,16 @@ class Migration:
 
         Returns None if there is nothing to migrate. Raises AgentsAlive or MeshMismatch.
         """
-        name = self._keys.namespace
-        self.layout, shards, phase = await self._command("HMGET", self._keys.meta, "layout", "shards", "migration")
-        if self.layout in (None, "2"):
+        if not await self._load():
             return None
-        if self.layout not in ("1", IN_PROGRESS) or not (shards or "").isdecimal() or not 1 <= int(shards) <= 1024:
-            raise MeshMismatch(
-                f"cannot migrate mesh {name!r}: {self._keys.meta} has layout {self.layout!r} and shards {shards!r}. "
-                "This release converts only layout 1. If a newer release wrote the mesh, upgrade streammesh"
-            )
-        self._keys = Keys(name, int(shards))
-        self._old = Layout1(self._keys)
-        await self._check_shards()
-        await self._advance("check", "")
-
+        phase = await self._advance("check", "")
         keys, counts = 0, Counter[str | None]()
         remaining = PHASES[PHASES.index(phase) :] if phase in PHASES else PHASES
         async for moves in self._scan():
             moves = [move for move in moves if move.phase in remaining]
             keys += len(moves)
             counts.update(move.counts_as for move in moves)
-        return Plan(int(shards), keys, {kind: counts[kind] for kind in Layout1.KINDS}, self.layout == IN_PROGRESS)
+        return Plan(self._keys.shards, keys, {kind: counts[kind] for kind in Layout1.KINDS}, phase != "new")
 
     async def run(self, progress: Callable[[int], object] = lambda keys: None) -> list[str]:
         """Convert the mesh, and call ``progress`` with the number of keys in each batch. Raises AgentsAlive.
@@ -108,11 +97,27 @@ class Migration:
         """
         left: set[str] = set()
         following = dict(zip(PHASES, (*PHASES[1:], "done"), strict=True))
-        phase = await self._advance("new", PHASES[0])
+        phase = await self._advance("new", PHASES[0]) if await self._load() else "done"
         while phase != "done":
             await self._convert(phase, progress, left)
             phase = await self._advance(phase, following[phase])
         return sorted(left)
+
+    async def _load(self) -> bool:
+        """Read the layout and the number of shards. Returns whether there is anything to migrate."""
+        name = self._keys.namespace
+        self.layout, shards = await self._command("HMGET", self._keys.meta, "layout", "shards")
+        if self.layout in (None, "2"):
+            return False
+        if self.layout not in ("1", IN_PROGRESS) or not (shards or "").isdecimal() or not 1 <= int(shards) <= 1024:
+            raise MeshMismatch(
+                f"cannot migrate mesh {name!r}: {self._keys.meta} has layout {self.layout!r} and shards {shards!r}. "
+                "This release converts only layout 1. If a newer release wrote the mesh, upgrade streammesh"
+            )
+        self._keys = Keys(name, int(shards))
+        self._old = Layout1(self._keys)
+        await self._check_shards()
+        return True
 
     async def _convert(self, phase: str, progress: Callable[[int], object], left: set[str]) -> None:
         async for found in self._scan():

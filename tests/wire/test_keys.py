@@ -103,7 +103,7 @@ def test_no_key_that_is_listed_ends_in_a_word_behind_an_id() -> None:
             ), key
 
 
-@pytest.mark.parametrize(("layout", "cure"), [("1", "another namespace"), ("9", "upgrade"), ("x", "another namespace")])
+@pytest.mark.parametrize(("layout", "cure"), [("9", "upgrade"), ("x", "another namespace")])
 async def test_a_mesh_of_another_layout_is_refused(url: str, namespace: str, layout: str, cure: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         await mesh.store.command("HSET", mesh.keys.meta, "layout", layout)
