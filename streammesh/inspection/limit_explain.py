@@ -69,10 +69,20 @@ async def _shut(store: Store, keys: Keys, name: str, key: str, record: TaskRecor
     size = number(burst, 1)
     full = number(await store.look("GET", keys.rate(bucket)))
     left = full + (min(number(record.fields.get("cost"), 1), size) - size) * gap - now
+    paused, tickets = _bucket_state(await store.look("GET", keys.bucket(bucket)))
+    if paused > now:
+        return f"{shown} (closed by a task), which lets the next one begin in {duration((paused - now) / 1000)}"
     if left <= 0:
-        return ""
+        others = [task for task in tickets if task != record.id]
+        return f"{shown}, where it takes turns with task {others[0]}" if others and record.id in tickets else ""
     what = f"{rate} in {number(per):g} s" if gap else "closed by a task"
     return f"{shown} ({what}), which lets the next one begin in {duration(left / 1000)}"
+
+
+def _bucket_state(stored: object) -> tuple[float, list[str]]:
+    """The end of a bucket's pause in ms, and the tasks that have a ticket. lua/lib/buckets.lua has the format."""
+    head, *tickets = str(stored or "").split("\n")
+    return number(head.partition(" ")[0]), [line.rpartition(" ")[2] for line in tickets]
 
 
 async def _oldest(store: Store, keys: Keys, bucket: str, now: int) -> str:

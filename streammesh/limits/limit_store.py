@@ -69,7 +69,15 @@ class Limits:
         """Write ``limits``, and the `gates_word` of each of ``capabilities``. Atomic. An operator's value stays."""
         flat = [word for limit in limits for word in limit.args()]
         said = [word for pair in capabilities.items() for word in pair]
-        await self._store.run("limit_put", self._shard, [len(flat) // 7, *flat, *said])
+        await self._reopen(await self._store.run("limit_put", self._shard, [len(flat) // 7, *flat, *said]))
+
+    async def _reopen(self, reply: str) -> None:
+        """Finish a change that affects more waiting keys than one script call visits.
+
+        If this process exits first, the next agent that starts or the next change finishes it.
+        """
+        while reply == "more":
+            reply = await self._store.run("limit_act", self._shard, ["reopen"])
 
     async def all(self) -> list[LimitState]:
         """Every limit, by name."""
@@ -185,6 +193,7 @@ class Limits:
         if said == "missing":
             known = ", ".join(sorted(list_of(await self._store.look("SMEMBERS", self._keys.limits)))) or "none"
             raise ConfigError(f"there is no limit {name!r}; there are: {known}. Agents declare them: agent.limit(…)")
+        await self._reopen(said)
         return said
 
 

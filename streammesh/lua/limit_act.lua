@@ -1,6 +1,6 @@
 #!lua flags=allow-oom
 -- Changes a limit while agents are at work: the next start obeys it.
--- Uses limits, next_in_line
+-- Uses limits, buckets, limit_changes
 -- KEYS 1 prefix of the shard
 -- ARGV 1 'set'     2 limit       3 who  4.. names and values: concurrency, rate, per (s), burst
 --        'reset'   2 limit       3 who  (what the code says counts again)
@@ -8,11 +8,13 @@
 --        'spend'   2 limit       3 id of a task  4 its attempt  5 the tokens that this has used, in place of its cost
 --        'skip'    2 limit       3 key  4 who  (a dead task holds it up no longer)
 --        'weight'  2 capability  3 key  4 weight
+--        'reopen'  (continues a change that returned 'more')
 -- Returns 'ok', and after 'skip' the ids of the dead | 'missing' (there is no such limit) | 'unfair' (keys of that
---         capability do not share turns)
+--         capability do not share turns) | 'more' (the limit has changed; call 'reopen' for the remaining keys)
 -- Called by limits.limit_store.Limits._act, limits.limit_store.Limits.close
 -- Called by limits.limit_store.Limits.spend, limits.limit_store.Limits.weigh
 local verb, name, now = ARGV[1], ARGV[2], clock()
+if verb == 'reopen' then return reopen_page(now) end
 if verb == 'weight' then
   if string.sub(gates_of(name) or '', 1, 4) ~= 'fair' then return 'unfair' end
   redis.call('HSET', TAG .. 'weights:' .. name, ARGV[3], ARGV[4])
@@ -22,11 +24,7 @@ local key = TAG .. 'limit:' .. name
 if redis.call('EXISTS', key) == 0 then return 'missing' end
 if verb == 'close' then
   local l, bucket = limit_of(name), bucket_of(name, {key = ARGV[3]})
-  -- As if so many tokens had been taken that the next one comes then.
-  local full = now + tonumber(ARGV[4]) + (l.burst - 1) * l.gap
-  if full > (finite(redis.call('GET', TAG .. 'rate:' .. bucket)) or 0) then
-    redis.call('SET', TAG .. 'rate:' .. bucket, string.format('%.3f', full), 'PX', text(full - now + 1000))
-  end
+  pause_bucket(l, bucket, now + tonumber(ARGV[4]), now)
   event('limit.closed', 'limit', bucket, 'ms', ARGV[4], 'at', iso(now))
   return 'ok'
 end
@@ -56,6 +54,7 @@ if verb == 'spend' then
   open_bucket(bucket, now)
   return 'ok'
 end
+local before = limit_of(name)
 if verb == 'set' then
   redis.call('HSET', key, 'by', ARGV[3], 'at', iso(now), unpack(ARGV, 4))
 else
@@ -65,5 +64,5 @@ else
 end
 event('limit.changed', 'limit', name, 'by', ARGV[3], 'msg', verb == 'set' and table.concat(ARGV, ' ', 4) or
   'as in the code', 'at', iso(now))
-for _, queue in ipairs(queues_of(name)) do open_all(queue, now) end
-return 'ok'
+limit_written(name, before, now)
+return reopen_page(now)

@@ -1,18 +1,20 @@
 #!lua flags=allow-oom
 -- Writes the limits that an agent declares, and which capabilities have them. The value of an operator stays until it
 -- is reset.
--- Uses limits
+-- Uses limits, limit_changes
 -- KEYS 1 prefix of the shard
 -- ARGV 1 number of limits, then seven for each: name, concurrency, rate, per (s), burst ('' for what it does not
 --      limit), each ('key' or ''), strict ('1', 'stop' or '')
 --      then two for each capability: its name, and its order and the names of its limits ('' where it has none)
--- Returns 'ok'
+-- Returns 'ok' | 'more' (call limit_act with 'reopen' for the remaining keys)
 -- Called by limits.limit_store.Limits.declare
 local wrong = amiss('gated', 'hash')
 if wrong then return wrong end
 local now = clock()
 local capabilities = 3 + 7 * tonumber(ARGV[1]) - 1
+local previous = {}
 for i = 2, capabilities - 1, 7 do
+  previous[ARGV[i]] = limit_of(ARGV[i])
   local key = TAG .. 'limit:' .. ARGV[i]
   redis.call('HSET', key, 'each', ARGV[i + 5], 'strict', ARGV[i + 6],
     'declared', ARGV[i + 1] .. ',' .. ARGV[i + 2] .. ',' .. ARGV[i + 3] .. ',' .. ARGV[i + 4])
@@ -26,7 +28,10 @@ local changed = {}
 for i = capabilities, #ARGV, 2 do
   local before = redis.call('HGET', TAG .. 'gated', ARGV[i])
   local gates = ARGV[i + 1] ~= '' and ARGV[i + 1] or before and 'over'
-  if gates and gates ~= before then redis.call('HSET', TAG .. 'gated', ARGV[i], gates) end
+  if gates and gates ~= before then
+    redis.call('HSET', TAG .. 'gated', ARGV[i], gates)
+    for _, lane in ipairs({'', ':high', ':low'}) do reopen_later(ARGV[i] .. lane) end
+  end
   if gates then changed[#changed + 1] = ARGV[i] end
 end
 
@@ -39,8 +44,9 @@ end
 for _, name in ipairs(soft('SMEMBERS', TAG .. 'limits') or {}) do
   soft('HSET', TAG .. 'limit:' .. name, 'capabilities', waiting[name] or '')
 end
+for name, before in pairs(previous) do limit_written(name, before, now) end
 for _, capability in ipairs(changed) do
-  for _, lane in ipairs({'', ':high', ':low'}) do open_all(capability .. lane, now) end
+  for _, lane in ipairs({'', ':high', ':low'}) do ring(capability .. lane, now) end
   if gates_of(capability) == 'over' then no_more_lines(capability) end
 end
-return 'ok'
+return reopen_page(now)

@@ -156,7 +156,7 @@ local function line_up(s, entry, id, gates)
 end
 
 local function take(s, entry, flat, dead)
-  if flat[1] == 'bell' and #flat == 2 then
+  if is_bell(flat) then
     -- It has woken this agent, which looks into the line next.
     return ack_and_delete(KEYS[s], {entry})
   end
@@ -267,14 +267,47 @@ local function take(s, entry, flat, dead)
   spent = spent + size
 end
 
--- Takes what was read of the stream `s`, or leaves it over where that would be too much for one reply.
+local function delete_dropped(s)
+  if gone[s] then ack_and_delete(KEYS[s], gone[s]) end
+  gone[s] = nil
+end
+
+local function has_line(s) return GATES[ARGV[about + 2 * (s - 2)]] end
+
+-- Moves the entries of the stream `s` up to the bound `last` into the line, oldest first. Other agents have read them
+-- and not claimed them yet. Without this, a later entry would overtake them.
+local function sort_earlier(s, last)
+  delete_dropped(s)
+  local found = {}
+  while #found < SIFTED do
+    local e = newest_unsorted(KEYS[s], last, ARGV[about + 2 * (s - 2) + 1])
+    if not e then break end
+    found[#found + 1], last = e, '(' .. e[1]
+  end
+  for n = #found, 1, -1 do take(s, found[n][1], found[n][2]) end
+  delete_dropped(s)
+end
+
+-- As `take`, for an entry whose predecessors may be with other agents.
+local function take_in_order(s, entry, flat, dead)
+  if has_line(s) and not is_bell(flat) then sort_earlier(s, '(' .. entry) end
+  take(s, entry, flat, dead)
+end
+
+-- Streams from which this call has read a task. The entries that it reads next follow without a gap.
+local reading = {}
+
+-- Takes the entries read from the stream `s`. Leaves over those that would be too much for one reply.
 local function take_all(s, entries)
   for _, e in ipairs(entries) do
-    if spent < BUDGET and left > 0 then
-      take(s, e[1], e[2])
-    else
+    if spent >= BUDGET or left <= 0 then
       over[#over + 1] = s
       over[#over + 1] = e[1]
+    elseif reading[s] then
+      take(s, e[1], e[2])
+    else
+      reading[s] = not is_bell(e[2])
+      take_in_order(s, e[1], e[2])
     end
   end
 end
@@ -310,7 +343,7 @@ for i = orphans_at + 1, orphans_at + 2 * orphans, 2 do
         silent = p[3]
         local got = redis.call('XCLAIM', KEYS[s], 'agents', me, idle, p[1])
         if got[1] and got[1][2] then
-          take(s, p[1], got[1][2], consumer)
+          take_in_order(s, p[1], got[1][2], consumer)
         else
           event('stream.entry_lost', 'stream', KEYS[s], 'entry', p[1], 'at', at)
           redis.call('XACK', KEYS[s], 'agents', p[1])
@@ -328,20 +361,21 @@ for i = 7, 6 + 2 * given, 2 do
     over[#over + 1] = entry
   elseif not p.err and p[1] and p[1][2] == me then
     local got = redis.call('XRANGE', KEYS[s], entry, entry)
-    if got[1] then take(s, entry, got[1][2]) else redis.call('XACK', KEYS[s], 'agents', entry) end
+    if got[1] then take_in_order(s, entry, got[1][2]) else redis.call('XACK', KEYS[s], 'agents', entry) end
   end
 end
 
 -- Few at first: nobody can ask how large entries are without reading them.
 local page = 8
 -- Reads what is new in the stream `s`: up to `room` entries, though some of them may turn out to be done with: a call
--- has a bound.
+-- has a bound. Returns whether it reached the end of the stream.
 local function read_new(s, room)
+  local ended = false
   while room > 0 and left > 0 and spent < BUDGET do
     local wanted = math.min(room, page)
     local got = redis.pcall('XREADGROUP', 'GROUP', 'agents', me, 'COUNT', wanted, 'STREAMS', KEYS[s], '>')
     room = room - wanted
-    if not (got and got[1] and #got[1][2] == wanted) then room = 0 end
+    if not (got and got[1] and #got[1][2] == wanted) then room, ended = 0, true end
     if got and got.err then
       if string.find(tostring(got.err), 'NOGROUP') then
         -- The stream or its group went away: data was lost or deleted. Begin again at its first entry, and say so.
@@ -363,6 +397,7 @@ local function read_new(s, room)
       page = math.min(2 * page, 512)
     end
   end
+  return ended
 end
 
 -- Gives entries to the next ones in the line of `queue`, as many as may begin, and takes them. One that turns out to be
@@ -398,8 +433,17 @@ for s = 2, #KEYS do
     local queue = string.sub(KEYS[s], #TAG + 7)
     -- This agent looks into the line itself.
     RUNG[queue] = true
-    read_new(s, SIFTED)
-    call_up(s, queue, gates)
+    local ended = read_new(s, SIFTED)
+    if ended and left > 0 and spent < BUDGET then sort_earlier(s, '+') end
+    if ended or left <= 0 or spent >= BUDGET then
+      reading[s] = true
+      call_up(s, queue, gates)
+    else
+      -- The next claim continues to sort. An entry added for a start now would stand behind the unsorted ones.
+      delete_dropped(s)
+      RUNG[queue] = nil
+      ring(queue, now)
+    end
   end
 end
 

@@ -55,6 +55,8 @@ the same words.
     {mesh}:limit:<name>            HASH    a limit: what the code declares, what an operator has set
     {mesh}:slots:<limit>           SET     ids of the tasks that run under it, for each key: `slots:<limit>:<key>`
     {mesh}:rate:<limit>            STRING  ms until which its tokens are taken (for each key, too); TTL
+    {mesh}:rate:~state:<limit>     STRING  its pause, and the queues that take turns at it (for each key, too); TTL
+    {mesh}:reopening               HASH    queue -> the next waiting key to which a changed limit must be applied
     {mesh}:wait:<capability>       ZSET    `<key> <place> <id>` of its tasks that wait for limits; lanes as for tasks
     {mesh}:turns:<capability>      ZSET    key -> its turn in that line; `inf` while a limit of its own holds it back
     {mesh}:weights:<capability>    HASH    key -> how many turns it has for each one of the others
@@ -222,6 +224,10 @@ class Keys:
 
     def rate(self, limit: str) -> str:
         return f"{self.prefix()}rate:{limit}"
+
+    def bucket(self, limit: str) -> str:
+        """The pause and the tickets of a limit. The name starts with `rate:` so that existing ACL rules cover it."""
+        return self.rate(f"~state:{limit}")
 
     @property
     def gated(self) -> str:

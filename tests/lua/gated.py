@@ -18,6 +18,12 @@ def declare(shard: Shard, *limits: Limit, fair: bool = False, **capabilities: st
     shard.run("limit_put", len(limits), *(word for one in limits for word in one.args()), *said)
 
 
+def move_clock(shard: Shard, ms: int) -> None:
+    """Move the clock of a shard that is `movable`, and fire the timers that are due."""
+    shard.redis.incrby(shard.key("clock"), ms)
+    shard.fire()
+
+
 def members(shard: Shard, word: str) -> list[str]:
     """The members of a set or a line; of a line the ids."""
     key = shard.key(word)

@@ -189,7 +189,7 @@ def test_a_closed_limit_opens_by_itself(shard: Shard) -> None:
     shard.enqueue(New("a", extra={"key": "a"}), New("b", extra={"key": "b"}))
     assert ids(shard.claim("ann.1")) == ["b"]
     assert 2900 < int(shard.opens) <= 3000
-    shard.redis.delete(shard.key("rate:host:a"))
+    shard.redis.delete(shard.key("rate:host:a"), shard.key("rate:~state:host:a"))
     shard.fire(ahead=3000)
     assert ids(shard.claim("ann.1")) == ["a"]
 

@@ -244,7 +244,7 @@ MISTAKES = {
         "",
         rest,
     ),
-    "a freed slot wakes nobody": ("lib/limits", "      open(bucket, now)\n", "", stands_still),
+    "a freed slot wakes nobody": ("lib/limits", "      open_bucket(bucket, now)\n", "", stands_still),
     "nobody comes back for new tokens": ("lib/next_in_line", "if at < math.huge then", "if false then", stands_still),
     "a free slot is offered once": (
         "lib/limits",

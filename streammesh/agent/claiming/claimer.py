@@ -222,7 +222,7 @@ class ShardClaimer:
     async def _read(self) -> bool:
         """Block until an entry comes, or BLOCK has passed, or `wake` is called; True when a claim may find
         something."""
-        streams = self._all.lanes.order(self._shard).streams
+        streams = self._all.lanes.peek(self._shard).streams
         if self.look or self._slots.draining:
             return self.look
         if not streams:
@@ -252,7 +252,7 @@ class ShardClaimer:
 
     async def _claim(self, count: int) -> bool:
         """Claim up to ``count`` entries; True when there may be more at once."""
-        order = self._all.lanes.order(self._shard)
+        order = self._all.lanes.peek(self._shard)
         given = [one for one in self.backlog if one[0] in order.streams][:count]
         orphans = [(stream, consumer) for stream, consumer in self.orphans if stream in order.streams]
         self._slots.reserve(count)
@@ -262,6 +262,9 @@ class ShardClaimer:
             taken = len(items)
         finally:
             self._slots.fill(count, taken)
+        if taken:
+            # Reads and empty claims use no turn. They recur in a pattern, which would skip the same lane every round.
+            self._all.lanes.order(self._shard)
         for held in self._hold(order, items):
             if self._slots.draining and held.id:
                 self._settler.settle(held, Release())
@@ -277,9 +280,8 @@ class ShardClaimer:
         # Entries of the inbox stay: they are for no other agent.
         own = self._all.lanes.own(self._shard)
         if all(stream == own for stream, _ in self.backlog):
-            # Checked before a turn of the lanes is used up for nothing.
             return False
-        order = self._all.lanes.order(self._shard)
+        order = self._all.lanes.peek(self._shard)
         given = [one for one in self.backlog if one[0] in order.streams and one[0] != own]
         items, _ = await self._ask(order, len(given), given, [])
         for held in self._hold(order, items):

@@ -42,9 +42,21 @@ class ReadOrder:
 _Item = TypeVar("_Item")
 
 
-def _for_ever(round: Callable[[int], Iterator[ReadOrder]], shard: int, names: int) -> Iterator[ReadOrder]:
-    """Round after round of a shard. Each order is made when it is asked for, and kept where there are few names."""
-    return cycle(round(shard)) if names <= KEPT else chain.from_iterable(map(round, repeat(shard)))
+class _Turns:
+    """The read orders of a shard, round after round. Each is made on demand, and kept if there are few names."""
+
+    def __init__(self, round: Callable[[int], Iterator[ReadOrder]], shard: int, names: int) -> None:
+        self._orders = cycle(round(shard)) if names <= KEPT else chain.from_iterable(map(round, repeat(shard)))
+        self._current: ReadOrder | None = None
+
+    def peek(self) -> ReadOrder:
+        if self._current is None:
+            self._current = next(self._orders)
+        return self._current
+
+    def take(self) -> ReadOrder:
+        order, self._current = self.peek(), None
+        return order
 
 
 def _turned(items: Sequence[_Item], shift: int) -> list[_Item]:
@@ -67,7 +79,7 @@ class TaskStreams:
         self._inbox = inbox
         self._capabilities = tuple(capabilities)
         self._used = [{"normal"} for _ in range(keys.shards)]
-        self._turns: list[Iterator[ReadOrder] | None] = [None for _ in range(keys.shards)]
+        self._turns: list[_Turns | None] = [None for _ in range(keys.shards)]
         #: Capabilities that are no longer offered: their pending entries are renewed all the same.
         self.closed: set[str] = set()
         #: Capabilities from which nothing new is claimed.
@@ -85,12 +97,19 @@ class TaskStreams:
             streams.append(self._keys.inbox(self._me, shard))
         return streams, _tags(streams, shard)
 
-    def order(self, shard: int) -> ReadOrder:
+    def peek(self, shard: int) -> ReadOrder:
         """The streams for the next claim or read."""
+        return self._turns_of(shard).peek()
+
+    def order(self, shard: int) -> ReadOrder:
+        """As `peek`, and uses up that turn."""
+        return self._turns_of(shard).take()
+
+    def _turns_of(self, shard: int) -> _Turns:
         turns = self._turns[shard]
         if turns is None:
-            turns = self._turns[shard] = _for_ever(self._round, shard, len(self._capabilities))
-        return next(turns)
+            turns = self._turns[shard] = _Turns(self._round, shard, len(self._capabilities))
+        return turns
 
     def _round(self, shard: int) -> Iterator[ReadOrder]:
         names = [name for name in self._capabilities if name not in self.paused and name not in self.closed]
@@ -165,7 +184,7 @@ class RunStreams:
         self._keys = keys
         self._client = client
         self._workflows = tuple(workflows)
-        self._turns = [_for_ever(self._round, shard, len(workflows)) for shard in range(keys.shards)]
+        self._turns = [_Turns(self._round, shard, len(workflows)) for shard in range(keys.shards)]
 
     def own(self, shard: int) -> str:
         """Wake-ups are for any agent."""
@@ -176,9 +195,13 @@ class RunStreams:
         streams = [self._keys.runs(name, shard) for name in self._workflows]
         return streams, [f"run {raw_tag(stream, shard)}" for stream in streams]
 
-    def order(self, shard: int) -> ReadOrder:
+    def peek(self, shard: int) -> ReadOrder:
         """The streams for the next claim or read."""
-        return next(self._turns[shard])
+        return self._turns[shard].peek()
+
+    def order(self, shard: int) -> ReadOrder:
+        """As `peek`, and uses up that turn."""
+        return self._turns[shard].take()
 
     def _round(self, shard: int) -> Iterator[ReadOrder]:
         names = self._workflows
@@ -226,6 +249,8 @@ class MailStreams:
     def order(self, shard: int) -> ReadOrder:
         """Always the same."""
         return self._orders[shard]
+
+    peek = order
 
     def pause(self, paused: frozenset[str]) -> bool:
         """Capabilities are paused, messages are not."""

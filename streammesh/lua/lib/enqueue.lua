@@ -1,6 +1,15 @@
 -- New tasks.
 -- Uses streams, deadlines, runaway_limits, limits
 
+-- Stream -> whether it has older tasks that are not in the line yet.
+local BACKLOGS = {}
+
+-- A new task must follow such tasks through the stream, or it would overtake them.
+local function has_backlog(stream)
+  if BACKLOGS[stream] == nil then BACKLOGS[stream] = newest_unsorted(stream, '+', '') ~= nil end
+  return BACKLOGS[stream]
+end
+
 -- Enqueues one task: record and entry, or record and due time. `kind` is what `stream_kind` said of the stream, `extra`
 -- a flat list of names and values for the record: `waiters priority to chosen emit_to` stay there, `header.x` is `x` in
 -- the entry, a deadline may be '+ms' (and then a second one), `bounds` is for `bounded` alone. Returns 'ok', or
@@ -47,13 +56,14 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
       record[#record + 1] = value
     end
     if name == 'to' then name, value = 'capability', capability end
-    if name ~= 'waiters' and name ~= 'priority' and name ~= 'bounds' and name ~= 'chosen' and name ~= 'emit_to' then
+    if name ~= 'waiters' and name ~= 'priority' and name ~= 'bounds' and name ~= 'chosen' and name ~= 'emit_to'
+      and name ~= 'place' then
       entry[#entry + 1] = string.sub(name, 1, 7) == 'header.' and string.sub(name, 8) or name
       entry[#entry + 1] = value
     end
   end
   if #record > 2 * WIDEST then return 'unusable headers', kind end
-  if when == '' and gates then
+  if when == '' and gates and not has_backlog(stream) then
     local place = stand_in_line(id, fields(record), gates, now)
     if not place then return 'unusable ' .. TAG .. 'wait:' .. capability, kind end
     redis.call('HSET', key, 'entry', '', 'place', place, unpack(record))

@@ -129,13 +129,6 @@ local function open_bucket(bucket, now)
   end
 end
 
--- The limits of `queue` have changed: every key has a turn again.
-local function open_all(queue, now)
-  local gates = gates_of(string.match(queue, '^[^:]+')) or 'over'
-  for _, key in ipairs(soft('ZRANGE', TAG .. 'turns:' .. queue, 0, -1) or {}) do set_turn(queue, gates, key, 0) end
-  ring(queue, now)
-end
-
 -- Takes the slot of `bucket` from the task `id`. A limit for each key has a set for each, and one of all.
 local function drop_slot(bucket, id)
   soft('SREM', TAG .. 'slots:' .. bucket, id)
@@ -222,4 +215,30 @@ local function leave_line(id, r)
   local queue, key = queue_of(r), key_in_line(r)
   remove(queue, key, key .. ' ' .. (r.place or '') .. ' ' .. id)
   if not first_of(queue, key) then lose_turn(queue, key) end
+end
+
+-- Whether a stream entry with the fields `flat` only wakes agents.
+local function is_bell(flat) return flat[1] == 'bell' and #flat == 2 end
+
+-- Whether the stream entry `e` belongs to the task `id`, and that task has already passed its limits.
+local function is_admitted(id, e)
+  local r = redis.pcall('HMGET', TAG .. 'task:' .. id, 'entry', 'state', 'slots')
+  -- A script wrote this entry, and the record was deleted by hand. The task may still be running.
+  if not r[2] and e[2][2] == id and e[2][5] == 'attempt' and e[2][7] == 'at' then return true end
+  return r[1] == e[1] and (r[2] == 'running' or r[3])
+end
+
+-- The newest entry of `stream` within the XREVRANGE bound `last`, if it has yet to be moved into the line. Such entries
+-- come from a raw XADD, or from before the limits were declared. They are always the newest ones of the stream.
+-- `word` is the first word of raw IDs.
+local function newest_unsorted(stream, last, word)
+  while true do
+    local e = (redis.pcall('XREVRANGE', stream, last, '-', 'COUNT', 1) or {})[1]
+    if not e then return nil end
+    if not is_bell(e[2]) then
+      local id = identity(fields(e[2]), e[1], word)
+      return not is_admitted(id, e) and not is_admitted(word .. '~' .. e[1], e) and e or nil
+    end
+    last = '(' .. e[1]
+  end
 end

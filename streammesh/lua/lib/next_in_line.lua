@@ -1,65 +1,32 @@
 -- Which task of a line may begin now: its limits are asked, and it takes what it needs of them.
--- Uses limits
+-- Uses limits, buckets, tickets
 
 -- When the first of the gates opens that time alone will open, ms.
 local opens
--- Bucket -> the time at which it would be empty if it were full now, after the generic cell rate algorithm.
-local TAKEN = {}
 
-local function used(bucket)
-  USED[bucket] = USED[bucket] or redis.call('SCARD', TAG .. 'slots:' .. bucket)
-  return USED[bucket]
-end
-
-local function tokens_taken(bucket)
-  TAKEN[bucket] = TAKEN[bucket] or finite(redis.call('GET', TAG .. 'rate:' .. bucket)) or 0
-  return TAKEN[bucket]
-end
-
--- When the task `id` may pass `bucket`: 0 for now, `inf` where only a freed slot lets it.
-local function passes_at(l, bucket, id, cost, now)
-  local slots = TAG .. 'slots:' .. bucket
-  while l.concurrency and used(bucket) >= l.concurrency and redis.call('SISMEMBER', slots, id) == 0 do
-    -- Only somebody who deletes a record by hand leaves a holder behind: one of them is looked at each time.
-    local one = redis.call('SRANDMEMBER', slots)
-    if not one or redis.call('EXISTS', TAG .. 'task:' .. one) == 1 then return math.huge end
-    drop_slot(bucket, one)
-  end
-  -- A task that costs more than the bucket holds begins when it is full.
-  local at = tokens_taken(bucket) + (math.min(cost, l.burst) - l.burst) * l.gap
-  return at > now + 0.001 and at or 0
-end
-
-local function cost_of(r) return math.max(0, finite(r.cost) or 1) end
-
--- The limit that holds back the task `id`, whether it is one of its key alone, and when it opens. All are asked before
--- any is taken: no task waits while it holds something that another one needs.
-local function refusal(gates, id, r, now)
-  local shared, later
+-- The bucket that blocks the task `id`, whether it is a per-key bucket, and when it opens. All limits are checked
+-- before any is taken, so a waiting task holds no slot or token. Only an agent that could `begin` the task takes part
+-- in the turns between queues.
+local function refusal(queue, gates, id, r, begin, now)
+  local blocking, own, opens_at, ticketed
   for name in names_of(gates) do
     local l, bucket = limit_of(name), bucket_of(name, r)
-    local at = passes_at(l, bucket, id, cost_of(r), now)
-    if at > 0 and l.each then return bucket, true, at end
-    if at > 0 and not shared then shared, later = bucket, at end
+    local at = begin and turn_at(l, bucket, queue, id, cost_of(r), now) or room_at(l, bucket, id, cost_of(r), now, 0, 0)
+    if at > 0 then
+      if not blocking or not own and (l.each or at > opens_at) then blocking, own, opens_at = bucket, l.each, at end
+      if has_ticket(bucket, queue) then
+        ticketed = true
+        if begin then take_ticket(bucket, queue, id, cost_of(r), now) end
+      end
+    end
   end
-  return shared, false, later
+  -- A task that waits long for one limit takes no turns at its other limits, because it could not use them.
+  if begin and blocking and not ticketed then take_ticket(blocking, queue, id, cost_of(r), now) end
+  return blocking, own, opens_at
 end
 
--- Takes so many tokens of `bucket`; gives them back where that is less than 0.
-local function take_tokens(l, bucket, count, now)
-  if l.gap == 0 then return end
-  local full = math.max(now, tokens_taken(bucket)) + count * l.gap
-  TAKEN[bucket] = full
-  if full > now then
-    redis.call('SET', TAG .. 'rate:' .. bucket, string.format('%.3f', full), 'PX', text(full - now + 1000))
-  else
-    redis.call('DEL', TAG .. 'rate:' .. bucket)
-  end
-end
-
--- The task `id` begins: it has a slot of each of its limits, and takes their tokens. Its record says so with its entry
--- (see `put_entry`).
-local function take_slots(gates, id, r, now)
+-- The task `id` starts: it takes a slot and the tokens of each of its limits. `put_entry` stores `r.slots`.
+local function take_slots(queue, gates, id, r, now)
   local held = {}
   for name in names_of(gates) do
     local l, bucket = limit_of(name), bucket_of(name, r)
@@ -68,8 +35,10 @@ local function take_slots(gates, id, r, now)
     if USED[bucket] then USED[bucket] = USED[bucket] + added end
     if l.each then redis.call('SADD', TAG .. 'slots:' .. name, id) end
     take_tokens(l, bucket, cost_of(r), now)
+    use_turn(bucket, queue, now)
   end
   r.slots = table.concat(held, ' ')
+  if r.missed_turns then redis.call('HDEL', TAG .. 'task:' .. id, 'missed_turns') end
 end
 
 -- The next task of a line that may begin now: id and record. Where it is to `begin`, it has left the line with what it
@@ -82,12 +51,12 @@ local function next_in_line(queue, gates, begin, now)
     local _, id, member = first_of(queue, key)
     local r = id and fields(soft('HGETALL', TAG .. 'task:' .. id) or {}) or {}
     if r.state == 'queued' and r.entry == '' then
-      local bucket, own, at = refusal(gates, id, r, now)
+      local bucket, own, at = refusal(queue, gates, id, r, begin, now)
       if not bucket then
         if begin then
           remove(queue, key, member)
           set_turn(queue, gates, key, turn)
-          take_slots(gates, id, r, now)
+          take_slots(queue, gates, id, r, now)
         end
         return id, r
       end
