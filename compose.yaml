@@ -1,7 +1,8 @@
 # A mesh of the agents in workers/ on one machine:
 #
-#   docker compose up -d --wait                             a Valkey and twelve agents
+#   docker compose up -d --wait                             a Valkey, twelve agents and the web console
 #   docker compose up -d --wait --scale summarizer=5        more of one kind; fewer again drains them first
+#   docker compose logs console                             a login link for the console at http://127.0.0.1:8080
 #   docker compose exec reader streammesh info              what they are doing
 #   docker compose --profile ha up -d --wait                the same on Valkey with two replicas and three sentinels
 #   docker compose --profile cluster up -d --wait           the same on a cluster of six (the single Valkey rests then)
@@ -15,6 +16,9 @@
 #
 # STREAMMESH_DOCUMENTS=/folder shows the reader your documents (read-only, as /documents). STREAMMESH_PORT moves the port
 # that Valkey has on this machine's loopback, STREAMMESH_NET=10.20.30 the network of the containers. STREAMMESH_MAXMEMORY is what it may hold; give STREAMMESH_MEMORY twice that.
+# STREAMMESH_CONSOLE_PORT moves the console's port. The login link always names 8080 and works once. The login page takes this token:
+#
+#   docker compose exec console cat /run/streammesh/console-token
 name: streammesh
 
 x-hardened: &hardened
@@ -226,12 +230,25 @@ services:
     command: [streammesh, agent, --app, "workers.digest:agent", --slots, "8", --grace, "30", --ready-file, /tmp/ready]
     deploy: { replicas: 2 }
 
+  console:
+    <<: *agent # the same image and hardening
+    command: [streammesh, web, --host, 0.0.0.0, --port, "8080", --token-file, /run/streammesh/console-token]
+    ports: ["127.0.0.1:${STREAMMESH_CONSOLE_PORT:-8080}:8080"]
+    networks: [mesh, loopback]
+    healthcheck:
+      test: [CMD, python, -c, "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8080/healthz')"]
+      interval: 10s
+      timeout: 5s
+      retries: 3
+      start_period: 120s
+      start_interval: 1s
+
 networks:
   mesh:
     internal: true # no way out, and none in
     ipam: # servers know each other by address: the name of a container that is down takes ten seconds to be unknown
       config: [{ subnet: "${STREAMMESH_NET:-172.30.77}.0/24", ip_range: "${STREAMMESH_NET:-172.30.77}.128/25" }]
-  loopback: # only Valkey, for its port on this machine
+  loopback: # only Valkey and the console, for their ports on this machine
 
 volumes:
   valkey:

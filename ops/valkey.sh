@@ -1,6 +1,7 @@
 #!/bin/sh
 # Starts a Valkey of compose.yaml, with one user that may do what streammesh needs and no more. Its password is made up
 # at the first start and handed on in files of a folder that only the containers of this mesh have: `password`, and `url`.
+# The file `console-token` has the token of the web console.
 # Another user, whose password agents cannot read, is for replicas, sentinels and the nodes of a cluster.
 set -eu
 folder=${1:?usage: valkey.sh FOLDER [OPTION OF valkey-server]...}
@@ -13,6 +14,7 @@ if [ ! -s "$folder/url" ]; then
     printf 'redis://streammesh:%s@valkey:6379/0\n' "$(cat "$folder/password")" >"$folder/url.new"
     mv "$folder/url.new" "$folder/url"
 fi
+[ -s "$folder/console-token" ] || random >"$folder/console-token"
 # Not on the command line. FLUSHALL, CONFIG, DEBUG, SHUTDOWN, KEYS, MONITOR, ACL, REPLICAOF, MODULE … are no agent's.
 exec valkey-server - "$@" <<END
 user default off

@@ -18,6 +18,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
+from urllib.request import Request, urlopen
 
 import pytest
 import redis
@@ -26,7 +27,7 @@ from redis.exceptions import NoPermissionError
 from streammesh import sync
 from streammesh.store.permission_check import LOOKING, RIGHTS
 from tests.support.eventually import eventually_sync
-from tests.support.servers import Server
+from tests.support.servers import Server, free_port
 
 ROOT = Path(__file__).resolve().parents[2]
 CLEAN = {name: value for name, value in os.environ.items() if not name.startswith(("STREAMMESH_", "COMPOSE_"))}
@@ -62,7 +63,7 @@ def resolved() -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def agents(resolved: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """The services that are agents."""
-    return {name: service for name, service in resolved["services"].items() if name != "valkey"}
+    return {name: service for name, service in resolved["services"].items() if name not in ("valkey", "console")}
 
 
 def option(service: dict[str, Any], name: str) -> str:
@@ -169,7 +170,7 @@ def check_rights(services: Mapping[str, dict[str, Any]]) -> None:
 
 def test_nothing_is_reachable_from_outside_and_no_secret_is_written_down(resolved: dict[str, Any]) -> None:
     published = [port for service in resolved["services"].values() for port in service.get("ports", ())]
-    assert [port["host_ip"] for port in published] == ["127.0.0.1"]
+    assert [port["host_ip"] for port in published] == ["127.0.0.1", "127.0.0.1"]
     written = {entry for service in resolved["services"].values() for entry in service.get("environment", {}).items()}
     assert written == {
         ("STREAMMESH_REDIS_URL_FILE", "/run/streammesh/url"),
@@ -190,7 +191,7 @@ def test_the_password_is_in_a_file_that_agents_can_only_read(
     for name, service in resolved["services"].items():
         (secret,) = [mount for mount in service["volumes"] if mount["source"] == "secret"]
         assert secret["target"] == "/run/streammesh"
-        assert secret.get("read_only", False) is (name in agents)
+        assert secret.get("read_only", False) is (name in agents or name == "console")
     assert resolved["volumes"]["secret"]["driver_opts"]["type"] == "tmpfs"
 
 
@@ -356,6 +357,30 @@ def test_the_user_of_the_server_may_do_what_is_needed_and_no_more(compose_server
         ):
             with pytest.raises(NoPermissionError):
                 client.execute_command(*forbidden.split())
+
+
+@pytest.mark.full
+def test_the_console_runs_as_a_plain_process(resolved: dict[str, Any], compose_server: Server, tmp_path: Path) -> None:
+    """With the token that the server's script makes, and the permissions of its user."""
+    service, port, secret = resolved["services"]["console"], str(free_port()), tmp_path / "secret"
+    assert [one["target"] for one in service["ports"]] == [int(option(service, "--port"))]
+    assert "loopback" in service["networks"], "Docker publishes no port of an internal network"
+
+    def local(words: list[str]) -> list[str]:
+        moved = [word.replace("8080", port).replace("/run/streammesh", str(secret)) for word in words]
+        return [word.replace("0.0.0.0", "127.0.0.1") for word in moved]
+
+    environment = CLEAN | {"STREAMMESH_REDIS_URL": compose_server.url}
+    probe = [sys.executable, *local(service["healthcheck"]["test"][2:])]
+    with subprocess.Popen([sys.executable, "-m", *local(service["command"])], cwd=ROOT, env=environment) as console:
+        try:
+            eventually_sync(lambda: subprocess.run(probe, capture_output=True, check=False).returncode == 0)
+            token = {"Authorization": f"Bearer {(secret / 'console-token').read_text()}"}
+            with urlopen(Request(f"http://127.0.0.1:{port}/metrics", headers=token), timeout=20) as answer:
+                assert b"streammesh_wakeup_needed" in answer.read()
+        finally:
+            console.terminate()
+    assert console.returncode == DRAINED
 
 
 @pytest.mark.full

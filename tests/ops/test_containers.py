@@ -45,6 +45,7 @@ class Project:
             "COMPOSE_PROJECT_NAME": self.name,
             "STREAMMESH_IMAGE": image,
             "STREAMMESH_PORT": str(self.port),
+            "STREAMMESH_CONSOLE_PORT": str(free_port()),
             "STREAMMESH_NET": f"172.30.{secrets.randbelow(250)}",
             "STREAMMESH_DOCUMENTS": str(folder),
             "STREAMMESH_REDIS_URL": f"redis://127.0.0.1:{self.port}/0",
