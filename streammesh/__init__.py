@@ -53,7 +53,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.tasks.dead_letters import DeadLetter
     from streammesh.tasks.handle import Task
     from streammesh.tasks.record import TaskRecord, TaskState
-    from streammesh.tasks.result_stream import Chunk, Restarted
+    from streammesh.tasks.result_stream import Chunk, Idle, Restarted
     from streammesh.voting.ballot import Ballot, Veto
     from streammesh.voting.decision import Decision
     from streammesh.voting.record import Recount, VoteRecord
@@ -76,6 +76,7 @@ __all__ = [
     "Debounce",
     "Decision",
     "Defer",
+    "Idle",
     "Load",
     "Membership",
     "Mesh",
@@ -140,6 +141,7 @@ _HOMES = {
     "Refusal": "auctions.bid",
     "Refuse": "runtime.task_control_exceptions",
     "Reject": "runtime.task_control_exceptions",
+    "Idle": "tasks.result_stream",
     "Restarted": "tasks.result_stream",
     "Retry": "runtime.task_control_exceptions",
     "Run": "runs.run",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
 from datetime import timedelta
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, overload
 
 from streammesh.declarations.declared import Given
 from streammesh.errors import UpdateFailed
@@ -13,7 +13,7 @@ from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.tasks.queue import Tasks
-from streammesh.tasks.result_stream import Chunk, Restarted
+from streammesh.tasks.result_stream import Chunk, Idle, Restarted
 from streammesh.wire.names import check_id, check_run_id, new_id
 
 R = TypeVar("R")
@@ -45,12 +45,18 @@ class RunHandle(Generic[R]):
         result: R = await self._tasks.results.result(f"run {self.id}", timeout)
         return result if self._call is None else self._call.built(result)
 
-    def stream(self, after: str = "") -> AsyncIterator[Chunk | Restarted]:
+    @overload
+    def stream(self, after: str = "", *, idle: None = None) -> AsyncIterator[Chunk | Restarted]: ...
+    @overload
+    def stream(self, after: str = "", *, idle: float | timedelta) -> AsyncIterator[Chunk | Restarted | Idle]: ...
+    def stream(
+        self, after: str = "", *, idle: float | timedelta | None = None
+    ) -> AsyncIterator[Chunk | Restarted | Idle]:
         """The chunks that the workflow gives out by `Run.emit`, and those of its steps with ``emit_to="run"``, until
         the run has ended; as `Task.stream`. ``step`` is the path of the step, '' for the workflow itself. Raises
         RunNotFound, StreamGap.
         """
-        return self._tasks.chunks.read(f"run {self.id}", after)
+        return self._tasks.chunks.read(f"run {self.id}", after, idle)
 
     async def head(self) -> RunRecord:
         """The head of the run: its state and fields. Raises RunNotFound."""

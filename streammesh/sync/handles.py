@@ -8,7 +8,7 @@ from dataclasses import fields
 from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from streammesh.messaging.message import Message as AsyncMessage
 from streammesh.runs.handle import RunHandle as AsyncRunHandle
@@ -16,7 +16,7 @@ from streammesh.runs.record import RunRecord
 from streammesh.sync.portal import Portal
 from streammesh.tasks.handle import Task as AsyncTask
 from streammesh.tasks.record import TaskRecord
-from streammesh.tasks.result_stream import Chunk, Restarted
+from streammesh.tasks.result_stream import Chunk, Idle, Restarted
 
 if TYPE_CHECKING:
     from streammesh.auctions.auctions import Auction as AsyncAuction
@@ -55,9 +55,13 @@ class Task(Generic[R]):
         """Wait for the outcome and return the result; errors as in `streammesh.Task.result`."""
         return self._portal.wait(self._task.result, timeout)
 
-    def stream(self, after: str = "") -> Iterator[Chunk | Restarted]:
+    @overload
+    def stream(self, after: str = "", *, idle: None = None) -> Iterator[Chunk | Restarted]: ...
+    @overload
+    def stream(self, after: str = "", *, idle: float | timedelta) -> Iterator[Chunk | Restarted | Idle]: ...
+    def stream(self, after: str = "", *, idle: float | timedelta | None = None) -> Iterator[Chunk | Restarted | Idle]:
         """The parts of its result that its handler gives out, as in `streammesh.Task.stream`."""
-        return self._portal.each(lambda _: self._task.stream(after))
+        return self._portal.each(lambda _: self._task.stream(after, idle=idle))
 
     def watch(self) -> Iterator[TaskRecord]:
         """The record now, and after each change, until the task has ended; as in `streammesh.Task.watch`."""
@@ -98,9 +102,13 @@ class RunHandle(Generic[R]):
         """Wait for the end and return the result; errors as in `streammesh.RunHandle.result`."""
         return self._portal.wait(self._run.result, timeout)
 
-    def stream(self, after: str = "") -> Iterator[Chunk | Restarted]:
+    @overload
+    def stream(self, after: str = "", *, idle: None = None) -> Iterator[Chunk | Restarted]: ...
+    @overload
+    def stream(self, after: str = "", *, idle: float | timedelta) -> Iterator[Chunk | Restarted | Idle]: ...
+    def stream(self, after: str = "", *, idle: float | timedelta | None = None) -> Iterator[Chunk | Restarted | Idle]:
         """The chunks that the run gives out, as in `streammesh.RunHandle.stream`."""
-        return self._portal.each(lambda _: self._run.stream(after))
+        return self._portal.each(lambda _: self._run.stream(after, idle=idle))
 
     def head(self) -> RunRecord:
         """The head of the run: its state and fields. Raises RunNotFound."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from datetime import timedelta
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar, overload
 
 from streammesh.store.reply_listener import Answer
 from streammesh.tasks.record import TaskRecord
-from streammesh.tasks.result_stream import Chunk, Chunks, Restarted
+from streammesh.tasks.result_stream import Chunk, Chunks, Idle, Restarted
 from streammesh.tasks.results import Results
 
 R = TypeVar("R")
@@ -63,15 +63,23 @@ class Task(Generic[R]):
         task.confirmed = self.confirmed
         return task
 
-    def stream(self, after: str = "") -> AsyncIterator[Chunk | Restarted]:
+    @overload
+    def stream(self, after: str = "", *, idle: None = None) -> AsyncIterator[Chunk | Restarted]: ...
+    @overload
+    def stream(self, after: str = "", *, idle: float | timedelta) -> AsyncIterator[Chunk | Restarted | Idle]: ...
+    def stream(
+        self, after: str = "", *, idle: float | timedelta | None = None
+    ) -> AsyncIterator[Chunk | Restarted | Idle]:
         """The parts of its result that its handler gives out while it is at work (`TaskContext.emit`, or ``yield``),
         until the task has ended: ``async for part in task.stream()``. Any number of readers, in any process.
 
         A part is a `Chunk`, or `Restarted` where another attempt begins: then the chunks before it are void. Both have
         a ``cursor``: ``after`` goes on behind it. Chunks are kept for an hour after the last one, some 10,000 writes at
         least. Raises TaskNotFound; StreamGap where some are not kept any more; InvalidPayload for what is no cursor.
+
+        With ``idle``, the stream also yields `Idle` whenever nothing has arrived for that many seconds.
         """
-        return self._tasks.chunks.read(self.id, after)
+        return self._tasks.chunks.read(self.id, after, idle)
 
     def watch(self) -> AsyncIterator[TaskRecord]:
         """The record now, and after each change of its state or progress, until the task has ended:

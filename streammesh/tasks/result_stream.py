@@ -7,10 +7,12 @@ readers of a client that wait for the same chunks share one read.
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from streammesh.errors import InvalidPayload, RunNotFound, StreamGap, TaskNotFound
@@ -20,6 +22,7 @@ from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
 from streammesh.tasks.results import Results, is_open
 from streammesh.wire.keys import Keys
+from streammesh.wire.option_checks import seconds
 
 #: Entries of one read, each of which may hold many chunks.
 PAGE = 100
@@ -63,6 +66,11 @@ class Restarted:
         return _time_of(self.cursor)
 
 
+@dataclass(frozen=True, slots=True)
+class Idle:
+    """A tick that ``stream(idle=...)`` yields when nothing has arrived for that long. Use it to send a keep-alive."""
+
+
 class Given(NamedTuple):
     """Encoded chunks of an attempt of the task ``id``, of which the first one has the number ``first``."""
 
@@ -101,9 +109,14 @@ class Chunks:
                 written[at] = word == "ok"
         return written
 
-    async def read(self, id: str, after: str = "") -> AsyncIterator[Chunk | Restarted]:
+    async def read(
+        self, id: str, after: str = "", idle: float | timedelta | None = None
+    ) -> AsyncIterator[Chunk | Restarted | Idle]:
         """The chunks after the cursor ``after``, as they come, until the task or run has ended. Raises TaskNotFound,
         RunNotFound, InvalidPayload for what is no cursor, and StreamGap where chunks are not kept any more."""
+        idle_s = math.inf if idle is None else seconds(idle, "idle", least=0.001, error=InvalidPayload)
+        now = asyncio.get_running_loop().time
+        tick_at = now() + idle_s
         more = asyncio.Event()
         reader = _Reader(id, after)
         ended = self._replies.expect(id)
@@ -122,15 +135,18 @@ class Chunks:
                     raise self._store.meaning(page) from page
                 for part in reader.parts(page):
                     yield part
+                    tick_at = now() + idle_s
                 if len(page) == PAGE:
                     continue
                 if over:
                     return
-                try:
-                    async with asyncio.timeout(LOOK):
-                        await more.wait()
-                except TimeoutError:
-                    state = (await self._results.ask(id)).state
+                poll_at = now() + LOOK
+                while not await _is_set_by(more, min(poll_at, tick_at)):
+                    if poll_at <= tick_at:
+                        state = (await self._results.ask(id)).state
+                        break
+                    yield Idle()
+                    tick_at = now() + idle_s
         finally:
             self._replies.forget(id, ended)
             self._end(id, more)
@@ -225,6 +241,13 @@ class _Reader:
             lost=lost,
             cursor=cursor,
         )
+
+
+async def _is_set_by(event: asyncio.Event, deadline: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(deadline):
+            await event.wait()
+    return event.is_set()
 
 
 def _time_of(cursor: str) -> datetime:

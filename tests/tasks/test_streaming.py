@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from streammesh import Agent, Chunk, Mesh, Restarted, TaskContext
+from streammesh import Agent, Chunk, Idle, Mesh, Restarted, TaskContext
 from streammesh.errors import InvalidPayload, PayloadTooLarge, StreamGap, TaskNotFound
 from streammesh.tasks.result_stream import Given
 from tests.support.serving import Serve
@@ -161,3 +161,16 @@ async def test_what_cannot_be_read_is_told(mesh: Mesh) -> None:
     assert given == [{"a": [1, 2]}]
     with pytest.raises(PayloadTooLarge, match="chunk"):
         context.emit("x" * 70_000)
+
+
+async def test_idle_ticks_fill_a_pause_and_lose_no_chunk(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+    await serve(writer(go_on))
+    task = await mesh.enqueue("write", words=["first"])
+    seen: list[object] = []
+    async for part in task.stream(idle=0.01):
+        seen.append(part.value if isinstance(part, Chunk) else part)
+        if "first" in seen and seen[-3:] == [Idle()] * 3:
+            go_on.set()
+    assert [part for part in seen if part != Idle()] == ["first", {"end": True}]
+    with pytest.raises(InvalidPayload, match="idle"):
+        await anext(task.stream(idle=0))
