@@ -82,7 +82,7 @@ def texts_of(schema: Mapping[str, Any] | None) -> tuple[str, ...]:
 def typed(said: str, schema: Mapping[str, Any]) -> Any:
     """An answer as a person has typed it: a text where the schema takes one, else JSON. Words that are no JSON stay a
     text: `Question.check` says what is expected."""
-    if schema.get("type") == "string" or texts_of(schema):
+    if schema.get("type") == "string" or texts_of(schema) or schema.get("format") == "decimal":
         return said
     try:
         return codec.decode(said, what="answer")

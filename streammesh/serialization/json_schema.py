@@ -12,6 +12,7 @@ import types
 import typing
 from collections.abc import Mapping
 from datetime import date, datetime, time
+from decimal import Decimal
 from enum import Enum, Flag
 from functools import reduce
 from operator import or_
@@ -34,6 +35,7 @@ _PLAIN = {
     date: {"type": "string", "format": "date"},
     datetime: {"type": "string", "format": "date-time"},
     time: {"type": "string", "format": "time"},
+    Decimal: {"type": ["string", "number"], "format": "decimal"},
     UUID: {"type": "string", "format": "uuid"},
 }
 _TYPES: dict[str, tuple[tuple[type, ...], str]] = {
@@ -95,7 +97,9 @@ def _dataclass(kind: Any, named: dict[str, Any], inside: tuple[Any, ...]) -> dic
     return {
         "type": "object",
         "title": kind.__name__,
-        "properties": {field.name: _schema(hints.get(field.name, Any), named, inside) for field in fields},
+        "properties": {
+            field.name: _schema(hints.get(field.name, Any), named, inside) | _default(field) for field in fields
+        },
         "required": [
             field.name
             for field in fields
@@ -103,6 +107,15 @@ def _dataclass(kind: Any, named: dict[str, Any], inside: tuple[Any, ...]) -> dic
         ],
         "additionalProperties": False,
     }
+
+
+def _default(field: dataclasses.Field[Any]) -> dict[str, Any]:
+    """Return the ``default`` keyword of a field, so that a form can show it. A default factory is not called."""
+    if not isinstance(field.default, bool | int | float | str | Decimal | Enum) or not codec.is_json(field.default):
+        return {}
+    text = codec.encode(field.default)
+    # A question has a size limit, which a long default must not exhaust.
+    return {"default": codec.decode(text)} if len(text) <= 200 else {}
 
 
 def check_value(value: Any, schema: Mapping[str, Any], whole: Mapping[str, Any] | None = None) -> None:

@@ -193,9 +193,16 @@ def _adapter(annotation: Any) -> Any:
 def schema_by_pydantic(annotation: Any) -> dict[str, Any]:
     """The JSON Schema of an annotation that `by_pydantic` can build; {} where pydantic has none for it."""
     from pydantic import TypeAdapter
+    from pydantic.json_schema import GenerateJsonSchema
+
+    class MarkDecimals(GenerateJsonSchema):
+        """Without the format, a form could not tell a Decimal from ``float | str``."""
+
+        def decimal_schema(self, schema: Any) -> dict[str, Any]:
+            return {**super().decimal_schema(schema), "format": "decimal"}
 
     with suppress(Exception):
-        return TypeAdapter(annotation).json_schema()
+        return TypeAdapter(annotation).json_schema(schema_generator=MarkDecimals)
     return {}
 
 

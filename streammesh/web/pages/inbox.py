@@ -130,7 +130,7 @@ def _fields(schema: Mapping[str, Any] | None) -> list[dict[str, Any]] | None:
     for name, said in properties.items():
         one = _without_null(said) if isinstance(said, Mapping) else {}
         options = texts_of(one)
-        kind = "string" if options else one.get("type")
+        kind = "string" if options else "number" if one.get("format") == "decimal" else one.get("type")
         found.append(
             {
                 "name": str(name),

@@ -1,0 +1,54 @@
+"""The form of a question shows the defaults of its dataclass, and takes a Decimal as an exact number."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any
+
+import pydantic
+import pytest
+
+from streammesh import Agent, Mesh, Run
+from tests.support.serving import Serve
+from tests.web.browser import Browser
+from tests.web.test_pages import parked
+
+
+@dataclass
+class Refund:
+    amount: Decimal
+    fee: Decimal = Decimal("1.50")
+    notify: bool = True
+
+
+class RefundModel(pydantic.BaseModel):
+    amount: Decimal
+    fee: Decimal = Decimal("1.50")
+    notify: bool = True
+
+
+@pytest.mark.parametrize("schema", [Refund, RefundModel])
+async def test_defaults_and_decimals(mesh: Mesh, serve: Serve, browser: Browser, schema: Any) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("refund")
+    async def refund(run: Run) -> list[Any]:
+        answer = await run.ask("How much?", schema=schema)
+        return [str(answer.amount), str(answer.fee), answer.notify]
+
+    await serve(agent)
+    run = await mesh.start("refund", id="r-1")
+    await parked(mesh, "r-1", "ask.0")
+    form = (await browser.get("/inbox/r-1/ask.0")).text
+    assert 'value="true" checked' in form
+    assert 'name="field.fee" value="1.50"' in form
+    assert "as JSON" not in form
+
+    # The box that was cleared stays cleared when the form comes back with an error.
+    incomplete = await browser.submit("/inbox/r-1/ask.0", ("field.amount", ""))
+    assert incomplete.status == 400
+    assert " checked" not in incomplete.text
+
+    await browser.submit("/inbox/r-1/ask.0", ("field.amount", "12345678901234567.10"), ("field.notify", "true"))
+    assert await run.result(20) == ["12345678901234567.10", "1.50", True]
