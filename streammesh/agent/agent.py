@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Never, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Never, TypeVar, Unpack, cast
 
 import tenacity
 
@@ -28,13 +28,15 @@ from streammesh.client.mesh import Mesh
 from streammesh.declarations.declaration_checks import check_decorator, check_takes
 from streammesh.declarations.declared import Declaration, declare
 from streammesh.errors import ConfigError
-from streammesh.handlers.around import Around, Work
+from streammesh.handlers.around import Around, ThreadHook, Work
 from streammesh.handlers.handler import BatchOptions, Handler, Isolation, Options, TaskDecorator
 from streammesh.handlers.lifespan import Lifespan, given_by
+from streammesh.handlers.thread_hooks import check_hook
 from streammesh.limits.limit import Limit
 from streammesh.messaging.messages import check_type
 from streammesh.registry.membership_events import Membership
 from streammesh.runtime.protected_tasks import in_full
+from streammesh.runtime.recycling import Recycling
 from streammesh.scheduling.schedules import ScheduleOptions
 from streammesh.serialization.annotations import name_of
 from streammesh.store.credentials import CredentialProvider
@@ -55,6 +57,7 @@ __all__ = ["Agent"]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _Span = TypeVar("_Span", bound=Callable[..., AsyncIterator[Any]])
+_Hook = TypeVar("_Hook", bound=Callable[[Work], Iterator[Any]])
 _Opened = TypeVar("_Opened", bound=Callable[..., AsyncIterator[Any] | contextlib.AbstractAsyncContextManager[Any]])
 _log = logger("streammesh.agent")
 
@@ -91,6 +94,9 @@ class Agent:
         self.bridges: dict[str, Bridge] = {}
         self.lifespans: list[Lifespan] = []
         self.surroundings: list[Callable[[Work], AsyncIterator[None]]] = []
+        self.thread_hooks: list[ThreadHook] = []
+        #: Set by ``streammesh agent``, which replaces the process after the drain.
+        self.recycling = Recycling()
         self.schedules: dict[str, DeclaredSchedule] = {}
         self.topics: list[DeclaredTopic] = []
         self.limits: dict[str, Limit] = {}
@@ -354,6 +360,17 @@ class Agent:
         self.surroundings.append(function)
         return function
 
+    def around_thread(self, function: _Hook) -> _Hook:
+        """Declare a hook that runs in the thread of every ``def`` handler, batch and step, before and after it.
+
+        Write ``def hook(work: Work)`` with one yield. Use it for thread-local state, such as Django's database
+        connections. The hook sees the handler's error and cannot swallow it. An error in the hook fails the attempt.
+        With ``isolation="process"``, the worker process imports the hook and runs it. Raises ConfigError.
+        """
+        check_hook(function)
+        self.thread_hooks.append(cast(ThreadHook, function))
+        return function
+
     def cron(
         self, expression: str, *, tz: str = "UTC", name: str | None = None, **options: Unpack[ScheduleOptions]
     ) -> Callable[[_Function], _Function]:
@@ -481,6 +498,7 @@ class Agent:
         self.topics += other.topics
         self.lifespans += other.lifespans
         self.surroundings += other.surroundings
+        self.thread_hooks += other.thread_hooks
 
     async def serve(self, mesh: Mesh, *, burst: bool = False, ready_file: Path | str | None = None) -> None:
         """Serve on an open mesh until `stop`; with ``burst`` until nothing waits. Leaves the registry in order, also
@@ -509,7 +527,10 @@ class Agent:
             gossip=self.gossiping,
             ready_file=ready_file,
             lifespans=self.lifespans,
-            around=Around([*([mesh.spans.around] if mesh.spans else []), *self.surroundings]),
+            around=Around(
+                [*([mesh.spans.middleware(mesh.journal)] if mesh.spans else []), *self.surroundings], self.thread_hooks
+            ),
+            recycling=self.recycling,
             schedules=self.schedules,
             topics=self.topics,
             limits=self.limits,

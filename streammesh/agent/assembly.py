@@ -43,11 +43,13 @@ from streammesh.errors import ConfigError
 from streammesh.handlers.around import Around
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.lifespan import Lifespan, Resources
+from streammesh.handlers.thread_hooks import check_importable
 from streammesh.isolation.process_pool import Workers
 from streammesh.limits.limit import Limit, gates_word
 from streammesh.registry.membership_events import Membership, Watchers
 from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import Workflow
+from streammesh.runtime.recycling import Recycling
 from streammesh.store.link import ServerLinks
 
 #: Runs that one agent executes at once; parked ones do not count.
@@ -79,6 +81,7 @@ class Declared:
     limits: Mapping[str, Limit]
     #: Whether it hands work to workers of RQ by the mesh's own server.
     bridged: bool = False
+    recycling: Recycling = field(default_factory=Recycling)
     #: All that the lifespans have yielded, once they are open.
     resources: Resources = field(default_factory=Resources)
 
@@ -88,6 +91,8 @@ class Declared:
             raise ConfigError(
                 f'agent {self.name!r} has no handler; declare one with @agent.capability("…") or @agent.on("…")'
             )
+        if any(handler.apart and not handler.asynchronous for handler in self.handlers.values()):
+            check_importable(self.around.thread_hooks)
         for capability in self.bids.keys() - self.handlers.keys():
             raise ConfigError(
                 f"agent {self.name!r} bids for {capability!r} and has no handler for it; declare one with "
@@ -158,7 +163,7 @@ def assemble(
     detection = DetectionLoop(mesh, id, declared.lease, counters)
     gossip = GossipLoop(mesh, id, declared.gossip, detection, card.now, beat_now.set)
     refused = RefusedTasks(mesh, id, declared.predicates, card.slots, clock, lanes.closed)
-    given = declared.resources, declared.around, Workers(id, declared.grace)
+    given = declared.resources, declared.around, Workers(id, declared.grace, declared.recycling)
     task_executor = TaskExecutor(mesh, id, declared.handlers, tasks, refused, clock, wakeup, *given)
     bidder = Bidder(mesh, id, declared.bids, lanes, tasks, task_executor.start, clock, wakeup, threads)
 

@@ -17,7 +17,7 @@ from typing import Any
 from streammesh.agent import shutdown
 from streammesh.agent.agent_card import AgentCard
 from streammesh.agent.assembly import Declared, Parts, assemble
-from streammesh.agent.claiming.claimed_entry import StopReason
+from streammesh.agent.claiming.claimed_entry import Claim, StopReason, TaskClaim
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.slots import Slots
@@ -231,6 +231,10 @@ class AgentRuntime:
             await shutdown.leave(mesh, parts, card.now(), declared.lease)
             raise
         self.joined = parts
+        if declared.recycling:
+            for claimer in parts.claimers:
+                if claimer is not parts.mail:
+                    claimer.slots.on_ended = self._count_for_recycling
         card.state = "ready"
         parts.heartbeat.start()
         offered = ",".join(declared.handlers), ",".join(declared.workflows)
@@ -270,6 +274,16 @@ class AgentRuntime:
                 f"the mesh was closed while agent {id} was at work on it: what it held goes to others when its lease "
                 "has run out; end the agent first (agent.stop(), and wait for serve), then close the mesh"
             )
+
+    def _count_for_recycling(self, claim: Claim) -> None:
+        """Start a drain if this task or activation brought the process to --max-tasks or --max-memory."""
+        handler = self._declared.handlers.get(claim.capability) if isinstance(claim, TaskClaim) else None
+        # Worker processes count their own tasks. An agent that is already stopping must not be restarted.
+        if (handler is not None and handler.apart) or not claim.id or self._stop.is_set():
+            return
+        if self._declared.recycling.count_task():
+            _log.info("agent=%s recycling: %s", self.id, self._declared.recycling.reason)
+            self.stop()
 
     async def _open(self, parts: Parts) -> None:
         """Create the streams that it serves, and read which lanes are in use and which capabilities are paused."""

@@ -38,6 +38,8 @@ EXIT_CODES = {
 
 #: A process of several has ended by itself, in order. It is no 0: a handler's code may end its process by that.
 IN_ORDER = 121
+#: A supervised process has drained because of --max-tasks or --max-memory, and is to be replaced.
+RECYCLED = 122
 
 
 class Ended(Exception):

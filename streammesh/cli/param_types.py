@@ -75,6 +75,23 @@ class _Until(_Duration):
         return super().convert(value, param, ctx)
 
 
+class _Size(click.ParamType[Any]):
+    """Bytes, from a number with a unit such as 500MB or 2GiB."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        match = re.fullmatch(r"(\d+(?:\.\d+)?) ?(?:([kmg])(i?))?b?", str(value).strip().lower())
+        if match is None:
+            self.fail(f"{value!r} is not a size; expected for example 500MB or 2GiB", param, ctx)
+        number, prefix, binary = match.groups()
+        size = int(float(number) * (1024 if binary else 1000) ** " kmg".index(prefix or " "))
+        if size < 10**7:
+            self.fail(f"{value!r} is only {size} bytes; give at least 10MB, with a unit such as MB or GiB", param, ctx)
+        return size
+
+
+SIZE = _Size()
 DURATION = _Duration()
 MOMENT = _Moment()
 UNTIL = _Until()

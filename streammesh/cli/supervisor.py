@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from streammesh.cli.exit_codes import IN_ORDER, Ended
+from streammesh.cli.exit_codes import IN_ORDER, RECYCLED, Ended
 from streammesh.cli.session import Session
 from streammesh.runtime import forced_exit
 
@@ -55,9 +55,12 @@ class Child:
 def child_of(session: Session, app: str, url: str, namespace: str, options: dict[str, Any]) -> Child:
     """A child that serves ``app``. The URL is passed in the environment, because everybody can read a command line."""
     command = [sys.executable, "-m", "streammesh", "-N", namespace, "agent", "--app", app, "--supervised"]
-    for name in ("name", "slots", "lease", "grace"):
+    for name in ("name", "slots", "lease", "grace", "max_tasks", "max_memory"):
         if options.get(name) is not None:
-            command += [f"--{name}", f"{options[name]:.3f}s" if name in ("lease", "grace") else str(options[name])]
+            command += [
+                f"--{name.replace('_', '-')}",
+                f"{options[name]:.3f}s" if name in ("lease", "grace") else str(options[name]),
+            ]
     command += [f"--{name}" for name in ("burst", "unsafe") if options.get(name)]
     command += ["-q"] if session.quiet else ["-" + "v" * session.verbose] if session.verbose else []
     package = str(Path(__file__).resolve().parents[2])
@@ -131,6 +134,8 @@ class Supervisor:
                 return 0
             if child.reloading.is_set():
                 child.reloading.clear()
+                continue
+            if code == RECYCLED:
                 continue
             if code == IN_ORDER:
                 return 0

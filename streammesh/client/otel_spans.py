@@ -1,18 +1,23 @@
-"""Spans for OpenTelemetry: for each task and run that is sent, each attempt, and each activation of a run.
+"""OpenTelemetry spans for sending a task or run, for each attempt, and for each activation of a run.
 
-Only a mesh that was connected with ``tracing=True`` has them; others never ask. The API of OpenTelemetry is enough: the
-application says where spans go. An attempt begins a trace of its own, which is linked to the span that sent the task: a
-task may wait for days, and no span does. The names are those of the semantic conventions for messaging.
+Only a mesh connected with ``tracing=True`` creates them. An attempt starts a new trace that links to the sender's span,
+because a task can wait for days. Names follow the semantic conventions for messaging.
+
+``tracestate`` and ``baggage`` travel as ordinary headers, which agents of every release keep across retries.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any
+from itertools import chain
+from typing import Any, cast
 
 from streammesh.errors import ConfigError
 from streammesh.runs.run_store import Journal
+from streammesh.runtime.guarded_call import single_error
+from streammesh.runtime.task_control_exceptions import Defer, Refuse, Retry, Throttled
+from streammesh.runtime.trace_context import export_trace, import_trace
 from streammesh.tasks.handle import Task
 from streammesh.tasks.queue import Tasks
 from streammesh.wire.error_text import error_text
@@ -27,66 +32,92 @@ class Spans:
     def __init__(self) -> None:
         try:
             from opentelemetry import context, trace
-            from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
         except ImportError:
             raise ConfigError("tracing=True needs OpenTelemetry: pip install 'streammesh[otel]'") from None
         self._context, self._trace = context, trace
-        self._propagator = TraceContextTextMapPropagator()
         self._tracer = trace.get_tracer("streammesh")
 
     @contextmanager
     def sending(self, name: str) -> Iterator[Any]:
-        """The span in which tasks of a capability, or runs of a workflow, are sent; they take its trace along."""
-        attributes = _attributes("send", name)
-        with self._tracer.start_as_current_span(
-            f"send {name}", kind=self._trace.SpanKind.PRODUCER, attributes=attributes
-        ) as span:
-            line, trace = lineage.get(), self.traceparent()
-            token = lineage.set(line._replace(traceparent=trace)) if line is not None and trace else None
+        """Open the span in which tasks of a capability, or runs of a workflow, are sent."""
+        with self._span("send", name, "PRODUCER") as span:
+            flow, traceparent = lineage.get(), export_trace().get("traceparent")
+            token = lineage.set(flow._replace(traceparent=traceparent)) if flow is not None and traceparent else None
             try:
                 yield span
             finally:
                 if token is not None:
                     lineage.reset(token)
 
-    def traceparent(self) -> str:
-        """That of the current span; '' where nobody records it."""
-        carrier: dict[str, str] = {}
-        self._propagator.inject(carrier)
-        return carrier.get("traceparent", "")
+    def middleware(self, journal: Journal) -> Callable[[Any], AsyncIterator[None]]:
+        """Return middleware that opens the span of each attempt and activation, with the sender's baggage."""
 
-    async def around(self, work: Any) -> AsyncIterator[None]:
-        """The span of an attempt or activation, as `Agent.around` wants it."""
-        if work.kind == "step":
-            yield
-            return
-        verb, kind = ("run", "INTERNAL") if work.kind == "run" else ("process", "CONSUMER")
-        sent = self._trace.get_current_span(self._propagator.extract({"traceparent": work.traceparent}))
-        links = [self._trace.Link(sent.get_span_context())] if sent.get_span_context().is_valid else []
-        attributes = {
-            **_attributes(verb, work.name),
-            "messaging.message.id": work.id,
-            "streammesh.attempt": work.attempt,
-        }
+        async def traced(work: Any) -> AsyncIterator[None]:
+            if work.kind == "step":
+                yield
+                return
+            tracestate, baggage = work.tracestate, work.baggage
+            if work.kind == "run":
+                tracestate, baggage = await cast(TracedJournal, journal).trace_headers(work.id)
+            with self._receiving(work, tracestate, baggage):
+                yield
+
+        return traced
+
+    @contextmanager
+    def _receiving(self, work: Any, tracestate: str, baggage: str) -> Iterator[None]:
+        operation, kind = ("run", "INTERNAL") if work.kind == "run" else ("process", "CONSUMER")
+        remote = import_trace({"traceparent": work.traceparent, "tracestate": tracestate})
+        sender = self._trace.get_current_span(remote).get_span_context()
+        links = [self._trace.Link(sender)] if sender.is_valid else []
+        attributes = {"messaging.message.id": work.id, "streammesh.attempt": work.attempt}
+        # This context has no span, so the new span is the root of its own trace.
+        token = self._context.attach(import_trace({"baggage": baggage}))
+        try:
+            with self._span(operation, work.name, kind, attributes, links):
+                yield
+        finally:
+            self._context.detach(token)
+
+    @contextmanager
+    def _span(
+        self, operation: str, name: str, kind: str, attributes: Mapping[str, Any] = {}, links: Sequence[Any] = ()
+    ) -> Iterator[Any]:
         with self._tracer.start_as_current_span(
-            f"{verb} {work.name}",
-            context=self._context.Context(),
+            f"{operation} {name}",
             kind=self._trace.SpanKind[kind],
-            attributes=attributes,
+            attributes={**_attributes(operation, name), **attributes},
             links=links,
-            # The SDK would do both with the error's own `str`, and raise what that raises.
+            # The SDK would call str() on the error for both, and that may raise.
             record_exception=False,
             set_status_on_exception=False,
         ) as span:
             try:
-                yield
+                yield span
             except BaseException as error:
-                span.set_attribute("error.type", type(error).__qualname__)
-                if isinstance(error, Exception):
-                    span.set_status(self._trace.StatusCode.ERROR, error_text(error))
-                    with suppress(BaseException):
-                        span.record_exception(error)
+                self._record(span, error)
                 raise
+
+    def _record(self, span: Any, error: BaseException) -> None:
+        if isinstance(control := single_error(error), Retry | Throttled | Defer | Refuse):
+            # The task runs again later or elsewhere, and no failure is counted.
+            span.set_attribute("streammesh.rescheduled", type(control).__qualname__)
+            return
+        span.set_attribute("error.type", type(error).__qualname__)
+        if isinstance(error, Exception):
+            span.set_status(self._trace.StatusCode.ERROR, error_text(error))
+            with suppress(BaseException):
+                span.record_exception(error)
+
+
+def _trace_fields(present: Collection[Any]) -> dict[str, str]:
+    """Return the record fields that carry the current trace context, except those that are already ``present``."""
+    trace = export_trace()
+    fields = {f"header.{name}": trace[name] for name in ("tracestate", "baggage") if name in trace}
+    # Inside a handler, the lineage carries the traceparent.
+    if "traceparent" in trace and lineage.get() is None:
+        fields["traceparent"] = trace["traceparent"]
+    return {name: value for name, value in fields.items() if name not in present}
 
 
 def _attributes(verb: str, name: str) -> dict[str, str | int]:
@@ -107,8 +138,7 @@ class TracedTasks(Tasks):
 
     def _extra(self, *options: Any, **more: Any) -> tuple[Any, ...]:
         extra = super()._extra(*options, **more)
-        trace = self._spans.traceparent() if lineage.get() is None else ""
-        return (*extra, "traceparent", trace) if trace else extra
+        return (*extra, *chain.from_iterable(_trace_fields(extra[::2]).items()))
 
     async def enqueue(self, capability: str, payload: Mapping[str, Any], **options: Any) -> Task[Any]:
         """As `Tasks.enqueue`."""
@@ -137,8 +167,12 @@ class TracedJournal(Journal):
     async def start(self, workflow: str, input: Mapping[str, Any], **options: Any) -> tuple[bool, bool]:
         """As `Journal.start`."""
         with self._spans.sending(workflow) as span:
-            trace = self._spans.traceparent() if lineage.get() is None else ""
-            if trace:
-                options["pairs"] = {**(options.get("pairs") or {}), "traceparent": trace}
+            pairs = options.get("pairs") or {}
+            options["pairs"] = {**pairs, **_trace_fields(pairs)}
             span.set_attribute("messaging.message.id", options["id"])
             return await super().start(workflow, input, **options)
+
+    async def trace_headers(self, id: str) -> list[str]:
+        """Return the tracestate and the baggage that a run was started with. A missing one is ""."""
+        values = await self._store.command("HMGET", self._keys.run(id), "header.tracestate", "header.baggage")
+        return [value or "" for value in values]

@@ -64,7 +64,9 @@ def check_function(where: str, function: Any, *, yields: bool | None = False) ->
         )
 
 
-def check_takes(where: str, function: Callable[..., Any], count: int, takes: str, *, yields: bool = False) -> None:
+def check_takes(
+    where: str, function: Callable[..., Any], count: int, takes: str, *, yields: bool | None = False
+) -> None:
     """As `check_function`, and check that it can be called with ``count`` arguments, which ``takes`` names in words."""
     check_function(where, function, yields=yields)
     try:

@@ -23,6 +23,7 @@ from streammesh.declarations.declaration_checks import signature_of
 from streammesh.errors import ConfigError, InvalidPayload, PayloadError
 from streammesh.serialization import codec
 from streammesh.serialization.annotations import name_of, resolved, with_self, with_types
+from streammesh.serialization.numpy_values import without_numpy
 from streammesh.serialization.pydantic_builder import has_serializer, serialized
 from streammesh.serialization.pydantic_models import as_another, as_shown, fields_of, holds_classes
 from streammesh.serialization.scalar_builders import KINDS
@@ -306,6 +307,10 @@ def written(
     except InvalidPayload as error:
         if strict:
             raise
+        # Not in the codec: what it accepts also decides the fingerprints of steps in existing journals.
+        with suppress(RecursionError):
+            if (converted := without_numpy(result)) is not result:
+                return codec.encode(converted, what=what)
         return _as_shown(function, result, what, error)
     # Who sent the task or run is told of a misfit.
     if shape is not None and (own_form or shape.unsure or holds_classes(result)):

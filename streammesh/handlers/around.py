@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from streammesh.runtime.generator_context import generator_context
 from streammesh.runtime.guarded_call import Raised, on_loop
-
-__all__ = ["Around", "Work"]
 
 #: Seconds after which the log names a step that the code around it does not let begin.
 SLOW = 10.0
@@ -20,13 +18,16 @@ SLOW = 10.0
 _log = logging.getLogger("streammesh.agent")
 
 _Function = Callable[["Work"], AsyncIterator[None]]
+ThreadHook = Callable[["Work"], Generator[Any, None, None]]
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """One piece of work: ``kind`` is task, run (one activation, after its replay) or step; ``name`` is the capability,
-    the workflow or the step's function, ``id`` the task's or run's. ``traceparent`` (W3C Trace Context) came with it,
-    or is ''.
+    """What middleware and thread hooks are told about the work that they surround.
+
+    ``kind`` is "task", "run" (one activation, after its replay) or "step". ``name`` is the capability, the workflow or
+    the step's function, and ``id`` is the ID of the task or run. ``traceparent``, ``tracestate`` and ``baggage`` are
+    the W3C trace context that came with the work, or "". Only tasks have the last two.
     """
 
     kind: str
@@ -34,12 +35,18 @@ class Work:
     id: str
     attempt: int
     traceparent: str = ""
+    tracestate: str = ""
+    baggage: str = field(default="", repr=False)
 
 
 class Around:
-    """The functions declared with `Agent.around`, the first one outermost."""
+    """The middleware declared with `Agent.around`, the first one outermost, and the `Agent.around_thread` hooks.
 
-    def __init__(self, functions: Sequence[_Function]) -> None:
+    It is true if there is middleware.
+    """
+
+    def __init__(self, functions: Sequence[_Function], thread_hooks: Sequence[ThreadHook] = ()) -> None:
+        self.thread_hooks = tuple(thread_hooks)
         self._given = functions
         self._functions = [generator_context(function) for function in functions]
 
@@ -48,7 +55,7 @@ class Around:
 
     def filled(self, fill: Callable[[_Function], _Function]) -> Around:
         """The same with what lifespans yield, which ``fill`` gives a function."""
-        return Around([fill(function) for function in self._given])
+        return Around([fill(function) for function in self._given], self.thread_hooks)
 
     async def call(
         self, work: Work, inner: Callable[[], Awaitable[Any]], inside: Callable[[], None] = lambda: None

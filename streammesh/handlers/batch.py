@@ -26,13 +26,16 @@ from streammesh.declarations.declaration_checks import check_function, is_async,
 from streammesh.declarations.declared import DeclaredFunction
 from streammesh.declarations.signature import annotation_of, injected
 from streammesh.errors import ConfigError, MeshError
+from streammesh.handlers.around import Work
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.results import Unfit, written_result
+from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.runtime.call_timeout import CallTimeout
 from streammesh.runtime.guarded_call import UNWINDS, Raised, call_function
 from streammesh.runtime.protected_tasks import cancel_in_its_body, listed, unlisted
 from streammesh.runtime.task_control_exceptions import Refuse, Reject
 from streammesh.serialization.annotations import hints_of, is_typed_dict, members, name_of
+from streammesh.serialization.numpy_values import is_array
 from streammesh.serialization.pydantic_models import as_another, fields_of
 from streammesh.serialization.value_builders import shape_of
 from streammesh.serialization.value_errors import Misfit, Unbuildable
@@ -355,10 +358,17 @@ class _Call:
 
     def in_thread(self) -> Any:
         try:
-            arguments = self._arguments()
-            return self._batch.function(**arguments) if self.items else []
+            if not self.items:
+                return []
+            first = self.items[0].context
+            work = Work("task", first.capability, first.id, first.attempt)
+            return call_with_hooks(first.thread_hooks, work, self._call_function)
         finally:
             self.over = True
+
+    def _call_function(self) -> Any:
+        arguments = self._arguments()
+        return self._batch.function(**arguments) if self.items else []
 
     async def on_loop(self) -> Any:
         arguments = self._arguments()
@@ -370,6 +380,8 @@ class _Call:
         count = len(self.items)
         if results is None:
             results = [None] * count
+        elif is_array(results):
+            results = list(results)
         if not isinstance(results, Sequence) or isinstance(results, str | bytes) or len(results) != count:
             got = f"{len(results)} results" if isinstance(results, list | tuple) else f"a {type(results).__name__}"
             said = f"{self._batch.capability} returned {got} for {count} tasks; expected a list with one for each"

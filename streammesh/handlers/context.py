@@ -19,6 +19,7 @@ from streammesh.wire.times import scheduled_time
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
+    from streammesh.handlers.around import ThreadHook
 
 __all__ = [
     "AtOnce",
@@ -113,6 +114,8 @@ class TaskContext:
     #: The number of chunks so far; and the bytes that a thread has given since it last waited for the loop.
     emitted: int = field(default=0)
     stride: int = field(default=0)
+    #: The agent's `Agent.around_thread` hooks, which a batch calls in its own thread.
+    thread_hooks: tuple[ThreadHook, ...] = field(default=(), repr=False)
 
     @property
     def agent(self) -> str:

@@ -18,6 +18,7 @@ from streammesh.declarations.declaration_checks import check_function, is_async,
 from streammesh.declarations.declared import DeclaredFunction
 from streammesh.declarations.signature import Arguments, annotation_of, check_unions
 from streammesh.errors import ConfigError
+from streammesh.handlers.around import ThreadHook
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.retry_delay import DEFAULT_WAIT
 from streammesh.registry.a2a_card import Skill
@@ -133,6 +134,8 @@ class Handler:
     slots: int = 0
     #: The name of the agent that has declared it: a module may have several, each with this capability.
     agent: str = ""
+    #: The `Agent.around_thread` hooks, set only for a call in another process.
+    thread_hooks: tuple[ThreadHook, ...] = ()
 
     @staticmethod
     def make(

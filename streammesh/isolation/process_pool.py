@@ -38,6 +38,7 @@ from streammesh.runtime.call_timeout import CallTimeout
 from streammesh.runtime.guarded_call import FULL
 from streammesh.runtime.host_exit import patched_by_gevent
 from streammesh.runtime.protected_tasks import unlisted
+from streammesh.runtime.recycling import Recycling
 from streammesh.runtime.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
 from streammesh.runtime.user_forks import close_in_forks
 from streammesh.serialization import codec
@@ -88,9 +89,10 @@ class Workers:
     """The worker processes of the agent ``me``: one for each task that runs, and idle ones. At its end each has
     ``grace`` seconds for its functions of `atexit`."""
 
-    def __init__(self, me: str, grace: float) -> None:
+    def __init__(self, me: str, grace: float, recycling: Recycling | None = None) -> None:
         self._me = me
         self._grace = grace
+        self._recycling = recycling or Recycling()
         self._program = AgentProgram()
         self._idle: list[_Worker] = []
         self._all: set[_Worker] = set()
@@ -115,6 +117,7 @@ class Workers:
         elapsed: float,
         begun: Callable[..., None],
         context: TaskContext | None = None,
+        scope: Mapping[str, Any] | None = None,
     ) -> bytes:
         """Run a task in a worker, and return its result as JSON; ``begun`` is called when the handler's function is
         about to run, and ``begun(seconds)`` where it needs a process anew, for so long at most. ``context`` is for a
@@ -126,6 +129,8 @@ class Workers:
         """
         key = f"{handler.capability} {place(handler.function)}"
         order = {"do": "run", "key": key, "task": task, "failures": failures, "elapsed": elapsed}
+        if scope:
+            order["scope"] = scope
         if context is not None:
             order["context"] = described(context)
         fresh = given = False
@@ -157,6 +162,8 @@ class Workers:
             except BaseException:
                 await worker.end()
                 raise
+            if head.get("recycled"):
+                _log.info("agent=%s recycling a worker process: %s", self._me, head["recycled"])
             if head["last"]:
                 worker.close()
             else:
@@ -225,7 +232,9 @@ class Workers:
             )
         self._killer = self._killer or OrphanKiller(command_for("streammesh.isolation.orphan_killer", self._mark))
         try:
-            worker = _Worker(self._me, f"{self._mark}-{secrets.token_hex(8)}", self._grace, self._program)
+            worker = _Worker(
+                self._me, f"{self._mark}-{secrets.token_hex(8)}", self._grace, self._program, self._recycling
+            )
         except OSError as error:
             raise Refuse(f"no process could be started: {error_text(error)}", retry_after=FULL) from None
         self._all.add(worker)
@@ -279,7 +288,8 @@ class _Gone(Exception):
 class _Worker:
     """One worker process; it and its child programs are found by ``mark``."""
 
-    def __init__(self, me: str, mark: str, grace: float, program: AgentProgram) -> None:
+    def __init__(self, me: str, mark: str, grace: float, program: AgentProgram, recycling: Recycling) -> None:
+        self._recycling = recycling
         self._program = program
         self.loaded: set[str] = set()
         #: Idle since then, by the loop's clock.
@@ -334,6 +344,7 @@ class _Worker:
             await self.receive()
             self._begun, self.started = False, True
             begin = {"do": "begin", "agent": self._me, "grace": self._grace, **self._program.surroundings()}
+            begin["recycling"] = [self._recycling.max_tasks, self._recycling.max_memory_bytes]
             await self.send(begin)
         await self.send({"do": "load", **wanted(handler)})
         said = "agent=%s a task of %s waits: its process has been importing %s for %.0f s"

@@ -26,16 +26,20 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
+from operator import attrgetter
 from types import FrameType
 from typing import Any, BinaryIO
 
 from streammesh.declarations.declaration_checks import forgotten
 from streammesh.errors import ConfigError, PayloadError
+from streammesh.handlers.around import Work
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import SHADOWED, Handler, declaring, is_shadowed, place
 from streammesh.handlers.retry_delay import next_delay
+from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.handlers.yielded_parts import collect, collect_async, for_the_agent
 from streammesh.isolation.carried_errors import parts_of
 from streammesh.isolation.leaked_state import (
@@ -60,7 +64,9 @@ from streammesh.isolation.worker_log import log_as, take_levels
 from streammesh.isolation.worker_output import flush_output, own_pipe, write_lines
 from streammesh.runtime.forced_exit import end_now, end_with, flush_files
 from streammesh.runtime.guarded_call import end_a_fork, looked_at, own_decimals, single_error
+from streammesh.runtime.recycling import Recycling
 from streammesh.runtime.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
+from streammesh.runtime.trace_context import continue_trace
 from streammesh.runtime.user_forks import close_in_forks, not_in_forks
 from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, reason_text, traceback_text
@@ -131,7 +137,7 @@ def wanted(handler: Handler) -> dict[str, Any]:
     """The words by which another process finds a handler."""
     where, shadowed = place(handler.function), is_shadowed(handler.function)
     said = {"capability": handler.capability, "where": where, "shadowed": shadowed, "memory": handler.memory}
-    return said | {"of": handler.agent}
+    return said | {"of": handler.agent, "hooks": [place(hook) for hook in handler.thread_hooks]}
 
 
 def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handler, bool]:
@@ -144,23 +150,34 @@ def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handl
     module, _, name = where.partition(":")
     token = declaring.set(declared)
     try:
-        found: Any = load_script(main or {}) if module in ("__main__", "__mp_main__") else import_module(module)
+        found = _import(module, main)
+        hooks = tuple(_import_function(hook, main) for hook in order.get("hooks", ()))
         # Those of its own agent first. Its name may be another one here, as where it has the id of its process.
         own = [one for one in declared if one.agent == order.get("of")]
         for handler in reversed([*declared, *own]):
             if handler.capability == capability and _as_main(place(handler.function)) == _as_main(where):
-                return handler, True
+                return replace(handler, thread_hooks=hooks), True
         # An agent from before an upgrade of the package does not say it.
         if order.get("shadowed"):
             raise ConfigError(SHADOWED)
         for part in name.split("."):
             found = getattr(found, part)
-        return Handler.make(capability, found, isolation="process", memory=order["memory"]), False
+        handler = Handler.make(capability, found, isolation="process", memory=order["memory"])
+        return replace(handler, thread_hooks=hooks), False
     except BaseException as error:
         alone = "" if module in ("__main__", "__mp_main__") else ALONE
         raise ConfigError(f"its process cannot load {where}: {error_text(error)}{alone}") from error
     finally:
         declaring.reset(token)
+
+
+def _import(module: str, main: Head | None) -> Any:
+    return load_script(main or {}) if module in ("__main__", "__mp_main__") else import_module(module)
+
+
+def _import_function(location: str, main: Head | None) -> Any:
+    module, _, name = location.partition(":")
+    return attrgetter(name)(_import(module, main))
 
 
 def _as_main(where: str) -> str:
@@ -171,32 +188,42 @@ def _as_main(where: str) -> str:
 
 
 def perform(
-    handler: Handler, payload: str | bytes, failures: int, elapsed: float, context: TaskContext | None = None
+    handler: Handler,
+    payload: str | bytes,
+    failures: int,
+    elapsed: float,
+    context: TaskContext | None = None,
+    scope: Head | None = None,
 ) -> tuple[dict[str, Any], bytes]:
     """Bind the payload, run the handler's function, and return its outcome: a head, and the result as JSON. Of a
     generator that is the list of its parts.
 
-    ``elapsed`` is seconds since its first attempt began. Context variables that it sets are lost afterwards. Raises
-    nothing.
+    ``elapsed`` is seconds since its first attempt began. ``scope`` may hold the ``trace`` to continue and the fields
+    of the ``work`` for thread hooks. Context variables that the handler sets are lost afterwards. Raises nothing.
     """
     here = os.getpid()
-    answer = contextvars.copy_context().run(_perform, handler, payload, failures, elapsed, context)
+    answer = contextvars.copy_context().run(_perform, handler, payload, failures, elapsed, context, scope or {})
     end_a_fork(here)
     return answer
 
 
 def _perform(
-    handler: Handler, payload: str | bytes, failures: int, elapsed: float, context: TaskContext | None
+    handler: Handler, payload: str | bytes, failures: int, elapsed: float, context: TaskContext | None, scope: Head
 ) -> tuple[dict[str, Any], bytes]:
     own_decimals()
     began, here = time.monotonic(), os.getpid()
     try:
+        if scope.get("trace"):
+            continue_trace(scope["trace"])
         try:
             arguments = handler.bind(codec.decode_object(payload))
         except PayloadError as error:
             raised = None if error.__cause__ is None else _raised(None, looked_at(error.__cause__), 0, 0.0)
             return {"end": "unfit", "reason": "invalid_payload", "said": truncated(str(error)), "cause": raised}, b""
-        result = _within_memory(handler.memory, partial(_call, handler, arguments, context))
+        call = partial(_call, handler, arguments, context)
+        if handler.thread_hooks:
+            call = partial(call_with_hooks, handler.thread_hooks, Work(*scope["work"]), call)
+        result = _within_memory(handler.memory, call)
         try:
             return {"end": "done"}, for_the_agent(handler, result)
         except PayloadError as error:
@@ -351,6 +378,7 @@ class _Desk:
         self.agent = ""
         #: Seconds that the functions of `atexit` have.
         self.grace = 0.0
+        self.recycling = Recycling()
         self.levels: Mapping[str, int] = {}
         self.declared: list[Handler] = []
         self.handlers: dict[str, tuple[Handler, bool]] = {}
@@ -383,6 +411,7 @@ class _Desk:
         settle_in(head)
         self.main, self.agent, self.grace = head["main"], head["agent"], head.get("grace", 0.0)
         self.levels = head.get("levels", {})
+        self.recycling = Recycling(*head.get("recycling", ()))
 
     def load(self, order: Head) -> None:
         # Those that earlier tasks have left do not count.
@@ -408,7 +437,7 @@ class _Desk:
         outlet, context = Outlet(self.line, send), None
         if "context" in head:
             context = rebuilt(head["context"], head["task"], head["failures"], self.agent, outlet)
-        outcome, result = perform(handler, body, head["failures"], head["elapsed"], context)
+        outcome, result = perform(handler, body, head["failures"], head["elapsed"], context, head.get("scope"))
         outlet.close()
         if not declared:
             outcome.pop("wait", None)
@@ -428,6 +457,8 @@ class _Desk:
                     head["task"],
                     ", ".join(left),
                 )
+        if self.recycling.count_task():
+            self.spoilt, outcome["recycled"] = True, self.recycling.reason
         # Before the agent knows: it may close the socket at once, and then this process is to end in order.
         self.busy = False
         try:

@@ -125,7 +125,10 @@ local function write(path, a)
     ',"after":' .. ARGV[a] .. ',"at":"' .. at .. '"}'
 end
 
--- `flow`: hops, bounds and traceparent of the run, where a handler started it.
+-- The headers that a run passes on to its tasks and child runs.
+local TRACE_HEADERS = {'header.tracestate', 'header.baggage'}
+
+-- `flow`: the run's hops, bounds and traceparent, followed by its TRACE_HEADERS.
 local function effect(id, key, p, flow)
   local verb, path, count = ARGV[p], ARGV[p + 1], tonumber(ARGV[p + 2])
   local a = p + 3
@@ -135,6 +138,10 @@ local function effect(id, key, p, flow)
       -- Others may wait for the same task, and it may be there already: no run owns it.
       extra = {ARGV[pairs_at], ARGV[pairs_at + 1], 'waiters', 'run=' .. id .. '=' .. path}
       pairs_at = pairs_at + 2
+    end
+    -- Before the call's own headers, which take precedence.
+    for j, name in ipairs(TRACE_HEADERS) do
+      if flow[3 + j] then extra[#extra + 1], extra[#extra + 2] = name, flow[3 + j] end
     end
     for j = pairs_at, a + count - 1 do extra[#extra + 1] = ARGV[j] end
     if flow[2] then
@@ -210,6 +217,9 @@ local function effect(id, key, p, flow)
     redis.call('HSET', child, 'hops', text(hops))
     if flow[2] then redis.call('HSET', child, 'bounds', flow[2]) end
     redis.call('HSETNX', child, 'traceparent', flow[3] or trace_of(id))
+    for j, name in ipairs(TRACE_HEADERS) do
+      if flow[3 + j] then redis.call('HSETNX', child, name, flow[3 + j]) end
+    end
     if word ~= 'ok' then report(ARGV[a], now) end
   elseif verb == 'auction' then
     redis.call('HSET', key, 'open ' .. path, 'auction ' .. ARGV[a])
@@ -306,7 +316,7 @@ local function commit_item()
       said = tail
     else
       for j = h + 9, h + 8 + records do append_journal(id, ARGV[j]) end
-      local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent')
+      local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent', unpack(TRACE_HEADERS))
       unstarted, emitted, suspect, reread = nil, nil, nil, nil
       for _ = 1, effects do p = effect(id, key, p, flow) end
       local further = records > 0 or seen + #tail > (tonumber(r[5]) or 0) and (effects > 0 or word == 'park')

@@ -93,7 +93,9 @@ class Order(Job):
         log_as(self.said["agent"], given["task"])
         self._tell("began", done.began)
         with sparing_files():
-            head, body = perform(handler, given["payload"], given["failures"], given["elapsed"])
+            head, body = perform(
+                handler, given["payload"], given["failures"], given["elapsed"], scope=given.get("scope")
+            )
             stop_timers()
         self._tell("returned", done.returned)
         if not declared:

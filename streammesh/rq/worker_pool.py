@@ -90,6 +90,7 @@ class RqWorkers:
         failures: int,
         elapsed: float,
         begun: Callable[[float], None],
+        scope: dict[str, Any] | None = None,
     ) -> bytes:
         """Run a handler's function in a work-horse and return its result as JSON; ``begun`` is called when it is about
         to run, and again when it has returned, with the seconds that the end of the work-horse may take.
@@ -100,6 +101,7 @@ class RqWorkers:
         # Another agent never continues an attempt here: the queue ends with this agent. The id of a task comes again.
         id = f"{job_id(task, 0)}-a{attempt}-{secrets.token_hex(4)}"
         order = {**wanted(handler), "task": task, "payload": payload, "failures": failures, "elapsed": elapsed}
+        order["scope"] = scope
         text = codec.encode(order, limit=4 * codec.MAX_BYTES).decode()
         # RQ's own limit only matters if nobody stops the job: the handler's time counts from its beginning.
         job = Job(id, "streammesh.rq.work.Order", self._queue, LONGEST)

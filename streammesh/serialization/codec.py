@@ -189,6 +189,8 @@ def _written(value: Any) -> Any:
         return operator.index(value)
     if kind.__module__ == "numpy" and kind.__name__ in ("bool", "bool_"):
         return bool(value)
+    if kind.__module__ == "numpy":
+        raise TypeError("convert it to Python values, as with value.tolist()")
     if hasattr(kind, "__await__"):
         raise TypeError("it was not awaited")
     raise TypeError("use str, int, float, bool, None, list, dict, or a dataclass of such")

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 
 import pytest
-from opentelemetry import trace
+from opentelemetry import baggage, context, propagate, trace
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind
 
-from streammesh import Agent, Mesh, Run, TaskContext
-from streammesh.errors import ConfigError, TaskDead
+from streammesh import Agent, Mesh, Retry, Run, TaskContext
+from streammesh.errors import ConfigError, InvalidPayload, TaskDead
 from streammesh.runs.run_store import Journal
 from streammesh.tasks.queue import Tasks
 from streammesh.testing import working
@@ -130,3 +133,82 @@ async def test_a_span_replaces_no_error(url: str, namespace: str) -> None:
         with pytest.raises(TaskDead) as raised:
             await mesh.call("fail", timeout=10)
     assert raised.value.error_type == "Wordless"
+
+
+def read_trace() -> list[str]:
+    span = trace.get_current_span().get_span_context()
+    return [f"{span.trace_id:x}", f"{span.span_id:x}", str(baggage.get_baggage("tenant"))]
+
+
+@contextmanager
+def incoming_request() -> Iterator[None]:
+    headers = {
+        "traceparent": f"00-{'a' * 32}-{'b' * 16}-01",
+        "tracestate": "vendor=7",
+        "baggage": "tenant=acme",
+    }
+    token = context.attach(propagate.extract(headers))
+    try:
+        yield
+    finally:
+        context.detach(token)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["process", "rq"])
+async def test_trace_reaches_another_process(
+    url: str, namespace: str, spans: InMemorySpanExporter, isolation: Any
+) -> None:
+    spans.clear()
+    agent = Agent("printer")
+    agent.capability("pdf", isolation=isolation)(read_trace)
+    async with Mesh.connect(url, namespace=namespace, tracing=True) as mesh, working(mesh, agent):
+        with incoming_request():
+            first = await mesh.call("pdf", timeout=60)
+        second = await mesh.call("pdf", timeout=60)
+    attempts = [span.context for span in spans.get_finished_spans() if span.name == "process pdf"]
+    assert [first[:2], second[:2]] == [[f"{span.trace_id:x}", f"{span.span_id:x}"] for span in attempts]
+    assert (first[2], second[2]) == ("acme", "None")
+
+
+async def test_tracestate_and_baggage_survive_retries_and_workflows(
+    url: str, namespace: str, spans: InMemorySpanExporter
+) -> None:
+    spans.clear()
+    agent = Agent("shop")
+
+    @agent.capability("tenant")
+    async def tenant(ctx: TaskContext) -> str:
+        if ctx.attempt == 1:
+            raise Retry(0)
+        return read_trace()[2]
+
+    @agent.workflow("child")
+    async def child(run: Run) -> list[str]:
+        own = await run.call("tenant", headers={"baggage": "tenant=other"})
+        return [await run.call("tenant"), (await run.step(read_trace))[2], own]
+
+    @agent.workflow("parent")
+    async def parent(run: Run) -> Any:
+        return await run.child("child")
+
+    async with Mesh.connect(url, namespace=namespace, tracing=True) as mesh, working(mesh, agent):
+        with incoming_request():
+            assert await mesh.call("tenant", timeout=20) == "acme"
+            assert await mesh.call("tenant", headers={"baggage": "tenant=other"}, timeout=20) == "other"
+            assert await (await mesh.start("parent")).result(20) == ["acme", "acme", "other"]
+    consumers = [span for span in spans.get_finished_spans() if span.kind != SpanKind.PRODUCER]
+    assert {span.name for span in consumers} == {"process tenant", "run parent", "run child"}
+    assert {span.links[0].context.trace_state.to_header() for span in consumers} == {"vendor=7"}
+    retried = [span for span in consumers if span.attributes.get("streammesh.rescheduled") == "Retry"]
+    assert len(retried) == 4
+    assert all(span.status.is_ok and "error.type" not in span.attributes for span in retried)
+
+
+async def test_failed_send_has_an_error_type(url: str, namespace: str, spans: InMemorySpanExporter) -> None:
+    spans.clear()
+    async with Mesh.connect(url, namespace=namespace, tracing=True) as mesh:
+        with pytest.raises(InvalidPayload):
+            await mesh.enqueue("tell", value=object())
+    (span,) = spans.get_finished_spans()
+    assert (span.status.is_ok, span.attributes["error.type"]) == (False, "InvalidPayload")

@@ -78,7 +78,7 @@ DOORS: dict[str, frozenset[str]] = {
         "uvicorn": "web.server",
         "jinja2": "web.console",
         "rq": "rq",
-        "opentelemetry": "client.otel_spans",
+        "opentelemetry": "client.otel_spans runtime.trace_context",
     }.items()
 }
 

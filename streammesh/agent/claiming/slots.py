@@ -31,6 +31,8 @@ class Slots:
         self.draining = False
         #: Set when a slot has become free, or the loops that wait for one should check again.
         self.changed = asyncio.Event()
+        #: Called with each claim whose code has ended.
+        self.on_ended: Callable[[Claim], None] | None = None
         self._serving = asyncio.current_task()
 
     @property
@@ -124,6 +126,8 @@ class Slots:
         self.release()
         self.behind.discard(claim)
         claim.drop_callbacks()
+        if self.on_ended is not None:
+            self.on_ended(claim)
         return claim.over
 
     async def unwound(self, stopped: Collection[Claim]) -> None:

@@ -16,7 +16,6 @@ from streammesh.agent.tasks.attempt_services import AttemptServices
 from streammesh.agent.tasks.failure_outcomes import FailureOutcomes, retention_ms
 from streammesh.agent.tasks.runners import HandlerCall, Runner
 from streammesh.errors import MeshError, PayloadError
-from streammesh.handlers.around import Work
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
 from streammesh.runtime.guarded_call import Raised, end_of
@@ -147,7 +146,7 @@ class Attempt:
             if services.around:
                 call.start_timeout()
                 inner = partial(self._invoke, runner, call)
-                result = await services.around.call(self._describe(), inner, self._capture_context)
+                result = await services.around.call(call.describe(), inner, self._capture_context)
             else:
                 result = await self._invoke(runner, call)
             return Complete(result, retention_ms(handler))
@@ -202,10 +201,6 @@ class Attempt:
     def _capture_context(self) -> None:
         self._middleware_context = copy_context()
 
-    def _describe(self) -> Work:
-        claim = self._claim
-        return Work("task", claim.capability, claim.id, claim.attempt, claim.fields.get("traceparent", ""))
-
     def _make_context(self) -> TaskContext:
         services, claim, flow = self._services, self._claim, self._claim.lineage
         assert flow is not None
@@ -225,6 +220,7 @@ class Attempt:
             claim.fields.get("key", ""),
             claim.deaths,
             beside=services.loop_calls,
+            thread_hooks=services.around.thread_hooks,
         )
 
 

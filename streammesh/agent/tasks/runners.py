@@ -8,6 +8,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 from concurrent.futures import Executor, Future
+from dataclasses import astuple, dataclass, replace
 from datetime import datetime
 from functools import partial
 from typing import Any, cast
@@ -16,14 +17,17 @@ from streammesh.agent.claiming.claimed_entry import StopReason, TaskClaim
 from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.slots import Slots
 from streammesh.errors import PayloadError
+from streammesh.handlers.around import ThreadHook, Work
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.results import Unfit, written_result
+from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.handlers.yielded_parts import generate, generate_async
 from streammesh.isolation.process_pool import Workers, result_of_parts
 from streammesh.rq.worker_pool import RqWorkers
 from streammesh.runtime.call_timeout import CallTimeout
 from streammesh.runtime.guarded_call import Raised, in_thread, on_loop
+from streammesh.runtime.trace_context import export_trace
 
 
 class HandlerCall:
@@ -46,6 +50,12 @@ class HandlerCall:
         self.abandoned: Future[Any] | None = None
         self._slots = slots
         self._timer: asyncio.TimerHandle | CallTimeout | None = None
+
+    def describe(self) -> Work:
+        """Return the description that middleware and thread hooks receive."""
+        claim = self.claim
+        trace = (claim.fields.get(name, "") for name in ("traceparent", "tracestate", "baggage"))
+        return Work("task", claim.capability, claim.id, claim.attempt, *trace)
 
     def start_timeout(self, extra_s: float = 0.0) -> None:
         """Start or restart the handler's timeout, extended by ``extra_s``."""
@@ -133,12 +143,16 @@ class BatchRunner(InlineRunner):
 class ThreadRunner(Runner):
     """Runs ``def`` handlers in the agent's thread pool."""
 
-    def __init__(self, threads: Executor) -> None:
+    def __init__(self, threads: Executor, hooks: tuple[ThreadHook, ...]) -> None:
         self._threads = threads
+        self._hooks = hooks
 
     async def run(self, call: HandlerCall) -> bytes:
         call.ensure_timeout()
-        result = await in_thread(partial(self._call_handler, call), self._threads, call.abandon_thread)
+        function = partial(self._call_handler, call)
+        if self._hooks:
+            function = partial(call_with_hooks, self._hooks, call.describe(), function)
+        result = await in_thread(function, self._threads, call.abandon_thread)
         if inspect.isawaitable(result):
             # The handler is a plain wrapper around an async function.
             return _serialize(call.handler, await on_loop(lambda: result))
@@ -159,55 +173,60 @@ class ThreadRunner(Runner):
         return result if inspect.isawaitable(result) else written_result(handler.function, result)
 
 
+@dataclass(frozen=True, slots=True)
 class _SubprocessRunner(Runner):
     """Runs handlers in another process, which starts the timeout when the handler is about to be called."""
 
-    def __init__(self, workers: Workers, clock: ServerClock) -> None:
-        self._workers = workers
-        self._clock = clock
+    workers: Workers
+    clock: ServerClock
+    hooks: tuple[ThreadHook, ...]
+    tracing: bool
 
     async def run(self, call: HandlerCall) -> bytes:
         # Process startup does not count toward the timeout.
         call.stop_timeout()
-        elapsed_s = seconds_since_first_attempt(call.claim, call.started, self._clock)
+        handler = call.handler
+        scope: dict[str, Any] = {"trace": export_trace()} if self.tracing else {}
+        if self.hooks and not handler.asynchronous:
+            handler = replace(handler, thread_hooks=self.hooks)
+            scope["work"] = astuple(call.describe())
+        elapsed_s = seconds_since_first_attempt(call.claim, call.started, self.clock)
         try:
-            return cast(bytes, await on_loop(self._submit, call, call.claim.fields.get("payload", ""), elapsed_s))
+            return cast(bytes, await on_loop(self._submit, handler, call, elapsed_s, scope))
         finally:
-            self._workers.restore_log()
+            self.workers.restore_log()
 
     @abstractmethod
-    async def _submit(self, call: HandlerCall, payload: str, elapsed_s: float) -> bytes:
-        """Send the task to a process and wait for its result."""
+    async def _submit(self, handler: Handler, call: HandlerCall, elapsed_s: float, scope: dict[str, Any]) -> bytes:
+        """Send the task to a process and wait for its result. ``scope`` is for `worker_process.perform`."""
 
 
+@dataclass(frozen=True, slots=True)
 class ProcessRunner(_SubprocessRunner):
     """Runs handlers with ``isolation="process"`` in the agent's worker processes."""
 
-    def __init__(self, workers: Workers, clock: ServerClock, threads: Executor) -> None:
-        super().__init__(workers, clock)
-        self._threads = threads
+    threads: Executor
 
-    async def _submit(self, call: HandlerCall, payload: str, elapsed_s: float) -> bytes:
-        handler, claim = call.handler, call.claim
-        result = await self._workers.run(
-            handler, claim.id, payload, claim.failures, elapsed_s, call.start_timeout, context=call.context
+    async def _submit(self, handler: Handler, call: HandlerCall, elapsed_s: float, scope: dict[str, Any]) -> bytes:
+        claim, payload = call.claim, call.claim.fields.get("payload", "")
+        result = await self.workers.run(
+            handler, claim.id, payload, claim.failures, elapsed_s, call.start_timeout, call.context, scope
         )
         if handler.result is None:
             return result
-        return cast(bytes, await in_thread(partial(result_of_parts, handler, result), self._threads))
+        return cast(bytes, await in_thread(partial(result_of_parts, handler, result), self.threads))
 
 
+@dataclass(frozen=True, slots=True)
 class RqRunner(_SubprocessRunner):
     """Runs handlers with ``isolation="rq"`` in RQ's workers."""
 
-    def __init__(self, workers: Workers, clock: ServerClock, rq_workers: RqWorkers) -> None:
-        super().__init__(workers, clock)
-        self._rq_workers = rq_workers
+    rq_workers: RqWorkers
 
-    async def _submit(self, call: HandlerCall, payload: str, elapsed_s: float) -> bytes:
-        claim = call.claim
-        return await self._rq_workers.run(
-            call.handler, claim.id, claim.attempt, payload, claim.failures, elapsed_s, call.start_timeout
+    async def _submit(self, handler: Handler, call: HandlerCall, elapsed_s: float, scope: dict[str, Any]) -> bytes:
+        claim, payload = call.claim, call.claim.fields.get("payload", "")
+        return await self.rq_workers.run(
+            handler, claim.id, claim.attempt, payload, claim.failures, elapsed_s, call.start_timeout, scope
         )
 
 

@@ -70,6 +70,7 @@ class TaskExecutor:
         self._reports: set[asyncio.Task[None]] = set()
         self._chunks = ChunkWriter(mesh, me)
         self._forwarded = ForwardedTasks(mesh, wakeup) if mesh.keys.shards > 1 else None
+        hooks, tracing = around.thread_hooks, mesh.spans is not None
         self._services = AttemptServices(
             mesh=mesh,
             agent_id=me,
@@ -77,9 +78,9 @@ class TaskExecutor:
             runners={
                 "inline": InlineRunner(),
                 "batch": BatchRunner(),
-                "thread": ThreadRunner(self._threads),
-                "process": ProcessRunner(workers, clock, self._threads),
-                "rq": RqRunner(workers, clock, self.horses),
+                "thread": ThreadRunner(self._threads, hooks),
+                "process": ProcessRunner(workers, clock, hooks, tracing, self._threads),
+                "rq": RqRunner(workers, clock, hooks, tracing, self.horses),
             },
             settler=settler,
             refused=refused,

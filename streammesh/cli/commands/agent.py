@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from streammesh.cli.exit_codes import IN_ORDER
-from streammesh.cli.param_types import DURATION
+from streammesh.cli.exit_codes import IN_ORDER, RECYCLED
+from streammesh.cli.param_types import DURATION, SIZE
 from streammesh.cli.session import Session, command
 from streammesh.wire.printable import LINE
 
@@ -75,6 +75,18 @@ def agent_options(function: Any) -> Any:
     metavar="N",
     help="So many processes; a crashed one is restarted.",
 )
+@click.option(
+    "--max-tasks",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Drain and replace an agent or worker process after it has run N tasks.",
+)
+@click.option(
+    "--max-memory",
+    type=SIZE,
+    metavar="SIZE",
+    help="Drain and replace an agent or worker process that holds more memory after a task: 500MB, 2GiB.",
+)
 @click.option("--burst", is_flag=True, help="End when nothing waits.")
 @click.option(
     "--ready-file",
@@ -90,7 +102,8 @@ def agent(
     """Serve an agent until it is stopped."""
     if supervised:
         _end_with_parent()
-    if processes == 1 and len(apps) == 1 and not reload:
+    needs_restarts = reload or options["max_tasks"] or options["max_memory"]
+    if supervised or (processes == 1 and len(apps) == 1 and not needs_restarts):
         return _serve(session, apps[0], in_order=IN_ORDER if supervised else 0, **options)
     from streammesh.cli.supervisor import Supervisor, child_of
 
@@ -140,8 +153,10 @@ def _serve(
     import logging
 
     from streammesh.runtime import forced_exit
+    from streammesh.runtime.recycling import Recycling
 
     found = checked(session, app, **options)
+    found.recycling = Recycling(options["max_tasks"], options["max_memory"])
     # Only now: the app may set up the log itself, and `logging.basicConfig` does nothing the second time.
     session.log("WARNING" if session.quiet else "INFO", LINE)
     own = logging.getLogger("streammesh")
@@ -151,7 +166,8 @@ def _serve(
     if session.verbose < 2:
         logging.getLogger("asyncio").setLevel(logging.WARNING)
     url, namespace = session.settings()
-    code = found.run(url, namespace=namespace, burst=burst, ready_file=ready_file, unsafe=unsafe) or in_order
+    code = found.run(url, namespace=namespace, burst=burst, ready_file=ready_file, unsafe=unsafe)
+    code = code or (RECYCLED if found.recycling.reason else in_order)
     # Threads and tasks of the app's own modules do not keep the process alive either.
     forced_exit.end_with(code, found.grace)
     return code
