@@ -1,4 +1,4 @@
-"""The files of docs/deployment.md: what reads them finds no fault, and their commands are commands."""
+"""The example files in docs/operations/deployment.md are valid, and so are their commands."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.docs.test_pages import ROOT, Page, known
 
 FILES = {
     block.text.partition("\n")[0].removeprefix("# "): block.text
-    for block in Page(ROOT / "docs" / "deployment.md").blocks
+    for block in Page(ROOT / "docs" / "operations" / "deployment.md").blocks
     if block.kind == "text" and block.text.startswith("# ")
 }
 UNIT = FILES["/etc/systemd/system/library.service"]

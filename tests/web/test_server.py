@@ -1,4 +1,4 @@
-"""`streammesh web` as a process, and the console inside the application of docs/console.md."""
+"""`streammesh web` as a process, and the console inside the application of docs/operations/console.md."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_without_the_extra_it_says_what_to_install() -> None:
 async def test_the_console_in_an_application_of_the_docs(
     tmp_path: Path, url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    save(Page(ROOT / "docs" / "console.md").blocks, tmp_path)
+    save(Page(ROOT / "docs" / "operations" / "console.md").blocks, tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("STREAMMESH_REDIS_URL", url)
     monkeypatch.setenv("STREAMMESH_NAMESPACE", namespace)
