@@ -57,9 +57,9 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
 }
 
 EPILOG = """\
-The server is --url, else $STREAMMESH_REDIS_URL, else $REDIS_URL, else one that is started for you and keeps its data in
-./.streammesh ($STREAMMESH_EMBEDDED=0 refuses that). Every option can be given as STREAMMESH_<COMMAND>_<OPTION>, the
-global ones as STREAMMESH_<OPTION>."""
+The server URL is the first of --url, $STREAMMESH_REDIS_URL, the file named by $STREAMMESH_REDIS_URL_FILE, and
+$REDIS_URL. Without any, an embedded server starts with its data in ./.streammesh ($STREAMMESH_EMBEDDED=0 prevents
+that). You can set every option as STREAMMESH_<COMMAND>_<OPTION>, and global options as STREAMMESH_<OPTION>."""
 
 
 class Root(click.Group):

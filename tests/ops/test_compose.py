@@ -1,6 +1,6 @@
 """compose.yaml is valid for the real Compose, says what it must, and its commands work as plain processes.
 
-No Docker engine is needed: Compose itself comes in a wheel and resolves the file; what it resolves to is checked, and
+No Docker engine is needed: the Compose on the PATH resolves the file; what it resolves to is checked, and
 then started without containers: the same commands, as many replicas, the same probes, the same way to stop.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import signal
 import socket
 import subprocess
@@ -26,6 +25,7 @@ from redis.exceptions import NoPermissionError
 
 from streammesh import sync
 from streammesh.store.permission_check import LOOKING, RIGHTS
+from tests.support.compose import compose_program
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server, free_port
 
@@ -38,11 +38,7 @@ def compose(
     *arguments: str, file: Path = ROOT / "compose.yaml", environment: Mapping[str, str] = MappingProxyType({})
 ) -> subprocess.CompletedProcess[str]:
     """Run Compose on `file` with nothing but `environment` to fill in."""
-    wheel = Path(sys.executable).with_name("docker-compose")
-    program = [str(wheel)] if wheel.exists() else ["docker", "compose"]
-    if not wheel.exists() and shutil.which("docker") is None:
-        pytest.skip("no Compose on this machine")
-    command = [*program, "--project-directory", str(ROOT), "--file", str(file), *arguments]
+    command = [*compose_program(), "--project-directory", str(ROOT), "--file", str(file), *arguments]
     return subprocess.run(
         command, env={**CLEAN, **environment}, capture_output=True, text=True, timeout=60, check=False
     )

@@ -11,12 +11,12 @@ import os
 import secrets
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.support.compose import compose_program
 from tests.support.eventually import eventually_sync
 from tests.support.servers import free_port
 
@@ -38,8 +38,7 @@ class Project:
     def __init__(self, folder: Path, image: str) -> None:
         self.name = f"streammesh-test-{secrets.token_hex(3)}"
         self.port = free_port()
-        wheel = Path(sys.executable).with_name("docker-compose")
-        self._program = [str(wheel)] if wheel.exists() else ["docker", "compose"]
+        self._program = compose_program()
         own = {name: value for name, value in os.environ.items() if not name.startswith(("STREAMMESH_", "COMPOSE_"))}
         self._environment = own | {
             "COMPOSE_PROJECT_NAME": self.name,
