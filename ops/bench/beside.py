@@ -3,7 +3,7 @@
 Everything is fsynced before it is acknowledged: Valkey's append-only file with ``appendfsync always``, SQLite as DBOS
 opens it (rollback journal, ``synchronous=FULL``), PostgreSQL as it comes (``synchronous_commit=on``). A step of DBOS is
 a function in the process of its workflow; ours is measured so (`Run.step`), and as a task that another agent may take
-(`Run.call`), which DBOS has no like of here. DBOS is not needed by anything else: ``pip install 'streammesh[bench]'``.
+(`Run.call`), which DBOS has no like of here. DBOS is not needed by anything else: ``pip install '/path/to/streammesh[bench]'``.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ def _ours(workflow: str, size: Size) -> Any:
 def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
     """Speed beside DBOS; nothing, and why, where it is not installed."""
     if find_spec("dbos") is None:
-        say("dbos: left out, because DBOS is not installed: pip install 'streammesh[bench]'")
+        say("dbos: left out, because DBOS is not installed: pip install '/path/to/streammesh[bench]'")
         return []
     speeds: dict[str, list[float]] = {}
     steps: dict[str, list[float]] = {}

@@ -198,7 +198,7 @@ def _watcher() -> Any:
     try:
         from watchfiles import PythonFilter, awatch
     except ImportError:
-        raise Ended("--reload needs watchfiles: pip install 'streammesh[reload]'", 2) from None
+        raise Ended("--reload needs watchfiles: pip install '/path/to/streammesh[reload]'", 2) from None
     return partial(awatch, os.getcwd(), watch_filter=PythonFilter())
 
 

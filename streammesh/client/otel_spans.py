@@ -33,7 +33,7 @@ class Spans:
         try:
             from opentelemetry import context, trace
         except ImportError:
-            raise ConfigError("tracing=True needs OpenTelemetry: pip install 'streammesh[otel]'") from None
+            raise ConfigError("tracing=True needs OpenTelemetry: pip install '/path/to/streammesh[otel]'") from None
         self._context, self._trace = context, trace
         self._tracer = trace.get_tracer("streammesh")
 

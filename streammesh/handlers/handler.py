@@ -171,7 +171,7 @@ class Handler:
         _check_result(where, function)
         check_unions(where, function, takes)
         if isolation == "rq" and find_spec("rq") is None:
-            raise ConfigError(f"{where}: isolation='rq' needs RQ: pip install 'streammesh[rq]'")
+            raise ConfigError(f"{where}: isolation='rq' needs RQ: pip install '/path/to/streammesh[rq]'")
         if isolation in ("process", "rq"):
             _can_be_loaded(where, isolation, function)
         if memory is not None:

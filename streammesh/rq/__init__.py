@@ -7,5 +7,5 @@
     job_authentication  signs the agent's orders, so that the workers recognize them
     queues         reads queues, moves their jobs into the mesh, reads cron files
 
-Everything on the wire is JSON. Install with `pip install 'streammesh[rq]'`.
+Everything on the wire is JSON. Install with `pip install '/path/to/streammesh[rq]'`.
 """

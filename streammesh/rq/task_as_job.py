@@ -392,7 +392,7 @@ class Bridge:
 def bridged(bridge: Bridge, function: str, queue: str, timeout: float, *, callbacks: bool) -> Callable[..., Any]:
     """A handler that runs its work in RQ. Raises ConfigError when RQ could not run it."""
     if find_spec("rq") is None:
-        raise ConfigError("the bridge to RQ needs it: pip install 'streammesh[rq]'")
+        raise ConfigError("the bridge to RQ needs it: pip install '/path/to/streammesh[rq]'")
     if not is_text(function) or not re.fullmatch(r"[A-Za-z_][\w.]*\.[A-Za-z_]\w*", function):
         raise ConfigError(
             f"{function!r} is no function that RQ could import; expected a dotted name such as reports.build"

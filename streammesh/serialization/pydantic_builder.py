@@ -42,7 +42,9 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     try:
         from pydantic import TypeAdapter, ValidationError
     except ImportError:
-        raise Unbuildable(f"{name_of(annotation)} needs pydantic: pip install 'streammesh[pydantic]'") from None
+        raise Unbuildable(
+            f"{name_of(annotation)} needs pydantic: pip install '/path/to/streammesh[pydantic]'"
+        ) from None
     try:
         adapter: TypeAdapter[Any] = TypeAdapter(annotation)
         # Without this, a name that pydantic could not resolve yet would fail at the first task.

@@ -36,7 +36,7 @@ def test_what_is_not_installed_is_left_out_and_said(monkeypatch: pytest.MonkeyPa
     said: list[str] = []
     monkeypatch.setattr("ops.bench.beside.find_spec", lambda name: None)
     assert GROUPS["dbos"](TINY, said.append) == []
-    assert "pip install 'streammesh[bench]'" in said[0]
+    assert "pip install '/path/to/streammesh[bench]'" in said[0]
 
 
 def test_a_ratio_is_the_median_of_the_rounds_own_ratios() -> None:

@@ -153,7 +153,7 @@ async def link(mesh: Mesh, out: Output, id: str, lasts: float, token_file: Path,
     try:
         from streammesh.web.access import Access, QuestionLink
     except ModuleNotFoundError as error:
-        raise Ended(f"links need {error.name}: pip install 'streammesh[web]'", 2) from None
+        raise Ended(f"links need {error.name}: pip install '/path/to/streammesh[web]'", 2) from None
     if not console.startswith(("http://", "https://")):
         raise click.UsageError(f"--console {console!r} is no URL; expected for example https://mesh.example.com")
     question = await mesh.inbox.question(id)

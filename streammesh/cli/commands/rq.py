@@ -88,7 +88,7 @@ def _client(mesh: Mesh, rq_url: str | None) -> Any:
     from streammesh.store.sync_redis_client import blocking_client
 
     if find_spec("rq") is None:
-        raise ConfigError("RQ is not installed here: pip install 'streammesh[rq]'")
+        raise ConfigError("RQ is not installed here: pip install '/path/to/streammesh[rq]'")
     return blocking_client(rq_url or mesh.url)
 
 

@@ -58,7 +58,7 @@ def web(
     try:
         from streammesh.web import access, server
     except ModuleNotFoundError as error:
-        raise Ended(f"the console needs {error.name}: pip install 'streammesh[web]'", 2) from None
+        raise Ended(f"the console needs {error.name}: pip install '/path/to/streammesh[web]'", 2) from None
     if token_file is None and not access.is_loopback(host):
         raise click.UsageError(
             f"--host {host} lets other machines in: choose the token yourself, --token-file FILE (openssl rand -hex 24)"
