@@ -10,6 +10,7 @@ from typing import Any, TypedDict
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshError, PayloadError, RunError, TaskError
 from streammesh.runs.step_arguments.argument_copies import as_drawn
 from streammesh.runtime.protected_tasks import behind
+from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.option_checks import Priority, ids_in_order, several
 
 Payloads = Iterable[Mapping[str, Any]]
@@ -22,7 +23,7 @@ class ManyOptions(TypedDict, total=False):
     deadline: float | timedelta | datetime | None
     priority: Priority
     headers: Mapping[str, str] | None
-    key: str | None
+    key: TaskKey | None
     cost: float | None
     delay: float | timedelta | None
     at: datetime | None

@@ -37,6 +37,7 @@ from streammesh.tasks.handle import Task
 from streammesh.tasks.queue import options_among, unconfirmed
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire.deduplication import Debounce, Unique
+from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.names import check_id, check_name, known_id, new_id
 from streammesh.wire.option_checks import OnConflict, Priority, addressee, header_fields, seconds, whole
 from streammesh.wire.times import moment, when
@@ -81,7 +82,7 @@ class Mesh(Services):
         priority: Priority = "normal",
         to: str | None = None,
         headers: Mapping[str, str] | None = None,
-        key: str | None = None,
+        key: TaskKey | None = None,
         cost: float | None = None,
         unique: str | Unique | None = None,
         debounce: float | timedelta | Debounce | None = None,

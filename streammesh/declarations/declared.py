@@ -28,6 +28,7 @@ from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
 from streammesh.serialization.value_errors import Misfit
 from streammesh.wire.deduplication import Debounce, Unique
+from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import Close, OnConflict, Priority, known_only, several
 
@@ -46,7 +47,7 @@ class Options(TypedDict, total=False):
     priority: Priority
     to: str | None
     headers: Mapping[str, str] | None
-    key: str | None
+    key: TaskKey | None
     cost: float | None
     unique: str | Unique | None
     debounce: float | timedelta | Debounce | None

@@ -17,7 +17,7 @@ from streammesh.store.lenient_replies import entries_of, fields_of, list_of, num
 from streammesh.store.store import Store
 from streammesh.wire import option_checks
 from streammesh.wire.keys import LANES, Keys
-from streammesh.wire.limit_options import check_key
+from streammesh.wire.limit_options import TaskKey, check_key
 from streammesh.wire.names import check_name
 from streammesh.wire.text_checks import check_text
 
@@ -168,7 +168,7 @@ class Limits:
         said = await self._store.run("limit_act", self._shard, ["close", name, key, int(seconds * 1000)])
         return bool(said == "ok")
 
-    async def skip(self, name: str, key: str, *, by: str = "client") -> tuple[str, ...]:
+    async def skip(self, name: str, key: TaskKey, *, by: str = "client") -> tuple[str, ...]:
         """Let the next task of a key begin, where a dead one holds it up (``on_dead="stop"``); returns the ids of the
         dead. Raises ConfigError, InvalidName."""
         said = await self._act(name, "skip", check_name(name, "limit"), check_key(key), check_text(by, "by"))
@@ -180,7 +180,7 @@ class Limits:
         said = await self._store.run("limit_act", self._shard, ["spend", name, task, attempt, f"{tokens:.12g}"])
         return bool(said == "ok")
 
-    async def weigh(self, capability: str, key: str, weight: float) -> None:
+    async def weigh(self, capability: str, key: TaskKey, weight: float) -> None:
         """Give a key of a capability with fair=True ``weight`` turns for each one of the others. Raises ConfigError."""
         weight = option_checks.number(weight, "weight", least=0.001, most=1000)
         name = check_name(capability, "capability")

@@ -27,7 +27,7 @@ from streammesh.store.store import Store
 from streammesh.wire import option_checks
 from streammesh.wire.deduplication import Debounce, Deduplication, Unique, deduplication
 from streammesh.wire.keys import Keys
-from streammesh.wire.limit_options import gate_pairs
+from streammesh.wire.limit_options import TaskKey, gate_pairs
 from streammesh.wire.names import check_name, new_id
 from streammesh.wire.option_checks import one_of, seconds
 from streammesh.wire.printable import logger
@@ -55,7 +55,7 @@ class ScheduleOptions(TypedDict, total=False):
     start: datetime | None
     end: datetime | None
     jitter: float | timedelta
-    key: str | None
+    key: TaskKey | None
     cost: float | None
     unique: str | Unique | None
     debounce: float | timedelta | Debounce | None
@@ -146,7 +146,7 @@ class Schedules:
         start: datetime | None = None,
         end: datetime | None = None,
         jitter: float | timedelta = 0.0,
-        key: str | None = None,
+        key: TaskKey | None = None,
         cost: float | None = None,
         unique: str | Unique | None = None,
         debounce: float | timedelta | Debounce | None = None,
@@ -371,7 +371,7 @@ class Schedules:
 def task_options(
     task: str | RemoteFunction[..., Any] | None,
     input: Mapping[str, Any],
-    key: str | None,
+    key: TaskKey | None,
     cost: float | None,
     unique: str | Unique | None,
     debounce: float | timedelta | Debounce | None,

@@ -22,6 +22,7 @@ from streammesh.sync.portal import Portal
 from streammesh.tasks.handle import Task as AsyncTask
 from streammesh.tasks.record import TaskRecord
 from streammesh.wire.deduplication import Debounce, Unique
+from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.option_checks import OnConflict, Priority
 
 if TYPE_CHECKING:
@@ -135,7 +136,7 @@ class Mesh:
         priority: Priority = "normal",
         to: str | None = None,
         headers: Mapping[str, str] | None = None,
-        key: str | None = None,
+        key: TaskKey | None = None,
         cost: float | None = None,
         unique: str | Unique | None = None,
         debounce: float | timedelta | Debounce | None = None,

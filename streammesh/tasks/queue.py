@@ -43,7 +43,7 @@ from streammesh.tasks.results import ASKING, Results
 from streammesh.wire.deduplication import Debounce, Unique, deduplication
 from streammesh.wire.durability import Durability
 from streammesh.wire.keys import Keys
-from streammesh.wire.limit_options import gate_pairs
+from streammesh.wire.limit_options import TaskKey, gate_pairs
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_id, check_name, known_id, new_id
 from streammesh.wire.option_checks import (
@@ -131,7 +131,7 @@ class Tasks:
         to: str | None,
         headers: Mapping[str, str] | None,
         wait: bool,
-        key: str | None = None,
+        key: TaskKey | None = None,
         cost: float | None = None,
     ) -> tuple[Any, ...]:
         extra: list[Any] = []
@@ -165,7 +165,7 @@ class Tasks:
         priority: str = "normal",
         to: str | None = None,
         headers: Mapping[str, str] | None = None,
-        key: str | None = None,
+        key: TaskKey | None = None,
         cost: float | None = None,
         unique: str | Unique | None = None,
         debounce: float | timedelta | Debounce | None = None,
@@ -320,7 +320,7 @@ class Tasks:
         priority: str = "normal",
         to: str | None = None,
         headers: Mapping[str, str] | None = None,
-        key: str | None = None,
+        key: TaskKey | None = None,
         cost: float | None = None,
         wait: bool = False,
         durability: str | None = None,

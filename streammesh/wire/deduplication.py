@@ -9,7 +9,7 @@ from typing import Any
 
 from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.wire.duration_checks import shown
-from streammesh.wire.limit_options import check_key
+from streammesh.wire.limit_options import TaskKey, check_key
 from streammesh.wire.option_checks import one_of, seconds, switch
 
 
@@ -24,7 +24,7 @@ class Unique:
     cancelled, or asked to stop where it runs.
     """
 
-    key: str | None = None
+    key: TaskKey | None = None
     until: str = "finished"
     within: float | timedelta = 0.0
     then: str = "keep"
@@ -51,7 +51,7 @@ class Debounce:
 
     wait: float | timedelta
     longest: float | timedelta | None = None
-    key: str | None = None
+    key: TaskKey | None = None
     collect: bool = False
 
     def __post_init__(self) -> None:
@@ -82,7 +82,7 @@ def deduplication(
     unique: str | Unique | None,
     debounce: float | timedelta | Debounce | None,
     capability: str,
-    key: str | None,
+    key: TaskKey | None,
     payload: Mapping[str, Any],
     *,
     placed: bool = False,

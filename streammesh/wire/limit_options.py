@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import re
+from uuid import UUID
 
 from streammesh.errors import InvalidName
 from streammesh.wire.duration_checks import shown
 from streammesh.wire.option_checks import number
 from streammesh.wire.text_checks import plain
 
+#: A task's key as callers may give it. It is stored as a string.
+TaskKey = str | int | UUID
+
 #: Also in lua/lib/limits.lua, for tasks that were added by hand.
 _KEY = re.compile(r"[!-z|~]{1,128}\Z")
 
 
 def check_key(key: object) -> str:
-    """Return ``key`` if a task may have it; raise InvalidName otherwise."""
+    """Return ``key`` as a string. Raises InvalidName if a task cannot have that key."""
+    if isinstance(key, UUID):
+        return str(key)
+    if isinstance(key, int) and not isinstance(key, bool) and abs(key) < 10**127:
+        return f"{key:d}"
     if isinstance(key, str) and _KEY.match(key):
         return plain(key)
     raise InvalidName(
@@ -23,7 +31,7 @@ def check_key(key: object) -> str:
     )
 
 
-def gate_pairs(key: str | None, cost: float | None) -> tuple[str, ...]:
+def gate_pairs(key: TaskKey | None, cost: float | None) -> tuple[str, ...]:
     """Key and cost as pairs for the record. Raises InvalidName, ConfigError."""
     pairs = () if key is None else ("key", check_key(key))
     return pairs if cost is None else (*pairs, "cost", f"{number(cost, 'cost', least=0, most=10**9):.12g}")

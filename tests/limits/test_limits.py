@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from uuid import UUID
 
 import pytest
 
@@ -14,6 +15,7 @@ from streammesh.inspection import doctor
 from streammesh.inspection.doctor import examine_mesh
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.inspection.task_listing import TaskListing
+from streammesh.limits.limit import Limit
 from streammesh.tasks.record import TaskState
 from tests.support.eventually import eventually
 from tests.support.serving import at_work
@@ -258,3 +260,49 @@ async def test_mistakes_are_named_with_their_cure(mesh: Mesh) -> None:
             await mesh.limits.set("apy", concurrency=1)
         with pytest.raises(ConfigError, match="fair=True"):
             await mesh.limits.weigh("ask", "acme", 2)
+
+
+async def test_integers_and_uuids_are_keys(mesh: Mesh) -> None:
+    agent, tenant = Agent("ann"), UUID(int=7)
+
+    @agent.capability("whose", fair=True)
+    async def whose(ctx: TaskContext) -> str:
+        return ctx.key
+
+    @agent.workflow("ask")
+    async def ask(run: Run) -> list[str]:
+        return [await run.call("whose", key=0), await run.call("whose", key=tenant)]
+
+    first = await mesh.enqueue("whose", key=42, debounce=60)
+    assert (await mesh.enqueue("whose", key="42", debounce=60)).id == first.id
+    async with at_work(mesh, agent):
+        assert await mesh.call("whose", key=-42) == "-42"
+        assert await (await mesh.start("ask")).result(timeout=20) == ["0", str(tenant)]
+        await mesh.limits.weigh("whose", tenant, 2)
+    for bad in (True, 4.2, 10**200):
+        with pytest.raises(InvalidName):
+            await mesh.enqueue("whose", key=bad)
+
+
+async def test_a_changed_limit_reaches_every_waiting_key(mesh: Mesh) -> None:
+    await mesh.limits.declare([Limit.make("tenant", concurrency=1, each="key")], {"sync": "line tenant"})
+    await asyncio.gather(*(mesh.enqueue("sync", key=n) for n in range(600)))
+    turns = mesh.keys.turns("sync")
+    await mesh.store.command("ZADD", turns, *(word for n in range(600) for word in ("inf", n)))
+    await mesh.limits.set("tenant", concurrency=2)
+    assert await mesh.store.command("ZCOUNT", turns, "inf", "inf") == 0
+
+
+async def test_low_priority_has_its_share_of_an_agent_that_a_limit_keeps_idle(mesh: Mesh) -> None:
+    agent, started = Agent("ann"), []
+    agent.limit("smtp", concurrency=1)
+
+    @agent.capability("send", limits=["smtp"])
+    async def send(lane: str) -> None:
+        started.append(lane)
+
+    for lane in ("low", "normal", "high"):
+        await mesh.enqueue_many("send", [{"lane": lane}] * 60, priority=lane)
+    async with at_work(mesh, agent):
+        await eventually(lambda: len(started) >= 60)
+    assert 3 <= started[:60].count("low") < started[:60].count("high")
