@@ -20,6 +20,7 @@ from streammesh.errors import ConfigError, InvalidPayload, TaskDead
 from streammesh.runs.run_store import Journal
 from streammesh.tasks.queue import Tasks
 from streammesh.testing import working
+from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually
 
 
@@ -110,10 +111,10 @@ async def test_nothing_is_in_the_way_unless_it_is_asked_for(url: str, namespace:
 def test_without_the_package_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(ConfigError, match=r"streammesh\[otel\]"):
-        Mesh.connect("redis://127.0.0.1:1", tracing=True)
+        Mesh.connect(f"redis://{CLOSED}", tracing=True)
     monkeypatch.setenv("STREAMMESH_TRACING", "1")
     with pytest.raises(ConfigError, match=r"streammesh\[otel\]"):
-        Mesh.connect("redis://127.0.0.1:1")
+        Mesh.connect(f"redis://{CLOSED}")
 
 
 class Wordless(Exception):

@@ -14,6 +14,7 @@ import pytest
 
 from streammesh.agent.process import ECHO
 from tests.cli.conftest import APP, ROOT, Cli, Process, Spawner
+from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually_sync
 
 #: Without a guard: the agent would work while its module is imported, and once more after that.
@@ -273,8 +274,8 @@ def test_a_ready_file_of_one_process(cli: Cli, spawn: Spawner, tmp_path: Path) -
 
 
 def test_it_waits_for_a_server_that_is_not_there_yet(spawn: Spawner) -> None:
-    agent = spawn("-u", "redis://127.0.0.1:1", "agent", "--app", APP)
-    agent.says("no answer from the server at redis://127.0.0.1:1")
+    agent = spawn("-u", f"redis://{CLOSED}", "agent", "--app", APP)
+    agent.says(f"no answer from the server at redis://{CLOSED}")
     agent.send(signal.SIGTERM)
     assert agent.ends() == 143
 

@@ -16,6 +16,7 @@ from streammesh.cli.output import Output, cells
 from streammesh.cli.session import Session
 from streammesh.testing import working
 from tests.cli.conftest import Cli
+from tests.support.closed_port import CLOSED
 
 
 def _commands(group: click.Group, context: click.Context) -> Iterator[click.Command]:
@@ -100,7 +101,7 @@ async def test_the_shell_completes_what_the_mesh_knows(cli: Cli) -> None:
 
 
 def test_a_server_that_is_away_completes_nothing_and_says_nothing(capfd: pytest.CaptureFixture[str]) -> None:
-    assert _completed(Cli("redis://127.0.0.1:1", "any"), "task", "show", "") == []
+    assert _completed(Cli(f"redis://{CLOSED}", "any"), "task", "show", "") == []
     assert capfd.readouterr() == ("", "")
 
 

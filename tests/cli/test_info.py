@@ -11,6 +11,7 @@ import pytest
 
 from streammesh.inspection.redis_cli_call import redis_auth, redis_cli
 from tests.cli.conftest import APP, Cli, Spawner
+from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
 
@@ -174,7 +175,7 @@ def test_a_server_that_would_lose_work(cli: Cli, redis_server_that_evicts: str) 
 
 @pytest.mark.full
 def test_a_server_that_is_away(cli: Cli) -> None:
-    code, found = verdicts(cli, "redis://127.0.0.1:1")
+    code, found = verdicts(cli, f"redis://{CLOSED}")
     assert (code, found["server"][0]) == (3, "fault")
 
 

@@ -16,6 +16,7 @@ from streammesh.cli import run
 from streammesh.cli.exit_codes import EXIT_CODES
 from streammesh.cli.main import SECTIONS, root
 from tests.cli.conftest import ROOT, Cli
+from tests.support.closed_port import CLOSED
 
 GOLDEN = Path(__file__).parent / "golden"
 
@@ -146,9 +147,9 @@ def test_global_options_stand_before_or_after_the_command(cli: Cli) -> None:
 
 @pytest.mark.full
 def test_an_unreachable_server_is_exit_3_and_no_password_is_shown(cli: Cli) -> None:
-    outcome = cli("info", url="redis://ada:hunter2@127.0.0.1:1/0")
+    outcome = cli("info", url=f"redis://ada:hunter2@{CLOSED}/0")
     assert (outcome.code, outcome.out) == (3, "")
-    assert "no answer from the server at redis://ada:***@127.0.0.1:1/0" in outcome.err
+    assert f"no answer from the server at redis://ada:***@{CLOSED}/0" in outcome.err
     assert "hunter2" not in outcome.err
     assert "Traceback" not in outcome.err
 

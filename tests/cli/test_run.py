@@ -7,6 +7,7 @@ import re
 import pytest
 
 from tests.cli.conftest import PRESS, Cli, Spawner
+from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually_sync
 
 
@@ -113,7 +114,7 @@ def test_a_run_that_is_not_there_is_exit_4(press: Cli, verb: str) -> None:
 @pytest.mark.full
 def test_a_server_that_is_not_there_is_exit_3(press: Cli) -> None:
     for arguments in (["ls"], ["start", "page"], ["show", "x"]):
-        assert press("run", *arguments, url="redis://127.0.0.1:1").code == 3
+        assert press("run", *arguments, url=f"redis://{CLOSED}").code == 3
 
 
 def test_show_is_the_step_tree_and_what_it_waits_for(press: Cli) -> None:

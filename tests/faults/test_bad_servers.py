@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import traceback
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,6 +29,7 @@ from streammesh.store.connections import redacted
 from streammesh.store.server_fitness import doubts
 from streammesh.testing.until_idle import run_until_idle
 from streammesh.wire.durability import Durability
+from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually
 from tests.support.fake_server import Answer, FakeServer, bulk, info
 from tests.support.servers import Server
@@ -168,11 +170,16 @@ async def test_what_speaks_no_redis_is_told_as_that() -> None:
             await Mesh.connect(server.url, patience=0.2).open()
 
 
-async def test_nobody_listens_there() -> None:
-    with pytest.raises(StoreUnavailable, match=r"127\.0\.0\.1:1.*is it running"):
-        await Mesh.connect("redis://127.0.0.1:1", patience=0.2).open()
+async def test_an_unreachable_address_is_named(tmp_path_factory, monkeypatch) -> None:
+    with pytest.raises(StoreUnavailable, match=CLOSED):
+        await Mesh.connect(f"redis://{CLOSED}", patience=0.2).open()
     with pytest.raises(StoreUnavailable, match=r"/nowhere\.sock"):
-        await Mesh.connect("unix:///tmp/nowhere.sock", patience=0).open()
+        await Mesh.connect(f"unix://{tmp_path_factory.mktemp('s')}/nowhere.sock", patience=0).open()
+
+    def unknown_host(*args, **kwargs):
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown_host)
     with pytest.raises(StoreUnavailable, match=r"no-such-host\.invalid"):
         await Mesh.connect("redis://no-such-host.invalid", patience=0).open()
 
@@ -298,7 +305,7 @@ async def test_a_typo_in_a_url_is_an_error_that_tells_no_password(typo: str, sec
 @pytest.mark.parametrize("odd", ["/", "#", "?", "@", ":", "[", "%", " ", "/?#@:["])
 async def test_an_odd_character_in_a_password_lets_nothing_out(odd: str) -> None:
     """Such a character should have been percent-encoded; half of the password must not end up in an error."""
-    url = f"redis://ada:{CANARY}{odd}{CANARY}@127.0.0.1:1/0"
+    url = f"redis://ada:{CANARY}{odd}{CANARY}@{CLOSED}/0"
     with pytest.raises(MeshError) as caught:
         await Mesh.connect(url, patience=0).open()
     assert CANARY not in _everything(caught.value)
@@ -319,7 +326,7 @@ async def test_an_odd_character_in_a_password_lets_nothing_out(odd: str) -> None
 @pytest.mark.parametrize("who", ["", "ada:secret@"])
 async def test_what_a_query_says_is_not_shown_whatever_its_name(query: str, who: str) -> None:
     with pytest.raises(MeshError) as caught:
-        await Mesh.connect(f"redis://{who}127.0.0.1:1/0{query}", patience=0).open()
+        await Mesh.connect(f"redis://{who}{CLOSED}/0{query}", patience=0).open()
     assert CANARY not in _everything(caught.value)
     assert redacted("redis://h:1/0?db=3&port=7&x=1") == "redis://h:1/0?db=3&port=7&x=***"
 

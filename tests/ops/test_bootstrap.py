@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.closed_port import CLOSED
+
 ROOT = Path(__file__).resolve().parents[2]
 TOOLS = ("sh", "cat", "cksum", "cut", "dirname", "env", "grep", "head", "rm", "sed", "tail")
 
@@ -119,7 +121,7 @@ def test_without_a_network_it_says_so(checkout: Path) -> None:
     """The index is a port on which nobody listens, the nearest thing to a cable that is not plugged in."""
     (checkout / "README.md").touch()
     environment = {"PATH": os.environ["PATH"], "PYTHON": sys.executable, "PIP_RETRIES": "0", "PIP_NO_CACHE_DIR": "1"}
-    nowhere = {"PIP_INDEX_URL": "http://127.0.0.1:9/simple", "PIP_CONFIG_FILE": os.devnull}
+    nowhere = {"PIP_INDEX_URL": f"http://{CLOSED}/simple", "PIP_CONFIG_FILE": os.devnull}
     code, words = bootstrap(checkout, **environment, **nowhere)
     assert code == 1
     assert "no network, or the package index cannot be reached" in words

@@ -17,6 +17,7 @@ import pytest
 from streammesh import Agent, Mesh, TaskContext, errors, sync
 from streammesh.testing.until_idle import working
 from tests.conftest import PATIENCE, ended
+from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually, eventually_sync
 
 # -- forks
@@ -552,7 +553,7 @@ def test_a_private_server_is_a_warning_in_code_and_can_be_refused(
 @pytest.mark.parametrize("kind", [Path, str])
 def test_a_ready_file_that_cannot_be_written_is_refused_at_the_start(tmp_path: Path, kind: type) -> None:
     with pytest.raises(errors.ConfigError, match="there is no folder"):
-        _idle().run("redis://127.0.0.1:1", ready_file=kind(tmp_path / "none" / "ready"))
+        _idle().run(f"redis://{CLOSED}", ready_file=kind(tmp_path / "none" / "ready"))
 
 
 @pytest.mark.full

@@ -20,6 +20,7 @@ from streammesh.store import link
 from streammesh.store.long_calls import MAX_ARGUMENTS, UNPACK, within_limit
 from streammesh.store.topology import primaries
 from streammesh.store.topology.topology_url import topology_url
+from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually
 from tests.support.hosted_proxy import HostedProxy
 from tests.support.servers import Server
@@ -250,5 +251,5 @@ async def test_a_cluster_without_hostnames_is_explained(cluster: Cluster, namesp
 
 def test_a_wrong_ssl_cert_reqs_names_the_valid_values() -> None:
     with pytest.raises(InvalidURL, match="ssl_cert_reqs must be required, optional or none") as caught:
-        Mesh.connect("rediss://:hunter2@127.0.0.1:1?ssl_cert_reqs=CERT_NONE")
+        Mesh.connect(f"rediss://:hunter2@{CLOSED}?ssl_cert_reqs=CERT_NONE")
     assert "hunter2" not in str(caught.value)

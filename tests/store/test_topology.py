@@ -12,6 +12,7 @@ from streammesh import Mesh
 from streammesh.errors import ConfigError, InvalidURL, ServerUnfit, StoreUnavailable
 from streammesh.store.topology.topology_url import topology_url
 from streammesh.wire.hash_slots import slot_of
+from tests.support.closed_port import CLOSED, closed_address
 from tests.support.cut_line import Line
 from tests.support.eventually import eventually
 from tests.support.servers import Server
@@ -87,7 +88,7 @@ async def test_the_wrong_kind_of_server_is_told_at_once(
             async with asyncio.timeout(5):
                 await Mesh.connect(url, namespace=namespace).open()
     with pytest.raises(StoreUnavailable, match="none of the 2 sentinels"):
-        await Mesh.connect("redis+sentinel://127.0.0.1:1,127.0.0.1:2/mesh", patience=0.2).open()
+        await Mesh.connect(f"redis+sentinel://{CLOSED},{closed_address()}/mesh", patience=0.2).open()
 
 
 @pytest.fixture(scope="module")

@@ -28,6 +28,7 @@ from streammesh import Task as AsyncTask
 from streammesh.runs.inbox import Inbox
 from streammesh.sync import handles
 from streammesh.tasks.dead_letters import DeadLetters
+from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually_sync
 
 #: The names that only the sync client has: the way to the rooms that it does not mirror.
@@ -323,7 +324,7 @@ def test_the_first_call_connects_once_from_whatever_thread(url: str, namespace: 
 
 def test_threads_that_wait_for_the_first_connection_share_its_error(namespace: str) -> None:
     before = {*threading.enumerate()}
-    mesh = sync.Mesh.connect("redis://127.0.0.1:1", namespace=namespace, patience=0)
+    mesh = sync.Mesh.connect(f"redis://{CLOSED}", namespace=namespace, patience=0)
 
     def error(_: int) -> str:
         with pytest.raises(errors.MeshError) as raised:
@@ -338,7 +339,7 @@ def test_threads_that_wait_for_the_first_connection_share_its_error(namespace: s
 def test_a_failed_opening_leaves_no_thread(namespace: str) -> None:
     before = {*threading.enumerate()}
     with pytest.raises(errors.StoreUnavailable):
-        sync.Mesh.connect("redis://127.0.0.1:1", namespace=namespace, patience=0).open()
+        sync.Mesh.connect(f"redis://{CLOSED}", namespace=namespace, patience=0).open()
     assert "streammesh" not in {thread.name for thread in {*threading.enumerate()} - before}
 
 
@@ -521,10 +522,12 @@ def test_a_log_handler_that_waits_for_a_server_is_not_waited_for(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     program = script("""
-import logging
+import logging, socket
 from streammesh.sync import Mesh
 
-mesh = Mesh.connect("redis://127.0.0.1:1", patience=0.5)
+closed = socket.socket()
+closed.bind(("127.0.0.1", 0))
+mesh = Mesh.connect(f"redis://127.0.0.1:{closed.getsockname()[1]}", patience=0.5)
 
 class ToMesh(logging.Handler):
     def emit(self, record):

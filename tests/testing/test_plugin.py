@@ -20,6 +20,7 @@ from streammesh.runtime.task_control_exceptions import Reject, Retry
 from streammesh.testing import plugin
 from streammesh.testing.leaks import leaked_keys
 from streammesh.testing.until_idle import Report, run_until_idle, sync_working, working
+from tests.support.closed_port import CLOSED
 
 ROOT = Path(__file__).parents[2]
 
@@ -134,7 +135,8 @@ def test_the_application_under_test_reaches_the_mesh_of_the_test(
     session: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Nobody answers there: a task that went to the real mesh would fail the test.
-    monkeypatch.setenv("STREAMMESH_REDIS_URL", "redis://127.0.0.1:1")
+    monkeypatch.setenv("STREAMMESH_REDIS_URL", f"redis://{CLOSED}")
+    monkeypatch.setenv("EXPECTED_URL", f"redis://{CLOSED}")
     session.makepyfile(
         test_it="""
         import os
@@ -155,7 +157,7 @@ def test_the_application_under_test_reaches_the_mesh_of_the_test(
             assert sync_mesh.task(id).record().payload == {"who": "ada"}
 
         def test_the_environment_is_as_it_was():
-            assert os.environ["STREAMMESH_REDIS_URL"] == "redis://127.0.0.1:1"
+            assert os.environ["STREAMMESH_REDIS_URL"] == os.environ["EXPECTED_URL"]
             assert "STREAMMESH_NAMESPACE" not in os.environ
         """
     )
