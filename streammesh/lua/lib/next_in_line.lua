@@ -8,20 +8,23 @@ local opens
 -- before any is taken, so a waiting task holds no slot or token. Only an agent that could `begin` the task takes part
 -- in the turns between queues.
 local function refusal(queue, gates, id, r, begin, now)
-  local blocking, own, opens_at, ticketed
+  local blocking, own, opens_at, urgent
+  local awaited = {}
   for name in names_of(gates) do
     local l, bucket = limit_of(name), bucket_of(name, r)
     local at = begin and turn_at(l, bucket, queue, id, cost_of(r), now) or room_at(l, bucket, id, cost_of(r), now, 0, 0)
-    if at > 0 then
-      if not blocking or not own and (l.each or at > opens_at) then blocking, own, opens_at = bucket, l.each, at end
-      if has_ticket(bucket, queue) then
-        ticketed = true
-        if begin then take_ticket(bucket, queue, id, cost_of(r), now) end
-      end
+    if at > 0 and (not blocking or not own and (l.each or at > opens_at)) then
+      blocking, own, opens_at = bucket, l.each, at
+    end
+    if has_ticket(bucket, queue) then
+      if at > 0 then awaited[#awaited + 1] = bucket else urgent = true end
     end
   end
-  -- A task that waits long for one limit takes no turns at its other limits, because it could not use them.
-  if begin and blocking and not ticketed then take_ticket(blocking, queue, id, cost_of(r), now) end
+  if not (begin and blocking) then return blocking, own, opens_at end
+  -- A task that still waits for one limit takes no ticket at another, because it could not use that turn.
+  for _, bucket in ipairs(awaited[1] and awaited or {blocking}) do
+    take_ticket(bucket, queue, id, cost_of(r), urgent, now)
+  end
   return blocking, own, opens_at
 end
 

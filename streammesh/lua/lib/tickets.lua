@@ -9,24 +9,27 @@
 -- record), so that the task eventually has all its limits and an agent at the same time.
 
 -- High, normal and low priority start 6, 3 and 1 of 10 tasks.
-local STRIDES = {high = 1, low = 6}
+local STRIDES = {high = 2, normal = 4, low = 12}
 local SHORTEST_HOLD, LONGEST_HOLD = 250, 300000
 
 local function turn_of(state, queue)
   local ticket = state.tickets[queue]
-  return ticket and ticket.turn or state.round + (STRIDES[string.match(queue, ':(%a+)$') or ''] or 2)
+  if ticket then return ticket.turn end
+  return state.round + (STRIDES[string.match(queue, ':(%a+)$') or ''] or STRIDES.normal)
 end
 
 local function goes_first(a, b) return a.turn < b.turn or a.turn == b.turn and a.queue < b.queue end
 
 local function has_ticket(bucket, queue) return bucket_state(bucket).tickets[queue] ~= nil end
 
--- Gives `queue` a ticket for its task `id`. A queue that has a ticket keeps its turn.
-local function take_ticket(bucket, queue, id, cost, now)
+-- Gives `queue` a ticket for its task `id`. A queue that has a ticket keeps its turn. An `urgent` task has its turn at
+-- another limit, which is idle meanwhile, so it gets the next turn here.
+local function take_ticket(bucket, queue, id, cost, urgent, now)
   local state = bucket_state(bucket)
-  local old = state.tickets[queue]
-  if old and old.task == id and old.held == 0 then return end
-  state.tickets[queue] = {queue = queue, turn = turn_of(state, queue), cost = cost, held = 0, task = id}
+  local old, turn = state.tickets[queue], turn_of(state, queue)
+  if urgent then turn = math.min(turn, state.round + 1) end
+  if old and old.task == id and old.held == 0 and old.turn == turn then return end
+  state.tickets[queue] = {queue = queue, turn = turn, cost = cost, held = 0, task = id}
   save_bucket(bucket, now)
 end
 
