@@ -192,7 +192,9 @@ class Agent:
             gives = given_by(self.lifespans)
             batch = Batch(name, function, size=size, wait=wait, at_once=at_once, by=by, timeout=timeout)
             handler = Handler.make(name, task := one_task(batch, gives), gives=gives, **given)
-            self.handlers[name] = replace(handler, slots=batch.slots, timeout=batch.timeout)
+            self.handlers[name] = replace(
+                handler, slots=batch.slots, bind_slots=batch.bind_slots, timeout=batch.timeout
+            )
             said = Declaration("capability", name, handler.skill.version, task, handler.takes, whole=batch.as_another)
             return declare(function, said)
 

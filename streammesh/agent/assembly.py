@@ -255,6 +255,8 @@ def _batches(
     for name, handler in declared.handlers.items():
         if handler.slots:
             settler = Settler(mesh, id, Slots(handler.slots), counted)
+            if handler.bind_slots is not None:
+                handler.bind_slots(settler.slots.resize)
             lanes = TaskStreams(mesh.keys, id, (name,), inbox=False)
             start = executor.starting(settler)
             found.append(

@@ -52,6 +52,8 @@ R = TypeVar("R")
 LONGEST_WAIT = 60.0
 #: The most tasks of one batch.
 LARGEST = 10_000
+#: The most keys for which an agent claims extra tasks to fill their batches.
+MOST_KEYS = 256
 #: Calls in threads that may go on after their time before the next ones keep their turns; and the most seconds for
 #: which an agent then takes no tasks.
 LEFT, DEAF = 1_000, 30.0
@@ -144,12 +146,17 @@ class Batch:
         self.timeout = None if timeout is None else option_checks.seconds(timeout, f"{where}: timeout", least=0.001)
         self.payloads, self.contexts = _parameters(where, function)
         self.fields, self.build = _fields(where, _kind(function, self.payloads))
+        self.resize: Callable[[int], None] = lambda slots: None
         self._gatherer: _Gatherer | None = None
 
     @property
     def slots(self) -> int:
-        """How many tasks an agent holds for it."""
+        """How many tasks an agent holds for it, unless batches of several keys are filling."""
         return self.size * self.at_once
+
+    def bind_slots(self, resize: Callable[[int], None]) -> None:
+        """Call ``resize`` with the number of tasks that the serving agent should hold, whenever it may have changed."""
+        self.resize = resize
 
     def as_another(self, payload: Any, fields: dict[str, Any]) -> str:
         """How a caller's ``payload``, which has these ``fields``, would arrive as another class; else ''."""
@@ -176,6 +183,8 @@ class _Gatherer:
         self._gathering: dict[str, _Group] = {}
         self._due: deque[_Group] = deque()
         self._running = self._inside = 0
+        #: The number of tasks in `_gathering`.
+        self._gathered = 0
         #: Held by the one task that is tried alone.
         self._alone = asyncio.Lock()
         #: For a plain def. Calls that go on after their time are left behind; when there are LEFT of them, the next
@@ -212,13 +221,28 @@ class _Gatherer:
             group = self._gathering[key] = _Group(key, given)
             group.timer = self.loop.call_later(batch.wait, self._let, group)
         group.items.append(item)
+        self._gathered += 1
+        extra = self._make_room()
         if len(group.items) >= batch.size:
             self._let(group)
-        elif self._inside + 1 >= batch.slots:
-            # The agent claims no more before some of these have ended.
+        elif self._inside + 1 >= batch.slots + extra and not (batch.by_key and self._running):
+            # The agent claims no more until some of these have ended. Batches by key wait for a running call to end.
             for one in list(self._gathering.values()):
                 self._let(one)
         return group
+
+    def _make_room(self) -> int:
+        """Let the agent claim extra tasks while batches of several keys are filling, and return how many.
+
+        With only ``size * at_once`` tasks, interleaved keys would never fill a batch. The extra room is temporary, so
+        that one agent does not take the backlog of a single key from the others.
+        """
+        batch, keys = self._batch, len(self._gathering)
+        if not batch.by_key:
+            return 0
+        extra = min(2 * self._gathered, keys * batch.size, LARGEST) if 1 < keys <= MOST_KEYS else 0
+        batch.resize(batch.slots + extra)
+        return extra
 
     async def _result(self, item: _Item, group: _Group) -> bytes:
         self._inside += 1
@@ -243,6 +267,8 @@ class _Gatherer:
     def _close(self, group: _Group) -> None:
         if self._gathering.get(group.key) is group:
             del self._gathering[group.key]
+            self._gathered -= len(group.items)
+            self._make_room()
 
     def _begin(self) -> None:
         while self._due and self._running < self._batch.at_once:

@@ -132,6 +132,8 @@ class Handler:
     fair: bool = False
     #: Slots of its own, for a batch; 0 where its tasks run in those of the agent.
     slots: int = 0
+    #: For a batch: takes the function with which the batch changes the number of those slots.
+    bind_slots: Callable[[Callable[[int], None]], None] | None = None
     #: The name of the agent that has declared it: a module may have several, each with this capability.
     agent: str = ""
     #: The `Agent.around_thread` hooks, set only for a call in another process.

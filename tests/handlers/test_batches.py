@@ -199,6 +199,41 @@ async def test_keys_do_not_mix_and_a_plain_def_is_called_in_a_thread(mesh: Mesh,
     assert await (await mesh.start("load")).result() == 30
 
 
+async def test_batches_by_key_fill_up_when_keys_are_interleaved(mesh: Mesh, serve: Serve) -> None:
+    agent, calls = Agent("ann", lease=1.0), []
+
+    @agent.batch("insert", size=10, wait=30, by="key")
+    async def insert(rows: list[dict[str, int]], tasks: list[TaskContext]) -> None:
+        calls.append((len({task.key for task in tasks}), len(rows)))
+
+    tasks = await asyncio.gather(*(mesh.enqueue("insert", n=n, key=n % 30) for n in range(300)))
+    await serve(agent)
+    await mesh.results(tasks, timeout=20)
+    assert calls == [(1, 10)] * 30
+
+
+async def test_a_batch_by_key_leaves_the_backlog_of_one_key_to_other_agents(mesh: Mesh, serve: Serve) -> None:
+    held, release = [], asyncio.Event()
+
+    def make(name: str) -> Agent:
+        agent = Agent(name, lease=1.0)
+
+        @agent.batch("insert", size=10, wait=30, by="key")
+        async def insert(rows: list[dict[str, int]]) -> None:
+            held.extend(rows)
+            await release.wait()
+
+        return agent
+
+    tasks = await mesh.enqueue_many("insert", [{"n": n} for n in range(40)], key="acme")
+    await serve(make("ann"))
+    await eventually(lambda: len(held) == 20)
+    await serve(make("bob"))
+    await eventually(lambda: len(held) == 40)
+    release.set()
+    await mesh.results(tasks, timeout=20)
+
+
 async def test_a_paused_batch_claims_nothing(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("ann", lease=1.0)
 

@@ -55,6 +55,13 @@ class Slots:
         """For how many seconds code that was left behind has taken all slots; None where it has not."""
         return time.monotonic() - self._last_left if len(self.behind) >= self.count else None
 
+    def resize(self, count: int) -> None:
+        """Change the number of slots. `free` is negative while more than ``count`` are in use."""
+        self.free += count - self.count
+        if count > self.count:
+            self.changed.set()
+        self.count = count
+
     def reserve(self, count: int) -> None:
         """Reserve so many for a claim."""
         self.free -= count
