@@ -1,6 +1,6 @@
 """An agent's card in the A2A format: the JSON of an AgentCard, made from the data of the registry.
 
-The agent is reached through the mesh, not by HTTP: so its only interface has the scheme and the binding `streammesh`,
+The agent is reached through the mesh, not by HTTP. Its only interface therefore has a custom scheme and binding,
 and the card claims none of the optional A2A abilities (streaming, push notifications).
 """
 
@@ -15,6 +15,8 @@ from streammesh.serialization import codec
 
 #: The version of the A2A specification whose fields are used.
 PROTOCOL = "1.0"
+#: A2A identifies a custom protocol binding by a URI.
+BINDING = "streammesh:binding/v1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,11 +69,14 @@ def agent_card(
     name: str,
     skills: Iterable[tuple[str, Mapping[str, str]]],
     said: Mapping[str, Skill] | None = None,
+    workflows: Iterable[str] = (),
+    message_types: Iterable[str] = (),
 ) -> dict[str, Any]:
     """The card of the agent ``id``; ``skills`` are its capabilities, each with the fields of its hash (description,
     takes).
 
-    ``said`` are the agent's own skills: versions and metadata become tags.
+    ``said`` are the agent's own skills: versions and metadata become tags. Workflows are skills too. A2A requires at
+    least one skill, so an agent with neither lists the message types that it handles.
 
     Agents have no version of their own: it is always "1".
     """
@@ -88,12 +93,14 @@ def agent_card(
         }
         for capability, about in skills
     ]
-    offers = ", ".join(skill["id"] for skill in listed) or "nothing but messages"
+    listed += [_other_skill("workflow", name, f"Runs of the workflow {name}.") for name in workflows]
+    listed = listed or [_other_skill("message", name, f"Messages of the type {name}.") for name in message_types]
+    offers = ", ".join(skill["id"] for skill in listed)
     return {
         "name": name,
         "description": f"An agent of the streammesh mesh {namespace!r}; it offers {offers}.",
         "supportedInterfaces": [
-            {"url": f"streammesh:{namespace}/{id}", "protocolBinding": "streammesh", "protocolVersion": PROTOCOL}
+            {"url": f"streammesh:{namespace}/{id}", "protocolBinding": BINDING, "protocolVersion": PROTOCOL}
         ],
         "version": "1",
         "capabilities": {"streaming": False, "pushNotifications": False},
@@ -101,3 +108,8 @@ def agent_card(
         "defaultOutputModes": ["application/json"],
         "skills": listed,
     }
+
+
+def _other_skill(kind: str, name: str, description: str) -> dict[str, Any]:
+    # The prefix keeps the ID distinct from a capability of the same name.
+    return {"id": f"{kind}:{name}", "name": name, "description": description, "tags": ["streammesh", kind]}

@@ -183,7 +183,8 @@ class Registry:
         one = await self.resolve(agent)
         said = await self._store.commands([("HGETALL", self._keys.cap(name)) for name in one.capabilities])
         skills = [(name, fields_of(flat)) for name, flat in zip(one.capabilities, said, strict=True)]
-        return agent_card(self._keys.namespace, one.id, one.name, skills, one.skills)
+        workflows = one.fields.get("workflows", "").split()
+        return agent_card(self._keys.namespace, one.id, one.name, skills, one.skills, workflows, one.types)
 
     async def capabilities(self, some: Iterable[str] | None = None) -> dict[str, dict[str, str]]:
         """Every capability that was ever used, or each of ``some`` -> the fields of its hash (paused, retries, timeout

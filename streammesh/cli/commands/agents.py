@@ -124,7 +124,7 @@ async def show(mesh: Mesh, out: Output, agent: str) -> None:
     """Everything about one agent: its card, and what it holds."""
     one = await mesh.registry.resolve(agent)
     holds = await _held(mesh, one)
-    skills = (await mesh.registry.card(one.id))["skills"]
+    skills = [skill for skill in (await mesh.registry.card(one.id))["skills"] if skill["id"] in one.capabilities]
     if out.json:
         out.object({**_json(one), "holds": holds, "skills": skills})
         return
