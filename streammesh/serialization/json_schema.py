@@ -24,7 +24,7 @@ from streammesh.serialization.annotations import hints_of
 from streammesh.serialization.pydantic_builder import is_pydantic, schema_by_pydantic
 from streammesh.serialization.value_errors import Misfit
 
-_PLAIN = {
+_PLAIN: dict[type, dict[str, Any]] = {
     str: {"type": "string"},
     int: {"type": "integer"},
     float: {"type": "number"},
