@@ -1,0 +1,72 @@
+"""docs/reference/configuration.md lists exactly the variables, URL options and defaults that the code has."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from pathlib import Path
+
+import pytest
+
+from streammesh import Agent, Mesh, sync
+from streammesh.client.settings import from_env
+from streammesh.store.topology import topology_url
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGE = (ROOT / "docs" / "reference" / "configuration.md").read_text(encoding="utf-8")
+VARIABLE = r"\b_?STREAMMESH_[A-Z_]*[A-Z]\b(?!_)"
+
+
+def table(heading: str) -> dict[str, list[str]]:
+    """Name -> the other cells of its row, for the tables under a heading."""
+    section = PAGE.partition(f"# {heading}\n")[2].partition("\n## ")[0]
+    rows = [[cell.strip() for cell in row.split("|")[1:-1]] for row in re.findall(r"^\| `.*", section, re.MULTILINE)]
+    return {
+        name: [cell.strip("`") for cell in cells] for first, *cells in rows for name in re.findall("`(.+?)`", first)
+    }
+
+
+def source(*patterns: str) -> str:
+    return "\n".join(path.read_text(encoding="utf-8") for pattern in patterns for path in ROOT.glob(pattern))
+
+
+def test_every_environment_variable_is_listed() -> None:
+    code = source("streammesh/**/*.py", "workers/*.py", "compose.yaml", "tests/support/servers.py")
+    used = {*re.findall(VARIABLE, code), *re.findall(r'(?:environ\.get\(|environ\[|envvar=)"(\w+)"', code)}
+    # These set a command-line option by the general rule, or belong to Python.
+    generic = {name for name in used if re.match(r"STREAMMESH_(WEB|AGENT)_|PYTHON", name)}
+    assert set(table("Environment variables")) - generic == used - generic
+
+
+def test_the_defaults_of_variables_are_right() -> None:
+    listed = {name: cells[0] for name, cells in table("Environment variables").items()}
+    switches = ("STREAMMESH_NAMESPACE", "STREAMMESH_EMBEDDED", "STREAMMESH_UNSAFE", "STREAMMESH_TRACING")
+    assert from_env({name: listed[name] for name in switches}) == from_env({})
+    assert f"the URL is `{from_env({}).url}`" in PAGE
+    for name, default in re.findall(r"\$\{(STREAMMESH_\w+):-([^}]+)\}", source("compose.yaml")):
+        assert listed[name] == default, name
+
+
+def test_every_url_option_is_listed_and_accepted() -> None:
+    code = source("streammesh/store/**/*.py")
+    own = {*re.findall(r'without_option\(\w+, "(\w+)"\)', code), *re.findall(r"\bssl_[a-z_]+", code)}
+    listed = table("URL options").keys()
+    assert listed == {*own, *topology_url._OF_SENTINELS, "map", "port", "db"}
+    assert {"durability", "credential_provider"} <= own
+    for _, (example, _) in table("URL formats").items():
+        Mesh.connect(example)
+
+
+@pytest.mark.parametrize(
+    ("heading", "function"),
+    [
+        ("Mesh.connect arguments", Mesh.connect),
+        ("Mesh.connect arguments", sync.Mesh.connect),
+        ("Agent arguments", Agent),
+        ("Agent.run arguments", Agent("shop").run),
+    ],
+)
+def test_every_argument_is_listed_with_its_default(heading: str, function) -> None:
+    parameters = inspect.signature(function).parameters.values()
+    defaults = {one.name: "required" if one.default is one.empty else repr(one.default) for one in parameters}
+    assert {name: cells[1] for name, cells in table(heading).items()} == defaults
