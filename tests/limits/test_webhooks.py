@@ -1,4 +1,4 @@
-"""Webhooks to many hosts, as in docs/limits.md: a rate for each of them, errors now and then, and one that is down."""
+"""Webhooks to many hosts: a rate for each of them, errors now and then, and one that is down."""
 
 from __future__ import annotations
 

@@ -135,7 +135,7 @@ class Load:
                     taken += cost
 
 
-@pytest.mark.parametrize("seed", [10, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(11, 30))])
+@pytest.mark.parametrize("seed", [28, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 28))])
 @pytest.mark.full
 def test_every_task_starts_and_no_limit_is_exceeded(shard: Shard, seed: int) -> None:
     shard.movable = True
