@@ -54,6 +54,8 @@ class Child:
 
 def child_of(session: Session, app: str, url: str, namespace: str, options: dict[str, Any]) -> Child:
     """A child that serves ``app``. The URL is passed in the environment, because everybody can read a command line."""
+    from streammesh.store.connections import URLInFile
+
     command = [sys.executable, "-m", "streammesh", "-N", namespace, "agent", "--app", app, "--supervised"]
     for name in ("name", "slots", "lease", "grace", "max_tasks", "max_memory"):
         if options.get(name) is not None:
@@ -66,7 +68,9 @@ def child_of(session: Session, app: str, url: str, namespace: str, options: dict
     package = str(Path(__file__).resolve().parents[2])
     path = os.pathsep.join(filter(None, [package, os.environ.get("PYTHONPATH", "")]))
     own = {name: value for name, value in os.environ.items() if not name.startswith("STREAMMESH_AGENT_")}
-    return Child(command, own | {"STREAMMESH_REDIS_URL": url, "PYTHONPATH": path}, app)
+    # A child that inherits STREAMMESH_REDIS_URL_FILE reads the file itself, and so notices a rotated password.
+    given = "" if isinstance(url, URLInFile) else url
+    return Child(command, own | {"STREAMMESH_REDIS_URL": given, "PYTHONPATH": path}, app)
 
 
 class Supervisor:

@@ -16,7 +16,7 @@ from redis.sentinel import Sentinel
 
 from streammesh.errors import Forbidden, InvalidURL
 from streammesh.store.connections import CALL_TIMEOUT, URLInFile, for_redis_py, redacted
-from streammesh.store.credentials import Credentials, credentials_for
+from streammesh.store.credentials import Credentials, URLWithProvider, credentials_for
 from streammesh.store.topology.topology_url import topology_url
 
 __all__ = ["blocking_client", "check_for_rq", "is_passing"]
@@ -102,6 +102,11 @@ def _options(url: str) -> dict[str, Any]:
 def check_for_rq(url: str, *, workers: bool) -> None:
     """Raises InvalidURL or Forbidden where RQ could not work there, or its ``workers`` could not, which listen on a
     channel; nothing where the server is away. It blocks."""
+    if workers and isinstance(url, URLWithProvider):
+        raise InvalidURL(
+            'the worker processes of isolation="rq" cannot use a credential provider object; name the provider in the '
+            "URL instead, as in ?credential_provider=myapp.auth:provider"
+        )
     with blocking_client(url) as client, suppress(exceptions.RedisError):
         try:
             client.pipeline().exists("rq:queues").execute()

@@ -54,6 +54,17 @@ def test_all_and_dev_leave_nothing_out(project: dict[str, Any]) -> None:
     assert "streammesh[all]" in extras["dev"]
 
 
+def test_time_zones_need_no_system_files(project: dict[str, Any]) -> None:
+    assert any(re.fullmatch(r"tzdata>=[\d.]+", wanted) for wanted in project["dependencies"])
+
+
+def test_no_install_hint_asks_pip_for_the_bare_name() -> None:
+    """The project is not on PyPI, so its name could resolve to someone else's package."""
+    files = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("streammesh/**/*.py")]
+    bare = re.compile(r"pip install (?:--\S+ )*['\"]?streammesh(?:\[[\w,]+\])?(?![\w\[]| @)")
+    assert [str(file) for file in files if bare.search(file.read_text(encoding="utf-8"))] == []
+
+
 def test_the_version_is_one_and_the_same(project: dict[str, Any]) -> None:
     assert streammesh.__version__ == project["version"]
 

@@ -13,9 +13,12 @@ import pytest
 from redis.credentials import CredentialProvider
 
 from streammesh import Agent, Mesh, sync
+from streammesh.cli.session import Session
+from streammesh.cli.supervisor import child_of
+from streammesh.client.settings import from_env
 from streammesh.errors import ConfigError, InvalidURL, StoreUnavailable
 from streammesh.store import credentials
-from streammesh.store.sync_redis_client import blocking_client
+from streammesh.store.sync_redis_client import blocking_client, check_for_rq
 from streammesh.store.thread_link import ThreadLink
 from tests.conftest import ended
 from tests.support.eventually import eventually
@@ -141,6 +144,17 @@ def test_the_sync_client_and_the_client_for_rq(url, namespace, tokens) -> None:
         assert mesh.wait(lambda m: m.store.command("ACL", "WHOAMI")) == tokens.user
     with blocking_client(credentials.with_provider(url, tokens)) as client:
         assert client.acl_whoami() == tokens.user
+    with pytest.raises(InvalidURL, match="name the provider in the URL"):
+        check_for_rq(credentials.with_provider(url, tokens), workers=True)
+
+
+def test_supervised_agents_read_the_url_file_themselves(tmp_path: Path) -> None:
+    file = tmp_path / "url"
+    file.write_text("redis://:old@127.0.0.1:1")
+    named = {"STREAMMESH_REDIS_URL_FILE": str(file)}
+    child = child_of(Session(), "shop:agent", from_env(named).url, "mesh", {})
+    file.write_text("redis://:new@127.0.0.1:1")
+    assert from_env(child.environment | named).url == "redis://:new@127.0.0.1:1"
 
 
 PROVIDER = """

@@ -269,7 +269,8 @@ def _of_sentinel(url: TopologyURL, flat: Sequence[Any] | dict[str, Any]) -> View
 
 def _of_cluster(url: TopologyURL, asked: Address, ranges: Sequence[Any], info: str) -> View:
     """The view of the node ``asked``. An empty host means that of ``asked``; '?' means that the host is unknown."""
-    epoch = next(int(line.partition(":")[2]) for line in info.splitlines() if line.startswith("cluster_current_epoch:"))
+    # A proxy that poses as a cluster may report no epoch.
+    epoch = int(dict(line.split(":", 1) for line in info.splitlines() if ":" in line).get("cluster_current_epoch", 0))
     lasts: list[int] = []
     owners: list[Address | None] = []
     others: dict[Address, None] = {}
