@@ -7,6 +7,7 @@ would stay. So whenever the membership changes, each agent rewrites whatever no 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Sequence
 
@@ -34,7 +35,8 @@ class LiveDeclarations:
         self._mesh = mesh
         self._me = me
         self._declared = declared
-        self._agents = 1
+        #: Newer agents -> the schedules that they declare, which never change.
+        self._schedules_of: dict[str, list[str]] = {}
         #: Schedules that no live agent declares -> when that was first seen (monotonic).
         self._undeclared: dict[str, float] = {}
         self._reported: set[str] = set()
@@ -43,8 +45,7 @@ class LiveDeclarations:
         """Check after each membership change, and once more when the membership has settled."""
         checked, again = "", float("inf")
         while True:
-            # Each check reads all agent cards, so large meshes check less often.
-            await asyncio.sleep(TICK * max(1.0, self._agents / 20))
+            await asyncio.sleep(TICK)
             cursor = self._mesh.roster.cursor
             if cursor != checked or time.monotonic() >= again:
                 await self._check()
@@ -52,24 +53,38 @@ class LiveDeclarations:
                 checked, again = cursor, time.monotonic() + SETTLE if pending else float("inf")
 
     async def _check(self) -> None:
-        agents = await self._mesh.registry.agents()
-        self._agents = len(agents)
-        me = next((one for one in agents if one.id == self._me), None)
-        if me is None or me.state == "draining":
-            return
-        newer = [one for one in agents if one.epoch > me.epoch and one.state != "draining"]
-        await self._restore_limits({name for one in newer for name in one.capabilities})
-        await self._restore_schedules({name for one in newer for name in one.schedules})
-        if newer:
-            self._undeclared.clear()
+        mesh = self._mesh
+        # Most agents find nothing to do here, without reading the registry.
+        if (await self._changed_limits())[1] or await self._own_schedules():
+            # An agent that has just written its declarations may not be in the in-memory roster yet.
+            await mesh.roster.look()
+            limits, gates = await self._changed_limits()
+            if gates:
+                await mesh.limits.declare(limits, gates)
+                _log.info("agent=%s restored its declared limits for %s", self._me, ", ".join(gates))
+            for name in await self._own_schedules():
+                await self._restore_schedule(name)
+        if self._newer() == []:
+            await self._report_undeclared(await mesh.registry.agents())
         else:
-            await self._report_undeclared(agents)
+            self._undeclared.clear()
 
-    async def _restore_limits(self, offered_by_newer: set[str]) -> None:
-        mesh, limits = self._mesh, self._declared.limits
+    def _newer(self) -> list[AgentInfo] | None:
+        """The agents that started after this one and are not draining, newest first. None if this agent has no say,
+        because it is draining or not in the registry."""
+        peers = {one.id: one for one in self._mesh.roster.cached() if one.state != "draining"}
+        if self._me not in peers:
+            return None
+        newer = (one for one in peers.values() if one.epoch > peers[self._me].epoch)
+        return sorted(newer, key=lambda one: -one.epoch)
+
+    async def _changed_limits(self) -> tuple[list[Limit], dict[str, str]]:
+        """The arguments for `Limits.declare`: what differs in Redis and is not declared by a newer agent."""
+        mesh, limits, newer = self._mesh, self._declared.limits, self._newer()
+        offered_by_newer = {name for one in newer or () for name in one.capabilities}
         handlers = [one for one in self._declared.handlers.values() if one.capability not in offered_by_newer]
-        if not handlers:
-            return
+        if newer is None or not handlers:
+            return [], {}
         changed = []
         for name in sorted({name for one in handlers for name in one.limits}):
             stored = await mesh.limits.get(name)
@@ -83,22 +98,30 @@ class LiveDeclarations:
             # "over" is a capability without limits whose queue is still emptying.
             if (word or "over") != (before or "over") or any(limit.name in one.limits for limit in changed):
                 gates[one.capability] = word
-        # Only on a difference: declaring resets the turns of all waiting keys.
-        if gates:
-            await mesh.limits.declare(changed, gates)
-            _log.info("agent=%s restored its declared limits for %s", self._me, ", ".join(gates))
+        return changed, gates
 
-    async def _restore_schedules(self, declared_by_newer: set[str]) -> None:
-        for name, schedule in self._declared.schedules.items():
-            if name in declared_by_newer:
-                continue
-            try:
-                _, stored = await self._mesh.schedules.read(name)
-            except ScheduleNotFound:
-                continue
-            # What an operator has removed or replaced stays so until an agent starts.
-            if "declared" in stored.fields:
-                await schedule.put(self._mesh, self._declared.name)
+    async def _own_schedules(self) -> list[str]:
+        """The schedules that this agent declares and no newer agent does."""
+        newer = self._newer()
+        if newer is None:
+            return []
+        own = set(self._declared.schedules)
+        self._schedules_of = {one.id: self._schedules_of[one.id] for one in newer if one.id in self._schedules_of}
+        for one in newer:
+            if not own:
+                break
+            if one.id not in self._schedules_of:
+                names = await self._mesh.store.look("HGET", self._mesh.keys.agent(one.id), "schedules")
+                if names is not None:
+                    self._schedules_of[one.id] = names.split()
+            own.difference_update(self._schedules_of.get(one.id, ()))
+        return sorted(own)
+
+    async def _restore_schedule(self, name: str) -> None:
+        """A schedule that an operator has removed or replaced stays that way until an agent starts."""
+        with contextlib.suppress(ScheduleNotFound):
+            if "declared" in (await self._mesh.schedules.read(name))[1].fields:
+                await self._declared.schedules[name].put(self._mesh, self._declared.name)
 
     async def _report_undeclared(self, agents: Sequence[AgentInfo]) -> None:
         found = [one for one in await self._mesh.schedules.undeclared(agents) if one.state == "active"]

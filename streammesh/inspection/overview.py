@@ -68,8 +68,8 @@ class Rates:
 @dataclass(frozen=True, slots=True)
 class Overview:
     """The state of a mesh at one moment. ``now_ms`` is the server's clock, ``next_due`` seconds until the next delayed
-    task, ``inboxes`` entries that wait in inboxes of agents, ``unsorted`` delayed tasks whose capability was
-    estimated from a sample, ``refused`` how often each limit of flows (hops, messages, tasks, fan_out, cycle, deadline) refused
+    task, ``inboxes`` entries that wait in inboxes of agents, ``unsorted`` delayed tasks whose capability was estimated
+    from a sample, ``refused`` how often each limit of flows (hops, messages, tasks, fan_out, cycle, deadline) refused
     something, ``unreadable`` keys that hold another type than they should. ``known`` is the number of capabilities,
     approximate where there are more than in ``capabilities``: then those that live agents offer come first."""
 

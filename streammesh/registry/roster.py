@@ -71,6 +71,10 @@ class Roster:
             if capability is None or capability in peer.capabilities
         ]
 
+    def cached(self) -> list[AgentInfo]:
+        """The agents in memory, without the background read that `known` may start. Their load may be outdated."""
+        return list(self._peers.values())
+
     def _status(self, peer: AgentInfo) -> str:
         if self.doubt is None:
             return peer.status

@@ -20,7 +20,7 @@ sys.modules.update(dict.fromkeys(sys.argv[1].split()))
 for name in sys.argv[2:]:
     importlib.import_module(name)
 """
-#: What each subcommand imports when it starts.
+#: The modules that each subcommand imports when it starts.
 MODULES = {
     "agent": ["streammesh.cli.commands.agent", "streammesh.agent.process"],
     "web": ["streammesh.cli.commands.web", "streammesh.web.application", "streammesh.web.server"],

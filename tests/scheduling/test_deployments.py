@@ -115,6 +115,19 @@ async def test_limits_are_restored_after_a_canary_is_killed(
         await becomes(mesh, "1", 2, ("charge",))
 
 
+async def test_only_the_newest_agent_reads_the_registry(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise each membership change would cost a read of every card by every agent."""
+    monkeypatch.setattr(live_declarations, "TICK", 3600)
+    agent = release(1, concurrency=2)
+    async with deployed(mesh, agent) as old, deployed(mesh, release(2, concurrency=50)) as new:
+        await eventually(lambda: mesh.roster.get(new))
+        assert agent.serving is not None
+        with monkeypatch.context() as patch:
+            patch.setattr(mesh.roster, "look", None)
+            patch.setattr(mesh.registry, "agents", None)
+            await live_declarations.LiveDeclarations(mesh, old, agent.serving._declared)._check()
+
+
 async def test_an_operators_changes_survive_a_rollback(mesh: Mesh, checks: list[str]) -> None:
     async with deployed(mesh, release(1, concurrency=2)) as stable:
         async with deployed(mesh, release(2, concurrency=50)):
