@@ -16,7 +16,6 @@ from typing import Any
 
 from streammesh.errors import ConfigError
 from streammesh.handlers.handler import declaring
-from streammesh.runs.engine.cpython.gil_release import give_turns
 from streammesh.runs.engine.cpython.thread_interrupt import WAKE, waking
 from streammesh.runtime import forced_exit
 from streammesh.runtime.host_exit import patched_by_gevent
@@ -96,7 +95,6 @@ class AgentProcess:
             former[WAKE] = signal.signal(WAKE, waking)
         left: list[asyncio.Task[Any]] = []
         free = forced_exit.end_when_held(forced_exit.held_for(self._lease))
-        free_turns = give_turns(min(0.5, self._lease / 16))
         moving = forced_exit.end_when_still(loop, forced_exit.still_for(self._lease))
         # Modules live as long as the process: the collector need not stop all work, for 30 ms and more, to see that.
         gc.freeze()
@@ -115,7 +113,6 @@ class AgentProcess:
                 signal.signal(number, self._on_signal)
             self._end_watch()
             free()
-            free_turns()
             self._free_files()
             gc.unfreeze()
             forced_exit.end_with(forced_exit.code_of(sys.exc_info()[1], self._code), self._grace, self._before, left)

@@ -14,8 +14,7 @@ from typing import Any
 from streammesh.auctions.bid import LONGEST_ID
 from streammesh.inspection.run_waits import Wait, asked_by_code, awaited, in_order
 from streammesh.runs.child_ids import child_id
-from streammesh.runs.engine.journal_records import is_told
-from streammesh.runs.engine.patches import OLD_WAY
+from streammesh.runs.engine.journal_records import OLD_WAY, is_told
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec

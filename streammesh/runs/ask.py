@@ -8,9 +8,9 @@ from typing import Any
 
 from streammesh.declarations.signature import asked_shape
 from streammesh.errors import ConfigError, InvalidPayload
-from streammesh.runs.engine.effects import Effect
-from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.input_digest import digested
+from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.typed_journal_values import with_defaults
 from streammesh.serialization import codec
 from streammesh.serialization.json_schema import schema_of
@@ -19,9 +19,6 @@ from streammesh.serialization.value_errors import Misfit
 from streammesh.wire import option_checks
 from streammesh.wire.text_checks import check_text, truncated
 
-__all__ = ["ask"]
-
-
 #: The most bytes of a question, with its options or schema; it stands in the head of its run.
 LONGEST_QUESTION = 16 * 1024
 #: The most characters of its first line that name its step in the journal.
@@ -29,7 +26,7 @@ NAME = 200
 
 
 async def ask(
-    execution: Execution,
+    commands: Commands,
     question: str,
     options: Sequence[str] | None,
     schema: Any,
@@ -39,51 +36,51 @@ async def ask(
     """Put a question, wait for its answer, and build that as ``schema`` says; see `Run.ask`."""
     body, shape = _checked(question, options, schema, to)
     # A later life of the run never asks under the same path: a late answer to this question cannot meet the next one.
-    place = f"ask-{execution.generation}" if execution.generation else "ask"
-    path, name = execution.path(place), truncated(question.strip().partition("\n")[0], NAME)
+    place = f"ask-{commands.cursor.start.generation}" if commands.cursor.start.generation else "ask"
+    path, name = commands.path(place), truncated(question.strip().partition("\n")[0], NAME)
     lasts = option_checks.seconds_left(timeout, "timeout", error=InvalidPayload) if timeout is not None else None
-    end = execution.loop.now + lasts if lasts is not None else None
+    end = commands.loop.now + lasts if lasts is not None else None
     while True:
-        left = max(1, int((end - execution.loop.now) * 1000)) if end is not None else 0
+        left = max(1, int((end - commands.loop.now) * 1000)) if end is not None else 0
         given = {**({"to": to} if to else {}), **digested([question, body.get("options")])}
         text = codec.encode(body, limit=LONGEST_QUESTION, what="question")
-        reworded = _check_wording(execution, path, name, given.get("digest"))
+        reworded = _check_wording(commands, path, name, given.get("digest"))
         effect = Effect("ask", path, (left, to, text))
-        execution.command("ask", reworded["name"] if reworded else name, reworded or given, effect, path)
-        answer = await execution.outcome(path, ("ask",))
+        commands.issue("ask", reworded["name"] if reworded else name, reworded or given, effect, path)
+        answer = await commands.outcome(path, ("ask",))
         try:
             if reworded and "options" in body and answer not in body["options"]:
                 raise Misfit(f"{answer!r:.80} is no longer one of the options")
-            return answer if shape is None else with_defaults(execution, path, shape.build, answer)
+            return answer if shape is None else with_defaults(commands, path, shape.build, answer)
         except Misfit as misfit:
             # Only the workflow can run custom validators. An invalid answer does not fail the run: it asks again.
             body["problem"] = truncated(str(misfit), NAME)
-            path = execution.path(place)
-            execution.check_past(path, f"the answer to {question!r:.80} does not fit: {misfit}")
+            path = commands.path(place)
+            commands.check_past(path, f"the answer to {question!r:.80} does not fit: {misfit}")
 
 
-def _check_wording(execution: Execution, path: str, name: str, digest: str | None) -> dict[str, Any] | None:
+def _check_wording(commands: Commands, path: str, name: str, digest: str | None) -> dict[str, Any] | None:
     """Return the journal's record of this question if the code has since changed its text or options.
 
     A question is identified by its path, so a changed text counts as rewording. If the old text then appears at another
     path, the question was moved instead, and its answer went to the wrong question: that raises NonDeterminism.
     """
-    record = execution.known.get(path)
+    record = commands.cursor.known.get(path)
     if record is not None and (record["what"] != "ask" or record.get("digest") == digest):
         return None
-    if digest in execution.reworded:
-        execution.mismatch(
-            f"the journal has the question {name!r} at path {execution.reworded[digest]!r}, and the code asks another "
+    if digest in commands.cursor.reworded:
+        commands.mismatch(
+            f"the journal has the question {name!r} at path {commands.cursor.reworded[digest]!r}, and the code asks another "
             f"question there and this one at {path!r}"
         )
     # A fork with a new input, or a replay without the run's ID, may build any text.
     if (
         record
         and "digest" in record
-        and execution.compares
-        and not (execution.forked and execution.forked.has_new_input)
+        and commands.cursor.compares
+        and not (commands.cursor.fork and commands.cursor.fork.has_new_input)
     ):
-        execution.reworded[record["digest"]] = path
+        commands.cursor.reworded[record["digest"]] = path
     return record
 
 

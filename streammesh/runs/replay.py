@@ -16,7 +16,7 @@ from typing import Any
 
 from streammesh.errors import InvalidPayload, NonDeterminism
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.resting_place import RestingPlace
+from streammesh.runs.engine.replay_cursor import RestingPlace
 from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow
 from streammesh.serialization import codec
@@ -96,10 +96,10 @@ def replay(
 
     id = id or _id(journal)
     execution = Execution(id, begin, write=workflow.written)
-    execution.compares = id != NOBODY
+    execution.cursor.compares = id != NOBODY
     # The last that a run read may have ended it, for the first time.
-    execution.read = len(journal) if read and journal[-1]["what"] != "end" else 0
-    execution.rested = RestingPlace.read(rested)
+    execution.cursor.read = len(journal) if read and journal[-1]["what"] != "end" else 0
+    execution.cursor.rested = RestingPlace.read(rested)
     try:
         # The code sets context variables for itself alone.
         copy_context().run(execution.load, [json.dumps(record) for record in journal])
@@ -107,10 +107,10 @@ def replay(
         if execution.done:
             ended, value = execution.ending()
             remark = _remark(journal[-1], ended, value)
-        asks = [record["path"] for record in execution.records if "path" in record]
-        asks += [start.path for start in execution.starts if start.path not in asks]
+        asks = [record["path"] for record in execution.outbox.records if "path" in record]
+        asks += [start.path for start in execution.outbox.starts if start.path not in asks]
         if given_up is not None:
-            given_up |= execution.given_up
+            given_up |= execution.outbox.given_up
         return Replay(len(journal), ended, tuple(asks), remark)
     finally:
         execution.close()

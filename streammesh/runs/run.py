@@ -25,18 +25,17 @@ from streammesh.auctions.bid import LONGEST_ID, OPTIONS, terms_of
 from streammesh.declarations.declaration_checks import check_options, check_uncalled
 from streammesh.declarations.declared import Callee, auctioned_payload, given, given_many
 from streammesh.declarations.generic_results import returned_by_call
-from streammesh.declarations.signature import Arguments
+from streammesh.declarations.signature import Arguments, asked_shape
 from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidVote, StepFailed
 from streammesh.runs.ask import ask
 from streammesh.runs.child_ids import LONGEST_TASK, child_id, named_child
 from streammesh.runs.engine import input_digest
-from streammesh.runs.engine.effects import ContinueAsNew, Effect
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.journal_records import LONGEST, with_type
-from streammesh.runs.engine.timers import sleep_until
+from streammesh.runs.engine.lifecycle import ContinueAsNew
+from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.typed_journal_values import fitted
-from streammesh.runs.next_signal import next_signal
 from streammesh.runs.saga import Saga, open_saga
 from streammesh.runs.step_arguments.argument_copies import as_drawn
 from streammesh.runs.task_call import TaskCalls
@@ -51,12 +50,8 @@ from streammesh.wire import option_checks
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.option_checks import Close, Priority
-from streammesh.wire.text_checks import truncated
+from streammesh.wire.text_checks import check_text, truncated
 from streammesh.wire.times import scheduled_time
-
-__all__ = [
-    "Run",
-]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -81,7 +76,7 @@ class Run:
         resolve: Callable[[str], Awaitable[Any]] | None = None,
         takes: Arguments | None = None,
     ) -> None:
-        self._execution = execution
+        self._commands = execution.commands
         self._keys = keys
         self._calls = TaskCalls(keys, execution.id)
         self._eligible = eligible
@@ -124,25 +119,25 @@ class Run:
         if isinstance(capability, str):
             return await self._call(capability, *args, **fields)
         call = given("capability", capability, args, fields, self._calls.checked)
-        return fitted(self._execution, call.built, await self._call(call.name, call.payload, **call.options))
+        return fitted(self._commands, call.built, await self._call(call.name, call.payload, **call.options))
 
     async def _call(self, capability: str, /, *args: Any, **fields: Any) -> Any:
         capability, values, body, lane, to, extra, sent = self._calls.checked(capability, *args, **fields)
-        execution = self._execution
+        commands = self._commands
         if to is not None:
-            name, asked = to, execution.path(f"{capability}.to")
-            execution.local(asked, "to", self._resolved, (name,), {}, False, 0)
-            to = await execution.outcome(asked)
+            name, asked = to, commands.path(f"{capability}.to")
+            commands.local(asked, "to", self._resolved, (name,), {}, False, 0)
+            to = await commands.outcome(asked)
             # As in `Mesh.enqueue`: a task for a name may go on to another agent, one for an id waits.
             extra += ("to", to) if to == name else ("to", to, "chosen", "1")
-        path = execution.path(capability)
+        path = commands.path(capability)
         task = self._child_id(path)
         effect = None
-        if execution.may_send(path):
+        if commands.may_send(path):
             stream = self._keys.inbox(to, self._shard) if to else self._keys.tasks(capability, lane, self._shard)
             effect = Effect("task", path, (stream, capability, task, body, "", *extra, "correlation", self.id, *sent))
-        execution.command("call", capability, input_digest.given(body, values), effect, path)
-        return await execution.outcome(path, (f"task {task}",))
+        commands.issue("call", capability, input_digest.given(body, values), effect, path)
+        return await commands.outcome(path, (f"task {task}",))
 
     @overload
     async def map(
@@ -173,7 +168,7 @@ class Run:
         async def one(item: Mapping[str, Any]) -> Any:
             async with gate or nullcontext():
                 result = await self._call(name, item, **options)
-                return result if built is None else fitted(self._execution, built, result)
+                return result if built is None else fitted(self._commands, built, result)
 
         tasks = [asyncio.ensure_future(one(item)) for item in checked]
         try:
@@ -220,29 +215,29 @@ class Run:
             fallback=fallback,
             deadline=deadline,
         )
-        execution = self._execution
-        asked = execution.path(f"{capability}.bidders")
+        commands = self._commands
+        asked = commands.path(f"{capability}.bidders")
         who = list(option_checks.several(bidders, "bidders")) if bidders is not None else None
-        execution.local(asked, "bidders", self._asked, (capability, who), {}, False, 3)
-        found = await execution.outcome(asked)
-        path = execution.path(capability)
+        commands.local(asked, "bidders", self._asked, (capability, who), {}, False, 3)
+        found = await commands.outcome(asked)
+        path = commands.path(capability)
         # Shorter than the longest id of a task: the id of the task for the work is made from it.
         id = self._child_id(path, LONGEST_ID)
         flat = [item for pair in terms.items() for item in pair]
-        execution.command(
+        commands.issue(
             "auction",
             capability,
             {"bidders": found, **digested(body)},
             Effect("auction", path, (id, len(terms), *flat, *found)),
             path,
         )
-        return await with_type(execution.outcome(path, (f"auction {id}",)))
+        return await with_type(commands.outcome(path, (f"auction {id}",)))
 
     async def agents(self, capability: str | Callee[..., Any]) -> list[str]:
         """The ids of the live agents that offer a capability, sorted; journaled: a replay returns the same ids."""
-        path = self._execution.path(f"{check_name(capability, 'capability')}.agents")
-        self._execution.local(path, "agents", self._asked, (capability, None), {}, False, 3)
-        return list(await self._execution.outcome(path))
+        path = self._commands.path(f"{check_name(capability, 'capability')}.agents")
+        self._commands.local(path, "agents", self._asked, (capability, None), {}, False, 3)
+        return list(await self._commands.outcome(path))
 
     async def _resolved(self, to: str) -> str:
         if self._resolve is None:
@@ -291,38 +286,45 @@ class Run:
                 f"the step {name!r} cannot give back what its annotation says, in a replay its result comes from JSON: "
                 f"{error}. Annotate what it returns with something that JSON can stand for, or with Any"
             ) from None
-        execution = self._execution
-        path = execution.path(name)
-        execution.local(path, name, function, args, kwargs, at_most_once, retries, shape)
-        result = await execution.outcome(path)
+        commands = self._commands
+        path = commands.path(name)
+        commands.local(path, name, function, args, kwargs, at_most_once, retries, shape)
+        result = await commands.outcome(path)
 
         def refused(misfit: Misfit) -> StepFailed:
             said = f"what the step {name!r} returned is not what its annotation says: {misfit}"
             return StepFailed(said, path=path)
 
-        return result if shape is None else fitted(execution, shape.build, result, refused)
+        return result if shape is None else fitted(commands, shape.build, result, refused)
 
     # -- time, random numbers, waiting
 
     async def sleep(self, seconds: float | timedelta) -> None:
         """Sleep, for a second or a year (seconds, or a timedelta); nothing is held in memory meanwhile."""
-        self._execution.check_inside()
+        self._commands.check_inside()
         await asyncio.sleep(option_checks.seconds_left(seconds, "seconds", error=InvalidPayload))
 
     async def sleep_until(self, when: datetime) -> None:
         """Sleep until a point in time (with a time zone)."""
-        self._execution.check_inside()
-        await sleep_until(when)
+        self._commands.check_inside()
+        if getattr(when, "tzinfo", None) is None:
+            raise InvalidPayload(
+                f"{when!r} is not usable: expected a datetime with a time zone, such as datetime.now(UTC) or "
+                ".astimezone() of another one"
+            )
+        loop = self._commands.loop
+        left = option_checks.seconds(max(0.0, when.timestamp() - loop.now), "seconds", error=InvalidPayload)
+        await (loop.sleep_until(when.timestamp()) if left else asyncio.sleep(0))
 
     @property
     def scheduled_at(self) -> datetime | None:
         """When its schedule wanted it to start (UTC), however late that was; None without one. The same in a fork."""
-        return scheduled_time(self._execution.seed)
+        return scheduled_time(self._commands.cursor.start.seed)
 
     def now(self) -> datetime:
         """The time of the last event of the run: the same in every replay."""
-        self._execution.check_inside()
-        return datetime.fromtimestamp(self._execution.loop.now, UTC)
+        self._commands.check_inside()
+        return datetime.fromtimestamp(self._commands.loop.now, UTC)
 
     def random(self) -> random.Random:
         """A random generator for this place in the code, seeded by the run: the same in every replay."""
@@ -345,7 +347,24 @@ class Run:
         With ``as_type`` the payload is built as that annotation says (a dataclass, ``list[UUID]``). A signal that does
         not fit is left out, and the agent's log says so: a slip of the pen ends no run.
         """
-        return await next_signal(self._execution, name, timeout, as_type)
+        commands = self._commands
+        name = check_text(name, "the name of a signal")
+        if timeout is not None:
+            timeout = option_checks.seconds_left(timeout, "timeout", error=InvalidPayload)
+        shape = asked_shape(as_type, f"the payload of signal {name!r}") if as_type is not None else None
+        async with asyncio.timeout(timeout) if timeout is not None else nullcontext():
+            while True:
+                commands.check_inside()
+                payload = await commands.signals.next(name)
+                commands.loop.scope.next_path(name[:64], "signal/")
+                try:
+                    return payload if shape is None else fitted(commands, shape.build, payload, InvalidPayload)
+                except InvalidPayload as error:
+                    if not commands.cursor.start.typed:
+                        # An agent of before may have raised it, and the code gone on from there.
+                        raise
+                    told = f"a signal {name!r} is left out, its payload does not fit: {error}"
+                    commands.loop.call_exception_handler({"message": told})
 
     async def ask(
         self,
@@ -362,7 +381,7 @@ class Run:
         ``bool``), or any JSON without both. ``to`` says who is meant, in a word of yours, such as a team: people find
         their questions by it (`Mesh.inbox`, ``streammesh inbox``), and anybody may answer.
         """
-        return await ask(self._execution, question, options, schema, to, timeout)
+        return await ask(self._commands, question, options, schema, to, timeout)
 
     def update(self, name: str) -> Callable[[F], F]:
         """Declare who answers updates of that name (`RunHandle.update`): ``@run.update("add")`` over a function of the
@@ -371,7 +390,7 @@ class Run:
         They are answered one after the other, in their order, while the workflow waits for anything. An error of the
         function is the answer, and the run goes on. Raises ConfigError.
         """
-        return answered_by(self._execution, name)
+        return answered_by(self._commands, name)
 
     # -- many agents at once
 
@@ -385,7 +404,7 @@ class Run:
         and every other.
         """
         motion = Motion.make(question, options, **rules)
-        path = self._execution.path("vote")
+        path = self._commands.path("vote")
         electorate = await self._poll(voters, topic=motion.topic)
         fields = motion.fields(self._child_id(path), electorate, weighted=isinstance(voters, Mapping))
         return Decision.of(await self._put("vote", motion.topic, path, fields, [question, *options]), motion.options)
@@ -405,7 +424,7 @@ class Run:
         (nobody to ask).
         """
         gathering = Collection.make(type, payload, expected=expected, at_least=at_least, timeout=timeout, stall=stall)
-        path = self._execution.path("collect")
+        path = self._commands.path("collect")
         fields = gathering.fields(await self._poll(to, type=gathering.type))
         return collected(await self._put("collect", gathering.type, path, fields, payload), at_least)
 
@@ -425,8 +444,8 @@ class Run:
         id = self._child_id(path)
         line = {"source": f"run-{self.id}"[:128], "correlation": self.id, "causation": self.id}
         flat = [item for pair in {**fields, **line}.items() for item in pair]
-        self._execution.command(what, name, digested(about), Effect("vote", path, (id, *flat)), path)
-        return await self._execution.outcome(path, (f"vote {id}",))
+        self._commands.issue(what, name, digested(about), Effect("vote", path, (id, *flat)), path)
+        return await self._commands.outcome(path, (f"vote {id}",))
 
     # -- other runs
 
@@ -459,7 +478,7 @@ class Run:
             return await self._child(workflow, *args, **input)
         call = given("workflow", workflow, args, input, self._child)
         result = await self._child(call.name, call.payload, version=call.version, **call.options)
-        return fitted(self._execution, call.built, result)
+        return fitted(self._commands, call.built, result)
 
     async def _child(
         self,
@@ -480,12 +499,12 @@ class Run:
         ending = option_checks.one_of(close, "close", ("cancel", "terminate", "abandon"), error=InvalidPayload)
         version = option_checks.whole(version, "version", least=1)
         workflow = check_name(workflow, "workflow")
-        execution = self._execution
-        path = execution.path(workflow)
-        child = named_child(self.id, id, self._execution.life) if id is not None else self._child_id(path)
+        commands = self._commands
+        path = commands.path(workflow)
+        child = named_child(self.id, id, self._commands.cursor.start.life) if id is not None else self._child_id(path)
         # With an id, equal inputs are equal bytes, in whatever order their fields came.
         digest = codec.digest(codec.encode(fields, sort=True)) if id else ""
-        execution.command(
+        commands.issue(
             "child",
             workflow,
             {"run": child, **input_digest.given_to_child(fields)},
@@ -497,8 +516,8 @@ class Run:
             path,
         )
         if not wait:
-            return execution.child(path, child)
-        return await with_type(execution.outcome(path, (f"child {child} {ending}",)))
+            return commands.child(path, child)
+        return await with_type(commands.outcome(path, (f"child {child} {ending}",)))
 
     def continue_as_new(self, **input: Any) -> NoReturn:
         """End this execution and go on with a new input and an empty journal, under the same id.
@@ -506,14 +525,14 @@ class Run:
         Signals that were not read before this call come along, and a cancellation that came too late for this
         execution; and children that nobody waits for. All other open commands are cancelled.
         """
-        self._execution.check_inside()
+        self._commands.check_inside()
         # Refused here, where the workflow can see it, rather than when it has ended.
         if self._takes is not None:
-            self._takes.check_classes(input, self._execution.workflow)
+            self._takes.check_classes(input, self._commands.cursor.start.workflow)
         fields: dict[str, Any] = codec.decode(codec.encode(input, what="input"), what="input")
-        if not self._execution.loop.scope.path and self._execution.mark("keeps-signals"):
-            self._execution.signals.keep(self._execution.loop.next_number())
-        self._execution.loop.anew_at = self._execution.where()
+        if not self._commands.loop.scope.path and self._commands.mark("keeps-signals"):
+            self._commands.signals.keep(self._commands.loop.next_number())
+        self._commands.lifecycle.continued_at = self._commands.lifecycle.where()
         raise ContinueAsNew(fields)
 
     def key(self, name: str) -> str:
@@ -529,7 +548,7 @@ class Run:
         another type than the command wants; otherwise those before it in the list are done. Nothing takes them back: a
         cancellation meanwhile is raised where the task waits next.
         """
-        return await write(self._execution, self._keys.user("", self._shard), writes)
+        return await write(self._commands, self._keys.user("", self._shard), writes)
 
     # -- the rest
 
@@ -537,22 +556,24 @@ class Run:
         """True where the code may take its new branch: in runs that had not yet reached this place when the code was
         changed. A run gets the same answer for an ``id`` each time.
         """
-        execution = self._execution
-        return execution.mark(check_id(id, "patch id"), passed=execution.passed)
+        commands = self._commands
+        return commands.mark(check_id(id, "patch id"), passed=commands.cursor.passed)
 
     def set_status(self, **fields: Any) -> None:
         """Set fields that anybody can read without waking the run."""
-        self._execution.check_inside()
-        self._execution.effect("status", "status", (self._execution.status.set(fields),))
+        self._commands.check_inside()
+        self._commands.effect("status", "status", (self._commands.status.set(fields),))
 
     def emit(self, chunk: Any) -> None:
         """Give out a chunk in the stream of this run (`RunHandle.stream`), once, however often the run is replayed."""
-        execution = self._execution
-        execution.check_inside()
+        commands = self._commands
+        commands.check_inside()
         body = codec.encode(chunk, what="chunk", limit=codec.CHUNK_BYTES)
         # Numbered anew after each event: code that has changed gives out neither less nor more of what comes then.
-        self._emitted = max(self._emitted + 1, execution.consumed << 20)
-        execution.effect("emit", "emit", (f"{execution.life}.{execution.generation}+", self._emitted, body))
+        self._emitted = max(self._emitted + 1, commands.cursor.consumed << 20)
+        commands.effect(
+            "emit", "emit", (f"{commands.cursor.start.life}.{commands.cursor.start.generation}+", self._emitted, body)
+        )
 
     def saga(self, *, stuck: bool = False) -> AbstractAsyncContextManager[Saga]:
         """``async with run.saga() as saga``: if an exception leaves the block, the undos that `Saga.undo` has stored
@@ -567,10 +588,14 @@ class Run:
         open in other tasks when the workflow returns or raises are cancelled, as `asyncio.run` does it, and undone.
         """
         stuck = option_checks.switch(stuck, "stuck")
-        return open_saga(self._execution, self.call, self._calls.checked, self.step, stuck=stuck)
+        return open_saga(self._commands, self.call, self._calls.checked, self.step, stuck=stuck)
 
     def _chance(self, name: str) -> str:
-        return child_id(self._execution.seed, self._execution.path(name), "", self._execution.generation)
+        return child_id(
+            self._commands.cursor.start.seed, self._commands.path(name), "", self._commands.cursor.start.generation
+        )
 
     def _child_id(self, path: str, longest: int = LONGEST_TASK) -> str:
-        return child_id(self.id, path, self._execution.life, self._execution.generation, longest)
+        return child_id(
+            self.id, path, self._commands.cursor.start.life, self._commands.cursor.start.generation, longest
+        )

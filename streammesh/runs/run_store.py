@@ -21,8 +21,8 @@ from streammesh.errors import (
     Unconfirmed,
 )
 from streammesh.registry.registry import Registry
-from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.run_fork import opening
 from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec

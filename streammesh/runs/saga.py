@@ -20,15 +20,15 @@ from streammesh.declarations.declaration_checks import check_options, is_async, 
 from streammesh.declarations.declared import Callee, given
 from streammesh.declarations.signature import injected, returned
 from streammesh.errors import ConfigError, MeshError, PayloadError
-from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.code_location import is_ours
-from streammesh.runs.engine.cpython.asyncio_waits import cancel_again, take_cancellation
-from streammesh.runs.engine.effects import Effect, asked_again
-from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.commands import Commands
+from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, cancel_again, take_cancellation
 from streammesh.runs.engine.input_digest import sketched
+from streammesh.runs.engine.lifecycle import asked_again
+from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.step_arguments.argument_copies import snapshot
 from streammesh.runs.step_arguments.named_objects import attributes_of
-from streammesh.runs.step_arguments.shared_objects import LASTING, Lifetime
+from streammesh.runs.step_arguments.shared_objects import LASTING, Lifetime, lifetime_of
 from streammesh.runtime.generator_context import generator_context
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable
@@ -58,13 +58,13 @@ class Saga:
 
     def __init__(
         self,
-        execution: Execution,
+        commands: Commands,
         call: Callable[..., Awaitable[Any]],
         check_call: Callable[..., Any],
         step: Callable[..., Awaitable[Any]],
         stuck: bool,
     ) -> None:
-        self._execution = execution
+        self._commands = commands
         self._call = call
         self._check_call = check_call
         self._step = step
@@ -135,11 +135,15 @@ class Saga:
                 f'got a {type(function).__name__}. Write saga.undo("refund", payment=p), or saga.undo(give_back, 5)'
             )
         clients = _clients_of(function, (*args, *kwargs.values()))
-        lifetime = Lifetime.RUN if clients is None else self._execution.lifetime(function, clients)
+        lifetime = (
+            Lifetime.RUN
+            if clients is None
+            else lifetime_of(clients, self._commands.lifecycle.root, self._commands.loop, function)
+        )
         try:
             _check_arguments(function, args, kwargs, as_step=lifetime is not Lifetime.RUN)
         except MeshError:
-            if self._execution.mark("undo-fits"):
+            if self._commands.mark("undo-fits"):
                 raise
         inline = partial(self._run_inline, function, args, kwargs)
         if clients is None:
@@ -154,7 +158,7 @@ class Saga:
         try:
             self._check_call(capability, *args, **fields)
         except MeshError:
-            if self._execution.mark("undo-checked", passed=self._execution.passed):
+            if self._commands.mark("undo-checked", passed=self._commands.cursor.passed):
                 raise
 
     def _with_current_arguments(
@@ -166,12 +170,12 @@ class Saga:
         before, kept = _serialized(data), arguments | snapshot(data)
 
         def compensate() -> Any:
-            if _serialized(data) == before or not self._execution.mark("undo-as-stored"):
+            if _serialized(data) == before or not self._commands.mark("undo-as-stored"):
                 return call(step, *args, **kwargs)
             _log.warning(
                 "run=%s the arguments of compensation %s have changed since saga.undo(…), and it receives the earlier "
                 "values; to use the latest values, write saga.undo(lambda: run.call(…))",
-                self._execution.id,
+                self._commands.cursor.id,
                 step if isinstance(step, str) else _name_of(step),
             )
             return call(step, *(kept[index] for index in range(len(args))), **{name: kept[name] for name in kwargs})
@@ -184,7 +188,8 @@ class Saga:
         Such a cancellation is raised at the task's next ``await``, unless the task was already ``cancelled``.
         """
         task = asyncio.current_task()
-        undoing = self.undoing = asyncio.ensure_future(self._run_all())
+        undoing = asyncio.ensure_future(self._run_all())
+        self.undoing = undoing
         deferred = False
         while not undoing.done():
             try:
@@ -192,7 +197,7 @@ class Saga:
             except asyncio.CancelledError:
                 deferred = not undoing.done() or deferred
         if deferred and not cancelled and task is not None:
-            cancel_again(task, self._execution.mark)
+            cancel_again(task, self._commands.mark)
         return undoing.result()
 
     async def _compensate_late(self, previous: asyncio.Task[Any] | None) -> None:
@@ -200,11 +205,11 @@ class Saga:
         if previous is not None:
             await asyncio.wait({previous})
         for error in await self._run_all():
-            self._execution.loop.call_exception_handler({"message": "a compensation failed", "exception": error})
+            self._commands.loop.call_exception_handler({"message": "a compensation failed", "exception": error})
 
     async def _run_all(self) -> list[BaseException]:
         failures: list[BaseException] = []
-        await self._execution.loop.rest()
+        await self._commands.loop.rest()
         while self._compensations:
             while self._cancelled_calls:
                 await asyncio.wait({self._cancelled_calls.pop()})
@@ -225,50 +230,56 @@ class Saga:
         journaled, inline, lifetime, _ = compensation
         if journaled is None or inline is None:
             return journaled or inline
-        execution = self._execution
-        mark = f"undo {execution.loop.scope.path}/{len(self._compensations)}"
-        if not execution.has_mark(mark):
+        commands = self._commands
+        mark = f"undo {commands.loop.scope.path}/{len(self._compensations)}"
+        if commands.cursor.recorded_mark(mark) is None:
             if self._is_recorded_as_step(compensation):
                 return journaled
             if lifetime is Lifetime.RUN:
                 return inline
-            parked_later = execution.passed and execution.rested.signals and not execution.behind
-            if lifetime is Lifetime.PROCESS and (not parked_later or execution.has_mark(_METHOD_AS_STEP, False)):
+            parked_later = commands.cursor.passed and commands.cursor.rested.signals and not commands.cursor.behind
+            if lifetime is Lifetime.PROCESS and (
+                not parked_later or commands.cursor.recorded_mark(_METHOD_AS_STEP) is False
+            ):
                 return journaled
         # Earlier releases ran a method of an object in a large collection inline and recorded nothing, so the new
         # behavior needs a mark. If the collection is small by now, the call is not repeated.
-        if execution.mark(mark, passed=execution.passed):
+        if commands.mark(mark, passed=commands.cursor.passed):
             return journaled
         return None if lifetime is Lifetime.PROCESS else inline
 
     def _is_recorded_as_step(self, compensation: _Compensation) -> bool:
         """Return whether the journal's next step in this task is this compensation, and not a similar later one."""
-        execution = self._execution
+        commands = self._commands
         assert compensation.step is not None
         name, digest = compensation.step
-        record = execution.known.get(execution.loop.scope.peek_path(name))
-        if not execution.has_mark(_METHOD_AS_STEP, True):
+        record = commands.cursor.known.get(commands.loop.scope.peek_path(name))
+        if not commands.cursor.recorded_mark(_METHOD_AS_STEP):
             return False
         rivals = [later for later in self._compensations if later.lifetime > compensation.lifetime and later.step]
         if compensation.lifetime is Lifetime.RUN and not all(later.journaled for later in self._compensations):
             return False  # Workflow code, such as a lambda, may run any step.
         if record is None:
             # A step that was running during a crash has no record, but the first one leaves its mark.
-            return not rivals and compensation.lifetime is not Lifetime.RUN and execution.is_mark_due(_METHOD_AS_STEP)
+            return (
+                not rivals
+                and compensation.lifetime is not Lifetime.RUN
+                and commands.cursor.is_mark_due(_METHOD_AS_STEP)
+            )
         return (
             record["what"] in ("step", "begin")
-            and (record["after"], record.get("digest")) == (execution.consumed, digest)
+            and (record["after"], record.get("digest")) == (commands.cursor.consumed, digest)
             and all(later.step != compensation.step for later in rivals)
         )
 
     async def _run_as_step(self, clients: list[Any], function: Any, /, *args: Any, **kwargs: Any) -> None:
         """Run a compensation as a local step, which receives the ``clients`` by reference."""
-        execution = self._execution
+        commands = self._commands
         plain = _is_plain_function(function) and not clients
         # Only earlier releases park a run without counting the signals that it waits for.
-        passed = not plain and execution.passed and not execution.rested.signals
-        if execution.mark("undo-as-step" if plain else _METHOD_AS_STEP, passed=passed):
-            keep_result = plain and not (_returns_no_json(function) and execution.mark("undo-without-result"))
+        passed = not plain and commands.cursor.passed and not commands.cursor.rested.signals
+        if commands.mark("undo-as-step" if plain else _METHOD_AS_STEP, passed=passed):
+            keep_result = plain and not (_returns_no_json(function) and commands.mark("undo-without-result"))
             if not keep_result or signature_of(function).return_annotation is inspect.Signature.empty:
                 function = _without_result(function, clients, unless_json=keep_result)
             await self._step(function, *args, **kwargs)
@@ -277,7 +288,7 @@ class Saga:
 
     async def _run_inline(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Run a compensation as workflow code, and warn if it was probably meant to be a step."""
-        scope = self._execution.loop.scope
+        scope = self._commands.loop.scope
         before = scope.last, scope.children
         if inspect.isawaitable(result := function(*args, **kwargs)):
             await result
@@ -289,25 +300,25 @@ class Saga:
             _log.warning(
                 "run=%s compensation %s is not journaled and runs again in every replay, because its object or an "
                 "argument may belong to the run; if it has outside effects, write saga.undo(run.step, function, …)",
-                self._execution.id,
+                self._commands.cursor.id,
                 function.__qualname__,
             )
 
     async def _wait_for_operator(self, error: BaseException) -> None:
         """Keep the run stuck until an operator skips the failed compensation."""
-        execution = self._execution
-        path, reason = execution.path("undo"), error_text(error)
-        execution.command("hold", "undo", {"error": reason}, Effect("wait", path, ("operator",)), path)
-        execution.holds[path] = reason
+        commands = self._commands
+        path, reason = commands.path("undo"), error_text(error)
+        commands.issue("hold", "undo", {"error": reason}, Effect("wait", path, ("operator",)), path)
+        commands.holds[path] = reason
         try:
-            await execution.outcome(path)
+            await commands.outcome(path)
         finally:
-            del execution.holds[path]
+            del commands.holds[path]
 
 
 @generator_context
 async def open_saga(
-    execution: Execution,
+    commands: Commands,
     call: Callable[..., Awaitable[Any]],
     check_call: Callable[..., Any],
     step: Callable[..., Awaitable[Any]],
@@ -316,20 +327,20 @@ async def open_saga(
 ) -> AsyncIterator[Saga]:
     """Implement the block of `Run.saga`."""
     # A cancellation may have been deferred while another saga was compensated.
-    await take_cancellation(execution.mark)
-    saga = Saga(execution, call, check_call, step, stuck)
-    execution.sagas.append(saga)
+    await take_cancellation(commands.mark)
+    saga = Saga(commands, call, check_call, step, stuck)
+    commands.lifecycle.sagas.append(saga)
     try:
         yield saga
     except BaseException as cause:
-        if asked_again(cause) is not None or (isinstance(cause, GeneratorExit) and not _closed_early(execution, saga)):
+        if asked_again(cause) is not None or (isinstance(cause, GeneratorExit) and not _closed_early(commands, saga)):
             raise
         saga.undone, saga.cause = True, cause
         failures = await saga.compensate(isinstance(cause, asyncio.CancelledError))
         if failures and isinstance(cause, asyncio.CancelledError | GeneratorExit):
             # Re-raise the same exception, which is how `asyncio.timeout` recognizes its own cancellation.
             group = BaseExceptionGroup(_COMPENSATION_FAILED, failures)
-            execution.loop.call_exception_handler({"message": _COMPENSATION_FAILED, "exception": group})
+            commands.loop.call_exception_handler({"message": _COMPENSATION_FAILED, "exception": group})
             cause.add_note(error_text(group))
             raise cause from group
         if failures:
@@ -339,15 +350,15 @@ async def open_saga(
         saga.over, saga.cause = True, None
         # After a failure, other tasks may still register compensations.
         if not saga.undone:
-            execution.sagas.remove(saga)
+            commands.lifecycle.sagas.remove(saga)
 
 
-def _closed_early(execution: Execution, saga: Saga) -> bool:
+def _closed_early(commands: Commands, saga: Saga) -> bool:
     """Return whether a GeneratorExit closes an async generator around the block, instead of parking the run."""
-    if execution.loop.is_closed() or execution.again:
+    if commands.loop.is_closed() or commands.lifecycle.again:
         return False
     saga.task = asyncio.current_task()
-    return execution.mark("undo-in-closed-generators")
+    return commands.mark("undo-in-closed-generators")
 
 
 def _returns_no_json(function: Callable[..., Any]) -> bool:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from streammesh.declarations.declaration_checks import check_function
 from streammesh.declarations.signature import Arguments
 from streammesh.errors import ConfigError, PayloadError
-from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.journal_records import update_signal
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runtime.guarded_call import Raised, on_loop, single_error
@@ -26,55 +26,55 @@ from streammesh.wire.text_checks import check_text
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def unread_updates(execution: Execution) -> dict[str, str]:
+def unread_updates(commands: Commands) -> dict[str, str]:
     """Id -> name of the updates that no function of the workflow has read."""
     return {
         payload["id"]: name.removeprefix("update ")
-        for name, payload in execution.signals.unread()
+        for name, payload in commands.signals.unread()
         if name.startswith("update ") and isinstance(payload, dict) and isinstance(payload.get("id"), str)
     }
 
 
-def answered_by(execution: Execution, name: str) -> Callable[[F], F]:
+def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
     """Lets a function of the workflow answer updates called ``name``, one after the other, until another one is
     declared for them; see `Run.update`."""
-    execution.check_inside()
+    commands.check_inside()
     name = check_text(name, "the name of an update")
     signal, where = update_signal(name), f"update {name!r}"
 
     def declared(function: F) -> F:
         check_function(where, function)
-        known, takes = name in execution.updates, Arguments.of(where, function)
+        known, takes = name in commands.updates, Arguments.of(where, function)
         if takes.injected:
             raise ConfigError(
                 f"{where}: {takes.injected[0][0]!r} is injected, and a workflow cannot have it: it would be another "
                 "one in a replay; take it in the steps"
             )
-        execution.updates[name] = function, takes
+        commands.updates[name] = function, takes
 
         async def serve() -> None:
             while True:
-                match await execution.signal(signal):
+                match await commands.signals.next(signal):
                     case {"id": str(id), "given": dict(given)}:
-                        said = await _answer(execution, name, given)
+                        said = await _answer(commands, name, given)
                         # Its effect is not in the input of the next life: then its caller is told to ask again.
-                        await execution.signals.released()
+                        await commands.signals.released()
                         if said[0] == "succeeded":
                             # Code that has changed must not reject what was accepted: its caller was told.
-                            execution.mark(f"accepted update {name} {id}")
-                        execution.effect("answer", "answer", (id, *said))
+                            commands.mark(f"accepted update {name} {id}")
+                        commands.effect("answer", "answer", (id, *said))
 
         if not known:
-            execution.loop.create_beside(serve(), execution.path(signal))
+            commands.loop.create_beside(serve(), commands.path(signal))
         return function
 
     return declared
 
 
-async def _answer(execution: Execution, name: str, given: Mapping[str, Any]) -> tuple[str, str | bytes]:
+async def _answer(commands: Commands, name: str, given: Mapping[str, Any]) -> tuple[str, str | bytes]:
     """How it went, and the result as JSON or the error."""
     try:
-        return "succeeded", codec.encode(await on_loop(_called, execution, name, given), what="answer")
+        return "succeeded", codec.encode(await on_loop(_called, commands, name, given), what="answer")
     except Raised as raised:
         error = single_error(raised.error)
         if isinstance(error, Reject):
@@ -82,12 +82,12 @@ async def _answer(execution: Execution, name: str, given: Mapping[str, Any]) -> 
             return "failed", reason_text(getattr(error, "reason", error))
         if not isinstance(error, PayloadError | GeneratorExit):
             said = {"message": f"the update {name!r} failed: {error_text(error)}", "exception": error}
-            execution.loop.call_exception_handler(said)
+            commands.loop.call_exception_handler(said)
         return "failed", error_text(error)
     except PayloadError as error:
         return "failed", error_text(error)
     except asyncio.CancelledError:
-        if execution.winding_up:
+        if commands.lifecycle.winding_up:
             raise
         # Only the function itself knows this task. The next updates are answered by it as well.
         me = asyncio.current_task()
@@ -96,8 +96,8 @@ async def _answer(execution: Execution, name: str, given: Mapping[str, Any]) -> 
         return "failed", "its code cancelled itself"
 
 
-async def _called(execution: Execution, name: str, given: Mapping[str, Any]) -> Any:
-    function, takes = execution.updates[name]
-    execution.loop.scope.next_path(name[:64], "update/")
-    result = function(**fitted(execution, lambda fields: takes.bind(dict(fields), "update", name), given))
+async def _called(commands: Commands, name: str, given: Mapping[str, Any]) -> Any:
+    function, takes = commands.updates[name]
+    commands.loop.scope.next_path(name[:64], "update/")
+    result = function(**fitted(commands, lambda fields: takes.bind(dict(fields), "update", name), given))
     return await result if inspect.isawaitable(result) else result

@@ -12,10 +12,10 @@ from enum import Enum
 from typing import Any
 
 from streammesh.errors import InvalidPayload
-from streammesh.runs.engine.cpython.asyncio_waits import cancel_again, take_cancellation
-from streammesh.runs.engine.effects import Effect
-from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.commands import Commands
+from streammesh.runs.engine.cpython.asyncio_tasks import cancel_again, take_cancellation
 from streammesh.runs.engine.input_digest import digested
+from streammesh.runs.engine.outbox import Effect
 
 #: Commands that write to one key, their first argument, and whose reply fits into JSON.
 _NAMES = """
@@ -27,18 +27,18 @@ COMMANDS = frozenset(_NAMES.split())
 MOST, MOST_BYTES, MOST_WORDS = 100, 256 * 1024, 1000
 
 
-async def write(execution: Execution, prefix: str, writes: Sequence[Sequence[Any]]) -> list[Any]:
+async def write(commands: Commands, prefix: str, writes: Sequence[Sequence[Any]]) -> list[Any]:
     """Commit writes to keys that begin with ``prefix``, and return their replies; see `Run.redis`."""
     words, task = checked(writes, prefix), asyncio.current_task()
-    await take_cancellation(execution.mark)
-    path = execution.path("redis")
+    await take_cancellation(commands.mark)
+    path = commands.path("redis")
     # Without the name of the mesh: a journal is also replayed elsewhere.
     given = digested([word.replace(prefix, "") for word in words])
-    effect = Effect("redis", path, (execution.consumed, given["digest"], *words))
-    if execution.command("step", "redis", given, effect, path):
+    effect = Effect("redis", path, (commands.cursor.consumed, given["digest"], *words))
+    if commands.issue("step", "redis", given, effect, path):
         # The commit writes the record itself, with the replies.
-        execution.records.pop()
-    future = execution.pending[path] = execution.loop.create_future()
+        commands.outbox.records.pop()
+    future = commands.pending[path] = commands.loop.create_future()
     cancelled = False
     while not future.done():
         try:
@@ -47,7 +47,7 @@ async def write(execution: Execution, prefix: str, writes: Sequence[Sequence[Any
             # Nothing takes the commit back.
             cancelled = True
     if cancelled and task is not None:
-        cancel_again(task, execution.mark)
+        cancel_again(task, commands.mark)
     replies: list[Any] = future.result()
     return replies
 

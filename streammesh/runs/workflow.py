@@ -95,9 +95,9 @@ class Workflow:
         """The coroutine of one execution. Raises InvalidPayload where the input does not fit."""
         own_decimals()
         given = self._bind(input)
-        if makes_defaults(given) or INPUT_DEFAULTS in execution.known:
-            replaced = bool(execution.forked and execution.forked.has_new_input)
-            bind = partial(with_defaults, execution, INPUT, self._bind, input, replaced=replaced)
+        if makes_defaults(given) or INPUT_DEFAULTS in execution.cursor.known:
+            replaced = bool(execution.cursor.fork and execution.cursor.fork.has_new_input)
+            bind = partial(with_defaults, execution.commands, INPUT, self._bind, input, replaced=replaced)
             return _begin(run, self.function, bind)
         made: Any = self.function(run, **given)
         return cast("Coroutine[Any, Any, Any]", made)

@@ -140,7 +140,7 @@ if __name__ == "__main__":
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("kind", ["def", "async def"])
-async def test_a_step_that_holds_the_interpreter_ends_two_agents_at_most(
+async def test_a_step_that_holds_the_interpreter_makes_its_run_stuck(
     url: str, namespace: str, tmp_path: Path, kind: str
 ) -> None:
     """Whatever watches over the agent starts it again, each time."""
@@ -150,7 +150,7 @@ async def test_a_step_that_holds_the_interpreter_ends_two_agents_at_most(
     with (tmp_path / "said").open("w+") as said:
         async with Mesh.connect(url, namespace=namespace) as mesh:
             run = await mesh.start("bad")
-            while len(codes) < 3:
+            while len(codes) < 7:
                 process = subprocess.Popen(
                     [sys.executable, str(tmp_path / "app.py")],
                     stdin=subprocess.DEVNULL,
@@ -172,6 +172,6 @@ async def test_a_step_that_holds_the_interpreter_ends_two_agents_at_most(
                         process.kill()
                     codes.append(process.wait())
             head = await run.head()
-    assert codes == [-HELD, -HELD, 143], (tmp_path / "said").read_text()
-    assert f"{tmp_path / 'app.py'}:7]" in head.fields["error"]
+    assert codes == [-HELD] * 6 + [143], (tmp_path / "said").read_text()
+    assert "6 times" in head.fields["error"]
     assert "Current thread" in (tmp_path / "said").read_text()

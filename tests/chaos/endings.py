@@ -224,8 +224,8 @@ def _replays(one: Found, records: list[dict[str, Any]]) -> Iterator[str]:
                 yield f"a replay ends {state} {value!r}, the run {one.head['state']}"
         elif records[-1].get("state") == "succeeded":
             yield "a replay does not come to the end"
-        if execution.records and records[-1].get("state") == "succeeded":
-            yield f"a replay gives what is not in the journal: {execution.records[:3]}"
+        if execution.outbox.records and records[-1].get("state") == "succeeded":
+            yield f"a replay gives what is not in the journal: {execution.outbox.records[:3]}"
     except NonDeterminism as error:
         yield f"it does not replay: {error}"
     finally:

@@ -65,7 +65,7 @@ def test_a_workflow_that_waits_in_c_is_ended_and_its_agent_goes_on(
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
         run = mesh.start("block")
         eventually_sync(lambda: run.head().state == "stuck", PATIENCE)
-        assert "computed for 3 s without giving way" in run.head().fields["error"]
+        assert "blocked the event loop for 3 s" in run.head().fields["error"]
         assert mesh.call("fine", timeout=PATIENCE) == 1
         program.terminate()
         assert ended(program)[0] == 143

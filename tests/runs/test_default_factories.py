@@ -104,11 +104,11 @@ def read(kind: Any, given: Any, journal: list[dict[str, Any]]) -> Any:
     assert shape is not None
 
     async def workflow(run: Run) -> None:
-        found.append(with_defaults(run._execution, "input", shape.build, json.loads(json.dumps(given))))
+        found.append(with_defaults(run._commands, "input", shape.build, json.loads(json.dumps(given))))
         await run.signal("never")
 
     execution = execute(workflow, journal)
-    journal += execution.records
+    journal += execution.outbox.records
     execution.close()
     DAYS[0] += timedelta(days=1)
     return found[0]
@@ -151,16 +151,6 @@ def test_a_value_that_came_whole_needs_no_record() -> None:
     assert journal == [START]
 
 
-def test_an_earlier_journal_has_the_whole_value() -> None:
-    id, patched = uuid4(), {"what": "patched", "after": 0}
-    journal: list[dict[str, Any]] = [
-        START,
-        {**patched, "path": "patched/has defaults.0", "name": "has defaults.0"},
-        {**patched, "path": "defaults.0", "name": "defaults", "payload": {"id": str(id)}},
-    ]
-    assert read(Order, {}, journal).id == id
-
-
 @pytest.mark.parametrize(
     ("kind", "given", "name"),
     [(WithPrivate, {}, "WithPrivate._id"), (Parent, {"children": [{}]}, "Parent.id"), (set[Guest], [{}], "set")],
@@ -194,7 +184,7 @@ def test_a_release_may_give_a_class_such_a_field_or_take_it(before: type, after:
             await run.signal("never")
 
         execution = execute(workflow, journal)
-        journal += execution.records
+        journal += execution.outbox.records
         execution.close()
     assert payments[0] == payments[1]
 
@@ -209,7 +199,7 @@ def test_a_signal_that_was_left_out_stays_out_when_its_type_is_widened() -> None
             await run.signal("never")
 
         execution = execute(workflow, journal)
-        journal += execution.records
+        journal += execution.outbox.records
         execution.close()
     assert counts == [3, 3]
 

@@ -10,7 +10,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.agent.runs.run_committer import KNOWN_BY
-from streammesh.runs.engine.effects import Effect
+from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.run_store import Commit
 from tests.support.eventually import eventually
 from tests.support.serving import gated

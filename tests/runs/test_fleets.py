@@ -177,7 +177,7 @@ async def test_a_timer_outlives_a_leap_of_the_clock(url: str, namespace: str) ->
 async def test_a_commit_of_any_size_is_written_in_parts(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("streammesh.agent.runs.commit_parts.PART", 20_000)
+    monkeypatch.setattr("streammesh.agent.runs.run_activation.COMMIT_PART_BYTES", 20_000)
     agent = Agent("clerk", lease=3.0)
     weights: list[int] = []
 
@@ -211,12 +211,12 @@ async def test_a_commit_of_any_size_is_written_in_parts(
     replay = Execution(run.id, lambda execution, input: wide(Run(execution, mesh.keys), **input))
     replay.load([json.dumps(record) for record in journal])
     assert replay.done
-    assert not replay.records
+    assert not replay.outbox.records
     replay.close()
 
 
 async def test_a_replay_gives_way(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streammesh.runs.engine.execution.PIECE", 10)
+    monkeypatch.setattr("streammesh.runs.engine.execution.RECORDS_PER_SLICE", 10)
     gone = [{"what": "start", "workflow": "w", "version": 1, "input": {}, "at": "2026-01-01T00:00:00.000Z"}]
     gone += [{"what": "signal", "name": "s", "payload": n, "at": "2026-01-01T00:00:00.000Z"} for n in range(100)]
 

@@ -92,14 +92,14 @@ def test_what_was_open_is_set_in_motion_again_under_the_new_id() -> None:
     cut = next(place for place, record in enumerate(journal) if record.get("path") == "2:timer.0") + 1
     fork = World(Shape("chain", chain), ordered=True).forked(journal[:cut], "1:echo.0")
     execution = execute(chain, fork.journal, "f1")
-    assert execution.records[0] == {"what": "reissued", "paths": ["0:echo.0"]}
-    tasks = [effect.args[2] for effect in execution.effects if effect.verb == "task"]
+    assert execution.outbox.records[0] == {"what": "reissued", "paths": ["0:echo.0"]}
+    tasks = [effect.args[2] for effect in execution.outbox.effects if effect.verb == "task"]
     assert tasks == ["f1:0:echo.0", "f1:1:echo.0"]
     # Lost before it was committed, it is asked for again; committed, it is not.
-    effects, records = execution.effects, execution.records
-    assert execute(chain, fork.journal, "f1").effects == effects
+    effects, records = execution.outbox.effects, execution.outbox.records
+    assert execute(chain, fork.journal, "f1").outbox.effects == effects
     after = execute(chain, fork.journal + records, "f1")
-    assert (after.records, after.effects) == ([], [])
+    assert (after.outbox.records, after.outbox.effects) == ([], [])
     state, value = fork.run()
     assert state == "succeeded"
     # The detached child and the other one had begun and ended under their old names, and are not begun again.
@@ -138,7 +138,7 @@ def test_time_goes_on_from_when_the_fork_was_made() -> None:
     execution = execute(patient, fork.journal, "f1")
     now = execution.loop.now
     assert abs(now - fork.now) < 0.01
-    due = {effect.path: effect.args[0] / 1000 - now for effect in execution.effects if effect.verb == "timer"}
+    due = {effect.path: effect.args[0] / 1000 - now for effect in execution.outbox.effects if effect.verb == "timer"}
     # A day has gone by: of the hour most is left, and the five seconds begin now.
     assert 3_590 < due["timer.0"] <= 3_600.1
     assert 4.9 < due["timer.1"] < 5.1

@@ -172,7 +172,7 @@ def test_an_earlier_journal_ends_without_that() -> None:
     world = World(Shape("earlier", returns_inside), ordered=True)
     world.run()
     execution = execute(returns_inside, [*world.journal[:3], world.journal[-1]])
-    assert (execution.ending(), execution.records) == (("succeeded", b"1"), [])
+    assert (execution.ending(), execution.outbox.records) == (("succeeded", b"1"), [])
 
 
 def test_a_run_ends_though_a_finally_waits_for_a_task_that_was_cancelled() -> None:

@@ -10,7 +10,7 @@ from redis.asyncio import Redis
 
 from streammesh import Agent, Mesh, Run
 from streammesh.agent.claiming.claimed_entry import RunClaim
-from streammesh.agent.runs import commit_parts
+from streammesh.agent.runs import run_committer
 from streammesh.agent.runs.run_executor import RunExecutor
 from streammesh.errors import PayloadTooLarge, StepFailed
 from streammesh.testing.replay import assert_replays
@@ -138,7 +138,7 @@ async def test_a_long_journal_is_read_in_pages(mesh: Mesh, serve: Serve, monkeyp
 async def test_of_many_statuses_in_a_row_the_last_one_is_sent(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(commit_parts, "HEAVIEST", 3 * len(BOOK))
+    monkeypatch.setattr(run_committer, "MAX_COMMIT_BYTES", 3 * len(BOOK))
     agent = Agent("printer")
 
     @agent.workflow("count")
@@ -162,7 +162,7 @@ async def test_of_many_statuses_in_a_row_the_last_one_is_sent(
 async def test_a_run_that_gives_out_too_much_at_once_is_stuck(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(commit_parts, "HEAVIEST", 3 * len(BOOK))
+    monkeypatch.setattr(run_committer, "MAX_COMMIT_BYTES", 3 * len(BOOK))
     agent = Agent("printer")
 
     @agent.workflow("read")

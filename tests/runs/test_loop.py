@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from streammesh.runs.engine.effects import ContinueAsNew, asked_again
-from streammesh.runs.engine.event_loop import SLICE
+from streammesh.runs.engine.cpython.event_loop import SLICE_S
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.lifecycle import ContinueAsNew, asked_again
 from streammesh.runs.run import Run
 from streammesh.wire.keys import Keys
 from tests.runs.shapes import SHAPES, Shape
@@ -139,7 +139,7 @@ def test_an_exit_in_a_callback_is_told_and_ends_nothing() -> None:
     execution = execute(exits_in_a_callback, journal, report=lambda *what: said.append(what[:2]))
     [(text, error)] = said
     assert (text, type(error)) == ("Exception in a callback", SystemExit)
-    assert [start["path"] for start in execution.records] == ["echo.0"]
+    assert [start["path"] for start in execution.outbox.records] == ["echo.0"]
 
 
 # -- errors that nobody awaits
@@ -311,14 +311,14 @@ def test_a_replay_pauses_between_steps_that_compute() -> None:
     async def computes(run: Run) -> None:
         for _ in range(5):
             await run.call("echo")
-            until = time.monotonic() + 2 * SLICE
+            until = time.monotonic() + 2 * SLICE_S
             while time.monotonic() < until:
                 pass
 
     world = World(Shape("computes", computes))
     world.run()
     execution = Execution("r1", lambda execution, _: computes(Run(execution, Keys("t"))))
-    assert {execution.consumed for _ in execution.replaying(world.journal, True)} >= {1, 2, 3, 4}
+    assert {execution.cursor.consumed for _ in execution.replaying(world.journal, True)} >= {1, 2, 3, 4}
 
 
 def test_a_future_that_outlives_its_execution_still_reports_its_error() -> None:

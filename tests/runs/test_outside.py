@@ -118,6 +118,6 @@ def test_a_saga_that_is_closed_anywhere_undoes_nothing_more() -> None:
     world.run()
     for length in range(1, len(world.journal)):
         execution = execute(SHAPES["saga"].function, world.journal[:length])
-        asked = (list(execution.records), list(execution.effects))
+        asked = (list(execution.outbox.records), list(execution.outbox.effects))
         execution.close()
-        assert (execution.records, execution.effects) == asked, world.journal[:length]
+        assert (execution.outbox.records, execution.outbox.effects) == asked, world.journal[:length]

@@ -25,7 +25,7 @@ from django.utils.datastructures import MultiValueDict
 
 from streammesh import Agent, Mesh, Run, injected
 from streammesh.errors import RunFailed
-from streammesh.runs.engine.event_loop import UNWOUND
+from streammesh.runs.engine.cpython.event_loop import MAX_UNWIND_ATTEMPTS
 from streammesh.runs.step_arguments.argument_copies import LARGE, Tables, copied, snapshot
 from streammesh.testing import run_until_idle
 from tests.support.eventually import eventually
@@ -213,7 +213,7 @@ async def test_a_task_that_swallows_its_end_never_runs_again(mesh: Mesh, caplog:
     @agent.workflow("order")
     async def order(run: Run) -> None:
         async def remind() -> None:
-            while next(turns) < 5 * UNWOUND:
+            while next(turns) < 5 * MAX_UNWIND_ATTEMPTS:
                 with contextlib.suppress(BaseException):
                     await run.signal("remind")
 
@@ -224,7 +224,7 @@ async def test_a_task_that_swallows_its_end_never_runs_again(mesh: Mesh, caplog:
     async with serving(mesh, agent):
         await (await mesh.start("order")).result(20)
     gc.collect()
-    assert next(turns) < 2 * UNWOUND
+    assert next(turns) < 2 * MAX_UNWIND_ATTEMPTS
     said = "a task swallows its end in a loop, and is dropped; write `except Exception`, not a bare `except:`"
     assert f"{said} [{__file__}" in caplog.text
 

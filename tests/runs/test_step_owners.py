@@ -331,7 +331,7 @@ def test_thousands_of_steps_share_the_copy_of_a_long_list_of_texts(kind: Any) ->
         await asyncio.gather(*(run.step(len, job) for _ in range(1_000)))
 
     execution = execute(crawl, [{"what": "start", "workflow": "crawl", "version": 1, "input": {}}])
-    copies = [id(start.args[0]["urls"]) for start in execution.starts]
+    copies = [id(start.args[0]["urls"]) for start in execution.outbox.starts]
     execution.close()
     assert (len(copies), len({*copies[:200]}), len({*copies[300:]})) == (1_000, 200, 1)
 

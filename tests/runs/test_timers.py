@@ -30,7 +30,7 @@ def timers(later: float, *, signal: bool = False) -> list[tuple[Any, ...]]:
     world.now += later
     told = [{"what": "signal", "name": "go", "payload": 1, "at": world.at()}] if signal else []
     execution = execute(waits, [*world.journal, *told])
-    asked = [effect.args for effect in execution.effects if effect.verb == "timer"]
+    asked = [effect.args for effect in execution.outbox.effects if effect.verb == "timer"]
     execution.close()
     return asked
 
@@ -61,7 +61,7 @@ def test_a_point_in_time_is_sent_as_one() -> None:
 
     world = World(Shape("until", until))
     execution = execute(until, world.journal)
-    assert [effect.args for effect in execution.effects] == [(int(BEGAN * 1000) + 90_001, "")]
+    assert [effect.args for effect in execution.outbox.effects] == [(int(BEGAN * 1000) + 90_001, "")]
     execution.close()
     assert world.run() == ("succeeded", None)
 

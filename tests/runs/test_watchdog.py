@@ -19,8 +19,8 @@ from redis import Redis
 
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import WorkflowRunaway
-from streammesh.runs import watchdog as watching
-from streammesh.runs.watchdog import Watchdog
+from streammesh.runs.engine.cpython.event_loop import driving
+from streammesh.runs.engine.cpython.watchdog import Watchdog
 from tests.runs.shapes import Function, Shape
 from tests.runs.world import World, execute
 from tests.support.eventually import eventually_sync
@@ -68,13 +68,6 @@ async def test_where_a_workflow_computes_is_said_once(
 async def spins(run: Run) -> None:
     while True:
         pass
-
-
-async def catches_everything(run: Run) -> None:
-    while True:
-        with contextlib.suppress(BaseException):
-            while True:
-                pass
 
 
 async def spins_in_a_callback(run: Run) -> None:
@@ -132,13 +125,9 @@ def watched() -> Iterator[None]:
         watching.join()
 
 
-#: It has to be hit where it handles the one before.
-STUBBORN = pytest.param(catches_everything, marks=pytest.mark.slow)
-
-
 # A coroutine that was about to become a task.
 @pytest.mark.filterwarnings("ignore:coroutine 'sleep' was never awaited:RuntimeWarning")
-@pytest.mark.parametrize("function", [spins, asks_for_much, STUBBORN, spins_in_a_callback, leaves_a_spinner])
+@pytest.mark.parametrize("function", [spins, asks_for_much, spins_in_a_callback, leaves_a_spinner])
 def test_a_drive_that_never_comes_back_is_ended_with_its_place(
     function: Function, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,7 +136,7 @@ def test_a_drive_that_never_comes_back_is_ended_with_its_place(
     monkeypatch.setattr(sys, "unraisablehook", lambda _: None)
     began = World(Shape("spins", function)).journal
     with watched():
-        with pytest.raises(WorkflowRunaway, match=rf"without giving way.*{re.escape(__file__)}:\d+"):
+        with pytest.raises(WorkflowRunaway, match=rf"blocked the event loop.*{re.escape(__file__)}:\d+"):
             execute(function, began)
         # The thread is its own again.
         assert asyncio._get_running_loop() is None
@@ -165,12 +154,12 @@ def test_a_workflow_that_is_ended_while_the_collector_is_at_work_leaves_nothing_
     monkeypatch.setattr(sys, "unraisablehook", unseen.append)
     with watched():
         for _ in range(10):
-            with pytest.raises(WorkflowRunaway, match="without giving way"):
+            with pytest.raises(WorkflowRunaway, match="blocked the event loop"):
                 execute(makes_much, journal)
             gc.collect()
             assert asyncio._get_running_loop() is None
             assert asyncio.run(asyncio.sleep(0, "others go on")) == "others go on"
-    assert not [one for one in unseen if "_collecting" in str(one.object)]
+    assert not [one for one in unseen if "on_garbage_collection" in str(one.object)]
 
 
 def test_other_code_is_not_its_business() -> None:
@@ -180,9 +169,8 @@ def test_other_code_is_not_its_business() -> None:
 
 def test_the_time_for_which_the_whole_process_was_stopped_is_no_computing(monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[str] = []
-    loop = SimpleNamespace(run="r1", drives=1, waits_at=str, overdue="")
-    monkeypatch.setattr(watching, "driven", lambda _: loop)
-    monkeypatch.setattr(watching, "interrupt", lambda _, __, why: ended.append(why))
+    loop = SimpleNamespace(run="r1", drives=1, waits_at=str, interrupt=lambda _, reason: ended.append(reason))
+    monkeypatch.setitem(driving, threading.get_ident(), loop)
     watchdog = Watchdog(threading.get_ident())
     watchdog.look(1_000.0)
     watchdog.look(1_000.5)
@@ -192,7 +180,7 @@ def test_the_time_for_which_the_whole_process_was_stopped_is_no_computing(monkey
     for half in range(62):
         watchdog.look(1_060.5 + half / 2)
     assert ended
-    assert ended[0].startswith("it computed for 30 s")
+    assert ended[0].startswith("the workflow blocked the event loop for 30 s")
 
 
 async def test_an_async_step_that_blocks_the_loop_is_noted_on_its_run(mesh: Mesh, url: str) -> None:

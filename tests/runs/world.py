@@ -14,20 +14,15 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any
 
-from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.execution import Execution, Report
 from streammesh.runs.engine.journal_records import COMMANDS, is_told
-from streammesh.runs.engine.next_life import next_life
 from streammesh.runs.engine.run_fork import opening
-from streammesh.runs.engine.unawaited_errors import Report
 from streammesh.runs.run import Run
 from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
 from tests.runs.shapes import Function, Shape
 
 BEGAN = datetime(2026, 1, 1, tzinfo=UTC).timestamp()
-
-
-#: As of `Execution`.
 
 
 def whole(pieces: Iterator[None]) -> None:
@@ -61,7 +56,11 @@ def replayed(function: Function, journal: list[dict[str, Any]], id: str = "r1") 
     """The records and the steps to start that a replay asks for anew; and how it ended, if it did."""
     execution = execute(function, journal, id)
     ending = execution.ending() if execution.done else None
-    asked = [dict(record) for record in execution.records], [start.path for start in execution.starts], ending
+    asked = (
+        [dict(record) for record in execution.outbox.records],
+        [start.path for start in execution.outbox.starts],
+        ending,
+    )
     execution.close()
     return asked
 
@@ -149,14 +148,14 @@ class World:
 
     def _settle(self, execution: Execution) -> None:
         """Run local steps and commit until nothing is new."""
-        while execution.starts or execution.records or execution.effects or execution.done:
-            starts, execution.starts = execution.starts, []
+        while execution.outbox.starts or execution.outbox.records or execution.outbox.effects or execution.done:
+            starts, execution.outbox.starts = execution.outbox.starts, []
             for start in starts:
                 self.ran.append(start.path)
                 try:
-                    execution.step_done(start, result=start.function(*start.args, **start.kwargs), at=self.at())
+                    execution.outbox.step_done(start, result=start.function(*start.args, **start.kwargs), at=self.at())
                 except Exception as error:
-                    execution.step_done(start, error=str(error), at=self.at())
+                    execution.outbox.step_done(start, error=str(error), at=self.at())
             meanwhile = self._next() if not self.ordered and self.chance.random() < 0.3 else None
             if execution.done:
                 if meanwhile:
@@ -167,8 +166,8 @@ class World:
             if starts and self.crash and self.chance.random() < self.crash:
                 self._restart = True
                 return
-            records, execution.records = execution.records, []
-            effects, execution.effects = execution.effects, []
+            records, execution.outbox.records = execution.outbox.records, []
+            effects, execution.outbox.effects = execution.outbox.effects, []
             if meanwhile:
                 self.journal.append(meanwhile)
             self.journal += records
@@ -181,15 +180,15 @@ class World:
     def _finish(self, execution: Execution) -> None:
         state, value = execution.ending()
         if state == "again":
-            for effect in execution.effects:
+            for effect in execution.outbox.effects:
                 self._effect(effect.verb, effect.path, effect.args)
             self.generations.append(self.journal)
-            start, *unread = next_life(execution, value, self.at())
+            start, *unread = execution.next_generation(value, self.at())
             self.journal = [start, *({name: one for name, one in record.items() if name != "at"} for record in unread)]
             self.open.clear()
             self._restart = True
             return
-        self.journal += execution.records
+        self.journal += execution.outbox.records
         self.journal.append({"what": "end", "state": state, "at": self.at()})
         self.end = state, codec.decode(value) if state == "succeeded" else value
 

@@ -26,7 +26,7 @@ from streammesh.agent.runs.local_steps import blocking_step
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
 from streammesh.registry.registry import Beat, Card
-from streammesh.runs.watchdog import Watchdog
+from streammesh.runs.engine.cpython.watchdog import Watchdog
 from streammesh.store.thread_link import ThreadLink
 
 __all__ = [

@@ -16,13 +16,12 @@ from types import FrameType
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import RunClaim
-from streammesh.agent.runs.fatal_step_recorder import Witness
 from streammesh.declarations.signature import written
 from streammesh.errors import PayloadError
 from streammesh.handlers.around import Around, Work
 from streammesh.runs.engine.code_location import end_of_traceback, inside
-from streammesh.runs.engine.effects import StepStart
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.outbox import StepStart
 from streammesh.runs.step_arguments.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
 from streammesh.runtime.guarded_call import UNWINDS, Raised, call_function, on_loop
@@ -167,7 +166,6 @@ class LocalSteps:
         execution: Execution,
         held: RunClaim,
         threads: Threads,
-        witness: Witness,
         *,
         now: Callable[[], str],
         moved: Callable[[], None],
@@ -176,11 +174,11 @@ class LocalSteps:
         filled: Callable[[Callable[..., Any]], Callable[..., Any]],
     ) -> None:
         self._me = me
-        self._execution = execution
+        self._outbox = execution.outbox
+        self._pending = execution.commands.pending
         self._held = held
         self._id = execution.id
         self._threads = threads
-        self._witness = witness
         self._now = now
         self._moved = moved
         self._torn = torn
@@ -206,11 +204,11 @@ class LocalSteps:
     @property
     def at_work(self) -> bool:
         """Whether the workflow waits for a step that has begun here; its outcome may be on its way to the journal."""
-        return any(path in self._execution.pending for path in self._begun)
+        return any(path in self._pending for path in self._begun)
 
     def suspect_open_ones(self) -> None:
         """After the replay of a run whose agent died: one of its oldest steps without an outcome may be the cause."""
-        starts = self._execution.starts
+        starts = self._outbox.starts
         self._suspected = {start.path for start in starts if start.after == starts[0].after}
         self._suspected_until = time.monotonic() + SUSPECTED
 
@@ -224,8 +222,7 @@ class LocalSteps:
 
     def drop(self) -> None:
         """Stop the steps that nobody waits for any more: an async one is cancelled, a thread goes on."""
-        given_up, self._execution.given_up = self._execution.given_up, set()
-        for path in given_up & self.tasks.keys():
+        for path in self._outbox.take_given_up() & self.tasks.keys():
             self._stop(self.tasks.pop(path))
 
     def take_back_queued(self) -> None:
@@ -234,29 +231,29 @@ class LocalSteps:
         for path, start in self._queued.items():
             if not start.once and path in self.tasks:
                 self._stop(self.tasks.pop(path))
-                self._execution.starts.append(start)
+                self._outbox.starts.append(start)
 
     async def move(self) -> list[StepStart]:
         """Stop the steps that nobody waits for any more, and run the new ones. Those that have to wait for the next
         commit are returned: steps that may run at most once, and all where the workflow has the id of a child that does
         not exist yet."""
-        execution = self._execution
-        if execution.given_up:
+        outbox = self._outbox
+        if outbox.given_up:
             self.drop()
-        starts, execution.starts = execution.starts, []
+        starts = outbox.take_starts()
         self._begun += [start.path for start in starts]
-        if execution.effects and any(one.verb == "child" and "detached" in one.args for one in execution.effects):
+        if outbox.effects and any(effect.verb == "child" and "detached" in effect.args for effect in outbox.effects):
             return starts
         await self._begin([start for start in starts if not start.once])
         return [start for start in starts if start.once]
 
     async def resume(self, starts: list[StepStart], *, committed: bool) -> None:
         """Begin the steps that `move` has returned, once all is ``committed``; else the next `move` gets them."""
-        wanted = [start for start in starts if start.path not in self._execution.given_up]
+        wanted = [start for start in starts if start.path not in self._outbox.given_up]
         if committed:
             await self._begin(wanted)
         else:
-            self._execution.starts[:0] = wanted
+            self._outbox.starts[:0] = wanted
 
     async def _begin(self, starts: list[StepStart]) -> None:
         since = 0.0
@@ -289,7 +286,7 @@ class LocalSteps:
                 # Every end of a step is an outcome for the run as well.
                 said = self._me, self._id, start.path, error_text(fault)
                 _log.error("agent=%s run=%s step %s failed: %s", *said, exc_info=exc_info(fault))
-                self._execution.step_done(start, error=error_text(fault), at=self._now())
+                self._outbox.step_done(start, error=error_text(fault), at=self._now())
                 self._moved()
 
     async def _step(self, start: StepStart) -> None:
@@ -308,7 +305,7 @@ class LocalSteps:
                     result = await self._around.call(work, partial(self._call, start))
                 else:
                     result = await self._call(start)
-                self._execution.step_done(start, result=result, at=self._now())
+                self._outbox.step_done(start, result=result, at=self._now())
                 break
             except (Exception, asyncio.CancelledError) as caught:
                 if self.tasks.get(start.path) is not me or self._torn():
@@ -334,9 +331,7 @@ class LocalSteps:
                 )
                 if last:
                     detail = end_of_traceback(error, DETAIL)
-                    self._execution.step_done(
-                        start, None, error_text(error), self._now(), attempts=attempt, detail=detail
-                    )
+                    self._outbox.step_done(start, None, error_text(error), self._now(), attempts=attempt, detail=detail)
                     break
         self._moved()
 
@@ -345,8 +340,6 @@ class LocalSteps:
         if start.retries:
             function, args, kwargs = copied(function, args, kwargs, start.kept, self._tables)
         function = self._filled(function)
-        if self._held.deaths:
-            function = self._witness.watched(self._id, function)
         if not inspect.iscoroutinefunction(function):
             work = partial(function, *args, **kwargs)
             self._queued[start.path] = start

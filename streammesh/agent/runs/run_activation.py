@@ -24,13 +24,10 @@ from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
 from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.suspects import Suspects
-from streammesh.agent.runs.commit_parts import check_weight, next_part, notes_for_head, waits_of
-from streammesh.agent.runs.fatal_step_recorder import Witness
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import LocalSteps, Threads
 from streammesh.agent.runs.mismatched_runs import Misfit, MisfitRuns
-from streammesh.agent.runs.run_committer import RunCommitter, known_by
-from streammesh.agent.runs.timed_event import TimedEvent
+from streammesh.agent.runs.run_committer import RunCommitter, check_weight, known_by, notes_for_head, waits_of
 from streammesh.client.mesh import Mesh
 from streammesh.errors import (
     HistoryFull,
@@ -40,11 +37,10 @@ from streammesh.errors import (
     WorkflowRunaway,
 )
 from streammesh.handlers.around import Around, Work
-from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import LONG, LONGEST, Unread, named, read_record
-from streammesh.runs.engine.next_life import next_life
-from streammesh.runs.engine.resting_place import RestingPlace
+from streammesh.runs.engine.outbox import Effect
+from streammesh.runs.engine.replay_cursor import RestingPlace
 from streammesh.runs.run import Run
 from streammesh.runs.run_store import Commit
 from streammesh.runs.updates import unread_updates
@@ -62,6 +58,8 @@ SHORT = 64 * 1024
 #: How often a run comes back to agents whose code does not fit it, while others may have the right code; and the
 #: longest wait each time, in seconds.
 PASSES, LONGEST_PASS = 100, 5.0
+#: Records and effects are committed in parts of about this size.
+COMMIT_PART_BYTES = 8 * 1024 * 1024
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -78,7 +76,6 @@ class Shared:
     clock: ServerClock
     wakeup: MaintenanceWakeup
     threads: Threads
-    witness: Witness
     around: Around
     filled: Callable[[Callable[..., Any]], Callable[..., Any]]
     #: How long, in seconds, an activation waits for the next answer before it parks its run.
@@ -113,6 +110,40 @@ class Shared:
             _log.error("agent=%s run=%s %s", self.me, run, what, exc_info=exc_info(error))
 
 
+class TimedEvent:
+    """Says to one waiting task that something has happened. An `asyncio.Event` under a timeout costs more than most
+    steps."""
+
+    __slots__ = ("_happened", "_waiter")
+
+    def __init__(self) -> None:
+        self._happened = False
+        self._waiter: asyncio.Future[None] | None = None
+
+    def set(self) -> None:
+        """Something has happened."""
+        self._happened = True
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    async def wait(self, seconds: float | None) -> bool:
+        """Whether something has happened since the last wait, or does within ``seconds``."""
+        if not self._happened:
+            loop = asyncio.get_running_loop()
+            self._waiter = loop.create_future()
+            timer = None if seconds is None else loop.call_later(seconds, self._wake)
+            try:
+                await self._waiter
+            finally:
+                if timer is not None:
+                    timer.cancel()
+        happened, self._happened = self._happened, False
+        return happened
+
+
 class RunActivation:
     """One activation of one run."""
 
@@ -125,9 +156,9 @@ class RunActivation:
         self._execution = Execution(
             self._id, partial(shared.begin, self._workflow), partial(shared.report, self._id), self._workflow.written
         )
-        self._execution.read, self._execution.rested = held.read, RestingPlace.read(held.rested)
+        self._execution.cursor.read, self._execution.cursor.rested = held.read, RestingPlace.read(held.rested)
         # To leave the run is to end its steps here, and to begin them again elsewhere: no bad value may cause that.
-        self._execution.leaves_misfits = lambda: not held.final and not self._steps.at_work
+        self._execution.commands.defers_invalid_values = lambda: not held.final and not self._steps.at_work
         self._moved = TimedEvent()
         #: The number of records so far, and the last of them, where it is short.
         self._nudges: deque[tuple[int, str | None]] = deque()
@@ -136,7 +167,6 @@ class RunActivation:
             self._execution,
             held,
             shared.threads,
-            shared.witness,
             now=shared.now_iso,
             moved=self._moved.set,
             torn=shared.slots.torn,
@@ -205,17 +235,17 @@ class RunActivation:
         await self._check_updates()
         # The agent that began the step may have received more before it died: the doubt is recorded, and journaled,
         # after all that.
-        for path, doubted in self._execution.doubts.items():
+        for path, doubted in self._execution.commands.doubts.items():
             why = (
                 f"step {doubted['name']!r} at path {path!r} had begun when its agent died, and may run once at most; "
                 "whether it did is unknown"
             )
-            self._execution.records.append({**doubted, "what": "step", "error": why, "doubt": True})
+            self._execution.outbox.records.append({**doubted, "what": "step", "error": why, "doubt": True})
 
     async def _check_updates(self) -> None:
         """Raises NonDeterminism where an earlier execution has answered an update that the code does not read now: its
         effect would be gone, without a word."""
-        unread = {} if self._execution.forked else unread_updates(self._execution)
+        unread = {} if self._execution.cursor.fork else unread_updates(self._execution.commands)
         for id in await self._mesh.journal.closed(self._id, "update", unread) if unread else ():
             raise NonDeterminism(
                 f"an earlier execution has answered the update {unread[id]!r} ({id}), and no function of the code "
@@ -230,8 +260,8 @@ class RunActivation:
         async def live() -> None:
             nonlocal committed
             await self._live()
-            if execution.done and execution.failure is not None and execution.ending()[0] == "failed":
-                committed = execution.failure
+            if execution.done and execution.lifecycle.failure is not None and execution.ending()[0] == "failed":
+                committed = execution.lifecycle.failure
                 raise committed
 
         try:
@@ -247,13 +277,13 @@ class RunActivation:
         peek = whole = True
         while True:
             leaves = self._paused or self._a.slots.draining
-            if whole and leaves and (execution.starts or not (execution.done or self._steps.tasks)):
+            if whole and leaves and (execution.outbox.starts or not (execution.done or self._steps.tasks)):
                 await self._leave_to_others()
                 return
             then, value = execution.ending() if execution.done else ("continue", "")
             self._check_length(then)
-            begun = await self._steps.move() if execution.starts or execution.given_up else []
-            if execution.records or execution.effects or then != "continue" or peek:
+            begun = await self._steps.move() if execution.outbox.starts or execution.outbox.given_up else []
+            if execution.outbox.records or execution.outbox.effects or then != "continue" or peek:
                 word, heard = await self._commit(then, value)
                 whole = word == "ok"
                 if word == "fenced" or (word == "ok" and then != "continue"):
@@ -265,8 +295,8 @@ class RunActivation:
                     continue
             if self._nudges and await self._take_nudges():
                 continue
-            if execution.holds and not self._steps.tasks:
-                path, why = next(iter(execution.holds.items()))
+            if execution.commands.holds and not self._steps.tasks:
+                path, why = next(iter(execution.commands.holds.items()))
                 await self._get_stuck(
                     f"what was done could not be undone: {why}; put it right by hand, then: streammesh run skip "
                     f"{self._id} {path}, and streammesh run resume {self._id}"
@@ -281,7 +311,7 @@ class RunActivation:
                         # Its answer, perhaps.
                         continue
                     raise NonDeterminism(
-                        f"the code waits for {named(execution.known[vain])} at path {vain!r}, which an earlier "
+                        f"the code waits for {named(execution.cursor.known[vain])} at path {vain!r}, which an earlier "
                         "execution has taken back: nothing would ever come; run.patched(…) keeps the old way for "
                         "old runs"
                     )
@@ -303,9 +333,9 @@ class RunActivation:
         """The path of a command of an earlier execution that the code waits for, and that is not open any more; ''
         where there is none."""
         execution = self._execution
-        waits = (*execution.pending, *execution.timers.paths)
-        former = [path for path in waits if path in execution.known and path not in execution.given_up]
-        if not former or execution.forked:
+        waits = (*execution.commands.pending, *execution.commands.timers)
+        former = [path for path in waits if path in execution.cursor.known and path not in execution.outbox.given_up]
+        if not former or execution.cursor.fork:
             return ""
         return next(iter(await self._mesh.journal.closed(self._id, "open", former)), "")
 
@@ -314,16 +344,16 @@ class RunActivation:
         and may wait in vain because of them."""
         for name, error in self._execution.loop.unawaited():
             said = f"is parked, and nothing has awaited a task that has failed [{name}]"
-            self._a.report(self._id, said, error, self._execution.generation)
-        for id, name in unread_updates(self._execution).items():
-            if name not in self._execution.updates and (self._id, id) not in self._a.reported:
+            self._a.report(self._id, said, error, self._execution.cursor.start.generation)
+        for id, name in unread_updates(self._execution.commands).items():
+            if name not in self._execution.commands.updates and (self._id, id) not in self._a.reported:
                 self._a.reported.append((self._id, id))
                 _log.warning(
                     "agent=%s run=%s has got the update %r, which no function answers so far (it answers: %s)",
                     self._a.me,
                     self._id,
                     name,
-                    ", ".join(self._execution.updates) or "none",
+                    ", ".join(self._execution.commands.updates) or "none",
                 )
 
     def drain(self) -> bool:
@@ -337,15 +367,15 @@ class RunActivation:
     async def _leave_to_others(self) -> None:
         """Let the steps that run here end, commit their outcomes, and release the run; nothing else begins."""
         execution, reread = self._execution, list[Effect]()
-        while self._steps.tasks or execution.records:
+        while self._steps.tasks or execution.outbox.records:
             await self._take_nudges()
             self._steps.drop()
-            if any(record["what"] == "patched" and record["name"] == "unfit" for record in execution.records):
+            if any(record["what"] == "patched" and record["name"] == "unfit" for record in execution.outbox.records):
                 reread = [Effect("reread", "", (self._held.read,))]
             # A replay gives the other commands again. They are younger than any step that runs.
-            execution.records = [record for record in execution.records if record["what"] == "step"]
-            execution.effects, execution.starts = [*reread], []
-            if execution.records:
+            execution.outbox.keep_only_step_outcomes()
+            execution.outbox.effects.extend(reread)
+            if execution.outbox.records:
                 if (await self._commit("continue", ""))[0] == "fenced":
                     return
             elif self._steps.tasks:
@@ -395,20 +425,21 @@ class RunActivation:
         """Commit new records and effects; returns the word ('part': something is left), and whether the execution got
         any notification."""
         execution = self._execution
-        records, encoded, effects = next_part(execution)
-        if part := bool(execution.records):
+        records, encoded, effects = execution.outbox.take_commit(COMMIT_PART_BYTES)
+        effects += execution.signals.news()
+        if part := bool(execution.outbox.records):
             then, value = "continue", ""
         if then == "again":
             # Not before the last thing that happened: the server's clock may have leapt since this agent asked for it.
             at = max(self._a.now_iso(), iso(execution.loop.now * 1000))
-            encoded, value = [codec.encode_record(record) for record in next_life(execution, value, at)], ""
+            encoded, value = [codec.encode_record(record) for record in execution.next_generation(value, at)], ""
         suspected = self._steps.suspected(records)
         self._number += 1
         commit = Commit(
             self._id,
             self._held.attempt,
             self._number,
-            execution.seen,
+            execution.cursor.seen,
             self._last,
             then,
             value,
@@ -425,8 +456,7 @@ class RunActivation:
             return word, False
         if word == "more":
             # Nothing was changed: these records and effects come again, after the notifications that were missing.
-            execution.records[:0] = records
-            execution.effects[:0] = effects
+            execution.outbox.put_back(records, effects)
             await self._tell(tail)
             return word, True
         if then in ("continue", "park"):
@@ -436,7 +466,7 @@ class RunActivation:
                 await self._tell(tail)
             except Unread:
                 # The journal has these as well, for the activation that begins anew.
-                execution.seen += len(records)
+                execution.cursor.seen += len(records)
                 raise
             if records:
                 self._last = known_by(encoded[-1])
@@ -444,7 +474,13 @@ class RunActivation:
                 if not suspected:
                     self._a.turns.end(self._held)
         elif then == "failed":
-            _log.error("agent=%s run=%s failed: %s", self._a.me, self._id, value, exc_info=exc_info(execution.failure))
+            _log.error(
+                "agent=%s run=%s failed: %s",
+                self._a.me,
+                self._id,
+                value,
+                exc_info=exc_info(execution.lifecycle.failure),
+            )
         return "part" if part else word, part or bool(tail) or any(record["what"] == "step" for record in records)
 
     def _watch_timers(self, effects: list[Effect]) -> None:
@@ -463,7 +499,7 @@ class RunActivation:
     def _check_length(self, then: str) -> None:
         """Refuse commands that the journal could not hold, before any of them begins: repaired code can go on from the
         journal."""
-        asked = self._execution.asked
+        asked = self._execution.cursor.command_count
         if asked > LONGEST and then in ("continue", "succeeded"):
             raise HistoryFull(
                 f"it asks for {asked} steps and other commands, and a journal holds {LONGEST}; nothing of what it "
@@ -498,7 +534,7 @@ class RunActivation:
             if word == "stuck":
                 _log.error("agent=%s run=%s is stuck: %s", self._a.me, self._id, why)
         elif unread:
-            self._held.final, self._held.length = True, self._execution.seen
+            self._held.final, self._held.length = True, self._execution.cursor.seen
             return True
         else:
             await self._get_stuck(why)
@@ -508,7 +544,7 @@ class RunActivation:
         _log.error("agent=%s run=%s is stuck: %s", self._a.me, self._id, why)
         execution = self._execution
         commit = Commit(
-            self._id, self._held.attempt, self._number + 1, execution.seen, self._last, "stuck", why, [], []
+            self._id, self._held.attempt, self._number + 1, execution.cursor.seen, self._last, "stuck", why, [], []
         )
         await self._a.committer.send_last(self._held, commit)
 
@@ -530,9 +566,9 @@ class RunActivation:
         """Feed the records that came as nudges, up to the first missing one; True when there was one."""
         execution = self._execution
         texts: list[str] = []
-        while self._nudges and self._nudges[0][0] <= execution.seen + len(texts) + 1:
+        while self._nudges and self._nudges[0][0] <= execution.cursor.seen + len(texts) + 1:
             count, text = self._nudges[0]
-            if count == execution.seen + len(texts) + 1:
+            if count == execution.cursor.seen + len(texts) + 1:
                 if text is None:
                     break
                 texts.append(text)
@@ -542,7 +578,7 @@ class RunActivation:
 
     def _missed(self) -> bool:
         """Whether a nudge announces a record that this activation has not seen: then it has to read the journal."""
-        return bool(self._nudges) and self._nudges[0][0] > self._execution.seen
+        return bool(self._nudges) and self._nudges[0][0] > self._execution.cursor.seen
 
     async def _wait(self) -> bool:
         """Wait until something happens; False when the linger is over, and no step runs here."""

@@ -16,7 +16,6 @@ from streammesh.agent.claiming.outcome import Release
 from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.suspects import Suspects
-from streammesh.agent.runs.fatal_step_recorder import Witness
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import Threads
 from streammesh.agent.runs.run_activation import RunActivation, Shared
@@ -73,7 +72,6 @@ class RunExecutor:
             clock,
             wakeup,
             Threads(me, threads),
-            Witness(mesh, me),
             around,
             filled,
             # In a mesh with a movable clock, the test that moves it waits for runs to park.
@@ -174,6 +172,5 @@ class RunExecutor:
         self._settler.settle(held, Release())
 
     def close(self) -> None:
-        """End the threads and the witness."""
+        """Shut down the step threads."""
         self.shared.threads.close()
-        self.shared.witness.close()

@@ -1,1 +1,1 @@
-"""Replays one workflow coroutine against its journal. It never talks to Redis; time and randomness are passed in."""
+"""The replay engine: runs one workflow coroutine against its journal, without Redis. Start reading at `execution`."""

@@ -16,19 +16,8 @@ from typing import Any
 from streammesh.wire.error_text import traceback_of, traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
-__all__ = [
-    "end_of_traceback",
-    "inside",
-    "is_ours",
-    "maker",
-    "own_frames",
-    "place",
-    "raised_at",
-]
-
-
 _OURS, _PYTHONS = str(Path(__file__).parents[2]) + "/", str(Path(asyncio.__file__).parents[1]) + "/"
-_MAKERS = (asyncio.tasks.__file__, str(Path(__file__).with_name("cpython") / "asyncio_waits.py"))
+_MAKERS = (asyncio.tasks.__file__, str(Path(__file__).with_name("cpython") / "stdlib_patches.py"))
 
 
 def is_ours(code: CodeType) -> bool:

@@ -5,32 +5,23 @@ Small payloads are in the journal whole, for people who read it; larger ones and
 
 from __future__ import annotations
 
+import inspect
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache, partial
 from pathlib import PurePath
-from types import BuiltinMethodType, MethodType
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType
 from typing import Any, cast
 from uuid import UUID
 from zlib import crc32
 
 from streammesh.errors import PayloadError
-from streammesh.runs.engine.step_fingerprint import alike, uses
 from streammesh.serialization import codec
 from streammesh.serialization.pydantic_models import holds_classes, without_defaults
-
-__all__ = [
-    "brief",
-    "difference",
-    "digested",
-    "fingerprint",
-    "given",
-    "given_to_child",
-    "sketched",
-]
-
 
 #: The parts of a record that hold the arguments of a command.
 _GIVEN = ("payload", "bytes", "digest", "wait")
@@ -38,6 +29,8 @@ _GIVEN = ("payload", "bytes", "digest", "wait")
 SHOWN = 256
 #: Characters of a text, items of a collection and levels of nesting that a sketch holds.
 TEXT, ITEMS, LEVELS = 1_000, 40, 6
+#: A function that uses more names than this is not compared, which keeps its record small.
+MAX_USED_NAMES = 20
 _SIMPLE = frozenset((type(None), bool, float))
 _SCALARS = _SIMPLE | {str, int}
 _BIG = 1 << 53
@@ -84,7 +77,7 @@ def digested(value: Any) -> dict[str, str]:
 def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, str]:
     """For the record of a local step with this function and these arguments, which may be anything, of any size;
     nothing where there are none."""
-    used = uses(function, _plain)
+    used = _uses(function)
     if not used and type(function) in _METHODS and isinstance(owner := cast(Any, function).__self__, _OWNERS):
         # As in `path.read_text`: it is the first argument. The folder may be that of a release.
         owner = owner.name if isinstance(owner, PurePath) and owner.is_absolute() else owner
@@ -124,7 +117,7 @@ def difference(known: Mapping[str, Any], now: Mapping[str, Any]) -> str:
         if key in known and known[key] != now.get(key):
             break
     else:
-        if not used or alike(used, now.get("uses", "")):
+        if not used or _alike(used, now.get("uses", "")):
             return ""
     if ("core" in known or "core" in now) and _core_of(known) == _core_of(now):
         return ""
@@ -172,3 +165,80 @@ def _sketch(value: Any, level: int) -> Any:
         items = value.items() if len(value) <= ITEMS else ()
         return [len(value), sorted(ascii((_sketch(key, level + 1), _sketch(one, level + 1))) for key, one in items)]
     return kind.__name__
+
+
+def _uses(function: Callable[..., Any]) -> str:
+    """The words for ``function``; ``digest`` gives that of a value, '' for what may differ from process to process."""
+    if type(function) is FunctionType and function.__closure__ is None and "<" not in function.__qualname__:
+        # Most steps.
+        return ""
+    words: set[str] = set()
+    _collect(function, words, set())
+    return " ".join(sorted(words)) if len(words) <= MAX_USED_NAMES else ""
+
+
+def _alike(known: str, now: str) -> bool:
+    """Whether both may be the same step: a new release may use something more, or less."""
+    # A variable may have another name.
+    was, given = ({word.rpartition("=")[2] for word in words.split()} for words in (known, now))
+    return was <= given or given <= was
+
+
+def _collect(function: Any, words: set[str], seen: set[int]) -> None:
+    if id(function) in seen:
+        return
+    seen.add(id(function))
+    values: list[Any] = []
+    if isinstance(function, partial):
+        words.add(getattr(function.func, "__name__", "partial"))
+        values = [*function.args, *function.keywords.values(), function.func]
+    elif type(function) is FunctionType:
+        if function.__name__ == "<lambda>":
+            words.update(function.__code__.co_names)
+            values += function.__defaults__ or ()
+        around = _coroutine_around(function.__module__, function.__qualname__)
+        if around is not None and function.__name__ != "<lambda>":
+            # As in `def send(name=name)` in a loop.
+            words.update(filter(None, map(_plain, function.__defaults__ or ())))
+            if type(inner := getattr(function, "__wrapped__", None)) is FunctionType:
+                _collect(inner, words, seen)
+        if function.__closure__:
+            own = around.co_cellvars if around is not None else ()
+            named = zip(function.__code__.co_freevars, function.__closure__, strict=True)
+            for name, cell in named:
+                for one in _contents(cell) if name in own else ():
+                    if word := _plain(one):
+                        words.add(f"{name}={word}")
+                    else:
+                        values.append(one)
+    for value in values:
+        if isinstance(value, FunctionType | partial):
+            words.add(getattr(value, "__name__", "partial").strip("<>"))
+            _collect(value, words, seen)
+        elif word := _plain(value):
+            words.add(word)
+
+
+def _contents(cell: Any) -> tuple[Any, ...]:
+    try:
+        return (cell.cell_contents,)
+    except ValueError:
+        # Its variable has no value yet.
+        return ()
+
+
+@lru_cache(1000)
+def _coroutine_around(module: str, name: str) -> CodeType | None:
+    """The code of the function around an inner one, where that is an ``async def``, as a workflow is. The variables
+    of decorators and factories, such as a cache, are other ones in each process."""
+    root, *inner = name.split(".<locals>.")[:-1] or [""]
+    found: Any = sys.modules.get(module)
+    for part in root.split("."):
+        found = getattr(found, part, None)
+    code = getattr(inspect.unwrap(found), "__code__", None) if found is not None else None
+    for part in inner:
+        nested = code.co_consts if code is not None else ()
+        code = next(
+            (one for one in nested if isinstance(one, CodeType) and one.co_name == part.rpartition(".")[2]), None
+        )
+    return code if code is not None and code.co_flags & inspect.CO_COROUTINE else None

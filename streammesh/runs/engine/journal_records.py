@@ -24,21 +24,6 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import error_type_of
 from streammesh.wire.text_checks import check_text, is_text
 
-__all__ = [
-    "COMMANDS",
-    "LONG",
-    "LONGEST",
-    "Unread",
-    "error_of",
-    "error_of_step",
-    "is_told",
-    "named",
-    "read_record",
-    "update_signal",
-    "with_type",
-]
-
-
 #: The number of steps and other commands at which a run gets a warning about the length of its journal, and the limit.
 LONG = 4_000
 LONGEST = 20_000
@@ -46,6 +31,8 @@ LONGEST = 20_000
 COMMANDS = frozenset(
     ("call", "auction", "timer", "child", "begin", "patched", "step", "vote", "collect", "ask", "hold")
 )
+#: The path prefix of a patch that does not apply to the run, when its commands alone would not show that.
+OLD_WAY = "unpatched/"
 _SILENT = frozenset(("start", "reissued"))
 
 

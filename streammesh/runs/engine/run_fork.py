@@ -21,9 +21,9 @@ from datetime import datetime
 from typing import Any
 
 from streammesh.errors import PayloadError, StepNotFound
-from streammesh.runs.engine.effects import Effect
 from streammesh.runs.engine.input_digest import fingerprint
 from streammesh.runs.engine.journal_records import COMMANDS, is_told
+from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
 
 __all__ = [

@@ -9,12 +9,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
-from streammesh.runs.engine.asyncio_tasks import RunTask
-from streammesh.runs.engine.effects import ContinueAsNew, Effect
+from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
+from streammesh.runs.engine.lifecycle import ContinueAsNew
+from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
-
-__all__ = ["Signals", "unread_effect"]
-
 
 #: The most names of unread signals that the head of a run tells.
 TOLD = 100

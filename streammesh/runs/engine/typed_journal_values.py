@@ -12,14 +12,12 @@ from functools import lru_cache
 from typing import Any, TypeVar
 
 from streammesh.errors import InvalidPayload, PayloadError
-from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.made_fields import differs_at, leave_unset, made_fields, not_derived, with_fields
 from streammesh.serialization.pydantic_models import makes_defaults
 from streammesh.serialization.value_errors import Misfit
 from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import truncated
-
-__all__ = ["INPUT", "INPUT_DEFAULTS", "fitted", "with_defaults"]
 
 T = TypeVar("T")
 
@@ -31,34 +29,32 @@ _log = logger("streammesh.agent")
 
 
 def fitted(
-    execution: Execution, build: Callable[[Any], T], value: Any, refused: Callable[[Misfit], Exception] | None = None
+    commands: Commands, build: Callable[[Any], T], value: Any, refused: Callable[[Misfit], Exception] | None = None
 ) -> T:
     """The value that the current task has just got, as in `with_defaults`. Raises InvalidPayload, or the error that
     ``refused`` makes of its Misfit, where the value has never fitted; NonDeterminism where it did."""
-    place = execution.loop.scope.last
-    path = f"{place}/unfit"
-    if path in execution.known:
+    place = commands.loop.scope.last
+    path, typed = f"{place}/unfit", commands.cursor.start.typed
+    if path in commands.cursor.known:
         # Also where a release has widened the type: the run has gone on without the value.
-        said = execution.known[path]["payload"]
+        message = commands.cursor.known[path]["payload"]
     else:
         try:
-            return with_defaults(execution, place, build, value)
+            return with_defaults(commands, place, build, value)
         except (Misfit, PayloadError) as misfit:
-            said = str(misfit)
-    if execution.typed and (earlier := execution.path("unfit")) in execution.known:
-        # Earlier journals count all values that did not fit.
-        path = earlier
-    elif execution.typed and path not in execution.known:
-        said = truncated(said)
-    error = refused(Misfit(said)) if refused else InvalidPayload(said)
-    if execution.typed:
-        execution.check_past(path, str(error))
-        execution.command("patched", "unfit", {"payload": said}, None, path)
+            message = str(misfit)
+    if typed:
+        _reserve(commands, "unfit")
+        message = message if path in commands.cursor.known else truncated(message)
+    error = refused(Misfit(message)) if refused else InvalidPayload(message)
+    if typed:
+        commands.check_past(path, str(error))
+        commands.issue("patched", "unfit", {"payload": message}, None, path)
     raise error
 
 
 def with_defaults(
-    execution: Execution, place: str, build: Callable[[Any], T], value: Any, *, replaced: bool = False
+    commands: Commands, place: str, build: Callable[[Any], T], value: Any, *, replaced: bool = False
 ) -> T:
     """``build(value)``, the same in each replay: a field that its class fills, as by ``field(default_factory=uuid4)``,
     is written into the journal when it is first used. The log names one for which that is of no use.
@@ -69,37 +65,37 @@ def with_defaults(
     """
     built, path = build(value), f"{place}/defaults"
     if makes_defaults(built):
-        # Earlier journals count all values that make defaults.
-        path = earlier if (earlier := execution.path("defaults")) in execution.known else path
-    elif path not in execution.known:
+        _reserve(commands, "defaults")
+    elif path not in commands.cursor.known:
         return built
-    record = execution.known.get(path)
+    record = commands.cursor.known.get(path)
     if record is None:
         made, varying = made_fields(build, value, built)
         if varying:
             _warn(varying)
         if not made:
             return built
-        record = {"name": "made", "payload": made}
-    kept = record["payload"]
-    if not execution.mark(f"has {path}"):
+        kept = made
+    else:
+        kept = record["payload"]
+    if not commands.mark(f"has {path}"):
         # An earlier execution, or the run that this one is a fork of, has gone on without them.
         whole = value
     else:
-        execution.command("patched", record["name"], {"payload": kept}, None, path)
-        if record["name"] == "made":
-            old = execution.forked.old_input if replaced and execution.forked else None
-            kept = kept if old is None else not_derived(build, value, old, kept)
-            whole = _with_known(build, value, kept, only_missing=replaced)
-        else:
-            # Earlier journals have the whole value.
-            whole = value if replaced else kept
+        commands.issue("patched", "made", {"payload": kept}, None, path)
+        old = commands.cursor.fork.old_input if replaced and commands.cursor.fork else None
+        kept = kept if old is None else not_derived(build, value, old, kept)
+        whole = _with_known(build, value, kept, only_missing=replaced)
     rebuilt = build(whole)
     if varying := differs_at(rebuilt, build(whole)):
         _warn(varying)
-    if record["name"] == "made":
-        leave_unset(built, rebuilt)
+    leave_unset(built, rebuilt)
     return rebuilt
+
+
+def _reserve(commands: Commands, name: str) -> None:
+    """Skip one path. In existing journals, the path of a user's step with this name depends on that."""
+    commands.path(name)
 
 
 def _with_known(build: Callable[[Any], Any], value: Any, kept: list[Any], *, only_missing: bool) -> Any:

@@ -32,9 +32,9 @@ from types import (
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
-from streammesh.runs.engine.asyncio_tasks import RunTask
 from streammesh.runs.engine.code_location import is_ours, own_frames
-from streammesh.runs.engine.event_loop import RunLoop
+from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
+from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.step_arguments.argument_copies import content_of, is_record
 from streammesh.runs.step_arguments.named_objects import CACHE, FIXED, ITEMS, is_others, named_objects
 

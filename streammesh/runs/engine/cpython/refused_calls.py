@@ -1,4 +1,4 @@
-"""The calls that a workflow may not make, because they would not happen again in the same way after a crash."""
+"""Rejects the operations that a replay could not repeat. Journals may hold digests of these error texts."""
 
 from __future__ import annotations
 
@@ -12,10 +12,7 @@ from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any, NoReturn
 
-__all__ = ["forbid", "refuse", "refuse_outside"]
-
-
-#: Acts that are refused to a workflow, and the methods of an event loop that would do them.
+#: Forbidden operations, and the event loop methods that perform them.
 METHODS = {
     "use threads or executors": ("run_in_executor",),
     "open a connection or use a socket": (
@@ -38,7 +35,7 @@ METHODS = {
 }
 
 
-#: The same calls without asyncio, by the names of Python's audit events.
+#: The audit events of the same operations.
 WATCHED = {
     "socket.__new__": "open a connection or use a socket",
     "socket.getaddrinfo": "ask the network",
@@ -69,12 +66,15 @@ def refuse(what: str) -> NoReturn:
     )
 
 
-def forbid(loop: Any, *, inside: CodeType) -> None:
-    """Refuse these calls where a loop of the class ``loop`` runs; the code ``inside`` begins the part of a thread that
-    belongs to the workflow."""
+def forbid_methods(loop: type) -> None:
+    """Make the I/O methods of the class ``loop`` raise RuntimeError."""
     for what, names in METHODS.items():
         for name in names:
             setattr(loop, name, _refusing(what))
+
+
+def install_audit_hook(loop: type, *, inside: CodeType) -> None:
+    """Reject the same operations without asyncio while a ``loop`` runs. Workflow frames lie below ``inside``."""
 
     def audit(event: str, args: tuple[Any, ...]) -> None:
         if event in WATCHED and isinstance(asyncio._get_running_loop(), loop) and not _for_the_process(inside):
@@ -84,8 +84,7 @@ def forbid(loop: Any, *, inside: CodeType) -> None:
     if sys.version_info >= (3, 12):
         return
 
-    # Before Python 3.12 no audit event says that a thread is started: the two functions that start one check it
-    # themselves.
+    # Before Python 3.12, starting a thread raises no usable audit event.
     start_new_thread = _thread.start_new_thread
 
     def start_thread(*args: Any, **kwargs: Any) -> int:
@@ -104,10 +103,9 @@ def _refusing(what: str) -> Callable[..., NoReturn]:
 
 
 def _for_the_process(inside: CodeType) -> bool:
-    """Whether a signal handler, a handler of `logging` or an import is at work: it may start a thread or send a line,
-    and is no part of the workflow that it came into. A module that was refused something stays so for all."""
-    handlers = [getattr(one, "__func__", one) for one in map(signal.getsignal, signal.valid_signals())]
-    codes = {logging.Handler.handle.__code__, *(getattr(one, "__code__", None) for one in handlers)}
+    """Return whether a signal handler, a logging handler or an import is running. These are not workflow code."""
+    handlers = [getattr(handler, "__func__", handler) for handler in map(signal.getsignal, signal.valid_signals())]
+    codes = {logging.Handler.handle.__code__, *(getattr(handler, "__code__", None) for handler in handlers)}
     frame: FrameType | None = sys._getframe(2)
     while frame is not None and frame.f_code is not inside:
         if frame.f_code in codes or frame.f_code.co_filename == "<frozen importlib._bootstrap>":

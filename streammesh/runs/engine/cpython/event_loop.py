@@ -1,22 +1,21 @@
-"""A small event loop on which a workflow runs the same way every time.
+"""A deterministic event loop for workflows.
 
-It has no sockets, threads or clock of its own. Ready callbacks run first in, first out; the time is that of the last
-event in the journal; timers are commands of the run. Tasks get a path from where they were created, and hashes that do
-not depend on the process, so that even sets of tasks (as in `asyncio.wait`) have one order. `drive` runs until nothing
-is ready, and works inside another running loop.
+The loop has no sockets, threads or clock. Callbacks run first in, first out, the time is that of the last journal
+event, and timers are commands of the run. Tasks get a path from where they were created, and a hash that does not
+depend on the process, so even sets of tasks have a fixed order. A *drive* runs callbacks until none is ready, and works
+inside another running loop.
 """
 
 from __future__ import annotations
 
 import asyncio
-import gc
 import math
 import sys
 import threading
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, MutableMapping
-from functools import cache, partial
+from functools import partial
 from types import CoroutineType
 from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
@@ -24,41 +23,48 @@ from zlib import crc32
 
 from streammesh.errors import WorkflowRunaway
 from streammesh.runs.engine.async_generators import AsyncGenerators, aclose
-from streammesh.runs.engine.asyncio_tasks import RunFuture, RunTask, Scope
 from streammesh.runs.engine.code_location import is_ours, maker, place
+from streammesh.runs.engine.cpython.asyncio_tasks import RunFuture, RunTask, Scope
 from streammesh.runs.engine.cpython.coroutine_drop import drop
-from streammesh.runs.engine.cpython.gil_release import begin
-from streammesh.runs.engine.cpython.refused_calls import forbid, refuse, refuse_outside
-from streammesh.runs.engine.cpython.thread_interrupt import WHOLE, Overdue, driving, interrupting, take_back
-from streammesh.runs.engine.timers import Timers
+from streammesh.runs.engine.cpython.refused_calls import forbid_methods, refuse, refuse_outside
+from streammesh.runs.engine.cpython.thread_interrupt import UNINTERRUPTIBLE, Overdue, raise_overdue, take_back
 from streammesh.runtime.protected_tasks import unlist
 
-__all__ = [
-    "RunLoop",
-]
+#: The most callbacks that may run between two events.
+MAX_TURNS = 200_000
+#: A drive yields to its caller after this long, because a workflow may start thousands of commands at once.
+SLICE_S = 0.01
+#: After this many turns, each anyio cancel scope may redeliver its cancellation only ANYIO_MAX_REPEATS more times.
+ANYIO_CHECK_AFTER, ANYIO_MAX_REPEATS = 1_000, 100
+#: How often GeneratorExit is thrown into a coroutine before the coroutine is abandoned.
+MAX_UNWIND_ATTEMPTS = 1_000
+#: Up to this many tasks, finished ones are removed after each drive. Beyond it, whenever the number has doubled.
+PRUNE_THRESHOLD = 32
+MAX_REPORTED_TASKS = 3
+MAX_TIMER_S = 10.0**9
+
+#: The loop that each thread is driving.
+driving: dict[int, RunLoop] = {}
+#: Held while an interrupt is sent or taken back.
+_interrupting = threading.Lock()
+#: The callback of the timer in `asyncio.sleep`.
+_end_sleep = getattr(asyncio.futures, "_set_result_unless_cancelled", None)
 
 
-#: The most callbacks that run in one drive, between two events; no sensible workflow needs more.
-TURNS = 200_000
-#: Seconds after which a drive may pause: a workflow may begin thousands of things at once.
-SLICE = 0.01
-#: The turns of a drive after which repeated cancellations of anyio are looked for, and how many of each scope run then.
-SETTLED, REPEATED = 1_000, 100
-#: How often a coroutine is ended, each time in the next `finally` that awaits something. One that never ends is left.
-UNWOUND = 1_000
-#: Up to this many tasks, the loop removes finished ones after each drive; with more, whenever their number has doubled.
-KEPT = 32
-#: So many failed tasks are named at most.
-NAMED = 3
-#: The longest timer, in seconds.
-LONGEST_TIMER = 10.0**9
+def _ignore(*args: Any) -> None:
+    pass
+
+
+def _end_sleep_until(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
 
 
 def _swap_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
-    """Make ``task`` the current one of the running ``loop``; returns the one that was."""
+    """Make ``task`` the current task of ``loop``, and return the previous one."""
     current = asyncio.current_task(loop)
     if current is task:
-        # Python 3.12 cannot exchange None for None.
+        # Python 3.12 cannot swap None for None.
         return current
     if sys.version_info >= (3, 12):
         asyncio.tasks._swap_current_task(loop, task)  # type: ignore[attr-defined]
@@ -71,74 +77,67 @@ def _swap_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any] | None) 
 
 
 def _anyio_scope(handle: asyncio.Handle) -> int:
-    """The id of the scope of anyio that cancels its tasks by this handle, in each turn until they have ended; 0 for any
-    other handle."""
+    """Return the ID of the anyio cancel scope whose cancellation this handle redelivers, or 0."""
     callback: Any = handle._callback  # type: ignore[attr-defined]
     return id(callback.__self__) if getattr(callback, "__name__", "") == "_deliver_cancellation" else 0
 
 
 class RunLoop(asyncio.AbstractEventLoop):
-    """The loop of one execution of the run ``run``. ``timers`` are durable; ``tell`` gets the errors that nobody waits
-    for, as `loop.call_exception_handler` does."""
+    """The loop of one execution of ``run``. ``report`` is its exception handler."""
 
     #: For `in_workflow`.
     of_a_run = True
 
-    def __init__(
-        self,
-        run: str,
-        timers: Timers,
-        tell: Callable[[dict[str, Any]], None],
-    ) -> None:
-        _watch_the_collector()
+    def __init__(self, run: str, report: Callable[[dict[str, Any]], None]) -> None:
         self.run = run
         self.now = 0.0
-        #: Whether an earlier execution has run the same lines.
+        #: Whether an earlier execution has already run the current code.
         self.replays = False
-        self._timers = timers
-        self._tell = tell
+        #: Called with a new timer and its kind: 'sleep', 'until' or 'timeout'.
+        self.on_timer_set: Callable[[asyncio.TimerHandle, str], None] = _ignore
+        self.on_timer_cancelled: Callable[[asyncio.TimerHandle], None] = _ignore
+        self._report = report
         self._ready: deque[asyncio.Handle] = deque()
-        #: Tasks that go on when no other one is ready.
+        #: Futures that are resolved when no callback is ready.
         self._resting: deque[asyncio.Future[None]] = deque()
         self._numbers = 0
         self.number_from(run)
-        self._closed = False
-        #: How often it was driven.
+        self.closed = False
+        #: Counts drives, so that the watchdog can see progress.
         self.drives = 0
-        #: Why its drive has to end; set by the code that interrupts it.
+        #: The reason why the current drive was interrupted.
         self.overdue = ""
-        #: File and line where its code has asked to go on as new.
-        self.anew_at: str | None = None
-        #: asyncio itself could not step a task.
+        #: An error with which asyncio failed to step a task.
         self._failure: BaseException | None = None
-        #: The scope of callbacks: its path is no task's path.
+        #: The scope of callbacks that run outside any task.
         self.loose = Scope("c")
-        #: Scopes of tasks that were made without this loop, by asyncio.Task(…).
+        #: The scopes of tasks that were created directly with asyncio.Task(…).
         self._others: MutableMapping[asyncio.Task[Any], Scope] = {}
-        #: Tasks that were made in the order of a list, for coroutines that asyncio will bring in the order of a set.
+        #: Tasks created in list order, for coroutines that `as_completed` will pass in set order.
         self._ahead: dict[Any, RunTask] = {}
-        #: Unfinished tasks: the collector must not end a task that nobody else refers to.
+        #: Strong references, so that the garbage collector does not end an unreferenced task.
         self._tasks: list[RunTask] = []
-        self._most = KEPT
-        #: Tasks that have failed; one that nobody refers to reports its error itself.
+        self._prune_at = PRUNE_THRESHOLD
+        #: Failed tasks. An unreferenced task reports its own error.
         self._failed: list[ref[RunTask]] = []
         self.generators = AsyncGenerators()
 
     def number_from(self, seed: str) -> None:
-        """Restart the hashes at a number that the run ``seed`` decides; tasks of many runs share a weak set in
-        asyncio."""
+        """Derive the hashes from the run's seed. asyncio keeps the tasks of all runs in one set, so they must differ."""
         self._numbers = crc32(seed.encode()) << 16
 
     # -- driving
 
     def drive(self, first: Callable[[], object]) -> None:
-        """Call ``first``, then run callbacks until none is ready. Raises WorkflowRunaway when the callbacks do not end,
-        or when it was interrupted. In `within` it is cheaper."""
+        """Call ``first``, then run callbacks until none is ready.
+
+        Raises WorkflowRunaway if the callbacks never end or the drive is interrupted.
+        """
         for _ in self.driving(first):
             pass
 
     def driving(self, first: Callable[[], object]) -> Iterator[None]:
-        """The same in pieces of SLICE seconds, for callers that have other work to do in between."""
+        """Do the work of `drive`, yielding every SLICE_S seconds."""
         turns = self._turns(first)
         return turns if asyncio._get_running_loop() is self else self._entering(turns)
 
@@ -154,10 +153,8 @@ class RunLoop(asyncio.AbstractEventLoop):
             raise RuntimeError(f"asyncio could not step a task of the run: {failure}") from failure
 
     def _turns(self, first: Callable[[], object]) -> Iterator[None]:
-        """Yields after each SLICE seconds."""
-        # For the watchdog: the loop came this far.
         self.drives += 1
-        until = time.monotonic() + SLICE
+        until = time.monotonic() + SLICE_S
         first()
         turns, ready = 0, self._ready
         put_off: list[asyncio.Handle] = []
@@ -165,45 +162,44 @@ class RunLoop(asyncio.AbstractEventLoop):
         while (ready or (self._resting and self._at_rest())) and not self.overdue:
             handle = ready.popleft()
             turns += 1
-            if turns > SETTLED and (scope := _anyio_scope(handle)):
-                # Its tasks wait for something all the same, such as the undos of a saga. That comes only when nothing
-                # else is ready.
+            if turns > ANYIO_CHECK_AFTER and (scope := _anyio_scope(handle)):
+                # The scope's tasks are waiting for something else, such as compensations that start only when the loop
+                # is idle.
                 repeated[scope] = repeated.get(scope, 0) + 1
-                if repeated[scope] > REPEATED:
+                if repeated[scope] > ANYIO_MAX_REPEATS:
                     put_off.append(handle)
                     continue
-            if turns > TURNS:
+            if turns > MAX_TURNS:
                 task = _task_of(handle)
                 at = place(cast(Any, task.get_coro()), False) if task is not None else "?"
                 raise WorkflowRunaway(
-                    f"it went on for {TURNS} turns without waiting for a step, a timer or a signal; a loop with "
+                    f"it went on for {MAX_TURNS} turns without waiting for a step, a timer or a signal; a loop with "
                     f"asyncio.sleep(0) does [{at}]"
                 )
             if not handle.cancelled():
                 try:
                     handle._run()
                 except (SystemExit, KeyboardInterrupt) as error:
-                    # It ends a run, not the agent. Raised in a task, it is the task's result.
+                    # These end the run, not the agent. In a task, the exception is the task's result.
                     if _task_of(handle) is None:
                         self.call_exception_handler({"message": "Exception in a callback", "exception": error})
-                # Tracebacks refer to the frame that stepped the task: the task would hold itself, and its error would
-                # be logged at a random time.
+                # Break the cycle through the traceback, which would delay logging the task's error.
                 handle._callback = None  # type: ignore[attr-defined]
             if time.monotonic() > until:
                 self._check()
                 yield
                 self.drives += 1
-                until = time.monotonic() + SLICE
+                until = time.monotonic() + SLICE_S
         ready += put_off
-        if len(self._tasks) <= KEPT or len(self._tasks) > self._most:
+        if len(self._tasks) <= PRUNE_THRESHOLD or len(self._tasks) > self._prune_at:
             if any(map(RunTask.done, self._tasks)):
                 self._failed += [ref(task) for task in self._tasks if task.unawaited is not None]
                 self._tasks = [task for task in self._tasks if not task.done()]
-            self._most = max(KEPT, 2 * len(self._tasks))
+            self._prune_at = max(PRUNE_THRESHOLD, 2 * len(self._tasks))
         self._check()
 
     def _at_rest(self) -> bool:
-        """Nothing is ready: wake the next task that has waited for that."""
+        """Wake the next task that waits for the loop to be idle."""
         while self._resting and not self._ready:
             future = self._resting.popleft()
             if not future.done():
@@ -211,37 +207,34 @@ class RunLoop(asyncio.AbstractEventLoop):
         return bool(self._ready)
 
     async def rest(self) -> None:
-        """Wait until every other task waits for an answer: by then it has received its cancellation, however many tasks
-        have passed it on."""
-        # It takes no number of the loop: the sets of older journals keep their order.
+        """Wait until all other tasks are blocked, and have therefore received any pending cancellation."""
+        # Not `create_future`: taking a number would reorder the sets of existing runs.
         future: asyncio.Future[None] = asyncio.Future(loop=self)
         self._resting.append(future)
         await future
 
     def within(self, work: Callable[[], Any]) -> Any:
-        """Return ``work()``, done as the running loop of this thread, outside of the loop and the task that run."""
+        """Call ``work`` with this loop as the thread's running loop. `code_location` finds this frame by its name."""
         self.drives += 1
         thread, outer, hooks = threading.get_ident(), asyncio._get_running_loop(), sys.get_asyncgen_hooks()
-        # A thread has one current task (from Python 3.14 on no second one can be entered): ours run outside of the task
-        # that drives them.
+        # From Python 3.14, a thread cannot enter a second task.
         task = _swap_task(outer, None) if outer is not None else None
         asyncio._set_running_loop(self)
-        # Otherwise the outer loop would finish our unfinished generators, on itself.
+        # Otherwise the outer loop would finalize the workflow's generators.
         sys.set_asyncgen_hooks(self.generators.begun, self._dropped)
         before, result = driving.get(thread), None
         driving[thread] = self
         try:
             try:
-                begin(thread)
                 result = work()
             finally:
-                # From here on nobody interrupts; an interrupt that was already sent is taken back.
+                # No interrupt is sent after this point. One that is pending is taken back.
                 if before is None:
                     del driving[thread]
                 else:
                     driving[thread] = before
                 if self.overdue:
-                    with interrupting:
+                    with _interrupting:
                         take_back(thread)
         except Overdue:
             pass
@@ -255,13 +248,29 @@ class RunLoop(asyncio.AbstractEventLoop):
         self._check()
         return result
 
+    def interrupt(self, thread: int, reason: str) -> None:
+        """From another thread, make the current drive of ``thread`` raise WorkflowRunaway."""
+        with _interrupting:
+            self.overdue = self.overdue or reason
+            if driving.get(thread) is self:
+                raise_overdue(thread)
+
+    async def sleep_until(self, when: float) -> None:
+        """Sleep until the Unix time ``when``."""
+        future = self.create_future()
+        handle = self.call_at(when, _end_sleep_until, future)
+        try:
+            await future
+        finally:
+            handle.cancel()
+
     def fire(self, handle: asyncio.TimerHandle) -> None:
-        """The timer is due."""
+        """Run a timer's callback."""
         if not handle.cancelled():
             self._ready.append(handle)
 
     def next_number(self) -> int:
-        """A hash for a task or future: with such hashes, sets have the same order in every process."""
+        """Return the next deterministic hash for a task or future."""
         self._numbers += 1
         return self._numbers
 
@@ -271,7 +280,7 @@ class RunLoop(asyncio.AbstractEventLoop):
         self, callback: Callable[..., object], *args: Any, context: Any = None
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
-        if not self._closed:
+        if not self.closed:
             if asyncio._get_running_loop() is not self:
                 refuse_outside()
             self._ready.append(handle)
@@ -285,20 +294,19 @@ class RunLoop(asyncio.AbstractEventLoop):
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: Any = None
     ) -> asyncio.TimerHandle:
-        if when != math.inf and not when - self.now <= LONGEST_TIMER:
-            raise ValueError(
-                f"a timer of {when - self.now!r} s is too long for a run: {LONGEST_TIMER:.0f} s are allowed"
-            )
+        if when != math.inf and not when - self.now <= MAX_TIMER_S:
+            raise ValueError(f"a timer of {when - self.now!r} s is too long for a run: {MAX_TIMER_S:.0f} s are allowed")
         when = max(when, 0.0)
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         handle._scheduled = True  # type: ignore[attr-defined]
-        # Some wait without an end, as by anyio.sleep_forever(): that needs no timer.
-        if not self._closed and when != math.inf:
-            self._timers.set(handle, self.now)
+        # An infinite wait, such as anyio.sleep_forever(), needs no timer.
+        if not self.closed and when != math.inf:
+            kind = "sleep" if callback is _end_sleep else "until" if callback is _end_sleep_until else "timeout"
+            self.on_timer_set(handle, kind)
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        self._timers.cancel(handle)
+        self.on_timer_cancelled(handle)
 
     def time(self) -> float:
         return self.now
@@ -315,30 +323,31 @@ class RunLoop(asyncio.AbstractEventLoop):
             return self._ahead.pop(work)
         by, awaitables = maker()
         if by == "as_completed":
-            # It iterates over a set of its arguments, and coroutines have addresses for hashes.
+            # `as_completed` iterates over a set, and coroutines are hashed by address.
             if not isinstance(awaitables, (list, tuple)):
                 raise TypeError(
                     "in a workflow, asyncio.as_completed takes a list of coroutines, or tasks: their order counts"
                 )
-            made = {one: self._make(one, None, None) for one in dict.fromkeys(awaitables) if asyncio.iscoroutine(one)}
+            made = {
+                coro: self._make(coro, None, None) for coro in filter(asyncio.iscoroutine, dict.fromkeys(awaitables))
+            }
             if work in made:
                 self._ahead.update(made)
                 return self._ahead.pop(work)
-        # Before Python 3.12 wait_for made a task of its argument. The paths must be those of later Pythons.
+        # The task that `wait_for` creates before Python 3.12 must not change any path.
         return self._make(work, name, context, alias=by == "wait_for")
 
     def create_beside(self, work: Any, path: str) -> RunTask:
-        """A task with a path of its own: where code gets one more of them, the paths of other tasks stay. A workflow
-        that cancels all of its tasks does not meet it."""
+        """Create a task with an explicit path, which shifts no other paths and is hidden from `all_tasks`."""
         task = RunTask(work, self, Scope(path), self.next_number(), f"{self.run}/{path}", None)
         unlist(task)
         self._tasks.append(task)
         return task
 
     def _make(self, work: Any, name: str | None, context: Any, alias: bool = False) -> RunTask:
-        current = asyncio.current_task(self) if self._driving() else None
+        current = asyncio.current_task(self) if self.is_running() else None
         if current is None:
-            # Made by a callback, or the first of all.
+            # The main task, or a task that a callback creates.
             scope = Scope(f"c{self.loose.children}" if self.loose.children else "")
             self.loose.children += 1
         else:
@@ -349,13 +358,13 @@ class RunLoop(asyncio.AbstractEventLoop):
                 scope = Scope(path)
         task = RunTask(work, self, scope, self.next_number(), name or f"{self.run}/{scope.path}", context)
         self._tasks.append(task)
-        if self._closed:
+        if self.closed:
             task._log_destroy_pending = False  # type: ignore[attr-defined]
         return task
 
     @property
     def scope(self) -> Scope:
-        """The scope of the code that runs now. Raises RuntimeError outside of the code that this loop drives."""
+        """The scope of the running code. Raises RuntimeError outside workflow code."""
         if asyncio._get_running_loop() is not self:
             refuse_outside()
         current = asyncio.current_task(self)
@@ -368,14 +377,11 @@ class RunLoop(asyncio.AbstractEventLoop):
             return task.scope
         scope = self._others.get(task)
         if scope is None:
-            # Most runs have none, and weak collections take long to make.
+            # Created lazily, because weak dictionaries are slow to create.
             self._others = self._others or WeakKeyDictionary()
             scope = self._others[task] = Scope(f"c{self.loose.children}")
             self.loose.children += 1
         return scope
-
-    def _driving(self) -> bool:
-        return asyncio._get_running_loop() is self
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         handle, error = context.get("handle"), context.get("exception")
@@ -383,13 +389,13 @@ class RunLoop(asyncio.AbstractEventLoop):
             return
         if handle is not None and _task_of(handle) is not None:
             self._failure = error
-        self._tell(context)
+        self._report(context)
 
     def get_exception_handler(self) -> None:
         return None
 
     def get_task_factory(self) -> None:
-        """None: tasks are made by `create_task`."""
+        """Return None, because `create_task` does not use a factory."""
 
     def get_debug(self) -> bool:
         return False
@@ -398,31 +404,31 @@ class RunLoop(asyncio.AbstractEventLoop):
         return None
 
     def is_running(self) -> bool:
-        return self._driving()
+        return asyncio._get_running_loop() is self
 
     def is_closed(self) -> bool:
-        return self._closed
+        return self.closed
 
     # -- the end
 
     def _close(self) -> None:
-        self._closed = True
+        self.closed = True
         self._ready.clear()
         self._resting.clear()
 
-    def report_to(self, tell: Callable[[dict[str, Any]], None]) -> None:
-        """Give later errors to ``tell``: a future of a closed loop reports its error when it is freed."""
-        self._tell = tell
+    def detach(self, report: Callable[[dict[str, Any]], None]) -> None:
+        """Drop the callbacks into the execution. Futures that are freed later send their errors to ``report``."""
+        self._report = report
+        self.on_timer_set = self.on_timer_cancelled = _ignore
 
     def let_go(self) -> None:
-        """Close it, and free everything that is left without running any of it: the run has not ended. Where that
-        cannot be done, unwind."""
+        """Close the loop of a parked run, and free its coroutines without running them if possible."""
         self._close()
         self.within(self._let_go)
 
     def _let_go(self) -> None:
         tasks = self.unfinished()
-        # A task in a scope of anyio stands in a table of that library until it leaves the scope, which these never do.
+        # anyio tracks each task until it leaves its cancel scope, which these tasks never do.
         states = getattr(sys.modules.get("anyio._backends._asyncio"), "_task_states", None)
         for task in tasks if states else ():
             cast(Any, states).pop(task, None)
@@ -433,30 +439,30 @@ class RunLoop(asyncio.AbstractEventLoop):
         self._ahead.clear()
 
     def waits_at(self) -> str:
-        """File and line where its first unfinished task waits; '' when there is none. From any thread."""
-        task = next((one for one in [*self._tasks] if not one.done()), None)
+        """Return the file and line at which the first unfinished task waits, or ''. Safe to call from any thread."""
+        task = next((task for task in [*self._tasks] if not task.done()), None)
         return place(cast(Any, task.get_coro()), False) if task is not None else ""
 
     def unfinished(self) -> list[asyncio.Task[Any]]:
-        """Its tasks that have not ended, in the order in which they were made."""
+        """Return the unfinished tasks in order of creation."""
         return [task for task in (*self._tasks, *self._others) if not task.done()]
 
     def unawaited(self) -> list[tuple[str, BaseException]]:
-        """Name and error of the first tasks that have failed, and that the workflow keeps and has not awaited."""
-        tasks = (*(one() for one in self._failed), *self._tasks)
-        return [(one.get_name(), one.unawaited) for one in tasks if one and one.unawaited is not None][:NAMED]
+        """Return the name and error of the first failed tasks that the workflow holds and has not awaited."""
+        tasks = (*(reference() for reference in self._failed), *self._tasks)
+        failed = [(task.get_name(), task.unawaited) for task in tasks if task and task.unawaited is not None]
+        return failed[:MAX_REPORTED_TASKS]
 
     def in_hand(self) -> list[Any]:
-        """The coroutines of the workflow's code that have not ended, each in a task, and its async generators."""
+        """Return the workflow's unfinished coroutines and async generators."""
         begun = [task.get_coro() for task in self.unfinished()]
-        own = [one for one in begun if isinstance(one, CoroutineType) and not is_ours(one.cr_code)]
+        own = [coro for coro in begun if isinstance(coro, CoroutineType) and not is_ours(coro.cr_code)]
         return [*own, *self.generators.held()]
 
     def unwind(self) -> None:
-        """Close it, and end every coroutine and async generator that is left, on this loop; commands that they give
-        meanwhile are ignored.
+        """Close the loop and finalize the remaining coroutines and async generators, ignoring their commands.
 
-        Otherwise the garbage collector would end them later, on whichever loop runs then.
+        Otherwise the garbage collector would finalize them later, on another loop.
         """
         self._close()
         if self.generators or self.unfinished():
@@ -464,7 +470,7 @@ class RunLoop(asyncio.AbstractEventLoop):
         self._tasks = []
 
     def _unwind(self) -> None:
-        # Several rounds: coroutines that end may make new tasks.
+        # Cleanup code may create new tasks.
         for _ in range(10):
             tasks = self.unfinished()
             generators = self.generators.all()
@@ -479,20 +485,20 @@ class RunLoop(asyncio.AbstractEventLoop):
                 self._end(aclose(generator), None)
 
     def _end(self, coroutine: Coroutine[Any, Any, Any], task: asyncio.Task[Any] | None) -> None:
-        """End a coroutine where it waits. One that awaits something in a `finally` is ended there again, and so on to
-        its end.
-        """
+        """Throw GeneratorExit into a coroutine, and again at each ``await`` in its ``finally`` blocks."""
         _swap_task(self, task)
         try:
             if task is None:
                 coroutine.send(None)
-            for _ in range(UNWOUND):
+            for _ in range(MAX_UNWIND_ATTEMPTS):
                 coroutine.throw(GeneratorExit())
-            # Else the collector would close it, in any other work, and there it would go round for ever.
+            # Otherwise the garbage collector would close it later, and loop forever.
             drop((), [coroutine])
             at = place(cast(Any, coroutine), False)
-            said = "a task swallows its end in a loop, and is dropped; write `except Exception`, not a bare `except:`"
-            self.call_exception_handler({"message": f"{said} [{at}]"})
+            message = (
+                "a task swallows its end in a loop, and is dropped; write `except Exception`, not a bare `except:`"
+            )
+            self.call_exception_handler({"message": f"{message} [{at}]"})
         except (GeneratorExit, StopIteration, asyncio.CancelledError):
             return
         except BaseException as error:
@@ -503,10 +509,10 @@ class RunLoop(asyncio.AbstractEventLoop):
     # -- async generators
 
     def _dropped(self, generator: AsyncGenerator[Any, Any]) -> None:
-        """Nobody refers to an unfinished generator: close it as asyncio does, in a task."""
-        if self._closed:
+        """Close an unreferenced async generator in a task, as asyncio does."""
+        if self.closed:
             return
-        if self._driving():
+        if self.is_running():
             self.call_soon(self.generators.close, generator)
         else:
             self.generators.found(generator)
@@ -523,22 +529,17 @@ class RunLoop(asyncio.AbstractEventLoop):
 
 
 def _task_of(handle: Any) -> asyncio.Task[Any] | None:
-    """The task that a handle steps."""
+    """Return the task that a handle steps, if any."""
     task = getattr(handle._callback, "__self__", None)
     return task if isinstance(task, asyncio.Task) else None
 
 
-#: The loop and the task that are set aside while the collector runs on their thread (there is one collection at a
-#: time).
+#: The loop and task that are hidden during the current garbage collection.
 _aside: list[tuple[RunLoop, asyncio.Task[Any] | None]] = []
 
 
-def _collecting(phase: str, info: object) -> None:
-    """Objects that the collector finalizes in the middle of a workflow do not belong to it: no loop is running
-    meanwhile.
-
-    A second call does only the remaining work.
-    """
+def on_garbage_collection(phase: str, info: object) -> None:
+    """Hide the workflow's loop during a collection, because the finalizers that run do not belong to the workflow."""
     if phase == "start":
         loop = asyncio._get_running_loop()
         if isinstance(loop, RunLoop):
@@ -553,14 +554,5 @@ def _collecting(phase: str, info: object) -> None:
         _aside.clear()
 
 
-@cache
-def _watch_the_collector() -> None:
-    """Only in a process that executes workflows: Python drops what a signal handler raises inside such a callback, so a
-    script would lose its Ctrl-C."""
-    # Twice: an interrupt that was sent while the collector was at work arrives in the first call, and ends there.
-    gc.callbacks += [_collecting, _collecting]
-
-
-WHOLE.update(one.__code__ for one in (_collecting, _swap_task, RunLoop.within))
-
-forbid(RunLoop, inside=RunLoop.within.__code__)
+UNINTERRUPTIBLE.update(function.__code__ for function in (on_garbage_collection, _swap_task, RunLoop.within))
+forbid_methods(RunLoop)

@@ -1,0 +1,283 @@
+"""The workflow's side of an execution: issues commands, checks them against the journal, and awaits their outcomes."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NoReturn
+
+from streammesh.errors import NonDeterminism
+from streammesh.runs.engine.cpython.event_loop import RunLoop
+from streammesh.runs.engine.input_digest import sketched
+from streammesh.runs.engine.journal_records import OLD_WAY, Unread, named
+from streammesh.runs.engine.lifecycle import Lifecycle
+from streammesh.runs.engine.outbox import Effect, Outbox, Status, StepStart
+from streammesh.runs.engine.replay_cursor import ReplayCursor
+from streammesh.runs.engine.signals import Signals
+from streammesh.runs.step_arguments.argument_copies import Tables, detached
+from streammesh.runs.step_arguments.shared_objects import Owners
+from streammesh.serialization.value_builders import Shape
+from streammesh.wire.error_text import error_text
+
+
+class Commands:
+    """The commands of one execution.
+
+    A new command goes into the outbox. A recorded command is not sent again. A command that differs from its record
+    raises NonDeterminism before any result can reach the wrong place.
+    """
+
+    def __init__(
+        self, loop: RunLoop, cursor: ReplayCursor, outbox: Outbox, signals: Signals, lifecycle: Lifecycle
+    ) -> None:
+        self.loop = loop
+        self.cursor = cursor
+        self.outbox = outbox
+        self.signals = signals
+        self.lifecycle = lifecycle
+        #: By path: awaited outcomes, open timers, and the reasons of commands that only an operator can answer.
+        self.pending: dict[str, asyncio.Future[Any]] = {}
+        self.timers: dict[str, asyncio.TimerHandle] = {}
+        self.holds: dict[str, str] = {}
+        #: By path: at-most-once steps that an earlier execution started and did not finish.
+        self.doubts: dict[str, dict[str, Any]] = {}
+        #: The update handlers by name.
+        self.updates: dict[str, Any] = {}
+        self.status = Status()
+        #: The first mismatch. It is raised again outside the workflow, which may have caught it.
+        self.broken: NonDeterminism | None = None
+        #: Returns whether an invalid value that no execution has read should be left to agents with other code.
+        self.defers_invalid_values: Callable[[], bool] = bool
+        self._timer_paths: dict[int, str] = {}
+        self._tables = Tables()
+        loop.on_timer_set, loop.on_timer_cancelled = self._set_timer, self._cancel_timer
+
+    @property
+    def waiting(self) -> bool:
+        """Whether the workflow waits for a command or a timer."""
+        return bool(self.pending or self.timers)
+
+    def check_inside(self) -> None:
+        """Raise RuntimeError outside workflow code, such as in a step, a thread or a finalizer."""
+        assert self.loop.scope
+
+    def path(self, name: str) -> str:
+        """Allocate the path of the next command called ``name`` in the current task."""
+        path = self.loop.scope.next_path(name)
+        if self.signals.kept:
+            self.signals.gives(path)
+        return path
+
+    def may_send(self, path: str) -> bool:
+        """Return whether the command at ``path`` needs its effect. In a replay, most commands do not."""
+        return self.cursor.fork is not None or path not in self.cursor.known
+
+    def issue(self, what: str, name: str, fields: dict[str, Any], effect: Effect | None, path: str) -> bool:
+        """Issue a command with the record ``fields``, and return whether it is new. Raises NonDeterminism."""
+        if self.broken is not None:
+            raise self.broken
+        cursor = self.cursor
+        cursor.issued.add(path)
+        if self.lifecycle.over:
+            return False
+        known = cursor.known.get(path)
+        if known is not None:
+            if difference := cursor.compare(known, what, name, fields):
+                self.mismatch(f"at path {path!r} the journal has {difference}")
+            if cursor.fork:
+                cursor.fork.given(path, effect)
+            return False
+        if cursor.last_command_after > cursor.consumed:
+            self.mismatch(
+                f"the code gives {what} {name!r} at path {path!r} after {cursor.consumed} notifications, and the "
+                f"journal, which goes on to {cursor.last_command_after}, does not have it"
+            )
+        if cursor.rested.signals and what != "patched" and cursor.passed:
+            self._check_resting_place(f"gives {what} {name!r}")
+        self.outbox.records.append({"what": what, "path": path, "name": name, **fields, "after": cursor.consumed})
+        if effect is not None:
+            self.outbox.effects.append(effect)
+        return True
+
+    def effect(self, verb: str, path: str, args: tuple[Any, ...]) -> None:
+        """Send an effect that has no record, unless the journal shows that it was already committed."""
+        if self.lifecycle.over:
+            return
+        cursor = self.cursor
+        # A fork neither cancels the original run's commands nor repeats its chunks.
+        inherited = cursor.fork is not None and (
+            cursor.fork.closed(path) if verb == "drop" else verb == "emit" and self.loop.replays
+        )
+        if cursor.last_command_after <= cursor.consumed and not inherited:
+            self.outbox.add_effect(Effect(verb, path, args))
+
+    def local(
+        self,
+        path: str,
+        name: str,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        once: bool,
+        retries: int,
+        shape: Shape | None = None,
+    ) -> None:
+        """Start a local step, unless the journal has its outcome. ``shape`` deserializes its result."""
+        cursor = self.cursor
+        cursor.issued.add(path)
+        if self.lifecycle.over:
+            return
+        known, fields = cursor.known.get(path), sketched(function, args, kwargs)
+        if known is not None and known["what"] == "step":
+            self.issue("begin" if once else "step", name, fields, None, path)
+            return
+        if once:
+            if not self.issue("begin", name, fields, None, path):
+                self.doubts[path] = known or {}
+                return
+        elif known is not None:
+            self.mismatch(f"at path {path!r} the journal has {named(known)}, and the code gives step {name!r}")
+        # A replay does not run the step, so the workflow must not see changes to the arguments now either.
+        owners = partial(Owners, self.lifecycle.root, self.loop, function)
+        seed = f"{cursor.start.seed} {cursor.start.generation} {path}"
+        call = detached(function, args, kwargs, owners, seed, tables=self._tables)
+        self.outbox.starts.append(StepStart(path, name, *call, cursor.consumed, retries, once, fields, shape))
+
+    def child(self, path: str, id: str) -> str:
+        """Return the ID of the child started at ``path``. In a fork, it may be a child of the original run."""
+        fork, known = self.cursor.fork, self.cursor.known
+        return fork.child(path, known[path]["run"], id) if fork and path in known else id
+
+    def mark(self, id: str, *, passed: bool = False) -> bool:
+        """Return whether the patch ``id`` applies, and record the answer the first time.
+
+        A patch that is not in the journal applies unless an earlier execution went past this point. That is the case
+        if the journal has later commands or an end, or if the caller knows that the run has ``passed`` it.
+        """
+        self.check_inside()
+        cursor = self.cursor
+        if id not in cursor.marks:
+            path = cursor.mark_path(id)
+            if path is None and not cursor.behind and cursor.ended_after < 0:
+                path = f"{OLD_WAY}{id}" if passed else f"patched/{id}"
+            if path is not None:
+                self.issue("patched", id, {}, None, path)
+            cursor.marks[id] = path is not None and not path.startswith(OLD_WAY)
+        return cursor.marks[id]
+
+    async def outcome(self, path: str, drop: tuple[Any, ...] | None = None) -> Any:
+        """Wait for the outcome of the command at ``path``. If the wait is cancelled, ``drop`` cancels the command."""
+        future = self.pending[path] = self.loop.create_future()
+        try:
+            return await future
+        except asyncio.CancelledError:
+            self.pending.pop(path, None)
+            self.doubts.pop(path, None)
+            self.outbox.given_up.add(path)
+            if drop is not None and not (drop[0].startswith("task ") and self._stop_for_sagas(path, drop)):
+                self.effect("drop", path, drop)
+            raise
+
+    def resolve(self, path: str, result: Any, error: BaseException | None) -> None:
+        """Deliver the outcome of the command at ``path``, if the workflow still waits for it."""
+        future = self.pending.pop(path, None)
+        if future is None or future.done():
+            return
+        if error is not None:
+            future.set_exception(error)
+        else:
+            future.set_result(result)
+
+    def close(self) -> None:
+        """Drop the references that lead back to the execution."""
+        self.timers.clear()
+        self.defers_invalid_values = bool
+
+    def _stop_for_sagas(self, path: str, task: tuple[Any, ...]) -> bool:
+        """If a cancelled call belongs to a saga, stop its task and make the compensations wait for its end."""
+        caller = f"{self.loop.scope.path}."
+        sagas = [saga for saga in self.lifecycle.sagas if saga.encloses(caller)]
+        if not sagas or self.lifecycle.over or not self.mark("undo-after-calls"):
+            return False
+        end = self.pending[path] = self.loop.create_future()
+        for saga in sagas:
+            saga.await_end(end)
+        self.effect("stop", path, task)
+        return True
+
+    def _set_timer(self, handle: asyncio.TimerHandle, kind: str) -> None:
+        path = self.path("timer")
+        self.timers[path] = handle
+        self._timer_paths[id(handle)] = path
+        due = int(handle.when() * 1000) + 1
+        # The run's clock is that of its last event and may be far behind, so a duration is sent as a duration.
+        duration = "" if kind == "until" else max(0, due - int(self.loop.now * 1000))
+        # Without the kind, new code that waits with a timeout could take the end of an old sleep for its own.
+        fields = {"due": due, "wait": "timeout" if kind == "timeout" else "sleep"}
+        self.issue("timer", "timer", fields, Effect("timer", path, (due, duration)), path)
+
+    def _cancel_timer(self, handle: asyncio.TimerHandle) -> None:
+        path = self._timer_paths.pop(id(handle), None)
+        if path is not None and self.timers.pop(path, None) is not None:
+            self.effect("drop", path, ("timer",))
+
+    # Mismatches
+
+    def mismatch(self, reason: str, fix: str = "run.patched(…) keeps the old way for old runs") -> NoReturn:
+        """Raise NonDeterminism, and remember it in case the workflow catches it."""
+        self.broken = NonDeterminism(f"{reason}; {fix}{self.lifecycle.where()}")
+        raise self.broken
+
+    def check_past(self, path: str, reason: str) -> None:
+        """Check whether a validation error, to be recorded at ``path``, is the workflow's to handle.
+
+        Raises NonDeterminism if an earlier execution accepted the value. Aborts the execution with `Unread` if agents
+        with other code may accept it.
+        """
+        cursor = self.cursor
+        if path in cursor.known or self.lifecycle.over:
+            return
+        fix = "give a new field or parameter a default; let no validator look at the clock or at files"
+        if max(cursor.delivered_before, cursor.last_command_after - 1) >= cursor.consumed:
+            self.mismatch(f"an earlier execution took a value that no longer fits the code: {reason}", fix)
+        if self.defers_invalid_values():
+            self.broken = Unread(f"a value does not fit the code: {reason}; {fix}{self.lifecycle.where()}")
+            raise asyncio.CancelledError("bypasses the workflow's `except Exception` blocks")
+
+    def check_progress(self) -> None:
+        """Raise NonDeterminism if the code, now idle, has not come as far as the journal."""
+        if record := self.cursor.next_missing():
+            failure = self.lifecycle.failure
+            how = f"failed before it: {error_text(failure)}" if failure else "did not come to it"
+            self.mismatch(
+                f"the journal has {named(record)} at path {record['path']!r} (after {record['after']} "
+                f"notifications), and the code {how}"
+            )
+        if self.cursor.passed:
+            self._check_resting_place()
+
+    def _check_resting_place(self, new_command: str = "") -> None:
+        """Raise NonDeterminism if the code fails, stops or issues ``new_command`` where earlier code continued."""
+        lifecycle = self.lifecycle
+        cause = next((saga.cause for saga in lifecycle.sagas if saga.cause is not None), None)
+        acts = new_command or any(not record["path"].startswith(OLD_WAY) for record in self.outbox.records)
+        error = cause if acts and cause is not None else lifecycle.failure if lifecycle.done else None
+        if error is not None and not lifecycle.again:
+            self.mismatch(f"the code fails where an earlier execution went on: {error_text(error)}")
+        if how := new_command or self._stops_elsewhere():
+            unawaited = (error for _, error in self.loop.unawaited())
+            error = cause or lifecycle.failure or sys.exception() or next(unawaited, None)
+            after = f", after {error_text(error)}" if error is not None else ""
+            self.mismatch(f"the code {how} where an earlier execution went on and waited for a signal{after}")
+
+    def _stops_elsewhere(self) -> str:
+        after, signals = self.cursor.rested
+        if not signals or self.cursor.consumed < after:
+            return ""
+        if self.lifecycle.done:
+            return "ends"
+        if self.outbox.starts:
+            return f"gives step {self.outbox.starts[0].name!r}"
+        return "waits for fewer signals" if self.signals.count() < signals else ""

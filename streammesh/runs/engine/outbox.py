@@ -1,0 +1,173 @@
+"""The new work that an execution hands to its caller: records and effects to commit, and local steps to run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextvars import Context, copy_context
+from dataclasses import dataclass, field
+from typing import Any
+
+from streammesh.errors import PayloadTooLarge
+from streammesh.serialization import codec
+from streammesh.serialization.value_builders import Shape
+
+#: The most arguments of one effect that emits chunks.
+_MAX_EMIT_ARGS = 100
+_STRINGS = (str, bytes)
+
+
+@dataclass(slots=True)
+class Effect:
+    """An operation of `run_commit.lua`, with the path of its command and its arguments."""
+
+    verb: str
+    path: str
+    args: tuple[Any, ...] = ()
+
+    @property
+    def size(self) -> int:
+        """The approximate size in bytes."""
+        size = 100
+        for arg in self.args:
+            if isinstance(arg, _STRINGS):
+                size += len(arg)
+        return size
+
+
+@dataclass(slots=True)
+class StepStart:
+    """A local step that is ready to run."""
+
+    path: str
+    name: str
+    function: Callable[..., Any]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    #: The IDs of the objects that every attempt receives by reference.
+    kept: frozenset[int]
+    after: int
+    retries: int
+    once: bool
+    #: The fingerprint of the arguments, for the step's record.
+    fields: dict[str, Any]
+    shape: Shape | None
+    context: Context = field(default_factory=copy_context)
+
+    def enter(self) -> None:
+        """Copy the workflow's context variables, except those of streammesh, into the current context."""
+        for variable, value in self.context.items():
+            if not variable.name.startswith("streammesh_"):
+                variable.set(value)
+
+
+class Outbox:
+    """Collects new work until the caller takes it."""
+
+    __slots__ = ("effects", "given_up", "records", "starts")
+
+    def __init__(self) -> None:
+        self.records: list[dict[str, Any]] = []
+        self.effects: list[Effect] = []
+        self.starts: list[StepStart] = []
+        #: The paths of commands that nothing awaits any more. The caller stops the local steps among them.
+        self.given_up: set[str] = set()
+
+    def add_effect(self, effect: Effect) -> None:
+        """Append an effect. A status replaces the previous one, and consecutive chunks share one stream entry."""
+        effects = self.effects
+        if effect.verb == "status":
+            previous = next((index for index in reversed(range(len(effects))) if effects[index].verb == "status"), None)
+            if previous is not None:
+                del effects[previous]
+        last = effects[-1] if effect.verb == "emit" and effects else None
+        if (
+            last
+            and last.verb == "emit"
+            and len(last.args) < _MAX_EMIT_ARGS
+            and last.size + effect.size <= codec.CHUNK_BYTES
+        ):
+            _, first, *chunks = last.args
+            if first + len(chunks) == effect.args[1]:
+                effects[-1] = Effect("emit", last.path, (*last.args, effect.args[-1]))
+                return
+        effects.append(effect)
+
+    def step_done(
+        self, start: StepStart, result: Any = None, error: str | None = None, at: str = "", **details: Any
+    ) -> None:
+        """Record the outcome of a local step. ``details`` describe the error."""
+        record: dict[str, Any] = {"what": "step", "path": start.path, "name": start.name, **start.fields}
+        if error is not None:
+            record |= {"error": error, **details}
+        else:
+            record["result"] = result
+        record["after"] = start.after
+        if at:
+            record["at"] = at
+        self.records.append(record)
+
+    def take_starts(self) -> list[StepStart]:
+        """Remove and return the steps that are ready to run."""
+        starts, self.starts = self.starts, []
+        return starts
+
+    def take_given_up(self) -> set[str]:
+        """Remove and return the paths that nothing awaits any more."""
+        given_up, self.given_up = self.given_up, set()
+        return given_up
+
+    def take_commit(self, max_bytes: int) -> tuple[list[dict[str, Any]], list[bytes], list[Effect]]:
+        """Remove and return the oldest records, their JSON and their effects, up to about ``max_bytes``.
+
+        If the agent crashes before it commits the rest, a replay issues those commands again.
+        """
+        sizes: dict[str, int] = {}
+        for effect in self.effects:
+            sizes[effect.path] = sizes.get(effect.path, 0) + effect.size
+        encoded: list[bytes] = []
+        size = 0
+        for record in self.records:
+            text = codec.encode_record(record)
+            size += len(text) + sizes.get(record.get("path", ""), 0)
+            if encoded and size > max_bytes:
+                break
+            encoded.append(text)
+        records, self.records = self.records[: len(encoded)], self.records[len(encoded) :]
+        effects, self.effects = self.effects, []
+        if self.records:
+            later = {record.get("path") for record in self.records}
+            self.effects = [effect for effect in effects if effect.path in later]
+            effects = [effect for effect in effects if effect.path not in later]
+        return records, encoded, effects
+
+    def put_back(self, records: list[dict[str, Any]], effects: list[Effect]) -> None:
+        """Insert records and effects ahead of all others."""
+        self.records[:0] = records
+        self.effects[:0] = effects
+
+    def keep_only_step_outcomes(self) -> None:
+        """Discard the work that a replay produces again."""
+        self.records = [record for record in self.records if record["what"] == "step"]
+        self.effects, self.starts = [], []
+
+
+class Status:
+    """The fields of `Run.set_status`. Each is serialized only when it is set."""
+
+    def __init__(self) -> None:
+        self._fields: dict[str, bytes] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._fields)
+
+    def set(self, fields: Mapping[str, Any]) -> bytes:
+        """Set the fields and return the whole status as JSON. Raises PayloadError without changing anything."""
+        new = self._fields | {name: codec.encode({name: value}, what="status")[1:-1] for name, value in fields.items()}
+        body = b"{%b}" % b",".join(new.values())
+        if len(body) > codec.MAX_BYTES:
+            raise PayloadTooLarge(
+                f"the status has {len(body)} bytes, {codec.MAX_BYTES} are allowed; store it elsewhere and pass a "
+                "reference"
+            )
+        self._fields = new
+        return body

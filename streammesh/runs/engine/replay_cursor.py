@@ -1,0 +1,148 @@
+"""An execution's position in its journal, and what the journal says about earlier executions."""
+
+from __future__ import annotations
+
+from collections import deque
+from operator import itemgetter
+from typing import Any, NamedTuple, Self
+
+from streammesh.runs.engine.input_digest import difference
+from streammesh.runs.engine.journal_records import COMMANDS, OLD_WAY, is_told, named
+from streammesh.runs.engine.run_fork import ForkHistory
+
+
+class RunStart(NamedTuple):
+    """The facts in a journal's first record."""
+
+    #: Seeds the random numbers. A fork keeps the seed of the original run.
+    seed: str
+    workflow: str = ""
+    version: int = 1
+    #: Distinguishes the runs that have reused one ID, and the generations of continue-as-new.
+    life: str = ""
+    generation: int = 0
+    #: Whether the journal records validation errors. Journals of the first release do not.
+    typed: bool = False
+
+
+class RestingPlace(NamedTuple):
+    """How far an earlier execution got, from the ``rested`` field of the run's record.
+
+    Waiting for a signal leaves no journal record, so new code is checked against this position instead.
+    """
+
+    #: After this many notifications, all commands were recorded. -1 if unknown.
+    after: int = -1
+    #: The number of signal names that the run waited for, if it was parked there with no unread signals.
+    signals: int = 0
+
+    @classmethod
+    def read(cls, text: str) -> Self:
+        """Parse the field, and ignore an invalid value."""
+        words = text.split()[:2]
+        return cls(*map(int, words)) if all(word.isdecimal() and len(word) < 10 for word in words) else cls()
+
+    def __str__(self) -> str:
+        return f"{self.after} {self.signals}" if self.signals else str(self.after)
+
+
+class ReplayCursor:
+    """Tracks which records of the run ``id`` have been read, and which recorded commands the code has issued."""
+
+    def __init__(self, id: str) -> None:
+        self.id = id
+        self.start = RunStart(id)
+        self.fork: ForkHistory | None = None
+        #: Set by the caller: how many records earlier executions may have read, and where they rested.
+        self.read = 0
+        self.rested = RestingPlace()
+        #: False if the run's ID is unknown. Arguments may contain the ID, so they cannot be compared then.
+        self.compares = True
+        #: Records read, and notifications delivered to the workflow.
+        self.seen = self.consumed = 0
+        #: Counts of notifications, or -1: delivered by earlier executions, before the last command, before the end.
+        self.delivered_before = self.last_command_after = self.ended_after = -1
+        #: The journal's commands by path, and the paths that the code has issued.
+        self.known: dict[str, dict[str, Any]] = {}
+        self.issued: set[str] = set()
+        self._expected: deque[dict[str, Any]] = deque()
+        #: This execution's answers to `run.patched` and to the engine's own version marks.
+        self.marks: dict[str, bool] = {}
+        #: The paths of reworded questions, by the digest of their recorded text.
+        self.reworded: dict[str, str] = {}
+
+    def open(self, records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Index a journal and return its notifications."""
+        first = records[0]
+        for record in records:
+            if record["what"] in COMMANDS:
+                self.known[record["path"]] = record
+                self.last_command_after = max(self.last_command_after, record["after"])
+        self._expected = deque(sorted(self.known.values(), key=itemgetter("after")))
+        self.seen = len(records)
+        life = first.get("life", "")
+        seed = first.get("seed", f"{self.id}~{life}" if life else self.id)
+        self.start = RunStart(
+            seed, first["workflow"], first["version"], life, first.get("generation", 0), "typed" in first
+        )
+        self.fork = ForkHistory(records) if "fork" in first else None
+        # What the original run did after the event at which the fork starts is unknown.
+        inherited = first["clock"][-1][0] - 1 if "fork" in first else -1
+        self.delivered_before = max(inherited, sum(map(is_told, records[1 : self.read])) if self.read else -1)
+        notifications = [record for record in records[1:] if is_told(record)]
+        self.ended_after = len(notifications) - 1 if records[-1]["what"] == "end" else -1
+        return notifications
+
+    @property
+    def behind(self) -> bool:
+        """Whether the journal has commands that the code has not issued yet."""
+        return self.last_command_after > self.consumed or any(
+            record["path"] not in self.issued for record in self._expected
+        )
+
+    @property
+    def passed(self) -> bool:
+        """Whether an earlier execution went past this point, even if it recorded no command."""
+        return self.consumed <= self.rested.after
+
+    @property
+    def command_count(self) -> int:
+        """The commands that count toward the journal's limit. Marks do not, because every update has one."""
+        return len(self.issued) - len(self.marks)
+
+    def next_missing(self) -> dict[str, Any] | None:
+        """Return a recorded command that the code should have issued by now, and has not."""
+        while self._expected and self._expected[0]["after"] <= self.consumed:
+            record = self._expected.popleft()
+            if record["path"] not in self.issued:
+                return record
+        return None
+
+    def compare(self, known: dict[str, Any], what: str, name: str, fields: dict[str, Any]) -> str:
+        """Describe how a command differs from its record ``known``. Return '' if they match."""
+        fork = self.fork
+        same_kind = known["what"] == what or (what == "begin" and known["what"] == "step")
+        was, now = known.get("run"), fields.get("run")
+        same_child = was == now or (fork and was and now and fork.same_child(known["path"], was, now, self.id))
+        if not same_kind or known.get("name", name) != name or not same_child:
+            return f"{named(known)}, and the code gives {what} {name!r}{f' {now}' if now else ''}"
+        arguments = difference(known, fields) if self.compares else ""
+        if arguments and not (fork and fork.excuses(known, fields)):
+            return f"{named(known)} with {arguments}"
+        if known["after"] != self.consumed:
+            return f"{named(known)} after {known['after']} notifications, and the code gives it after {self.consumed}"
+        return ""
+
+    def mark_path(self, id: str) -> str | None:
+        """Return the path under which the journal has recorded the patch ``id``. The first release used a dot."""
+        paths = (f"patched.{id}", f"patched/{id}", f"{OLD_WAY}{id}")
+        return next((path for path in paths if self.known.get(path, {}).get("what") == "patched"), None)
+
+    def recorded_mark(self, id: str) -> bool | None:
+        """Return the journal's answer for the patch ``id``, or None if it has none."""
+        path = self.mark_path(id)
+        return None if path is None else not path.startswith(OLD_WAY)
+
+    def is_mark_due(self, id: str) -> bool:
+        """Return whether the journal records the patch ``id`` at this point, and the code has not asked for it yet."""
+        return id not in self.marks and self.known.get(f"patched/{id}", {}).get("after") == self.consumed
