@@ -6,7 +6,7 @@ import io
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import IO
 
@@ -47,24 +47,23 @@ def read_json_records(source: str, what: str) -> Iterator[tuple[str, int, str | 
 
     with _reporting_errors(source, what), _open_lines(source) as file:
         stripped = ((number, line.removeprefix("\ufeff")) for number, line in enumerate(file, 1))
-        lines = ((number, line) for number, line in stripped if line.strip())
-        first = next(lines, None)
-        if first is None:
+        lines: Iterator[tuple[int, str]] = ((number, line) for number, line in stripped if line.strip())
+        head = list(islice(lines, 5))
+        if not head:
             return
-        opening = first[1].strip()
+        lines = chain(head, lines)
+        starts = [line.strip() for _, line in head]
+        # Read line by line, a formatted document would yield its innermost objects as records.
+        opening = next((line for line in starts if line.startswith(("{", "["))), "")
         if opening == "{":
             raise click.UsageError(
                 f"{_name(source)} has objects that span several lines; put each on one line (jq -c), or in a JSON array"
             )
-        if not opening.startswith("["):
-            yield from (("line", number, line) for number, line in chain([first], lines))
+        first_record_is_array = opening.endswith("]") and any(line.startswith(("{", "[")) for line in starts[1:])
+        if not opening.startswith("[") or first_record_is_array:
+            yield from (("line", number, line) for number, line in lines)
             return
-        rest = list(lines)
-        if rest and opening.endswith("]") and rest[0][1].lstrip().startswith(("{", "[")):
-            # JSON Lines whose first record happens to be an array.
-            yield from (("line", number, line) for number, line in [first, *rest])
-            return
-        text = "".join(line for _, line in [first, *rest])
+        text = "".join(line for _, line in lines)
         try:
             items = codec.decode(text, limit=sys.maxsize, depth=codec.MAX_DEPTH + 1, what="JSON array")
         except PayloadError as error:

@@ -85,7 +85,12 @@ def test_lines_accepts_a_json_array(cli: Cli, tmp_path: Path, indent: int | None
 
 
 @pytest.mark.parametrize(
-    ("text", "cause"), [('[\n{"n": 1},\n{"n": 2}\n', "JSON array"), ('{\n "rows": [\n  {"n": 1}\n ]\n}\n', "jq -c")]
+    ("text", "cause"),
+    [
+        ('// export\n[\n{"n": 1},\n{"n": 2}\n]', "JSON array"),
+        ('[\n{"n": 1},\n{"n": 2}\n', "JSON array"),
+        ('{\n "rows": [\n  {"n": 1}\n ]\n}\n', "jq -c"),
+    ],
 )
 def test_lines_enqueues_no_fragment_of_a_document(cli: Cli, text: str, cause: str) -> None:
     outcome = cli("enqueue", "greet", "--lines", stdin=text)
