@@ -3,7 +3,8 @@
 Everything is fsynced before it is acknowledged: Valkey's append-only file with ``appendfsync always``, SQLite as DBOS
 opens it (rollback journal, ``synchronous=FULL``), PostgreSQL as it comes (``synchronous_commit=on``). A step of DBOS is
 a function in the process of its workflow; ours is measured so (`Run.step`), and as a task that another agent may take
-(`Run.call`), which DBOS has no like of here. DBOS is not needed by anything else: ``pip install '/path/to/streammesh[bench]'``.
+(`Run.call`), which DBOS has no like of here. DBOS is not needed by anything else:
+``pip install '/path/to/streammesh[bench]'``.
 """
 
 from __future__ import annotations

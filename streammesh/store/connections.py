@@ -166,7 +166,7 @@ class _Sockets:
             raise InvalidURL(f"the URL {self.where} cannot be used: {cause}") from None
         # Sentinels have separate credentials.
         if not (asking and self.topology and self.topology.kind == "sentinel"):
-            self.credentials = credentials_for(given, self._async.get("username"))
+            self.credentials = credentials_for(given, str(self._async.get("username", "")))
 
     def _plain(self, url: str) -> str:
         """The URL of one server, whose host is to be replaced where there are several."""

@@ -57,7 +57,8 @@ def check_fit(
         raise ServerUnfit(
             f"the server at {where} has maxmemory-policy {policy}: when memory runs out it would silently "
             "delete tasks; run CONFIG SET maxmemory-policy noeviction, or on a hosted server choose noeviction in the "
-            "provider's settings (parameter group, eviction policy). STREAMMESH_UNSAFE=1 or unsafe=True accepts the risk"
+            "provider's settings (parameter group, eviction policy). "
+            "STREAMMESH_UNSAFE=1 or unsafe=True accepts the risk"
         )
     if level.disk and level.replicas and _redis(info) < (7, 2, 0):
         raise ConfigError(
