@@ -210,12 +210,7 @@ class AgentRuntime:
     async def _serve(self, *, burst: bool) -> None:
         mesh, declared = self._mesh, self._declared
         await mesh.store.check_rights(mesh.keys.prefix())
-        horses = any(one.isolation == "rq" for one in declared.handlers.values())
-        if mesh.store.genuine and (horses or declared.bridged):
-            # Only few agents need that client.
-            from streammesh.store.sync_redis_client import check_for_rq
-
-            await in_own_thread(partial(check_for_rq, mesh.url, workers=horses))
+        await self._check_rq()
         slots = Slots(declared.slots)
         #: Types that others may send; messages of votes and auctions come from scripts.
         types = " ".join(sorted({*BUILTIN, *declared.listeners}))
@@ -231,10 +226,7 @@ class AgentRuntime:
             await shutdown.leave(mesh, parts, card.now(), declared.lease)
             raise
         self.joined = parts
-        if declared.recycling:
-            for claimer in parts.claimers:
-                if claimer is not parts.mail:
-                    claimer.slots.on_ended = self._count_for_recycling
+        self._watch_for_recycling(parts)
         card.state = "ready"
         parts.heartbeat.start()
         offered = ",".join(declared.handlers), ",".join(declared.workflows)
@@ -274,6 +266,22 @@ class AgentRuntime:
                 f"the mesh was closed while agent {id} was at work on it: what it held goes to others when its lease "
                 "has run out; end the agent first (agent.stop(), and wait for serve), then close the mesh"
             )
+
+    async def _check_rq(self) -> None:
+        """Check that RQ can use the mesh's server, if this agent needs it."""
+        mesh, declared = self._mesh, self._declared
+        horses = any(one.isolation == "rq" for one in declared.handlers.values())
+        if mesh.store.genuine and (horses or declared.bridged):
+            # Only few agents need that client.
+            from streammesh.store.sync_redis_client import check_for_rq
+
+            await in_own_thread(partial(check_for_rq, mesh.url, workers=horses))
+
+    def _watch_for_recycling(self, parts: Parts) -> None:
+        if self._declared.recycling:
+            for claimer in parts.claimers:
+                if claimer is not parts.mail:
+                    claimer.slots.on_ended = self._count_for_recycling
 
     def _count_for_recycling(self, claim: Claim) -> None:
         """Start a drain if this task or activation brought the process to --max-tasks or --max-memory."""

@@ -23,7 +23,7 @@ ThreadHook = Callable[["Work"], Generator[Any, None, None]]
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What middleware and thread hooks are told about the work that they surround.
+    """Describes the work that middleware or a thread hook surrounds.
 
     ``kind`` is "task", "run" (one activation, after its replay) or "step". ``name`` is the capability, the workflow or
     the step's function, and ``id`` is the ID of the task or run. ``traceparent``, ``tracestate`` and ``baggage`` are

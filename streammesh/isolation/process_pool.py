@@ -162,14 +162,18 @@ class Workers:
             except BaseException:
                 await worker.end()
                 raise
-            if head.get("recycled"):
-                _log.info("agent=%s recycling a worker process: %s", self._me, head["recycled"])
-            if head["last"]:
-                worker.close()
-            else:
-                self._rest(worker, head, key if handler.memory or head.get("looping") else "")
+            self._release(worker, handler, key, head)
             return unpacked(head, body)
         raise AssertionError
+
+    def _release(self, worker: _Worker, handler: Handler, key: str, head: Mapping[str, Any]) -> None:
+        """Keep a worker for the next task, unless ``head``, its report on the last one, says that it is exiting."""
+        if head.get("recycled"):
+            _log.info("agent=%s recycling a worker process: %s", self._me, head["recycled"])
+        if head["last"]:
+            worker.close()
+        else:
+            self._rest(worker, head, key if handler.memory or head.get("looping") else "")
 
     def _lost(self, task: str, handler: Handler, gone: _Gone, *, again: bool) -> None:
         """The worker of a task has ended. Raises WorkerDied, unless the task begins ``again``."""

@@ -112,7 +112,8 @@ def query(fail: bool):
 
 async def main():
     async with Mesh.connect() as mesh, working(mesh, agent):
-        await asyncio.gather(*(mesh.call("query", fail=n % 2 == 1, timeout=30) for n in range(8)), return_exceptions=True)
+        calls = [mesh.call("query", fail=n % 2 == 1, timeout=30) for n in range(8)]
+        await asyncio.gather(*calls, return_exceptions=True)
         print(json.dumps([wrapper.connection is None for wrapper in opened]))
 
 asyncio.run(main())

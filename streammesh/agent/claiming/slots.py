@@ -106,8 +106,7 @@ class Slots:
         claim.work = unlisted(work)
 
     def stop(self, claim: Claim, reason: StopReason) -> None:
-        """Ask the code that works on ``claim`` to stop; its cancellation carries ``reason``. The attempt is over soon, even
-        if the code goes on."""
+        """Cancel the code of ``claim``, with ``reason`` as the message. The attempt ends soon, even if it continues."""
         if claim.stopping or claim.work is None or claim.work.done():
             return
         claim.stopping = reason

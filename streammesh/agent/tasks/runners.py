@@ -41,7 +41,7 @@ class HandlerCall:
         self.handler = handler
         self.claim = claim
         self.started = started
-        #: What `Runner.bind` returned.
+        #: The result of `Runner.bind`.
         self.arguments = arguments
         #: Arguments that do not come from the payload: the context and injected resources.
         self.provided: dict[str, Any] = {}
