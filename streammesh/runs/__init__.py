@@ -1,5 +1,4 @@
-"""Durable workflows: ordinary coroutines whose steps are journaled, so that any agent continues them.
+"""Durable workflows: coroutines whose steps are journaled, so that any agent can resume them.
 
-`engine` is the pure replay. Above it `child_ids` `task_call` `user_redis_writes` `saga` `run` (what a workflow
-may do) `workflow`, then `record` `run_store` `handle`, and `lost_waits` `watchdog` `replay` `brainstorming`.
+`run` is the API for workflow code, `handle` the API for clients, and `engine` replays journals.
 """

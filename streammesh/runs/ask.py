@@ -1,4 +1,4 @@
-"""Questions to people, as a workflow puts them: `Run.ask`. `streammesh.runs.inbox` is where people find them."""
+"""Implements `Run.ask`. People find and answer the questions through `streammesh.runs.inbox`."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from streammesh.serialization.value_errors import Misfit
 from streammesh.wire import option_checks
 from streammesh.wire.text_checks import check_text, truncated
 
-#: The most bytes of a question, with its options or schema; it stands in the head of its run.
-LONGEST_QUESTION = 16 * 1024
-#: The most characters of its first line that name its step in the journal.
-NAME = 200
+#: Includes the options or schema. An open question is stored in the run's record.
+MAX_QUESTION_BYTES = 16 * 1024
+#: The question's first line names its journal record.
+MAX_NAME_CHARS = 200
 
 
 async def ask(
@@ -33,17 +33,17 @@ async def ask(
     to: str,
     timeout: float | timedelta | None,
 ) -> Any:
-    """Put a question, wait for its answer, and build that as ``schema`` says; see `Run.ask`."""
+    """Ask a question, wait for the answer, and deserialize it. See `Run.ask`."""
     body, shape = _checked(question, options, schema, to)
-    # A later life of the run never asks under the same path: a late answer to this question cannot meet the next one.
+    # Each generation has its own paths, so a late answer cannot reach a later question.
     place = f"ask-{commands.cursor.start.generation}" if commands.cursor.start.generation else "ask"
-    path, name = commands.path(place), truncated(question.strip().partition("\n")[0], NAME)
+    path, name = commands.path(place), truncated(question.strip().partition("\n")[0], MAX_NAME_CHARS)
     lasts = option_checks.seconds_left(timeout, "timeout", error=InvalidPayload) if timeout is not None else None
     end = commands.loop.now + lasts if lasts is not None else None
     while True:
         left = max(1, int((end - commands.loop.now) * 1000)) if end is not None else 0
         given = {**({"to": to} if to else {}), **digested([question, body.get("options")])}
-        text = codec.encode(body, limit=LONGEST_QUESTION, what="question")
+        text = codec.encode(body, limit=MAX_QUESTION_BYTES, what="question")
         reworded = _check_wording(commands, path, name, given.get("digest"))
         effect = Effect("ask", path, (left, to, text))
         commands.issue("ask", reworded["name"] if reworded else name, reworded or given, effect, path)
@@ -54,7 +54,7 @@ async def ask(
             return answer if shape is None else with_defaults(commands, path, shape.build, answer)
         except Misfit as misfit:
             # Only the workflow can run custom validators. An invalid answer does not fail the run: it asks again.
-            body["problem"] = truncated(str(misfit), NAME)
+            body["problem"] = truncated(str(misfit), MAX_NAME_CHARS)
             path = commands.path(place)
             commands.check_past(path, f"the answer to {question!r:.80} does not fit: {misfit}")
 
@@ -85,14 +85,16 @@ def _check_wording(commands: Commands, path: str, name: str, digest: str | None)
 
 
 def _checked(question: Any, options: Sequence[str] | None, schema: Any, to: str) -> tuple[dict[str, Any], Shape | None]:
-    """The question for the wire, and how its answer is built. Raises InvalidPayload, ConfigError."""
+    """Validate a question, and return its stored form and the answer's decoder."""
     if not isinstance(question, str) or not question.strip():
         raise InvalidPayload(f"question {question!r:.80} is not usable: expected a text, such as 'Refund 480 EUR?'")
     body: dict[str, Any] = {"question": question, "to": check_text(to, "to")}
     if options is not None:
         if schema is not None:
             raise ConfigError("a question takes options=, or schema=, not both")
-        listed = [check_text(one, "option") for one in option_checks.several(options, "options", error=InvalidPayload)]
+        listed = [
+            check_text(item, "option") for item in option_checks.several(options, "options", error=InvalidPayload)
+        ]
         if not listed or len(set(listed)) < len(listed) or "" in listed:
             raise InvalidPayload(f"options={listed!r:.80} are not usable: expected different texts, one at least")
         return {**body, "options": listed}, None

@@ -1,4 +1,4 @@
-"""The operations that a workflow may use: methods of the `Run` that is its first parameter.
+"""The API for workflow code: the `Run` that a workflow receives as its first parameter.
 
     @agent.workflow("digest")
     async def digest(run: Run, folder: str) -> dict:
@@ -6,9 +6,10 @@
         parts = await asyncio.gather(*(run.call("summarize", path=path) for path in paths))
         return {"parts": parts}
 
-Plain asyncio is durable here: gather, wait, timeout, TaskGroup, sleep, Event, Queue, Lock and cancellation do the same
-thing again after a crash. Every access to the outside world is a step: `call` and `map` run on any agent, `step` runs
-here.
+Plain asyncio works in a workflow: gather, wait, timeout, TaskGroup, sleep, Event, Queue, Lock and cancellation behave
+the same in a replay. All I/O happens in steps. `call` and `map` run on any agent, and `step` runs in this process.
+
+Workflows pass error texts on to steps, whose arguments are compared in a replay. Do not reword the errors raised here.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, NamedTuple, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
 from streammesh.auctions.bid import LONGEST_ID, OPTIONS, terms_of
 from streammesh.declarations.declaration_checks import check_options, check_uncalled
@@ -32,13 +33,12 @@ from streammesh.runs.child_ids import LONGEST_TASK, child_id, named_child
 from streammesh.runs.engine import input_digest
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.input_digest import digested
-from streammesh.runs.engine.journal_records import LONGEST, with_type
+from streammesh.runs.engine.journal_records import MAX_COMMANDS, with_type
 from streammesh.runs.engine.lifecycle import ContinueAsNew
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runs.saga import Saga, open_saga
 from streammesh.runs.step_arguments.argument_copies import as_drawn
-from streammesh.runs.task_call import TaskCalls
 from streammesh.runs.updates import answered_by
 from streammesh.runs.user_redis_writes import write
 from streammesh.serialization import codec
@@ -47,25 +47,25 @@ from streammesh.voting.decision import Decision
 from streammesh.voting.motion import Motion, VoteOptions, Voters
 from streammesh.voting.scatter_gather import Collected, Collection, collected
 from streammesh.wire import option_checks
+from streammesh.wire.deduplication import Debounce, Deduplication, Unique, deduplication
 from streammesh.wire.keys import Keys
+from streammesh.wire.limit_options import gate_pairs
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.option_checks import Close, Priority
 from streammesh.wire.text_checks import check_text, truncated
-from streammesh.wire.times import scheduled_time
+from streammesh.wire.times import moment, scheduled_time
 
 P = ParamSpec("P")
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-#: The agents among the named ones that may bid for a capability now.
+#: Returns the agents, among the named ones, that may bid for a capability.
 Eligible = Callable[[str, list[str] | None], Awaitable[list[str]]]
 
 
 class Run:
-    """One run, as its workflow sees it. ``id`` is the run's id; ``attempt`` is not shown, because no result may depend
-    on it.
-    """
+    """A run, as seen from its workflow. ``id`` is the run's ID."""
 
     def __init__(
         self,
@@ -108,13 +108,14 @@ class Run:
         **fields: Any,
     ) -> Any: ...
     async def call(self, capability: Any, /, *args: Any, **fields: Any) -> Any:
-        """Run a task of a capability, on whichever agent claims it, and return its result; journaled. Options as for
-        `Mesh.enqueue`; ``capability`` is a name, or the declared function, as there.
+        """Run a task on any agent and return its journaled result.
 
-        Retries and timeouts are those of the capability. ``to`` is the id or name of a live agent; finding that agent
-        is a step of its own. With ``emit_to="run"`` the chunks of the task go into the stream of this run.
-        Raises StepFailed when the task failed, TaskCancelled, TaskExpired; InvalidPayload, InvalidName at once.
-        Cancelling the wait cancels the task, but not one that is ``unique`` or debounced: others may wait for it.
+        ``capability`` is a name or a declared function, and the options are those of `Mesh.enqueue`. The capability's
+        retries and timeouts apply. ``to`` is the ID or name of a live agent, which is looked up in a separate step.
+        With ``emit_to="run"``, the task's chunks go to this run's stream.
+
+        Raises StepFailed, TaskCancelled or TaskExpired, and InvalidPayload or InvalidName for invalid arguments.
+        Cancelling the wait cancels the task, unless the task is ``unique`` or debounced and may have other callers.
         """
         if isinstance(capability, str):
             return await self._call(capability, *args, **fields)
@@ -128,7 +129,7 @@ class Run:
             name, asked = to, commands.path(f"{capability}.to")
             commands.local(asked, "to", self._resolved, (name,), {}, False, 0)
             to = await commands.outcome(asked)
-            # As in `Mesh.enqueue`: a task for a name may go on to another agent, one for an id waits.
+            # As in `Mesh.enqueue`, a task addressed by name may move to another agent, and one addressed by ID waits.
             extra += ("to", to) if to == name else ("to", to, "chosen", "1")
         path = commands.path(capability)
         task = self._child_id(path)
@@ -146,31 +147,31 @@ class Run:
     @overload
     async def map(self, capability: str, items: Iterable[Mapping[str, Any]], *, limit: int = 0) -> list[Any]: ...
     async def map(self, capability: Any, items: Iterable[Mapping[str, Any]], *, limit: int = 0) -> list[Any]:
-        """Run a task for each payload and return their results in order; ``limit`` bounds how many are open at once (0:
-        all).
+        """Run a task for each payload and return the results in order.
 
-        The first failure cancels all open tasks and is raised.
+        ``limit`` is the most tasks that are open at once, or 0 for no limit. The first failure cancels the open tasks
+        and is raised.
         """
         listed = list(as_drawn(items))
-        if len(listed) > LONGEST:
+        if len(listed) > MAX_COMMANDS:
             raise HistoryFull(
-                f"run.map over {len(listed)} items is too long for one journal, which holds {LONGEST} steps; share "
+                f"run.map over {len(listed)} items is too long for one journal, which holds {MAX_COMMANDS} steps; share "
                 "them out among children (run.child) of some 1,000 items each, or do some of them and go on with the "
                 "others by run.continue_as_new(…)"
             )
-        # As in `Mesh.map`: with one of these two, all items would be one task.
+        # As in `Mesh.map`, these two options would merge all items into one task.
         taken = cast(Any, TaskCalls.checked).__kwdefaults__.keys() - {"unique", "debounce"}
         name, checked, built, options = given_many(capability, listed, taken)
         if refused := next((item for item in checked if isinstance(item, InvalidPayload)), None):
             raise refused
         gate = asyncio.Semaphore(limit) if option_checks.whole(limit, "limit", error=InvalidPayload) else None
 
-        async def one(item: Mapping[str, Any]) -> Any:
+        async def call_one(item: Mapping[str, Any]) -> Any:
             async with gate or nullcontext():
                 result = await self._call(name, item, **options)
                 return result if built is None else fitted(self._commands, built, result)
 
-        tasks = [asyncio.ensure_future(one(item)) for item in checked]
+        tasks = [asyncio.ensure_future(call_one(item)) for item in checked]
         try:
             return list(await asyncio.gather(*tasks))
         except BaseException:
@@ -193,11 +194,10 @@ class Run:
         deadline: float | None = None,
         **fields: Any,
     ) -> Any:
-        """Give a task to the agent that bids best and return its result; journaled: first the agents that were asked,
-        then the outcome.
+        """Give a task to the agent with the best bid and return its journaled result.
 
-        Options as for `Mesh.auction`, without functions that score. Raises NoBids, StepFailed, TaskCancelled,
-        TaskExpired. Cancelling the wait cancels the auction.
+        The options are those of `Mesh.auction`, but ``score`` cannot be a function. Raises NoBids, StepFailed,
+        TaskCancelled or TaskExpired. Cancelling the wait cancels the auction.
         """
         if callable(score):
             raise ConfigError(
@@ -221,7 +221,7 @@ class Run:
         commands.local(asked, "bidders", self._asked, (capability, who), {}, False, 3)
         found = await commands.outcome(asked)
         path = commands.path(capability)
-        # Shorter than the longest id of a task: the id of the task for the work is made from it.
+        # Leave room for the task ID, which is derived from the auction ID.
         id = self._child_id(path, LONGEST_ID)
         flat = [item for pair in terms.items() for item in pair]
         commands.issue(
@@ -234,7 +234,7 @@ class Run:
         return await with_type(commands.outcome(path, (f"auction {id}",)))
 
     async def agents(self, capability: str | Callee[..., Any]) -> list[str]:
-        """The ids of the live agents that offer a capability, sorted; journaled: a replay returns the same ids."""
+        """Return the sorted IDs of the live agents that offer a capability. A replay returns the same IDs."""
         path = self._commands.path(f"{check_name(capability, 'capability')}.agents")
         self._commands.local(path, "agents", self._asked, (capability, None), {}, False, 3)
         return list(await self._commands.outcome(path))
@@ -249,7 +249,7 @@ class Run:
             raise ConfigError("this run is not executed by an agent: nobody can be asked for bids")
         return await self._eligible(check_name(capability, "capability"), bidders)
 
-    # -- steps here
+    # -- local steps
 
     @overload
     async def step(self, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
@@ -262,13 +262,12 @@ class Run:
     @overload
     async def step(self, function: Callable[..., Any], /, *args: Any, retries: int, **kwargs: Any) -> Any: ...
     async def step(self, function: Any = None, /, *args: Any, **kwargs: Any) -> Any:
-        """Run ``function(*args, **kwargs)`` in this process, outside the workflow's loop, and journal its result as
-        JSON.
+        """Run ``function(*args, **kwargs)`` in this process and journal its result as JSON.
 
-        The result is built from that JSON by the function's own annotation (``-> Order``), live as in a replay; without
-        one it is plain JSON. An ``async def`` runs on the agent's loop, a ``def`` in a thread. The result is recorded
-        after the function has returned: after a crash in the middle it runs again, or raises StepInDoubt with
-        ``at_most_once``. Raises StepFailed when the function raises.
+        The result is deserialized by the function's return annotation, both live and in a replay. Without an
+        annotation, it is plain JSON. An ``async def`` runs on the agent's event loop, and a ``def`` in a thread. If the
+        agent crashes during the step, the step runs again, or raises StepInDoubt with ``at_most_once``. Raises
+        StepFailed if the function raises.
         """
         if function is None:
             function = kwargs.pop("function", None)  # The first release accepted it by keyword.
@@ -292,20 +291,20 @@ class Run:
         result = await commands.outcome(path)
 
         def refused(misfit: Misfit) -> StepFailed:
-            said = f"what the step {name!r} returned is not what its annotation says: {misfit}"
-            return StepFailed(said, path=path)
+            message = f"what the step {name!r} returned is not what its annotation says: {misfit}"
+            return StepFailed(message, path=path)
 
         return result if shape is None else fitted(commands, shape.build, result, refused)
 
-    # -- time, random numbers, waiting
+    # -- time, randomness and waiting
 
     async def sleep(self, seconds: float | timedelta) -> None:
-        """Sleep, for a second or a year (seconds, or a timedelta); nothing is held in memory meanwhile."""
+        """Sleep durably for a number of seconds or a timedelta. A sleeping run uses no memory on an agent."""
         self._commands.check_inside()
         await asyncio.sleep(option_checks.seconds_left(seconds, "seconds", error=InvalidPayload))
 
     async def sleep_until(self, when: datetime) -> None:
-        """Sleep until a point in time (with a time zone)."""
+        """Sleep until a timezone-aware datetime."""
         self._commands.check_inside()
         if getattr(when, "tzinfo", None) is None:
             raise InvalidPayload(
@@ -318,21 +317,21 @@ class Run:
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """When its schedule wanted it to start (UTC), however late that was; None without one. The same in a fork."""
+        """The time (UTC) for which a schedule planned this run, or None. A fork keeps the original's time."""
         return scheduled_time(self._commands.cursor.start.seed)
 
     def now(self) -> datetime:
-        """The time of the last event of the run: the same in every replay."""
+        """Return the time of the run's last event, which is the same in every replay."""
         self._commands.check_inside()
         return datetime.fromtimestamp(self._commands.loop.now, UTC)
 
     def random(self) -> random.Random:
-        """A random generator for this place in the code, seeded by the run: the same in every replay."""
-        return random.Random(self._chance("random"))
+        """Return a random number generator that gives the same numbers in every replay."""
+        return random.Random(self._seed("random"))
 
     def uuid(self) -> uuid.UUID:
-        """An id that is the same in every replay."""
-        return uuid.uuid5(uuid.NAMESPACE_URL, f"streammesh:{self._chance('uuid')}")
+        """Return a new UUID that is the same in every replay."""
+        return uuid.uuid5(uuid.NAMESPACE_URL, f"streammesh:{self._seed('uuid')}")
 
     @overload
     async def signal(self, name: str, timeout: float | timedelta | None = None) -> Any: ...
@@ -341,11 +340,10 @@ class Run:
     @overload
     async def signal(self, name: str, timeout: float | timedelta | None = None, *, as_type: Any) -> Any: ...
     async def signal(self, name: str, timeout: float | timedelta | None = None, *, as_type: Any = None) -> Any:
-        """The next signal of that name: its payload. Signals wait for their reader, in order; TimeoutError after
-        ``timeout`` s.
+        """Wait for the next signal called ``name`` and return its payload. Raises TimeoutError after ``timeout``.
 
-        With ``as_type`` the payload is built as that annotation says (a dataclass, ``list[UUID]``). A signal that does
-        not fit is left out, and the agent's log says so: a slip of the pen ends no run.
+        Signals are buffered in order until they are read. ``as_type`` deserializes the payload, for example to a
+        dataclass or ``list[UUID]``. An invalid signal is logged and skipped, and the run does not fail.
         """
         commands = self._commands
         name = check_text(name, "the name of a signal")
@@ -361,10 +359,10 @@ class Run:
                     return payload if shape is None else fitted(commands, shape.build, payload, InvalidPayload)
                 except InvalidPayload as error:
                     if not commands.cursor.start.typed:
-                        # An agent of before may have raised it, and the code gone on from there.
+                        # The first release raised the error, and the workflow may have handled it.
                         raise
-                    told = f"a signal {name!r} is left out, its payload does not fit: {error}"
-                    commands.loop.call_exception_handler({"message": told})
+                    message = f"a signal {name!r} is left out, its payload does not fit: {error}"
+                    commands.loop.call_exception_handler({"message": message})
 
     async def ask(
         self,
@@ -375,20 +373,21 @@ class Run:
         to: str = "",
         timeout: float | timedelta | None = None,
     ) -> Any:
-        """Ask people, and return the first valid answer; journaled, with who gave it. TimeoutError after ``timeout`` s.
+        """Ask a person and return the first valid answer. Raises TimeoutError after ``timeout``.
 
-        The answer is one of ``options``, or a value that is built as ``schema`` says (a dataclass, a pydantic model,
-        ``bool``), or any JSON without both. ``to`` says who is meant, in a word of yours, such as a team: people find
-        their questions by it (`Mesh.inbox`, ``streammesh inbox``), and anybody may answer.
+        The answer is one of ``options``, a value of the type ``schema`` (such as a dataclass, a Pydantic model or
+        ``bool``), or otherwise any JSON value. ``to`` is a label, such as a team name, by which people filter their
+        inbox. It does not restrict who can answer. The journal records who answered. You can reword a question while
+        runs are waiting for it.
         """
         return await ask(self._commands, question, options, schema, to, timeout)
 
     def update(self, name: str) -> Callable[[F], F]:
-        """Declare who answers updates of that name (`RunHandle.update`): ``@run.update("add")`` over a function of the
-        workflow, async or not, whose parameters are their fields.
+        """Declare the handler of the updates called ``name``: ``@run.update("add")``.
 
-        They are answered one after the other, in their order, while the workflow waits for anything. An error of the
-        function is the answer, and the run goes on. Raises ConfigError.
+        The handler is a sync or async function inside the workflow, and its parameters are the fields passed to
+        `RunHandle.update`. Updates are handled one at a time, in order, while the workflow waits. If the handler
+        raises, the caller gets the error and the run continues. Raises ConfigError.
         """
         return answered_by(self._commands, name)
 
@@ -397,11 +396,10 @@ class Run:
     async def vote(
         self, question: str, options: Sequence[str], *, voters: Voters = None, **rules: Unpack[VoteOptions]
     ) -> Decision:
-        """Put a motion to the vote and wait for the decision, as `Mesh.vote`; journaled, and cancelled when the run is
-        cancelled.
+        """Hold a vote as `Mesh.vote` does, and return the journaled decision.
 
-        Finding the voters is a step of its own (StepFailed when there is nobody); the vote itself survives this agent
-        and every other.
+        Finding the voters is a separate step, which raises StepFailed if there are none. The vote survives agent
+        crashes, and is cancelled with the run.
         """
         motion = Motion.make(question, options, **rules)
         path = self._commands.path("vote")
@@ -420,8 +418,9 @@ class Run:
         timeout: float = 30.0,
         stall: float | None = None,
     ) -> Collected:
-        """Ask many agents and gather their answers, as `Mesh.collect`; journaled. Raises TooFewAnswers, StepFailed
-        (nobody to ask).
+        """Ask many agents as `Mesh.collect` does, and return their journaled answers.
+
+        Raises TooFewAnswers, or StepFailed if there is no agent to ask.
         """
         gathering = Collection.make(type, payload, expected=expected, at_least=at_least, timeout=timeout, stall=stall)
         path = self._commands.path("collect")
@@ -433,7 +432,7 @@ class Run:
             option_checks.several(voters, "to" if "type" in about else "voters", error=InvalidVote)
 
         async def electorate() -> Mapping[str, int]:
-            # Nobody is asked in a replay, which has the answer.
+            # This function's name is part of a journal path.
             if self._electorate is None:
                 raise ConfigError("this run is not executed by an agent: there is nobody to ask")
             return await self._electorate(voters, **about)
@@ -465,14 +464,14 @@ class Run:
         **input: Any,
     ) -> Any: ...
     async def child(self, workflow: Any, /, *args: Any, **input: Any) -> Any:
-        """Start a child run; wait for its result, or return its id with ``wait=False``. ``workflow`` is a name, or the
-        declared function.
+        """Start a child run and return its result, or its ID with ``wait=False``. Raises StepFailed.
 
-        ``close`` says what happens to it when this run ends first: cancel, terminate or abandon; one that is waited for
-        is cancelled unless it says otherwise, another one goes on. A child that is not waited for stays with the run
-        when that continues as new; one that is waited for ends. With ``id`` the child is ``<this run>:<id>``, in all
-        lives of this run: the same id with another input is refused; where nobody waits for the child, the agent's log
-        and `run explain` say so. Raises StepFailed.
+        ``workflow`` is a name or a declared function. ``close`` decides what happens to the child if this run ends
+        first: cancel, terminate or abandon. The default is cancel, or abandon with ``wait=False``. When this run
+        continues as new, a child with ``wait=False`` stays attached to it, and an awaited child ends.
+
+        With ``id``, the child's ID is ``<this run>:<id>`` in every generation. Reusing it with another input is
+        rejected. With ``wait=False``, that rejection appears in the agent's log and in ``run explain``.
         """
         if isinstance(workflow, str):
             return await self._child(workflow, *args, **input)
@@ -502,7 +501,7 @@ class Run:
         commands = self._commands
         path = commands.path(workflow)
         child = named_child(self.id, id, self._commands.cursor.start.life) if id is not None else self._child_id(path)
-        # With an id, equal inputs are equal bytes, in whatever order their fields came.
+        # Equal inputs must have equal digests, whatever the order of their fields.
         digest = codec.digest(codec.encode(fields, sort=True)) if id else ""
         commands.issue(
             "child",
@@ -520,13 +519,13 @@ class Run:
         return await with_type(commands.outcome(path, (f"child {child} {ending}",)))
 
     def continue_as_new(self, **input: Any) -> NoReturn:
-        """End this execution and go on with a new input and an empty journal, under the same id.
+        """Restart the workflow with a new input and an empty journal, under the same run ID.
 
-        Signals that were not read before this call come along, and a cancellation that came too late for this
-        execution; and children that nobody waits for. All other open commands are cancelled.
+        Unread signals, a late cancellation and children started with ``wait=False`` are carried over. All other open
+        commands are cancelled.
         """
         self._commands.check_inside()
-        # Refused here, where the workflow can see it, rather than when it has ended.
+        # Validate now, while the workflow can still handle the error.
         if self._takes is not None:
             self._takes.check_classes(input, self._commands.cursor.start.workflow)
         fields: dict[str, Any] = codec.decode(codec.encode(input, what="input"), what="input")
@@ -536,61 +535,61 @@ class Run:
         raise ContinueAsNew(fields)
 
     def key(self, name: str) -> str:
-        """The key ``name`` of your own that lives with the run, for `redis`: of all runs of its shard (of all, where
-        there is one).
-        """
+        """Return the Redis key ``name`` for use with `redis`. All runs on the same shard share the key."""
         return self._keys.user(check_id(name, "name of a key"), self._shard)
 
     async def redis(self, *writes: Sequence[Any]) -> list[Any]:
-        """Apply writes such as ``("INCRBY", run.key("stock"), -1)`` in the script that commits them: exactly once.
+        """Apply writes such as ``("INCRBY", run.key("stock"), -1)`` exactly once, atomically with the journal.
 
-        Returns their replies, journaled. Raises StepFailed when one is refused: nothing is written where a key has
-        another type than the command wants; otherwise those before it in the list are done. Nothing takes them back: a
-        cancellation meanwhile is raised where the task waits next.
+        Returns their journaled replies. Raises StepFailed if Redis rejects a write. If a key has the wrong type,
+        nothing is written; otherwise the earlier writes stay. The writes cannot be cancelled, so a cancellation is
+        raised at the task's next ``await``.
         """
         return await write(self._commands, self._keys.user("", self._shard), writes)
 
     # -- the rest
 
     def patched(self, id: str) -> bool:
-        """True where the code may take its new branch: in runs that had not yet reached this place when the code was
-        changed. A run gets the same answer for an ``id`` each time.
+        """Return whether this run takes the new branch of the code change ``id``.
+
+        Returns False for runs that passed this point before the change. A run always gets the same answer for an
+        ``id``.
         """
         commands = self._commands
         return commands.mark(check_id(id, "patch id"), passed=commands.cursor.passed)
 
     def set_status(self, **fields: Any) -> None:
-        """Set fields that anybody can read without waking the run."""
+        """Set status fields, which clients can read without waking the run."""
         self._commands.check_inside()
         self._commands.effect("status", "status", (self._commands.status.set(fields),))
 
     def emit(self, chunk: Any) -> None:
-        """Give out a chunk in the stream of this run (`RunHandle.stream`), once, however often the run is replayed."""
+        """Emit a chunk to the run's stream (`RunHandle.stream`). A replay does not emit it again."""
         commands = self._commands
         commands.check_inside()
         body = codec.encode(chunk, what="chunk", limit=codec.CHUNK_BYTES)
-        # Numbered anew after each event: code that has changed gives out neither less nor more of what comes then.
+        # Restart the numbering at each event, so that changed code neither loses nor repeats later chunks.
         self._emitted = max(self._emitted + 1, commands.cursor.consumed << 20)
         commands.effect(
             "emit", "emit", (f"{commands.cursor.start.life}.{commands.cursor.start.generation}+", self._emitted, body)
         )
 
     def saga(self, *, stuck: bool = False) -> AbstractAsyncContextManager[Saga]:
-        """``async with run.saga() as saga``: if an exception leaves the block, the undos that `Saga.undo` has stored
-        run in reverse.
+        """Open a saga: ``async with run.saga() as saga``.
 
-        They begin when the tasks that the block has called and cancelled have ended, and nothing interrupts them: a
-        cancellation waits until they are over. Where an undo fails the others run all the same, and the block raises a
-        group: the first cause, then the errors of the undos; a cancellation is raised as itself, and has them as its
-        ``__cause__``. With ``stuck=True`` the run is stuck at an undo that fails, until an operator has repaired it by
-        hand, and says so: ``run skip``, then ``run resume``. `continue_as_new` is no failure, and undoes nothing of the
-        block that it leaves. A run ends when its sagas have ended: those that are
-        open in other tasks when the workflow returns or raises are cancelled, as `asyncio.run` does it, and undone.
+        If an exception leaves the block, the compensations registered with `Saga.undo` run in reverse order. They start
+        after the block's cancelled tasks have ended, and a cancellation waits until they finish. If a compensation
+        fails, the others still run, and the block raises an exception group of the original error and the compensation
+        errors. A cancellation propagates unchanged, with those errors as its ``__cause__``.
+
+        With ``stuck=True``, a failed compensation makes the run stuck until an operator uses ``run skip`` and ``run
+        resume``. `continue_as_new` triggers no compensations. When the workflow ends, sagas that are open in other
+        tasks are cancelled and compensated before the run finishes.
         """
         stuck = option_checks.switch(stuck, "stuck")
         return open_saga(self._commands, self.call, self._calls.checked, self.step, stuck=stuck)
 
-    def _chance(self, name: str) -> str:
+    def _seed(self, name: str) -> str:
         return child_id(
             self._commands.cursor.start.seed, self._commands.path(name), "", self._commands.cursor.start.generation
         )
@@ -599,3 +598,70 @@ class Run:
         return child_id(
             self.id, path, self._commands.cursor.start.life, self._commands.cursor.start.generation, longest
         )
+
+
+class TaskCall(NamedTuple):
+    """A validated call. ``body`` is ``values`` as JSON, and ``options`` and ``headers`` are flat key-value pairs."""
+
+    capability: str
+    values: dict[str, Any]
+    body: bytes
+    lane: str
+    to: str | None
+    options: list[Any]
+    headers: tuple[str, ...]
+
+
+class TaskCalls(NamedTuple):
+    """Validates the calls of ``run`` as `Mesh.enqueue` does."""
+
+    keys: Keys
+    run: str
+
+    def checked(
+        self,
+        capability: str,
+        payload: Mapping[str, Any] | None = None,
+        /,
+        *,
+        deadline: float | timedelta | datetime | None = None,
+        priority: Priority = "normal",
+        to: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        emit_to: Literal["run"] | None = None,
+        key: str | None = None,
+        cost: float | None = None,
+        unique: str | Unique | None = None,
+        debounce: float | timedelta | Debounce | None = None,
+        **fields: Any,
+    ) -> TaskCall:
+        """Validate a call without sending it. Raises ConfigError, InvalidName, InvalidPayload or PayloadTooLarge."""
+        values = codec.fields_of(codec.either(payload, fields))
+        body = codec.encode(values)
+        capability, lane = check_name(capability, "capability"), option_checks.priority_of(priority)
+        options: list[Any] = []
+        if unique is not None or debounce is not None:
+            options += self._shared(deduplication(unique, debounce, capability, key, values), emit_to)
+        if key is not None or cost is not None:
+            options += gate_pairs(key, cost)
+        if deadline is not None:
+            options += ("deadline", moment(deadline, "deadline"))
+        if lane != "normal":
+            options += ("priority", lane)
+        if emit_to is not None:
+            options += ("emit_to", option_checks.one_of(emit_to, "emit_to", ("run",), error=InvalidPayload))
+        sent = option_checks.sent_headers(headers)
+        return TaskCall(
+            capability, values, body, lane, None if to is None else option_checks.addressee(to), options, sent
+        )
+
+    def _shared(self, once: Deduplication, emit_to: str | None) -> tuple[str, ...]:
+        """Return the option of a unique or debounced task, which other callers may share."""
+        if emit_to is not None:
+            raise InvalidPayload("emit_to= is for a task of this run alone; with unique= or debounce= others share it")
+        if self.keys.shard_of(once.key) != self.keys.shard_of(self.run):
+            raise InvalidPayload(
+                f"the unique key {once.key!r} is in another shard of this mesh than this run, whose tasks live with "
+                "it; wait for the task in a step: run.step(f), where f calls mesh.call(…, unique=…)"
+            )
+        return once.pair

@@ -1,8 +1,4 @@
-"""Updates: requests that a live workflow answers. `Run.update` declares who does, `RunHandle.update` asks.
-
-An update comes as a signal, so it is in the journal, and a replay gives the same answers. Each answer is written by the
-commit of its execution, once.
-"""
+"""Implements `Run.update`. An update arrives as a signal, so a replay computes the same answer."""
 
 from __future__ import annotations
 
@@ -27,7 +23,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def unread_updates(commands: Commands) -> dict[str, str]:
-    """Id -> name of the updates that no function of the workflow has read."""
+    """Return the names, by ID, of the updates that no handler has read."""
     return {
         payload["id"]: name.removeprefix("update ")
         for name, payload in commands.signals.unread()
@@ -36,8 +32,7 @@ def unread_updates(commands: Commands) -> dict[str, str]:
 
 
 def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
-    """Lets a function of the workflow answer updates called ``name``, one after the other, until another one is
-    declared for them; see `Run.update`."""
+    """Return a decorator that sets or replaces the handler of the updates called ``name``."""
     commands.check_inside()
     name = check_text(name, "the name of an update")
     signal, where = update_signal(name), f"update {name!r}"
@@ -56,13 +51,14 @@ def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
             while True:
                 match await commands.signals.next(signal):
                     case {"id": str(id), "given": dict(given)}:
-                        said = await _answer(commands, name, given)
-                        # Its effect is not in the input of the next life: then its caller is told to ask again.
+                        answer = await _answer(commands, name, given)
+                        # During continue-as-new the update's effect would be lost, so the caller must not get this
+                        # answer.
                         await commands.signals.released()
-                        if said[0] == "succeeded":
-                            # Code that has changed must not reject what was accepted: its caller was told.
+                        if answer[0] == "succeeded":
+                            # The caller knows that the update was accepted, so changed code must not reject it.
                             commands.mark(f"accepted update {name} {id}")
-                        commands.effect("answer", "answer", (id, *said))
+                        commands.effect("answer", "answer", (id, *answer))
 
         if not known:
             commands.loop.create_beside(serve(), commands.path(signal))
@@ -72,7 +68,7 @@ def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
 
 
 async def _answer(commands: Commands, name: str, given: Mapping[str, Any]) -> tuple[str, str | bytes]:
-    """How it went, and the result as JSON or the error."""
+    """Run the handler, and return the state with the JSON result or the error message."""
     try:
         return "succeeded", codec.encode(await on_loop(_called, commands, name, given), what="answer")
     except Raised as raised:
@@ -81,18 +77,18 @@ async def _answer(commands: Commands, name: str, given: Mapping[str, Any]) -> tu
             # A subclass may not have called its `__init__`.
             return "failed", reason_text(getattr(error, "reason", error))
         if not isinstance(error, PayloadError | GeneratorExit):
-            said = {"message": f"the update {name!r} failed: {error_text(error)}", "exception": error}
-            commands.loop.call_exception_handler(said)
+            context = {"message": f"the update {name!r} failed: {error_text(error)}", "exception": error}
+            commands.loop.call_exception_handler(context)
         return "failed", error_text(error)
     except PayloadError as error:
         return "failed", error_text(error)
     except asyncio.CancelledError:
         if commands.lifecycle.winding_up:
             raise
-        # Only the function itself knows this task. The next updates are answered by it as well.
-        me = asyncio.current_task()
-        while me and me.cancelling():
-            me.uncancel()
+        # The handler cancelled its own task, which still has to serve later updates.
+        task = asyncio.current_task()
+        while task and task.cancelling():
+            task.uncancel()
         return "failed", "its code cancelled itself"
 
 

@@ -23,8 +23,8 @@ SET SETNX SETEX PSETEX APPEND INCR INCRBY INCRBYFLOAT DECR DECRBY HSET HSETNX HD
 LTRIM SADD SREM ZADD ZINCRBY ZREM XADD DEL EXPIRE PEXPIRE PERSIST
 """
 COMMANDS = frozenset(_NAMES.split())
-#: The most commands and bytes of one list, and the most words of one command.
-MOST, MOST_BYTES, MOST_WORDS = 100, 256 * 1024, 1000
+#: The limits of one call, and the most arguments of one command.
+MAX_WRITES, MAX_BYTES, MAX_WORDS = 100, 256 * 1024, 1000
 
 
 async def write(commands: Commands, prefix: str, writes: Sequence[Sequence[Any]]) -> list[Any]:
@@ -32,7 +32,7 @@ async def write(commands: Commands, prefix: str, writes: Sequence[Sequence[Any]]
     words, task = checked(writes, prefix), asyncio.current_task()
     await take_cancellation(commands.mark)
     path = commands.path("redis")
-    # Without the name of the mesh: a journal is also replayed elsewhere.
+    # Omit the mesh name, because a journal can be replayed in another mesh.
     given = digested([word.replace(prefix, "") for word in words])
     effect = Effect("redis", path, (commands.cursor.consumed, given["digest"], *words))
     if commands.issue("step", "redis", given, effect, path):
@@ -44,7 +44,7 @@ async def write(commands: Commands, prefix: str, writes: Sequence[Sequence[Any]]
         try:
             await asyncio.wait({future})
         except asyncio.CancelledError:
-            # Nothing takes the commit back.
+            # The commit cannot be cancelled.
             cancelled = True
     if cancelled and task is not None:
         cancel_again(task, commands.mark)
@@ -58,9 +58,9 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
     Raises InvalidPayload: an unknown command, a key that does not begin with ``prefix``, a value that is no text or
     number.
     """
-    if not 0 < len(writes) <= MOST:
+    if not 0 < len(writes) <= MAX_WRITES:
         raise InvalidPayload(
-            f"run.redis takes 1 to {MOST} writes, such as ('SET', run.key('stock'), 5); it got {len(writes)}"
+            f"run.redis takes 1 to {MAX_WRITES} writes, such as ('SET', run.key('stock'), 5); it got {len(writes)}"
         )
     flat = [str(len(writes))]
     for write in writes:
@@ -76,12 +76,12 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
         if name == "DEL" and len(write) > 2:
             raise InvalidPayload("run.redis deletes one key with each DEL")
         words = [name, key, *(_word(value) for value in write[2:])]
-        if len(words) > MOST_WORDS:
-            raise InvalidPayload(f"{name} has {len(words)} words, {MOST_WORDS} are allowed; use several")
+        if len(words) > MAX_WORDS:
+            raise InvalidPayload(f"{name} has {len(words)} words, {MAX_WORDS} are allowed; use several")
         flat += (str(len(words)), *words)
     size = sum(len(word.encode()) for word in flat)
-    if size > MOST_BYTES:
-        raise InvalidPayload(f"the writes have {size} bytes, {MOST_BYTES} are allowed; store large values in a step")
+    if size > MAX_BYTES:
+        raise InvalidPayload(f"the writes have {size} bytes, {MAX_BYTES} are allowed; store large values in a step")
     return flat
 
 

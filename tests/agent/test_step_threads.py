@@ -23,7 +23,7 @@ pytestmark = pytest.mark.anyio
 @pytest.fixture
 def threads(monkeypatch: pytest.MonkeyPatch) -> Threads:
     """One at a time."""
-    monkeypatch.setattr(local_steps, "PATIENCE", 600.0)
+    monkeypatch.setattr(local_steps, "SLOT_WAIT_S", 600.0)
     return Threads("a", 1)
 
 
@@ -103,7 +103,7 @@ async def test_an_answer_is_finished_where_its_function_runs(function: Any, on_l
 
 
 async def test_a_run_that_holds_all_threads_leaves_one_to_each_other_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local_steps, "PATIENCE", 0.0)
+    monkeypatch.setattr(local_steps, "SLOT_WAIT_S", 0.0)
     monkeypatch.setattr(local_steps, "THREADS", 2)
     threads, over, begun = Threads("a", 1), threading.Event(), list[int]()
     large = asyncio.gather(*(threads.call("large", over.wait, begins=partial(begun.append, n)) for n in range(5)))

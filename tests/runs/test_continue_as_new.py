@@ -147,7 +147,7 @@ async def test_signals_are_bounded_where_they_are_sent(mesh: Mesh, monkeypatch: 
 
 async def test_signals_are_no_steps_of_a_history(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     """A run that works off what others sent is not full of it."""
-    monkeypatch.setattr("streammesh.agent.runs.run_activation.LONGEST", 30)
+    monkeypatch.setattr("streammesh.agent.runs.run_activation.MAX_COMMANDS", 30)
     agent = Agent("reader", lease=3.0)
 
     @agent.workflow("reader")
@@ -168,7 +168,7 @@ async def test_signals_are_no_steps_of_a_history(mesh: Mesh, serve: Serve, monke
 async def test_what_a_journal_cannot_hold_does_not_begin_and_mended_code_goes_on(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
-    monkeypatch.setattr("streammesh.agent.runs.run_activation.LONGEST", 30)
+    monkeypatch.setattr("streammesh.agent.runs.run_activation.MAX_COMMANDS", 30)
     begun: list[int] = []
 
     def coder(most: int) -> Agent:

@@ -343,7 +343,7 @@ async def test_a_workflow_cannot_end_its_loop(mesh: Mesh, serve: Serve, method: 
 
 @pytest.mark.full
 async def test_many_retries_do_not_overflow(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streammesh.agent.runs.local_steps.LONGEST_WAIT", 0.0)
+    monkeypatch.setattr("streammesh.agent.runs.local_steps.MAX_RETRY_DELAY_S", 0.0)
     agent = Agent("stubborn", lease=2.0)
     tries: list[int] = []
 

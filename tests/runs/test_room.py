@@ -71,7 +71,7 @@ async def test_who_is_cancelled_in_line_takes_nothing() -> None:
 
 
 async def test_who_waits_for_whom_it_keeps_out_is_let_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal_memory_budget, "PATIENCE", 0.02)
+    monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.02)
     space = JournalMemory(10)
     await space.enter(10)
     await asyncio.wait_for(space.enter(10), 5)
@@ -79,18 +79,18 @@ async def test_who_waits_for_whom_it_keeps_out_is_let_go_on(monkeypatch: pytest.
 
 
 async def test_who_stays_for_long_keeps_others_out_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal_memory_budget, "PATIENCE", 0.02)
+    monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.02)
     space = JournalMemory(10)
     await space.enter(10)
     await space.enter(1)
     space.leave(1)
-    monkeypatch.setattr(journal_memory_budget, "PATIENCE", 600)
+    monkeypatch.setattr(journal_memory_budget, "STALL_S", 600)
     await asyncio.wait_for(space.enter(10), 5)
 
 
 async def test_runs_with_large_results_do_not_wait_for_each_other(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal_memory_budget, "PATIENCE", 600)
-    monkeypatch.setattr("streammesh.agent.runs.run_executor.ROOM", MB // 4)
+    monkeypatch.setattr(journal_memory_budget, "STALL_S", 600)
+    monkeypatch.setattr("streammesh.agent.runs.run_executor.JOURNAL_BUDGET_BYTES", MB // 4)
     agent = Agent("crawler")
 
     @agent.capability("fetch")
@@ -110,7 +110,7 @@ async def test_long_journals_are_held_one_after_the_other(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Eight runs of 2 MB, in room for 5: at most two at a time, whether they end or are parked again."""
-    monkeypatch.setattr("streammesh.agent.runs.run_executor.ROOM", 5 * MB)
+    monkeypatch.setattr("streammesh.agent.runs.run_executor.JOURNAL_BUDGET_BYTES", 5 * MB)
     weights: list[int] = []
     former = JournalMemory.enter
 

@@ -77,7 +77,7 @@ async def test_one_death_makes_no_suspect(url: str, namespace: str, monkeypatch:
 async def test_a_timer_beside_the_step_of_a_death_is_no_progress_at_first(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, seconds: int, deaths: str | None
 ) -> None:
-    monkeypatch.setattr("streammesh.agent.runs.local_steps.SUSPECTED", seconds)
+    monkeypatch.setattr("streammesh.agent.runs.local_steps.SUSPECTED_S", seconds)
     agent, go = Agent("tries"), asyncio.Event()
 
     async def convert() -> None:

@@ -352,7 +352,7 @@ async def test_an_id_belongs_to_one_update(mesh: Mesh, serve: Serve) -> None:
 
 
 async def test_updates_are_no_steps_of_a_journal(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streammesh.agent.runs.run_activation.LONGEST", 3)
+    monkeypatch.setattr("streammesh.agent.runs.run_activation.MAX_COMMANDS", 3)
     agent = Agent("shop")
 
     @agent.workflow("order")

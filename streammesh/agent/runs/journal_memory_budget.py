@@ -1,39 +1,38 @@
-"""A memory budget for large journals: an activation waits until there is room, first come, first served."""
+"""A memory budget for large journals. Activations wait for it in order of arrival."""
 
 from __future__ import annotations
 
 import asyncio
 
-#: Seconds without anybody leaving after which those inside count no more: they may wait for the first in line, or for a
-#: step that takes hours.
-PATIENCE = 5.0
+#: If nothing is released for this long, the current reservations stop counting. Their runs may be waiting for the first
+#: run in the queue, or for a step that takes hours.
+STALL_S = 5.0
 
 
 class JournalMemory:
-    """Room for ``size`` bytes. A journal that is larger than that enters alone."""
+    """A budget of ``size`` bytes. A journal that is larger than the budget is admitted alone."""
 
     def __init__(self, size: int) -> None:
         self.size = size
-        #: Held by the first in line.
-        self._door = asyncio.Lock()
+        self._queue = asyncio.Lock()
         self._left = asyncio.Event()
-        #: Bytes that are in use, and those of them that count no more.
+        #: The reserved bytes, and the part of them that no longer counts.
         self.taken = self._lasting = 0
 
     async def enter(self, weight: int) -> None:
-        """Wait for room for ``weight`` bytes, and take it; a cancelled call has taken none."""
-        async with self._door:
+        """Wait for ``weight`` bytes and reserve them. A cancelled call reserves nothing."""
+        async with self._queue:
             while (counted := self.taken - self._lasting) and counted + weight > self.size:
                 self._left.clear()
                 try:
-                    async with asyncio.timeout(PATIENCE):
+                    async with asyncio.timeout(STALL_S):
                         await self._left.wait()
                 except TimeoutError:
                     self._lasting = self.taken
             self.taken += weight
 
     def leave(self, weight: int) -> None:
-        """Give back the room."""
+        """Release a reservation."""
         self.taken -= weight
         self._lasting = min(self._lasting, self.taken)
         self._left.set()

@@ -1,6 +1,4 @@
-"""The local steps of a run: users' functions that run here, in the agent's process. Each begins as soon as the run asks
-for it, and its end is an outcome for the run, unless nobody waits for it any more.
-"""
+"""Runs the local steps of workflows in the agent's process, and records their outcomes."""
 
 from __future__ import annotations
 
@@ -31,32 +29,27 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.lineage import Lineage, lineage
 
-#: Threads for steps; and seconds after which a step gets a thread though all slots are taken: a step in a slot may wait
-#: for it, by waiting for its run.
-THREADS, PATIENCE = 256, 1.0
-#: Threads that may go on after their steps were given up: the process may start no more before that.
-LEFT = 100_000
-#: The longest wait, in seconds, between two attempts of a local step.
-LONGEST_WAIT = 60.0
-#: Seconds after which a step that has ended no agent is a suspect no more: one that watches something for weeks
-#: meets deaths that are not its fault.
-SUSPECTED = 3600.0
-#: The most characters of a step's traceback that the journal keeps, as in lua/lib/replies.lua.
-DETAIL = 1000
+#: After SLOT_WAIT_S, a step starts even if all slots are taken, because the steps in them may be waiting for its run.
+THREADS, SLOT_WAIT_S = 256, 1.0
+MAX_ABANDONED_THREADS = 100_000
+MAX_RETRY_DELAY_S = 60.0
+#: A step stops being a suspect after this long. A step that runs for weeks meets crashes that it did not cause.
+SUSPECTED_S = 3600.0
+#: The same limit as in lua/lib/replies.lua.
+MAX_TRACEBACK_CHARS = 1000
 
-_GOES_ON = "agent=%s run=%s a step was cancelled, and goes on: nobody waits for it any more"
+_STILL_RUNNING = "agent=%s run=%s a step was cancelled, and goes on: nobody waits for it any more"
 
 _log = logging.getLogger("streammesh.agent")
 
 
 class Threads:
-    """The threads of the agent ``me`` for steps that are no ``async def``: as many work at a time as it has ``slots``.
-    Runs take turns, so that a run with thousands of steps lets others pass."""
+    """The threads for sync steps. Runs take turns, so a run with thousands of steps does not starve others."""
 
     def __init__(self, me: str, slots: int) -> None:
-        # More than may work at a time, see `call`; and those that are left behind take no place.
+        # Abandoned threads must not use up the pool.
         threads = max(slots, THREADS)
-        self._pool = ThreadPoolExecutor(threads + LEFT, thread_name_prefix=f"{me}-step")
+        self._pool = ThreadPoolExecutor(threads + MAX_ABANDONED_THREADS, thread_name_prefix=f"{me}-step")
         self._gate, self._free = _Turns(slots), _Turns(threads, one_each=True)
 
     async def call(
@@ -66,12 +59,10 @@ class Threads:
         finish: Callable[[Any], Any] = lambda answer: answer,
         begins: Callable[[], object] = lambda: None,
     ) -> Any:
-        """Call ``work`` in a thread, for ``run``; ``finish`` as in `call_function`. ``begins`` is called when the wait
-        for a thread is over. Raises Raised."""
-        # As many as there are slots; but a step that waits too long runs anyway, because the others may wait for it.
+        """Call ``work`` in a thread, calling ``begins`` first. ``finish`` is as in `call_function`. Raises Raised."""
         gate: _Turns | None = self._gate
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(SLOT_WAIT_S):
                 await self._gate.take(run)
         except TimeoutError:
             gate = None
@@ -87,9 +78,9 @@ class Threads:
                 gate.give(run)
 
     def open_all(self) -> None:
-        """Let no step wait for a thread any more."""
-        self._gate.widen(LEFT)
-        self._free.widen(LEFT)
+        """Remove the limits on concurrent steps."""
+        self._gate.widen(MAX_ABANDONED_THREADS)
+        self._free.widen(MAX_ABANDONED_THREADS)
 
     @staticmethod
     def _leave(run: str) -> bool:
@@ -97,13 +88,16 @@ class Threads:
         return False
 
     def close(self) -> None:
-        """Close the threads; calls that still run end with the process."""
+        """Shut down the pool. Running calls end with the process."""
         self._pool.shutdown(wait=False, cancel_futures=True)
 
 
 class _Turns:
-    """A semaphore of ``count`` for which runs wait in turns, each with any number of steps. With ``one_each`` a run
-    that holds none gets one beyond the count: another run may hold all of them for hours."""
+    """A semaphore that serves runs round-robin.
+
+    With ``one_each``, a run that holds no permit gets one beyond ``count``, because another run may hold all permits
+    for hours.
+    """
 
     def __init__(self, count: int, *, one_each: bool = False) -> None:
         self._left = count
@@ -157,8 +151,10 @@ class _Turns:
 
 
 class LocalSteps:
-    """The steps of one ``execution`` by the agent ``me``. ``held`` is its claim, ``now`` the time for a record;
-    ``moved`` is called when a step has an outcome, ``torn`` says whether the whole agent is being cancelled."""
+    """The local steps of one execution.
+
+    ``moved`` is called when a step has an outcome, and ``torn`` returns whether the whole agent is being cancelled.
+    """
 
     def __init__(
         self,
@@ -186,13 +182,13 @@ class LocalSteps:
         #: Gives a function what lifespans yield, see `injected`.
         self._filled = filled
         self._tables = Tables()
-        #: The running steps that somebody waits for, by path.
+        #: The running steps that the workflow awaits, by path.
         self.tasks: dict[str, asyncio.Task[None]] = {}
-        #: Those of them that wait for a thread.
+        #: The steps that wait for a thread.
         self._queued: dict[str, StepStart] = {}
-        #: Paths of all that have begun here, or whose beginning the journal gets.
+        #: The paths of all steps that this agent has started.
         self._begun: list[str] = []
-        #: Paths of those that may have ended an earlier agent.
+        #: The paths of the steps that may have crashed an earlier agent.
         self._suspected: set[str] = set()
         self._suspected_until = 0.0
 
@@ -203,40 +199,39 @@ class LocalSteps:
 
     @property
     def at_work(self) -> bool:
-        """Whether the workflow waits for a step that has begun here; its outcome may be on its way to the journal."""
+        """Whether the workflow waits for a step that this agent has started."""
         return any(path in self._pending for path in self._begun)
 
     def suspect_open_ones(self) -> None:
-        """After the replay of a run whose agent died: one of its oldest steps without an outcome may be the cause."""
+        """Suspect the oldest unfinished steps of having crashed the run's previous agent."""
         starts = self._outbox.starts
         self._suspected = {start.path for start in starts if start.after == starts[0].after}
-        self._suspected_until = time.monotonic() + SUSPECTED
+        self._suspected_until = time.monotonic() + SUSPECTED_S
 
     def suspected(self, records: list[dict[str, Any]]) -> bool:
-        """Whether all of those go on, also by ``records``. Until one has ended, and for SUSPECTED seconds at most, a
-        timer that ticks beside them is no progress."""
+        """Return whether all suspected steps are still running. If so, other commits do not count as progress."""
         paths = self._suspected
         if paths and (not paths <= self.tasks.keys() or any(record.get("path") in paths for record in records)):
             paths.clear()
         return bool(paths) and time.monotonic() < self._suspected_until
 
     def drop(self) -> None:
-        """Stop the steps that nobody waits for any more: an async one is cancelled, a thread goes on."""
+        """Cancel the steps that nothing awaits any more. A thread keeps running."""
         for path in self._outbox.take_given_up() & self.tasks.keys():
             self._stop(self.tasks.pop(path))
 
     def take_back_queued(self) -> None:
-        """Leave steps that wait for a thread to the next agent; not those that may run once at most, of which the
-        journal says that they have begun."""
+        """Leave the steps that wait for a thread to the next agent, except at-most-once steps, which count as started."""
         for path, start in self._queued.items():
             if not start.once and path in self.tasks:
                 self._stop(self.tasks.pop(path))
                 self._outbox.starts.append(start)
 
     async def move(self) -> list[StepStart]:
-        """Stop the steps that nobody waits for any more, and run the new ones. Those that have to wait for the next
-        commit are returned: steps that may run at most once, and all where the workflow has the id of a child that does
-        not exist yet."""
+        """Cancel abandoned steps, start new ones, and return those that must wait for the next commit.
+
+        At-most-once steps must wait. All steps must wait if the workflow has the ID of a child that does not exist yet.
+        """
         outbox = self._outbox
         if outbox.given_up:
             self.drop()
@@ -248,7 +243,7 @@ class LocalSteps:
         return [start for start in starts if start.once]
 
     async def resume(self, starts: list[StepStart], *, committed: bool) -> None:
-        """Begin the steps that `move` has returned, once all is ``committed``; else the next `move` gets them."""
+        """Start the steps that `move` returned if everything is ``committed``. Otherwise queue them again."""
         wanted = [start for start in starts if start.path not in self._outbox.given_up]
         if committed:
             await self._begin(wanted)
@@ -264,16 +259,16 @@ class LocalSteps:
             step.add_done_callback(partial(self._ended, start))
 
     def close(self) -> None:
-        """Stop all steps: nobody waits for them."""
+        """Cancel all steps."""
         tasks, self.tasks = self.tasks, {}
         for step in tasks.values():
             self._stop(step)
 
     def _stop(self, step: asyncio.Task[None]) -> None:
-        """Cancel a step that nobody waits for; it may go on for as long as it likes."""
+        """Cancel a step without waiting for it."""
         step.cancel()
         listed(step)
-        timer = step.get_loop().call_later(UNWINDS, _log.warning, _GOES_ON, self._me, self._id)
+        timer = step.get_loop().call_later(UNWINDS, _log.warning, _STILL_RUNNING, self._me, self._id)
         step.add_done_callback(lambda _: timer.cancel())
 
     def _ended(self, start: StepStart, step: asyncio.Task[None]) -> None:
@@ -284,8 +279,8 @@ class LocalSteps:
             fault = _unasked() if step.cancelled() else step.exception()
             if fault is not None and not self._torn():
                 # Every end of a step is an outcome for the run as well.
-                said = self._me, self._id, start.path, error_text(fault)
-                _log.error("agent=%s run=%s step %s failed: %s", *said, exc_info=exc_info(fault))
+                details = self._me, self._id, start.path, error_text(fault)
+                _log.error("agent=%s run=%s step %s failed: %s", *details, exc_info=exc_info(fault))
                 self._outbox.step_done(start, error=error_text(fault), at=self._now())
                 self._moved()
 
@@ -299,7 +294,7 @@ class LocalSteps:
         while True:
             try:
                 if attempt:
-                    await asyncio.sleep(min(LONGEST_WAIT, 0.1 * 2 ** min(attempt, 10)))
+                    await asyncio.sleep(min(MAX_RETRY_DELAY_S, 0.1 * 2 ** min(attempt, 10)))
                 if self._around:
                     work = Work("step", start.name, run, attempt + 1)
                     result = await self._around.call(work, partial(self._call, start))
@@ -309,7 +304,7 @@ class LocalSteps:
                 break
             except (Exception, asyncio.CancelledError) as caught:
                 if self.tasks.get(start.path) is not me or self._torn():
-                    # This agent asked it to stop: nobody waits for its outcome.
+                    # The agent cancelled the step, so nothing awaits its outcome.
                     return
                 error = caught.error if isinstance(caught, Raised) else caught
                 if isinstance(caught, asyncio.CancelledError):
@@ -330,7 +325,7 @@ class LocalSteps:
                     exc_info=exc_info(error),
                 )
                 if last:
-                    detail = end_of_traceback(error, DETAIL)
+                    detail = end_of_traceback(error, MAX_TRACEBACK_CHARS)
                     self._outbox.step_done(start, None, error_text(error), self._now(), attempts=attempt, detail=detail)
                     break
         self._moved()
@@ -353,7 +348,7 @@ class LocalSteps:
 
 
 def blocking_step(frame: FrameType | None) -> tuple[str, str] | None:
-    """(run, file and line) where ``frame``, of the thread of a loop, is at work for an ``async def`` step."""
+    """Return the run and its line if ``frame`` is inside an ``async def`` step."""
     place = inside(frame)
     while frame is not None and frame.f_code is not LocalSteps._step.__code__:
         frame = frame.f_back

@@ -1,17 +1,18 @@
-"""Runs whose journal this agent's code does not fit: other agents may have the version that does."""
+"""Remembers the runs whose journal does not match this agent's code. Other agents may have matching code."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-#: How many such runs an agent remembers.
-REMEMBERED = 10_000
+MAX_REMEMBERED = 10_000
 
 
 @dataclass(slots=True)
-class Misfit:
-    """Why a journal that ended with ``last`` did not fit, and how often it came back since. ``unread``: the journal
-    fits, but for a value that no code has read."""
+class Mismatch:
+    """Why a journal that ends with ``last`` does not match, and how often it has come back since.
+
+    With ``unread``, the only problem is an invalid value that no execution has read.
+    """
 
     why: str
     last: bytes
@@ -19,22 +20,22 @@ class Misfit:
     passed: int = 0
 
 
-class MisfitRuns:
-    """Those that this agent has met, the newest last."""
+class MismatchedRuns:
+    """The most recent mismatches of one agent."""
 
     def __init__(self) -> None:
-        self._known: dict[str, Misfit] = {}
+        self._known: dict[str, Mismatch] = {}
 
-    def find(self, run: str, last: bytes) -> Misfit | None:
-        """The run, if its journal still ends with ``last``."""
+    def find(self, run: str, last: bytes) -> Mismatch | None:
+        """Return the run's mismatch if its journal still ends with ``last``."""
         known = self._known.get(run)
         return known if known is not None and known.last == last else None
 
     def add(self, run: str, last: bytes, why: str, unread: bool) -> bool:
-        """Remember it; True when its journal is another one than at the last time."""
+        """Remember a mismatch, and return whether the journal has changed since the last one."""
         former = self.find(run, last)
         self._known.pop(run, None)
-        self._known[run] = Misfit(why, last, unread, former.passed if former else 0)
-        if len(self._known) > REMEMBERED:
+        self._known[run] = Mismatch(why, last, unread, former.passed if former else 0)
+        if len(self._known) > MAX_REMEMBERED:
             del self._known[next(iter(self._known))]
         return former is None

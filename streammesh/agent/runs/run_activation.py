@@ -1,9 +1,8 @@
-"""One activation of one run: from a claimed wake-up to the commit that parks or ends the run.
+"""One activation of a run: from the claim to the commit that parks or ends the run.
 
-An activation replays the journal, then goes on live: it commits the workflow's commands and feeds the answers, until
-nothing moves. It waits a moment for the next answer, so that a chain of quick steps needs no new claim, and then parks:
-a parked run is a list in the server and nothing anywhere else. Every commit carries the fence (agent, attempt); an
-activation that lost its run notices that at its next commit and is dropped without a trace.
+An activation replays the journal, then commits the workflow's commands and feeds it the answers. It lingers briefly for
+the next answer, so that quick steps need no new claim, and then parks the run. Every commit is fenced by agent and
+attempt, so an activation that has lost its run stops at its next commit.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.suspects import Suspects
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import LocalSteps, Threads
-from streammesh.agent.runs.mismatched_runs import Misfit, MisfitRuns
+from streammesh.agent.runs.mismatched_runs import Mismatch, MismatchedRuns
 from streammesh.agent.runs.run_committer import RunCommitter, check_weight, known_by, notes_for_head, waits_of
 from streammesh.client.mesh import Mesh
 from streammesh.errors import (
@@ -38,7 +37,7 @@ from streammesh.errors import (
 )
 from streammesh.handlers.around import Around, Work
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.journal_records import LONG, LONGEST, Unread, named, read_record
+from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, Unread, named, read_record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.replay_cursor import RestingPlace
 from streammesh.runs.run import Run
@@ -53,11 +52,10 @@ from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.text_checks import is_text
 from streammesh.wire.times import iso
 
-#: Bytes of records that are read without room for them.
-SHORT = 64 * 1024
-#: How often a run comes back to agents whose code does not fit it, while others may have the right code; and the
-#: longest wait each time, in seconds.
-PASSES, LONGEST_PASS = 100, 5.0
+#: New records of up to this size are read without a memory reservation.
+UNBUDGETED_BYTES = 64 * 1024
+#: How often a mismatched run may return to this agent while others may have matching code, and the longest delay.
+MAX_HANDOVERS, MAX_HANDOVER_DELAY_S = 100, 5.0
 #: Records and effects are committed in parts of about this size.
 COMMIT_PART_BYTES = 8 * 1024 * 1024
 
@@ -65,9 +63,10 @@ _log = logging.getLogger("streammesh.agent")
 
 
 @dataclass(slots=True)
-class Shared:
-    """Shared by all activations of one agent, which is called ``me``. ``around`` is the code around runs and steps,
-    ``filled`` gives a function what lifespans yield."""
+class ActivationServices:
+    """What all activations of the agent ``me`` share. ``around`` is the middleware, and ``filled`` injects
+    dependencies.
+    """
 
     mesh: Mesh
     me: str
@@ -80,22 +79,22 @@ class Shared:
     filled: Callable[[Callable[..., Any]], Callable[..., Any]]
     #: How long, in seconds, an activation waits for the next answer before it parks its run.
     linger: float
-    #: Only a few long journals are read and replayed at a time, and only as many are held as there is room for.
+    #: Limits on the long journals that are replayed concurrently and held in memory.
     reading: asyncio.Semaphore
     room: JournalMemory
     turns: Suspects
     committer: RunCommitter
     pieces: Pieces = field(default_factory=Pieces)
-    misfits: MisfitRuns = field(default_factory=MisfitRuns)
+    mismatches: MismatchedRuns = field(default_factory=MismatchedRuns)
     #: The latest errors that were logged.
     reported: deque[tuple[Any, ...]] = field(default_factory=lambda: deque(maxlen=200))
 
     def now_iso(self) -> str:
-        """Now, by the server's clock."""
+        """Return the current time by the Redis clock."""
         return iso(self.clock.now())
 
     def begin(self, workflow: Workflow, execution: Execution, input: dict[str, Any]) -> Any:
-        """The coroutine of a workflow."""
+        """Create a workflow's coroutine."""
         mesh = self.mesh
         run = Run(
             execution, mesh.keys, mesh.auctions.eligible, mesh.votes.electorate, mesh.registry.resolve, workflow.takes
@@ -103,7 +102,7 @@ class Shared:
         return workflow.begin(execution, run, input)
 
     def report(self, run: str, what: str, error: BaseException | None, generation: int) -> None:
-        """Log errors that nothing awaits in a workflow, once here: an activation that begins anew meets them again."""
+        """Log a workflow's unawaited error, unless an earlier activation on this agent has logged it."""
         known = (run, generation, what, repr(type(error)))
         if known not in self.reported:
             self.reported.append(known)
@@ -111,8 +110,7 @@ class Shared:
 
 
 class TimedEvent:
-    """Says to one waiting task that something has happened. An `asyncio.Event` under a timeout costs more than most
-    steps."""
+    """An event for one waiter. An `asyncio.Event` under a timeout would cost more than most steps."""
 
     __slots__ = ("_happened", "_waiter")
 
@@ -121,7 +119,7 @@ class TimedEvent:
         self._waiter: asyncio.Future[None] | None = None
 
     def set(self) -> None:
-        """Something has happened."""
+        """Wake the waiter."""
         self._happened = True
         self._wake()
 
@@ -130,7 +128,7 @@ class TimedEvent:
             self._waiter.set_result(None)
 
     async def wait(self, seconds: float | None) -> bool:
-        """Whether something has happened since the last wait, or does within ``seconds``."""
+        """Return whether the event was set since the last wait, or is set within ``seconds``."""
         if not self._happened:
             loop = asyncio.get_running_loop()
             self._waiter = loop.create_future()
@@ -147,8 +145,8 @@ class TimedEvent:
 class RunActivation:
     """One activation of one run."""
 
-    def __init__(self, shared: Shared, held: RunClaim) -> None:
-        self._a = shared
+    def __init__(self, shared: ActivationServices, held: RunClaim) -> None:
+        self._services = shared
         self._mesh = shared.mesh
         self._held = held
         self._id = held.id.removeprefix("run ")
@@ -157,7 +155,7 @@ class RunActivation:
             self._id, partial(shared.begin, self._workflow), partial(shared.report, self._id), self._workflow.written
         )
         self._execution.cursor.read, self._execution.cursor.rested = held.read, RestingPlace.read(held.rested)
-        # To leave the run is to end its steps here, and to begin them again elsewhere: no bad value may cause that.
+        # Handing over the run would restart its running steps, which an invalid value must not cause.
         self._execution.commands.defers_invalid_values = lambda: not held.final and not self._steps.at_work
         self._moved = TimedEvent()
         #: The number of records so far, and the last of them, where it is short.
@@ -173,68 +171,63 @@ class RunActivation:
             around=shared.around,
             filled=shared.filled,
         )
-        # Not from 0: if data were lost, another execution could be in the same attempt, and its commits are not those
-        # of this one.
+        # Start at a random number: after data loss, another execution may have the same attempt number.
         self._number = random.getrandbits(40)
         self._last = self._held_last = b""
         self._warned = False
-        #: The commit that ends the run, where the caller of `go` has to send it. It closes the activation first: else
-        #: the objects of hundreds would wait for the server together, and the collector would walk them all.
+        #: The final commit, which the caller of `go` sends after closing the activation to free its memory early.
         self.last_commit: Commit | None = None
         #: Whether an operator has paused the run.
         self._paused = False
-        #: Bytes of room that this activation holds, where the journal is long; and of long records that it will read.
+        #: The bytes reserved for a long journal, and the size of announced records that have not been read.
         self._weight = self._coming = 0
 
     async def go(self) -> bool:
-        """Execute until the run is parked, ended, stuck or lost to another agent. Returns whether it has to begin once
-        more, now that the claim is `final`."""
+        """Execute until the run is parked, finished, stuck or lost. Return True if it must restart with a final claim."""
         try:
             await self._load()
-            await (self._live_within() if self._a.around else self._live())
+            await (self._live_within() if self._services.around else self._live())
         except Raised:
-            # Code around the run failed, not the run: it begins anew.
+            # The middleware failed, so the run is retried.
             raise
         except NonDeterminism as error:
-            return await self._misfit(str(error), isinstance(error, Unread))
+            return await self._mismatched(str(error), isinstance(error, Unread))
         except (HistoryFull, PayloadError, WorkflowRunaway) as error:
             await self._get_stuck(str(error))
         except MeshError:
             raise
         except Exception as error:
-            # This error would occur on every agent that reads the journal: an operator should look, not one agent after
-            # another.
-            _log.exception("agent=%s run=%s could not be executed", self._a.me, self._id)
+            # Every agent would hit this error, so leave the run to an operator.
+            _log.exception("agent=%s run=%s could not be executed", self._services.me, self._id)
             await self._get_stuck(f"it could not be executed: {error_text(error)}")
         return False
 
     async def _load(self) -> None:
-        """Replay the journal, as soon as it is this run's turn. Raises NonDeterminism where the code does not fit."""
-        await self._a.turns.begin(self._held)
+        """Wait for the run's turn and replay its journal. Raises NonDeterminism on a mismatch."""
+        await self._services.turns.begin(self._held)
         if self._held.length:
             await self._enter()
-        # Not while it waits for room: the notifications would need room as well.
+        # Subscribe only now, because notifications need memory too.
         self._mesh.replies.watch(f"run {self._id}", self._nudged)
-        async with self._a.reading if self._held.length else contextlib.nullcontext():
+        async with self._services.reading if self._held.length else contextlib.nullcontext():
             try:
                 found = await self._replay()
             except NonDeterminism:
-                # An update that nobody answers any more is told by its name.
+                # Prefer the more specific error about an update without a handler.
                 await self._check_updates()
                 raise
         if found is not None:
-            # Others get the room and the turn meanwhile.
+            # Release the memory and the turn during the delay.
             self._leave()
-            self._a.turns.end(self._held)
+            self._services.turns.end(self._held)
             found.passed += 1
-            await asyncio.sleep(min(LONGEST_PASS, 0.05 * 2 ** min(found.passed, 10)))
+            await asyncio.sleep(min(MAX_HANDOVER_DELAY_S, 0.05 * 2 ** min(found.passed, 10)))
             raise (Unread if found.unread else NonDeterminism)(found.why)
-        self._a.turns.limit(self._held)
+        self._services.turns.limit(self._held)
         if self._held.deaths:
             self._steps.suspect_open_ones()
         await self._check_updates()
-        # The agent that began the step may have received more before it died: the doubt is recorded, and journaled,
-        # after all that.
+        # Record the doubt last, because the crashed agent may have received further notifications.
         for path, doubted in self._execution.commands.doubts.items():
             why = (
                 f"step {doubted['name']!r} at path {path!r} had begun when its agent died, and may run once at most; "
@@ -243,8 +236,7 @@ class RunActivation:
             self._execution.outbox.records.append({**doubted, "what": "step", "error": why, "doubt": True})
 
     async def _check_updates(self) -> None:
-        """Raises NonDeterminism where an earlier execution has answered an update that the code does not read now: its
-        effect would be gone, without a word."""
+        """Raise NonDeterminism if the code no longer reads an update that an earlier execution answered."""
         unread = {} if self._execution.cursor.fork else unread_updates(self._execution.commands)
         for id in await self._mesh.journal.closed(self._id, "update", unread) if unread else ():
             raise NonDeterminism(
@@ -253,7 +245,7 @@ class RunActivation:
             )
 
     async def _live_within(self) -> None:
-        """As `_live`, within the code around runs, which sees the error of a run that has failed."""
+        """Run `_live` inside the middleware, which sees the error of a failed run."""
         execution, held = self._execution, self._held
         committed: BaseException | None = None
 
@@ -265,18 +257,20 @@ class RunActivation:
                 raise committed
 
         try:
-            await self._a.around.outside(Work("run", held.capability, self._id, held.attempt, held.traceparent), live)
+            await self._services.around.outside(
+                Work("run", held.capability, self._id, held.attempt, held.traceparent), live
+            )
         except BaseException as error:
             if (error.error if isinstance(error, Raised) else error) is not committed:
                 raise
 
     async def _live(self) -> None:
-        """Commit what the workflow asks for and feed it the answers, until nothing moves."""
+        """Commit the workflow's commands and feed it the answers, until the run is idle."""
         execution = self._execution
         # The journal is as old as the claim: read it once more before waiting.
         peek = whole = True
         while True:
-            leaves = self._paused or self._a.slots.draining
+            leaves = self._paused or self._services.slots.draining
             if whole and leaves and (execution.outbox.starts or not (execution.done or self._steps.tasks)):
                 await self._leave_to_others()
                 return
@@ -284,9 +278,9 @@ class RunActivation:
             self._check_length(then)
             begun = await self._steps.move() if execution.outbox.starts or execution.outbox.given_up else []
             if execution.outbox.records or execution.outbox.effects or then != "continue" or peek:
-                word, heard = await self._commit(then, value)
-                whole = word == "ok"
-                if word == "fenced" or (word == "ok" and then != "continue"):
+                status, heard = await self._commit(then, value)
+                whole = status == "ok"
+                if status == "fenced" or (status == "ok" and then != "continue"):
                     return
                 peek = False
                 if begun:
@@ -303,35 +297,33 @@ class RunActivation:
                 )
                 return
             if not await self._wait():
-                if vain := await self._find_vain():
-                    word, heard = await self._commit("continue", "")
-                    if word == "fenced":
+                if dead_wait := await self._find_dead_wait():
+                    status, heard = await self._commit("continue", "")
+                    if status == "fenced":
                         return
                     if heard:
-                        # Its answer, perhaps.
+                        # The answer may have just arrived.
                         continue
                     raise NonDeterminism(
-                        f"the code waits for {named(execution.cursor.known[vain])} at path {vain!r}, which an earlier "
+                        f"the code waits for {named(execution.cursor.known[dead_wait])} at path {dead_wait!r}, which an earlier "
                         "execution has taken back: nothing would ever come; run.patched(…) keeps the old way for "
                         "old runs"
                     )
-                word, _ = await self._commit("park", waits_of(execution))
-                if word not in ("more", "part"):
+                status, _ = await self._commit("park", waits_of(execution))
+                if status not in ("more", "part"):
                     self._tell_unanswered()
                     return
             if self._nudges:
                 await self._take_nudges()
             peek = self._missed()
-            if peek and self._coming > SHORT and not self._held.length:
-                # Hundreds of runs may get large results at once. Nobody waits for room while holding some, for a long
-                # journal or for earlier results: all would wait for each other.
+            if peek and self._coming > UNBUDGETED_BYTES and not self._held.length:
+                # Many runs may get large results at once. Release the reservation first, or they could deadlock.
                 self._leave()
-                await self._a.room.enter(self._coming)
+                await self._services.room.enter(self._coming)
                 self._weight, self._coming = self._coming, 0
 
-    async def _find_vain(self) -> str:
-        """The path of a command of an earlier execution that the code waits for, and that is not open any more; ''
-        where there is none."""
+    async def _find_dead_wait(self) -> str:
+        """Return the path of a command that the code waits for but that an earlier execution cancelled, or ''."""
         execution = self._execution
         waits = (*execution.commands.pending, *execution.commands.timers)
         former = [path for path in waits if path in execution.cursor.known and path not in execution.outbox.given_up]
@@ -340,24 +332,23 @@ class RunActivation:
         return next(iter(await self._mesh.journal.closed(self._id, "open", former)), "")
 
     def _tell_unanswered(self) -> None:
-        """Log updates that nobody answers, and errors of tasks that nobody has awaited, each once: the run is parked,
-        and may wait in vain because of them."""
+        """Log unhandled updates and unawaited errors once, because they may explain why the run stays parked."""
         for name, error in self._execution.loop.unawaited():
-            said = f"is parked, and nothing has awaited a task that has failed [{name}]"
-            self._a.report(self._id, said, error, self._execution.cursor.start.generation)
+            message = f"is parked, and nothing has awaited a task that has failed [{name}]"
+            self._services.report(self._id, message, error, self._execution.cursor.start.generation)
         for id, name in unread_updates(self._execution.commands).items():
-            if name not in self._execution.commands.updates and (self._id, id) not in self._a.reported:
-                self._a.reported.append((self._id, id))
+            if name not in self._execution.commands.updates and (self._id, id) not in self._services.reported:
+                self._services.reported.append((self._id, id))
                 _log.warning(
                     "agent=%s run=%s has got the update %r, which no function answers so far (it answers: %s)",
-                    self._a.me,
+                    self._services.me,
                     self._id,
                     name,
                     ", ".join(self._execution.commands.updates) or "none",
                 )
 
     def drain(self) -> bool:
-        """Begin to leave the run to others; False where nothing runs here that has to end before."""
+        """Start to release the run. Return whether running work has to finish first."""
         self._moved.set()
         # A step that may run only once has begun in the journal before it does so here.
         busy = bool(self._steps.tasks) or self._held.settling
@@ -365,7 +356,7 @@ class RunActivation:
         return busy
 
     async def _leave_to_others(self) -> None:
-        """Let the steps that run here end, commit their outcomes, and release the run; nothing else begins."""
+        """Let the running steps finish, commit their outcomes, and release the run."""
         execution, reread = self._execution, list[Effect]()
         while self._steps.tasks or execution.outbox.records:
             await self._take_nudges()
@@ -380,31 +371,29 @@ class RunActivation:
                     return
             elif self._steps.tasks:
                 await self._wait()
-        self._a.slots.stop(self._held, StopReason.RELEASE)
+        self._services.slots.stop(self._held, StopReason.RELEASE)
         await asyncio.sleep(0)
 
     async def _enter(self) -> None:
-        """Wait for room for a long journal. The room is held until the activation ends."""
-        async with self._a.reading:
-            weight = await self._mesh.journal.weigh(self._id, self._held.length, self._a.room.size)
-        await self._a.room.enter(weight)
+        """Reserve memory for a long journal until the activation ends."""
+        async with self._services.reading:
+            weight = await self._mesh.journal.weigh(self._id, self._held.length, self._services.room.size)
+        await self._services.room.enter(weight)
         self._weight = weight
 
     def _leave(self) -> None:
         if self._weight:
-            self._a.room.leave(self._weight)
+            self._services.room.leave(self._weight)
             self._weight = 0
 
-    async def _replay(self) -> Misfit | None:
-        """Run the workflow through the journal as it was at the claim. Returns the misfit, where this agent's code is
-        known not to fit this journal."""
+    async def _replay(self) -> Mismatch | None:
+        """Replay the journal as of the claim, or return the mismatch if one is already known."""
         held, execution = self._held, self._execution
         texts, held.journal = held.journal, []
         last = texts[-1] if texts else ""
         replay = execution.loading(texts)
         if held.length:
-            # The journal did not come with the claim. None of its texts is kept: the records read from them take as
-            # much memory again.
+            # Parse the records as they arrive. Keeping their JSON as well would double the memory.
             records: list[dict[str, Any]] = []
             sound, since = True, time.monotonic()
             async for last in self._mesh.journal.read(self._id, held.length):
@@ -415,23 +404,22 @@ class RunActivation:
         if not last:
             raise MeshError(f"run {self._id} has no journal: somebody deleted it, or the server has lost it")
         self._last = self._held_last = known_by(last)
-        found = None if held.final else self._a.misfits.find(self._id, self._last)
+        found = None if held.final else self._services.mismatches.find(self._id, self._last)
         if found is not None:
             return found
-        await self._a.pieces.work(replay)
+        await self._services.pieces.work(replay)
         return None
 
     async def _commit(self, then: str, value: Any) -> tuple[str, bool]:
-        """Commit new records and effects; returns the word ('part': something is left), and whether the execution got
-        any notification."""
+        """Commit the outbox. Return the status ('part' if work remains) and whether a notification was delivered."""
         execution = self._execution
         records, encoded, effects = execution.outbox.take_commit(COMMIT_PART_BYTES)
         effects += execution.signals.news()
         if part := bool(execution.outbox.records):
             then, value = "continue", ""
         if then == "again":
-            # Not before the last thing that happened: the server's clock may have leapt since this agent asked for it.
-            at = max(self._a.now_iso(), iso(execution.loop.now * 1000))
+            # Never go back before the last event, even if the Redis clock has jumped.
+            at = max(self._services.now_iso(), iso(execution.loop.now * 1000))
             encoded, value = [codec.encode_record(record) for record in execution.next_generation(value, at)], ""
         suspected = self._steps.suspected(records)
         self._number += 1
@@ -448,91 +436,97 @@ class RunActivation:
             self._workflow.retention,
         )
         check_weight(commit)
-        if then == "succeeded" and not self._a.around and not any(execution.signals.unread()):
+        if then == "succeeded" and not self._services.around and not any(execution.signals.unread()):
             self.last_commit = commit
             return "ok", False
-        word, tail = await self._a.committer.send(self._held, commit)
-        if word == "fenced":
-            return word, False
-        if word == "more":
+        status, tail = await self._services.committer.send(self._held, commit)
+        if status == "fenced":
+            return status, False
+        if status == "more":
             # Nothing was changed: these records and effects come again, after the notifications that were missing.
             execution.outbox.put_back(records, effects)
             await self._tell(tail)
-            return word, True
+            return status, True
         if then in ("continue", "park"):
             if effects:
                 self._watch_timers(effects)
             try:
                 await self._tell(tail)
             except Unread:
-                # The journal has these as well, for the activation that begins anew.
+                # The restarted activation must read these records too.
                 execution.cursor.seen += len(records)
                 raise
             if records:
                 self._last = known_by(encoded[-1])
-                await self._a.pieces.work(execution.committing(records))
+                await self._services.pieces.work(execution.committing(records))
                 if not suspected:
-                    self._a.turns.end(self._held)
+                    self._services.turns.end(self._held)
         elif then == "failed":
             _log.error(
                 "agent=%s run=%s failed: %s",
-                self._a.me,
+                self._services.me,
                 self._id,
                 value,
                 exc_info=exc_info(execution.lifecycle.failure),
             )
-        return "part" if part else word, part or bool(tail) or any(record["what"] == "step" for record in records)
+        return "part" if part else status, part or bool(tail) or any(record["what"] == "step" for record in records)
 
     def _watch_timers(self, effects: list[Effect]) -> None:
-        """Let this agent wake up for new timers: its sweep would find the next one up to a second late."""
+        """Wake this agent for new timers, which its periodic sweep would find up to a second late."""
         times = [effect.args for effect in effects if effect.verb == "timer"]
         if times:
-            now = self._a.clock.now()
+            now = self._services.clock.now()
             left = min(due - now if span == "" else span for due, span in times)
-            self._a.wakeup.within(max(0.0, left / 1000))
+            self._services.wakeup.within(max(0.0, left / 1000))
 
     async def _tell(self, texts: list[str]) -> None:
         if texts:
             self._last = known_by(texts[-1])
-            await self._a.pieces.work(self._execution.telling(texts))
+            await self._services.pieces.work(self._execution.telling(texts))
 
     def _check_length(self, then: str) -> None:
-        """Refuse commands that the journal could not hold, before any of them begins: repaired code can go on from the
-        journal."""
+        """Reject commands beyond the journal's limit before any of them starts, so that fixed code can resume the run."""
         asked = self._execution.cursor.command_count
-        if asked > LONGEST and then in ("continue", "succeeded"):
+        if asked > MAX_COMMANDS and then in ("continue", "succeeded"):
             raise HistoryFull(
-                f"it asks for {asked} steps and other commands, and a journal holds {LONGEST}; nothing of what it "
+                f"it asks for {asked} steps and other commands, and a journal holds {MAX_COMMANDS}; nothing of what it "
                 "asked for last has begun: share the work out among children (run.child) of some 1,000 steps each, or "
                 "go on by run.continue_as_new(…) in time"
             )
-        if asked > LONG and not self._warned:
+        if asked > WARN_COMMANDS and not self._warned:
             self._warned = True
             _log.warning(
                 "agent=%s run=%s has a journal of %d steps and other commands; use run.continue_as_new(…)",
-                self._a.me,
+                self._services.me,
                 self._id,
                 asked,
             )
 
-    async def _misfit(self, why: str, unread: bool) -> bool:
-        """The code here does not fit the journal, or a value that no code has read (``unread``): if other agents have
-        the workflow, with their version of the code, they try. Else such a value is the workflow's error: True."""
-        others = await self._mesh.journal.untried(self._id, self._workflow.stream, self._a.me, other_shapes=unread)
+    async def _mismatched(self, why: str, unread: bool) -> bool:
+        """Hand a mismatched run to agents that may have other code, or make it stuck.
+
+        Return True if the problem is an ``unread`` invalid value that is now the workflow's own error.
+        """
+        others = await self._mesh.journal.untried(
+            self._id, self._workflow.stream, self._services.me, other_shapes=unread
+        )
         if others:
-            # Once for each journal: it comes back until others have it, or are found dead.
-            fresh = self._a.misfits.add(self._id, self._held_last, why, unread)
+            # Warn once per journal. The run keeps coming back until another agent takes it or the others are found
+            # dead.
+            fresh = self._services.mismatches.add(self._id, self._held_last, why, unread)
             _log.log(
                 logging.WARNING if fresh else logging.DEBUG,
                 "agent=%s run=%s does not fit the code here, and is left to %s: %s",
-                self._a.me,
+                self._services.me,
                 self._id,
                 ", ".join(others[:5]),
                 why,
             )
-            word = await self._mesh.journal.give_up(self._a.me, self._id, self._held.attempt, why, "misfit", PASSES)
-            if word == "stuck":
-                _log.error("agent=%s run=%s is stuck: %s", self._a.me, self._id, why)
+            status = await self._mesh.journal.give_up(
+                self._services.me, self._id, self._held.attempt, why, "misfit", MAX_HANDOVERS
+            )
+            if status == "stuck":
+                _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, why)
         elif unread:
             self._held.final, self._held.length = True, self._execution.cursor.seen
             return True
@@ -541,12 +535,12 @@ class RunActivation:
         return False
 
     async def _get_stuck(self, why: str) -> None:
-        _log.error("agent=%s run=%s is stuck: %s", self._a.me, self._id, why)
+        _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, why)
         execution = self._execution
         commit = Commit(
             self._id, self._held.attempt, self._number + 1, execution.cursor.seen, self._last, "stuck", why, [], []
         )
-        await self._a.committer.send_last(self._held, commit)
+        await self._services.committer.send_last(self._held, commit)
 
     # -- waiting
 
@@ -563,7 +557,7 @@ class RunActivation:
             self._moved.set()
 
     async def _take_nudges(self) -> bool:
-        """Feed the records that came as nudges, up to the first missing one; True when there was one."""
+        """Feed the records that arrived with notifications, up to the first gap. Return whether there were any."""
         execution = self._execution
         texts: list[str] = []
         while self._nudges and self._nudges[0][0] <= execution.cursor.seen + len(texts) + 1:
@@ -577,18 +571,18 @@ class RunActivation:
         return bool(texts)
 
     def _missed(self) -> bool:
-        """Whether a nudge announces a record that this activation has not seen: then it has to read the journal."""
+        """Return whether a notification announced a record that has to be read from the journal."""
         return bool(self._nudges) and self._nudges[0][0] > self._execution.cursor.seen
 
     async def _wait(self) -> bool:
-        """Wait until something happens; False when the linger is over, and no step runs here."""
-        linger = self._a.linger if self._a.slots.free > 0 else 0.005
+        """Wait for an event. Return False if the linger time passes while no step is running."""
+        linger = self._services.linger if self._services.slots.free > 0 else 0.005
         return await self._moved.wait(None if self._steps.tasks else linger)
 
     def close(self) -> None:
-        """Free everything in memory."""
+        """Free the activation's memory."""
         self._mesh.replies.unwatch(f"run {self._id}", self._nudged)
         self._leave()
-        self._a.turns.end(self._held)
+        self._services.turns.end(self._held)
         self._steps.close()
         self._execution.close()

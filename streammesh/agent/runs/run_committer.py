@@ -1,4 +1,4 @@
-"""Sends the commits of an agent's runs, and waits where the server is full."""
+"""Prepares and sends the commits of an agent's runs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import traceback_text
 from streammesh.wire.text_checks import truncated
 
-#: The last bytes of the last record that identify a journal that was read before: the record's time stands at its end.
+#: A record ends with its time, so this many trailing bytes identify it.
 KNOWN_BY = 40
 #: The most bytes in one commit. Carried signals, chunks and update replies cannot be split across commits.
 MAX_COMMIT_BYTES = 64 * 1024 * 1024
@@ -29,13 +29,12 @@ _log = logging.getLogger("streammesh.agent")
 
 
 def known_by(record: str | bytes) -> bytes:
-    """The bytes by which a commit names the last record that it knows."""
+    """Return the bytes by which a commit identifies the last record that it has seen."""
     return (record.encode(errors="surrogateescape") if isinstance(record, str) else record)[-KNOWN_BY:]
 
 
 def waits_of(execution: Execution) -> str:
-    """The waits of a run that only its code knows, as JSON: names of signals; or, as text, the place where it waits for
-    nothing that can come. Or ''."""
+    """Return JSON for the run's record: the awaited signal names, the line of a wait that cannot end, or ''."""
     names = execution.signals.wanted()
     if names or execution.commands.waiting:
         return codec.encode(names).decode() if names else ""
@@ -43,19 +42,22 @@ def waits_of(execution: Execution) -> str:
 
 
 def check_weight(commit: Commit) -> None:
-    """Raises HistoryFull for a commit that would keep the server from all others for seconds."""
+    """Raise HistoryFull for a commit that would block Redis for seconds."""
     if commit.weight > MAX_COMMIT_BYTES:
-        what, cure = (
+        what, fix = (
             (f"goes on as new with {commit.weight} bytes of signals that it has not read", "read them")
             if commit.then == "again"
             else (f"gives out {commit.weight} bytes at once", "wait in between, as by await run.sleep(0.001)")
         )
-        raise HistoryFull(f"it {what}, {MAX_COMMIT_BYTES} are allowed; {cure}")
+        raise HistoryFull(f"it {what}, {MAX_COMMIT_BYTES} are allowed; {fix}")
 
 
 def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: bool) -> list[Effect]:
-    """The effects by which a commit tells the head of the run where it has failed, or how far it has come where no
-    record says that: it parks, or has effects ``alone``; and that a step goes on that is ``suspected`` of a death."""
+    """Return the effects that store what the journal does not show in the run's record.
+
+    That is where the run failed, how far it got when it parks or commits effects ``alone``, and whether a step that is
+    ``suspected`` of crashing an agent is still running.
+    """
     failure = execution.lifecycle.failure
     if then == "failed" and failure is not None:
         inner = (
@@ -65,7 +67,7 @@ def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: b
         )
         return [Effect("detail", "", (raised_at(failure), traceback_text(failure) + inner))]
     notes = [Effect("suspect", "")] if suspected and then == "continue" else []
-    # A release may read a signal that this code has left unread, such as one whose name it has misspelt, and go on.
+    # A release may read a signal that this code left unread, for example by fixing a misspelled name.
     signals = execution.signals.count() if then == "park" and not any(execution.signals.unread()) else 0
     if signals or (execution.cursor.consumed and (then == "park" or (then == "continue" and alone))):
         notes.append(Effect("rested", "", (str(RestingPlace(execution.cursor.consumed, signals)),)))
@@ -78,40 +80,39 @@ class RunCommitter:
     def __init__(self, journal: Journal, me: str) -> None:
         self._journal = journal
         self._me = me
-        #: Commits that were refused because another agent has the run.
+        #: Counts the commits that were rejected because another agent holds the run.
         self.fenced = 0
 
     async def send(self, held: RunClaim, commit: Commit) -> tuple[str, list[str]]:
-        """Returns the word of `Journal.commit`, and the records that have come meanwhile."""
+        """Send a commit, retrying while Redis is full. Return its status and the records that others have added."""
         held.settling, reply = True, None
         try:
             while reply is None:
                 try:
                     reply = await self._journal.commit(self._me, commit)
                 except ServerFull as error:
-                    # The executed steps are kept, and not executed again each second.
+                    # Keep the finished steps, instead of executing them again on each retry.
                     _log.warning("agent=%s run=%s waits with what it has come to: %s", self._me, commit.id, error)
                     await asyncio.sleep(1.0)
         finally:
             held.settling = False
-        word, _, unstarted = reply[0].partition(" ")
-        # It is nobody's by now, and a heartbeat may say so before its activation has ended.
-        held.settling = word == "ok" and commit.then != "continue"
+        status, _, unstarted = reply[0].partition(" ")
+        # The run has been released, and a heartbeat may notice that before the activation ends.
+        held.settling = status == "ok" and commit.then != "continue"
         if unstarted:
             _log.error("agent=%s run=%s asked for a child that nobody waits for: %s", self._me, commit.id, unstarted)
-        self.fenced += word == "fenced"
-        return word, reply[1:]
+        self.fenced += status == "fenced"
+        return status, reply[1:]
 
     async def send_last(self, held: RunClaim, commit: Commit) -> None:
-        """Send a commit that no later record can change: the run is stuck, or has succeeded and read all signals.
-        Records that come meanwhile stay in the journal, unread."""
-        word, tail = await self.send(held, commit)
+        """Send the final commit of a stuck or succeeded run. Records that arrive meanwhile stay unread."""
+        status, tail = await self.send(held, commit)
         effects, unread = commit.effects, Counter[str]()
-        while word == "more":
+        while status == "more":
             notes: list[Effect] = []
             if commit.then == "succeeded":
-                unread.update(one["name"] for one in map(read_record, tail) if one["what"] == "signal")
+                unread.update(record["name"] for record in map(read_record, tail) if record["what"] == "signal")
                 notes += [unread_effect(unread)] if unread else ()
             seen, last = commit.seen + len(tail), known_by(tail[-1])
             commit = replace(commit, number=commit.number + 1, seen=seen, last=last, effects=[*effects, *notes])
-            word, tail = await self.send(held, commit)
+            status, tail = await self.send(held, commit)

@@ -1,5 +1,4 @@
-"""Executes the runs that an agent has claimed: each in an activation of its own (see `run_activation`), and hands back
-those whose activation was interrupted."""
+"""Executes each claimed run in a `RunActivation`, and releases the run if its activation is interrupted."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.suspects import Suspects
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import Threads
-from streammesh.agent.runs.run_activation import RunActivation, Shared
+from streammesh.agent.runs.run_activation import ActivationServices, RunActivation
 from streammesh.agent.runs.run_committer import RunCommitter
 from streammesh.client.mesh import Mesh
 from streammesh.errors import (
@@ -31,15 +30,14 @@ from streammesh.runtime.guarded_call import Raised
 from streammesh.runtime.protected_tasks import cancel_in_its_body
 from streammesh.wire.error_text import error_text, exc_info
 
-#: How long, in seconds, an activation waits for the next answer before it parks its run.
-LINGER = 0.2
-#: How many long journals an agent reads and replays at a time; and the most bytes that the long journals of all its
-#: activations have together: a journal that is larger is alone.
-READING, ROOM = 4, 32 * 1024 * 1024
-#: Interrupted activations after which a run is stuck, where the server was not the cause; or the code around runs was.
+#: How long an activation waits for the next answer before it parks its run.
+LINGER_S = 0.2
+#: The limits on the long journals that an agent replays concurrently and holds in memory.
+MAX_CONCURRENT_READS, JOURNAL_BUDGET_BYTES = 4, 32 * 1024 * 1024
+#: The interruptions, other than Redis outages, after which a run is stuck. Middleware failures have their own limit.
 TRIES, TRIES_AROUND = 3, 100
-#: The longest wait, in seconds, of a run around which code has failed.
-LONGEST_WAIT = 30.0
+#: The longest delay before a run is retried after a middleware failure.
+MAX_RETRY_DELAY_S = 30.0
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -64,7 +62,7 @@ class RunExecutor:
         self._mesh = mesh
         self._settler = settler
         self.slots = settler.slots
-        self.shared = Shared(
+        self.shared = ActivationServices(
             mesh,
             me,
             workflows,
@@ -75,9 +73,9 @@ class RunExecutor:
             around,
             filled,
             # In a mesh with a movable clock, the test that moves it waits for runs to park.
-            0.005 if mesh.store.movable else LINGER,
-            asyncio.Semaphore(READING),
-            JournalMemory(ROOM),
+            0.005 if mesh.store.movable else LINGER_S,
+            asyncio.Semaphore(MAX_CONCURRENT_READS),
+            JournalMemory(JOURNAL_BUDGET_BYTES),
             Suspects(partial(mesh.journal.try_alone, me)),
             RunCommitter(mesh.journal, me),
         )
@@ -85,18 +83,17 @@ class RunExecutor:
         self._active: dict[RunClaim, RunActivation] = {}
 
     def start(self, held: RunClaim) -> None:
-        """Begin an activation."""
+        """Start an activation."""
         former = self._held.get(held.id)
         if former and former.work and not former.work.done() and not former.stopping:
-            # The server handed out the run again, because it lost data or took this agent for dead: the former
-            # activation is void.
+            # Redis lost data or declared this agent dead, so the previous activation is void.
             former.stopping = StopReason.LOST
             cancel_in_its_body(former.work)
         self._held[held.id] = held
         self.slots.begin(held, self._activate(held), partial(self._settler.forget, held))
 
     def drain(self) -> None:
-        """Leave the runs to others: at once, or as soon as the steps that run here have ended."""
+        """Release each run as soon as its running steps have finished."""
         for held in list(self._held.values()):
             activation = self._active.get(held)
             if not (held.settling if activation is None else activation.drain()):
@@ -113,7 +110,7 @@ class RunExecutor:
                 activation = self._active[held] = RunActivation(self.shared, held)
             if (commit := activation.last_commit) is not None:
                 del self._active[held]
-                # Where that fails, the run ends all the same; the error comes again below.
+                # If closing fails, the run still ends, and the error is raised again below.
                 with contextlib.suppress(Exception):
                     activation.close()
                     activation = None
@@ -126,12 +123,12 @@ class RunExecutor:
             if self._held.get(held.id) is held:
                 del self._held[held.id]
             self.slots.ended(held)
-            # Last: it may fail, such as in a process that may open no more files, and no slot may be lost.
+            # Close last, so that an error here cannot leak the slot.
             if activation is not None:
                 activation.close()
 
     async def _interrupted(self, held: RunClaim, error: BaseException) -> None:
-        """An activation was interrupted: its run is handed back. After the third time an operator has to act."""
+        """Release the run of an interrupted activation. Repeated interruptions make the run stuck."""
         me = asyncio.current_task()
         if isinstance(error, asyncio.CancelledError) and me is not None and me.cancelling():
             if held.stopping is None:
@@ -151,16 +148,15 @@ class RunExecutor:
                 "agent=%s run=%s interrupted, it begins anew from its journal", self._me, run, exc_info=exc_info(error)
             )
         if not around:
-            # A server that is full, or away, is not asked again at once.
+            # Back off, because Redis may be full or unavailable.
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(1.0)
         try:
-            # A key that holds another type is put right by an operator; the run waits for that.
+            # A key of the wrong type needs an operator, and does not count against the run.
             waits = isinstance(error, StoreUnavailable) or (isinstance(error, MeshError) and "WRONGTYPE" in str(error))
             if (around or not waits) and not held.stopping:
-                # The code around it may need a database that is away. It waits in the server: here it would take the
-                # place of runs that need none.
-                tries, wait = (TRIES_AROUND, LONGEST_WAIT) if around else (TRIES, 0.0)
+                # Middleware may need a database that is down. Wait in Redis, so that other runs can use the slot.
+                tries, wait = (TRIES_AROUND, MAX_RETRY_DELAY_S) if around else (TRIES, 0.0)
                 failed = "the code around it (@agent.around) failed" if around else "it could not be executed"
                 why = f"{failed} {tries} times: {error_text(error)}"
                 if await self._mesh.journal.give_up(self._me, run, held.attempt, why, "failed", tries, wait) == "stuck":

@@ -1,6 +1,7 @@
-"""The arguments of a command, as its record holds them: a replay that gives other arguments is detected.
+"""Fingerprints the arguments of commands, so that a replay detects changed arguments.
 
-Small payloads are in the journal whole, for people who read it; larger ones and all other values have a short digest.
+Small payloads are journaled in full, and other values as a short digest. Digests are stored data: the way they are
+computed must not change.
 """
 
 from __future__ import annotations
@@ -25,22 +26,22 @@ from streammesh.serialization.pydantic_models import holds_classes, without_defa
 
 #: The parts of a record that hold the arguments of a command.
 _GIVEN = ("payload", "bytes", "digest", "wait")
-#: Payloads up to so many bytes are written into the journal.
+#: Payloads of up to this many bytes are journaled in full.
 SHOWN = 256
-#: Characters of a text, items of a collection and levels of nesting that a sketch holds.
-TEXT, ITEMS, LEVELS = 1_000, 40, 6
+#: The string length, collection size and nesting depth that a sketch covers.
+SKETCH_CHARS, SKETCH_ITEMS, SKETCH_DEPTH = 1_000, 40, 6
 #: A function that uses more names than this is not compared, which keeps its record small.
 MAX_USED_NAMES = 20
 _SIMPLE = frozenset((type(None), bool, float))
 _SCALARS = _SIMPLE | {str, int}
 _BIG = 1 << 53
-#: Values by which steps are told apart. Times and paths may differ from process to process, and harm nobody.
+#: The types that identify a step. Times and paths may harmlessly differ between processes.
 _FIXED = (str, int, bytes, UUID, Decimal)
 _METHODS, _OWNERS = (MethodType, BuiltinMethodType), (*_FIXED, date, PurePath)
 
 
 def given(body: bytes, values: Mapping[str, Any]) -> dict[str, Any]:
-    """For the record of a command with the payload ``body``, which was made of ``values``."""
+    """Return the record fields for the payload ``body``, which is ``values`` as JSON."""
     if len(body) <= SHOWN:
         return {"payload": codec.decode_own(body), **_core(values)}
     # Equal payloads have equal digests, in whatever order their keys came.
@@ -48,13 +49,12 @@ def given(body: bytes, values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def given_to_child(values: Mapping[str, Any]) -> dict[str, str]:
-    """For the record of a child with the input ``values``."""
+    """Return the record fields for a child's input."""
     return {**digested(dict(values)), **_core(values)}
 
 
 def _core(values: Mapping[str, Any]) -> dict[str, str]:
-    """The digest of ``values`` without the fields of models and dataclasses that have their default: a release may add
-    one. Nothing where there are no such objects."""
+    """Digest ``values`` without the model and dataclass fields that have their default, so a release can add one."""
     if _SCALARS.issuperset(map(type, values.values())) or not any(map(holds_classes, values.values())):
         return {}
     with suppress(Exception):
@@ -67,7 +67,7 @@ def _core_of(record: Mapping[str, Any]) -> str:
 
 
 def digested(value: Any) -> dict[str, str]:
-    """For the record of a command that was given ``value``, which is JSON."""
+    """Return the record fields for a JSON value."""
     try:
         return {"digest": _digest(codec.encode(value, sort=True))}
     except PayloadError:
@@ -75,8 +75,7 @@ def digested(value: Any) -> dict[str, str]:
 
 
 def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, str]:
-    """For the record of a local step with this function and these arguments, which may be anything, of any size;
-    nothing where there are none."""
+    """Return the record fields for a local step, whose arguments can have any type and size."""
     used = _uses(function)
     if not used and type(function) in _METHODS and isinstance(owner := cast(Any, function).__self__, _OWNERS):
         # As in `path.read_text`: it is the first argument. The folder may be that of a release.
@@ -84,34 +83,31 @@ def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mappin
         used = _digest(ascii(_sketch(owner, 0)).encode())
     members = [one for one in (*args, *kwargs.values()) if isinstance(one, Enum)] if args or kwargs else ()
     if members:
-        # Not in the digest, which earlier journals have without them.
+        # Kept out of the argument digest for compatibility with the first release.
         used = " ".join([*used.split(), *(_digest(ascii(one.name).encode()) for one in members)])
-    said = {"uses": used} if used else {}
+    fields = {"uses": used} if used else {}
     if args or kwargs:
         # Not as JSON: this is done for each local step, also in a replay.
         sketch = [_sketch(arg, 0) for arg in args], _sketch(kwargs, 0) if kwargs else None
-        said["digest"] = _digest(ascii(sketch).encode())
-    return said
+        fields["digest"] = _digest(ascii(sketch).encode())
+    return fields
 
 
 def _plain(value: Any) -> str:
-    """The digest of a value that cannot change; '' for any other object: a step may have changed a list or dict."""
+    """Digest an immutable value. Return '' for other objects, which a step may have changed."""
     if isinstance(value, tuple):
         return _digest(ascii(value).encode()) if value and all(map(_plain, value)) else ""
     return _digest(ascii(_sketch(value, 0)).encode()) if isinstance(value, _FIXED) else ""
 
 
 def brief(value: Any) -> str:
-    """JSON for an error, cut short."""
+    """Return truncated JSON for an error message."""
     text = codec.encode(value, limit=1 << 26).decode()
     return text if len(text) <= 160 else f"{text[:159]}…"
 
 
 def difference(known: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """The difference, in words, between the arguments in a record and those that the code gives now; '' where they fit.
-
-    Older journals have less to compare.
-    """
+    """Describe how the arguments differ from the recorded ones, or return ''. Older records have fewer fields."""
     used = known.get("uses")
     for key in _GIVEN:
         if key in known and known[key] != now.get(key):
@@ -122,53 +118,55 @@ def difference(known: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     if ("core" in known or "core" in now) and _core_of(known) == _core_of(now):
         return ""
     was, given = ({key: record[key] for key in (*_GIVEN, "uses") if key in record} for record in (known, now))
-    said = f"{brief(was)}, and the code gives {brief(given)}"
+    text = f"{brief(was)}, and the code gives {brief(given)}"
     if known.get("wait") != now.get("wait") or known.get("uses") != now.get("uses"):
-        return said
+        return text
     return (
-        f"{said}: it depends on something that is not in the journal, such as the order of a set, the clock, chance or "
+        f"{text}: it depends on something that is not in the journal, such as the order of a set, the clock, chance or "
         "the line numbers of a traceback; use sorted(…), run.now(), run.random(), run.uuid() or a step"
     )
 
 
 def fingerprint(record: Mapping[str, Any]) -> bytes:
-    """Equal for records of commands with the same arguments."""
+    """Return a value that is equal for records with the same arguments."""
     return codec.encode_record([record.get(key) for key in (*_GIVEN, "uses")])
 
 
 def _digest(text: bytes) -> str:
-    # One in 16 million different values is not detected; a journal has up to 20,000, and is to stay small.
+    # 24 bits keep the journal small, and miss one change in 16 million.
     return f"{crc32(text) & 0xFFFFFF:06x}"
 
 
 def _sketch(value: Any, level: int) -> Any:
-    """``value`` in bounded time: lists and simple values as they are, other values as their type; more may differ from
-    process to process."""
+    """Summarize a value in bounded time. Objects that may differ between processes are reduced to their type."""
     kind = type(value)
-    if kind in _SIMPLE or (kind is str and len(value) <= TEXT) or (kind is int and -_BIG < value < _BIG):
+    if kind in _SIMPLE or (kind is str and len(value) <= SKETCH_CHARS) or (kind is int and -_BIG < value < _BIG):
         return value
     if isinstance(value, int):
         return hash(value)
     if isinstance(value, float):
         return float(value)
     if isinstance(value, str):
-        return [len(value), value[:TEXT], value[-TEXT:]]
+        return [len(value), value[:SKETCH_CHARS], value[-SKETCH_CHARS:]]
     if isinstance(value, bytes | bytearray):
-        return [len(value), crc32(value[:TEXT])]
+        return [len(value), crc32(value[:SKETCH_CHARS])]
     if isinstance(value, date | UUID | Decimal | PurePath):
         return str(value)
-    if level == LEVELS:
+    if level == SKETCH_DEPTH:
         return None
     if isinstance(value, list | tuple):
-        return [len(value), *[_sketch(item, level + 1) for item in value[:ITEMS]]]
+        return [len(value), *[_sketch(item, level + 1) for item in value[:SKETCH_ITEMS]]]
     if isinstance(value, dict):
-        items = value.items() if len(value) <= ITEMS else ()
+        items = value.items() if len(value) <= SKETCH_ITEMS else ()
         return [len(value), sorted(ascii((_sketch(key, level + 1), _sketch(one, level + 1))) for key, one in items)]
     return kind.__name__
 
 
 def _uses(function: Callable[..., Any]) -> str:
-    """The words for ``function``; ``digest`` gives that of a value, '' for what may differ from process to process."""
+    """List the names and captured values that a step function uses.
+
+    ``run.step(lambda: charge(order))`` has no name or arguments, so its record has ``"uses":"charge order=8f14e4"``.
+    """
     if type(function) is FunctionType and function.__closure__ is None and "<" not in function.__qualname__:
         # Most steps.
         return ""
@@ -178,7 +176,7 @@ def _uses(function: Callable[..., Any]) -> str:
 
 
 def _alike(known: str, now: str) -> bool:
-    """Whether both may be the same step: a new release may use something more, or less."""
+    """Return whether two `_uses` results can be the same step. A release may use more names or fewer."""
     # A variable may have another name.
     was, given = ({word.rpartition("=")[2] for word in words.split()} for words in (known, now))
     return was <= given or given <= was
@@ -229,8 +227,10 @@ def _contents(cell: Any) -> tuple[Any, ...]:
 
 @lru_cache(1000)
 def _coroutine_around(module: str, name: str) -> CodeType | None:
-    """The code of the function around an inner one, where that is an ``async def``, as a workflow is. The variables
-    of decorators and factories, such as a cache, are other ones in each process."""
+    """Return the code of the enclosing function if it is an ``async def``, as a workflow is.
+
+    The variables of decorators and factories, such as a cache, differ between processes.
+    """
     root, *inner = name.split(".<locals>.")[:-1] or [""]
     found: Any = sys.modules.get(module)
     for part in root.split("."):

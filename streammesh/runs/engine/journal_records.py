@@ -1,9 +1,8 @@
-"""The kinds of records in a run's journal: commands, notifications, and others; and their texts for people.
+"""The kinds of journal records, and the exceptions that they raise in a workflow.
 
-Commands are the requests of the workflow (``call timer child begin patched step vote collect ask hold``),
-notifications are the answers and events that it receives, one at a time in the order of the journal (``done failed
-fired signal cancel step end``). ``start`` is the first record, and ``reissued`` is the engine's own: a fork has sent
-the open commands of its original run again.
+Commands are the workflow's requests. Notifications (``done failed fired signal cancel step end``) are the answers and
+events that it receives in journal order. ``start`` is the first record, and ``reissued`` notes that a fork has sent the
+original run's open commands again.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import error_type_of
 from streammesh.wire.text_checks import check_text, is_text
 
-#: The number of steps and other commands at which a run gets a warning about the length of its journal, and the limit.
-LONG = 4_000
-LONGEST = 20_000
+#: The journal length, in commands, at which a run gets a warning, and the limit.
+WARN_COMMANDS = 4_000
+MAX_COMMANDS = 20_000
 
 COMMANDS = frozenset(
     ("call", "auction", "timer", "child", "begin", "patched", "step", "vote", "collect", "ask", "hold")
@@ -37,39 +36,39 @@ _SILENT = frozenset(("start", "reissued"))
 
 
 class Unread(NonDeterminism):
-    """A value does not fit the code, and no execution has read it before."""
+    """A value failed validation, and no execution has read it before."""
 
 
 def is_told(record: Mapping[str, Any]) -> bool:
-    """Whether a record is a notification; the outcome of a local step is one, and a command."""
+    """Return whether a record is a notification. A local step's record is both a notification and a command."""
     what = record["what"]
     return what == "step" or (what not in COMMANDS and what not in _SILENT)
 
 
 def named(record: Mapping[str, Any]) -> str:
-    """A command in words."""
+    """Describe a command for an error message."""
     return f"{record['what']} {record.get('name', '')!r}"
 
 
 def error_of(record: Mapping[str, Any]) -> BaseException:
     """The exception that a ``failed`` record raises where its command is awaited."""
-    said = record.get("error") or record["state"]
+    message = record.get("error") or record["state"]
     match record["state"]:
         case "cancelled":
-            return TaskCancelled(said, id=record["of"])
+            return TaskCancelled(message, id=record["of"])
         case "expired":
-            return TaskExpired(said, id=record["of"])
+            return TaskExpired(message, id=record["of"])
         case "no_bids" | "all_refused":
-            return NoBids(said, id=record["of"])
+            return NoBids(message, id=record["of"])
         case "failed":
-            # Of a task: its handler rejected it, and the text is a reason of its own. Else see `with_type`.
-            return StepFailed(said, path=record["of"], **_about(record))
+            # A task's handler rejected it with its own reason. For other commands, see `with_type`.
+            return StepFailed(message, path=record["of"], **_about(record))
         case _:
-            return StepFailed(said, path=record["of"], error_type=error_type_of(said), **_about(record))
+            return StepFailed(message, path=record["of"], error_type=error_type_of(message), **_about(record))
 
 
 async def with_type(outcome: Awaitable[Any]) -> Any:
-    """Await the outcome of a child or an auction, whose failure is an error that code raised: it has its class name."""
+    """Await the outcome of a child or an auction, and add the exception's class name to a failure."""
     try:
         return await outcome
     except StepFailed as error:
@@ -78,7 +77,7 @@ async def with_type(outcome: Awaitable[Any]) -> Any:
 
 
 def error_of_step(record: Mapping[str, Any]) -> BaseException | None:
-    """The exception that the ``step`` record of a local step raises where it is awaited; None where it succeeded."""
+    """Return the exception that a local step's record raises, or None if the step succeeded."""
     if "doubt" in record:
         return StepInDoubt(record["error"])
     if "error" not in record:
@@ -87,13 +86,12 @@ def error_of_step(record: Mapping[str, Any]) -> BaseException | None:
 
 
 def _about(record: Mapping[str, Any]) -> dict[str, Any]:
-    """Earlier records do not say it."""
+    """Return the optional details of a failure."""
     return {name: record[name] for name in ("attempts", "detail") if name in record}
 
 
 def read_record(text: str) -> dict[str, Any]:
-    """A record of the journal. An answer that is no UTF-8 (other programs write any bytes) is a failure: it stops
-    nobody."""
+    """Parse a journal record. A result that is not UTF-8, which another program may write, becomes a failure."""
     try:
         record: dict[str, Any] = codec.decode_record(text)
     except InvalidPayload:

@@ -1,4 +1,4 @@
-"""The signals of a run: those that came and wait for their reader, and the readers that wait for one."""
+"""Buffers a run's signals and delivers them to the tasks that wait for them."""
 
 from __future__ import annotations
 
@@ -14,39 +14,38 @@ from streammesh.runs.engine.lifecycle import ContinueAsNew
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
 
-#: The most names of unread signals that the head of a run tells.
-TOLD = 100
+#: The most signal names whose unread counts are stored in the run's record.
+MAX_REPORTED_NAMES = 100
 
 
 def unread_effect(counts: Mapping[str, int]) -> Effect:
-    """The effect that tells the head of a run how many signals of each name nobody has read."""
-    return Effect("unread", "", (codec.encode(dict(islice(counts.items(), TOLD))),))
+    """Return the effect that stores the counts of unread signals in the run's record."""
+    return Effect("unread", "", (codec.encode(dict(islice(counts.items(), MAX_REPORTED_NAMES))),))
 
 
 class _Reader(NamedTuple):
     name: str
     future: asyncio.Future[Any]
-    #: Whether it may read while signals are kept for the next life.
+    #: Whether it may read while signals are kept for the next generation.
     leaves: bool
 
 
 class Signals:
-    """Signals by name, each handed out once, in the order in which they came; so are the readers of one name served."""
+    """Delivers each signal once. Signals and readers of the same name are both served in order."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._unread: dict[str, deque[Any]] = {}
         self._readers: list[_Reader] = []
-        #: Whether others are unread than the head of the run tells.
+        #: Whether the counts of unread signals have changed since the last commit.
         self._changed = False
-        #: While the workflow leaves its blocks to go on as new: the number of the last task from before, and the paths
-        #: of the commands that it and the later tasks have given since.
+        #: During continue-as-new: the number of the last earlier task, and the paths of the cleanup's commands.
         self._before: int | None = None
         self._cleanup: set[str] = set()
         self._released: list[asyncio.Future[None]] = []
 
     async def next(self, name: str) -> Any:
-        """The payload of the next signal ``name``: of one that came before, or the next to come."""
+        """Return the payload of the oldest unread signal called ``name``, waiting if necessary."""
         leaves = self.kept and self._leaves()
         if name in self._unread and (leaves or not self.kept):
             return self._take(name)
@@ -66,17 +65,17 @@ class Signals:
         return payload
 
     def _reader(self, name: str) -> _Reader | None:
-        for one in self._readers:
-            if one.name == name and not one.future.done() and (one.leaves or not self.kept):
-                return one
+        for reader in self._readers:
+            if reader.name == name and not reader.future.done() and (reader.leaves or not self.kept):
+                return reader
         return None
 
     def awaited(self, name: str) -> bool:
-        """Whether a reader would get a signal ``name`` at once."""
+        """Return whether a reader is waiting for the signal ``name``."""
         return self._reader(name) is not None
 
     def deliver(self, name: str, payload: Any) -> None:
-        """Give it to the first reader of that name; it waits when there is none."""
+        """Give a signal to its first reader, or buffer it."""
         if (reader := self._reader(name)) is not None:
             self._readers.remove(reader)
             reader.future.set_result(payload)
@@ -88,22 +87,23 @@ class Signals:
 
     @property
     def kept(self) -> bool:
-        """Whether signals are kept for the next life."""
+        """Whether signals are being kept for the next generation."""
         return self._before is not None
 
     def keep(self, last: int) -> None:
-        """The workflow goes on as new, with an input that is fixed: what its other tasks, those up to the number
-        ``last``, read from now on would be lost."""
+        """Stop the existing tasks, numbered up to ``last``, from reading signals that continue-as-new would lose."""
         self._before, self._cleanup = last, set()
 
     def gives(self, path: str) -> None:
-        """The current task gives a command while signals are kept."""
+        """Note that the current task issues a command while signals are kept."""
         if self._leaves():
             self._cleanup.add(path)
 
     def _leaves(self) -> bool:
-        """Whether the current task is at work for the blocks that the workflow leaves. Where that does not go on as new
-        after all, as when it has caught an error of its `finally`, the others read again."""
+        """Return whether the current task is running the cleanup of continue-as-new.
+
+        If the workflow is no longer continuing as new, for example after catching an error, all tasks may read again.
+        """
         task = asyncio.current_task()
         if not isinstance(task, RunTask) or task.scope.path:
             return isinstance(task, RunTask) and hash(task) > (self._before or 0)
@@ -115,8 +115,7 @@ class Signals:
         return error is not None
 
     def is_left_alone(self, open: Iterable[str]) -> bool:
-        """Whether the blocks wait for a signal or for one of the ``open`` commands themselves, and so not, or not yet,
-        for one of the other tasks."""
+        """Return whether the cleanup waits for its own signal or ``open`` command, and not for another task."""
         return any(reader.leaves for reader in self._readers) or not self._cleanup.isdisjoint(open)
 
     def release(self) -> None:
@@ -130,7 +129,7 @@ class Signals:
                 future.set_result(None)
 
     async def released(self) -> None:
-        """Wait while signals are kept for the next life."""
+        """Wait until signals are no longer kept for the next generation."""
         if self.kept:
             self._released.append(future := self._loop.create_future())
             await future
@@ -138,26 +137,28 @@ class Signals:
     # -- for the head of the run
 
     def wanted(self) -> list[str]:
-        """The names that readers wait for."""
+        """Return the names that readers are waiting for."""
         return sorted({reader.name for reader in self._readers})
 
     def count(self) -> int:
-        """For how many names readers wait, without those of updates: a release may add and remove these."""
+        """Count the awaited names. Updates do not count, because a release may add or remove handlers."""
         return sum(not name.startswith("update ") for name in self.wanted())
 
     def unread(self) -> Iterator[tuple[str, Any]]:
-        """Name and payload of each signal that nobody has read."""
+        """Yield the name and payload of each unread signal."""
         return ((name, payload) for name, payloads in self._unread.items() for payload in payloads)
 
     def news(self) -> list[Effect]:
-        """Tells the head of the run how many signals of each name nobody has read, where that has changed."""
+        """Return the effect that updates the counts of unread signals, if they have changed."""
         if not self._changed:
             return []
         self._changed = False
-        return [unread_effect({name: len(payloads) for name, payloads in islice(self._unread.items(), TOLD)})]
+        return [
+            unread_effect({name: len(payloads) for name, payloads in islice(self._unread.items(), MAX_REPORTED_NAMES)})
+        ]
 
     def clear(self) -> None:
-        """Forget the readers, without a notification, and what nobody has read."""
+        """Discard all readers and unread signals."""
         self._readers.clear()
         self._unread.clear()
         self._released.clear()

@@ -1,8 +1,8 @@
-"""Builds values of the journal as the workflow declares them, also after its types have changed.
+"""Deserializes journal values to the types that the workflow declares, even after those types have changed.
 
-A value that has never fitted is the workflow's own error, when it is first read; a record says so, and every replay
-raises the same error. A value that an earlier execution took, and that no longer fits, is a misfit of the code: the run
-is left to others, and none of its `except` blocks sees that.
+A value that is invalid on its first read raises an error in the workflow. The error is recorded, and every replay
+raises it again. A value that an earlier execution accepted and that is invalid now is a replay mismatch, which the
+workflow cannot catch.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from streammesh.wire.text_checks import truncated
 
 T = TypeVar("T")
 
-#: The place of a run's input, beside the paths of its commands; and the path of its record.
+#: The place of the run's input, and the path of its record.
 INPUT = "input"
 INPUT_DEFAULTS = f"{INPUT}/defaults"
 
@@ -31,18 +31,21 @@ _log = logger("streammesh.agent")
 def fitted(
     commands: Commands, build: Callable[[Any], T], value: Any, refused: Callable[[Misfit], Exception] | None = None
 ) -> T:
-    """The value that the current task has just got, as in `with_defaults`. Raises InvalidPayload, or the error that
-    ``refused`` makes of its Misfit, where the value has never fitted; NonDeterminism where it did."""
+    """Deserialize the value that the current task has just received, as `with_defaults` does.
+
+    Raises InvalidPayload, or the error returned by ``refused``, if the value was never valid. Raises NonDeterminism if
+    it once was.
+    """
     place = commands.loop.scope.last
     path, typed = f"{place}/unfit", commands.cursor.start.typed
     if path in commands.cursor.known:
-        # Also where a release has widened the type: the run has gone on without the value.
+        # Even if a release has widened the type, the run has continued without the value.
         message = commands.cursor.known[path]["payload"]
     else:
         try:
             return with_defaults(commands, place, build, value)
-        except (Misfit, PayloadError) as misfit:
-            message = str(misfit)
+        except (Misfit, PayloadError) as invalid:
+            message = str(invalid)
     if typed:
         _reserve(commands, "unfit")
         message = message if path in commands.cursor.known else truncated(message)
@@ -56,12 +59,10 @@ def fitted(
 def with_defaults(
     commands: Commands, place: str, build: Callable[[Any], T], value: Any, *, replaced: bool = False
 ) -> T:
-    """``build(value)``, the same in each replay: a field that its class fills, as by ``field(default_factory=uuid4)``,
-    is written into the journal when it is first used. The log names one for which that is of no use.
+    """Return ``build(value)``, journaling generated fields such as ``field(default_factory=uuid4)``.
 
-    Its record is found by the ``place`` of the value (`Scope.last`, or INPUT), and not by the order of all such
-    records: a release may give one class such a field, and take it from another. Where a fork has ``replaced`` the
-    value, it gets those fields of the journal that it does not have, and that do not follow from its own.
+    The record is found by the value's ``place`` (`Scope.last` or INPUT), so a release can add or remove such fields. If
+    a fork has ``replaced`` the value, it inherits only the fields that are missing and not derived from others.
     """
     built, path = build(value), f"{place}/defaults"
     if makes_defaults(built):
@@ -79,7 +80,7 @@ def with_defaults(
     else:
         kept = record["payload"]
     if not commands.mark(f"has {path}"):
-        # An earlier execution, or the run that this one is a fork of, has gone on without them.
+        # An earlier execution, or the original of this fork, continued without the generated fields.
         whole = value
     else:
         commands.issue("patched", "made", {"payload": kept}, None, path)
@@ -99,7 +100,7 @@ def _reserve(commands: Commands, name: str) -> None:
 
 
 def _with_known(build: Callable[[Any], Any], value: Any, kept: list[Any], *, only_missing: bool) -> Any:
-    """As `with_fields`, without the fields that a release has taken from their class."""
+    """Apply `with_fields`, leaving out the fields that a release has removed."""
 
     def fits(fields: list[Any]) -> bool:
         try:
@@ -108,7 +109,9 @@ def _with_known(build: Callable[[Any], Any], value: Any, kept: list[Any], *, onl
             return False
         return True
 
-    return with_fields(value, kept if fits(kept) else [one for one in kept if fits([one])], only_missing=only_missing)
+    return with_fields(
+        value, kept if fits(kept) else [field for field in kept if fits([field])], only_missing=only_missing
+    )
 
 
 @lru_cache(256)

@@ -1,14 +1,8 @@
-"""Frees coroutines that wait, without running any more of their code.
+"""Frees suspended coroutines without running their ``finally`` blocks.
 
-A run that is parked has not ended, so its `finally` blocks may not run; yet nothing of it may stay in memory. When
-CPython frees a coroutine that waits, it closes it: GeneratorExit is raised where it waits, and every `finally` runs.
-CPython does so once for each object, and sets a mark in the object's header; it frees an object with that mark without
-closing it. So this module sets the mark, under the interpreter's lock, on the objects that are about to be freed.
-Measured against closing: it costs the same 15 to 25 us, where keeping a coroutine would cost 0.6 KB and its locals, for
-each time that a run is parked.
-
-`drop` first tries it on a coroutine of its own, and does nothing where the mark does not work (an interpreter without a
-lock).
+A parked run has not ended, so its cleanup code must not run, but its memory must be freed. CPython closes a suspended
+coroutine when it frees it, unless the "finalized" bit in the object's GC header is set. This module sets that bit while
+holding the GIL. `drop` first tests the technique, and does nothing if it fails, as on free-threaded builds.
 """
 
 from __future__ import annotations
@@ -39,8 +33,7 @@ async def _waits(step: Any) -> None:
 
 
 def _kinds() -> set[type]:
-    """The types of the objects that a coroutine waits for in `async for`, and in an __await__ of another coroutine;
-    they have no names."""
+    """Return the unnamed types that a coroutine awaits in ``async for`` and ``__await__``."""
     generator = _items()
     step = generator.asend(None)
     steps: list[Any] = [step, generator.athrow(GeneratorExit()), anext(generator, None)]
@@ -63,20 +56,19 @@ _WAYS = _FRAMES | {
     deque,
     *_kinds(),
 }
-#: Blocks of `with` that change the whole process: they are left, else everybody would have their changes for ever.
+#: Context managers that change the whole process. They are exited, or the change would be permanent.
 _FOR_ALL = frozenset((contextlib.redirect_stdout, contextlib.redirect_stderr, warnings.catch_warnings))
 _COLLECTIONS = frozenset((tuple, list, deque))
 #: Context managers that hold generators. Libraries such as OpenTelemetry subclass them.
 _MANAGERS = (contextlib._GeneratorContextManagerBase, contextlib._BaseExitStack)
-#: From the address of an object back to the lowest byte of the word that holds the mark, and the mark.
+#: The offset of the finalized bit's byte before the object, and the bit.
 _BACK, _MARK = 8, 1
-#: The longest collection that is searched, and the most objects for each task; objects beyond them are closed.
-_LONGEST, _MOST = 100, 2_000
+#: Objects beyond these limits are closed normally.
+_MAX_COLLECTION_SIZE, _MAX_OBJECTS_PER_TASK = 100, 2_000
 
 
 def drop(tasks: Iterable[asyncio.Task[Any]], generators: Iterable[Any]) -> bool:
-    """Let these unfinished tasks and async generators run no code when they are freed, which is as soon as nobody
-    refers to them. False where this cannot be done."""
+    """Prevent these tasks and async generators from running code when they are freed. Return False if unsupported."""
     if not _works():
         return False
     ways: list[Any] = list(generators)
@@ -101,10 +93,11 @@ def drop(tasks: Iterable[asyncio.Task[Any]], generators: Iterable[Any]) -> bool:
 
 
 def _frames(ways: list[Any], blocks: list[Any]) -> list[Any]:
-    """The objects in ``ways`` that would run code when they are freed: awaited objects, generators, and the given ones.
-    References that would keep their tasks alive are removed on the way. ``ways`` is emptied, and ``blocks`` gets the
-    open blocks of `with` that change the whole process, outer ones first."""
-    frames, seen, most = [], {*map(id, ways)}, _MOST * len(ways)
+    """Return the coroutines and generators reachable from ``ways``, and break their cycles with tasks.
+
+    Empties ``ways``. Adds the open ``with`` blocks that affect the whole process to ``blocks``, outermost first.
+    """
+    frames, seen, most = [], {*map(id, ways)}, _MAX_OBJECTS_PER_TASK * len(ways)
     while ways:
         way = ways.pop()
         kind = type(way)
@@ -116,7 +109,7 @@ def _frames(ways: list[Any], blocks: list[Any]) -> list[Any]:
         elif kind is asyncio.TaskGroup:
             way._parent_task = None
             continue
-        elif kind in _COLLECTIONS and len(way) > _LONGEST:
+        elif kind in _COLLECTIONS and len(way) > _MAX_COLLECTION_SIZE:
             continue
         found = gc.get_referents(way)
         if kind is CellType and found and isinstance(found[0], asyncio.Task):
@@ -137,8 +130,7 @@ def _frames(ways: list[Any], blocks: list[Any]) -> list[Any]:
 
 
 def _is_open(block: Any, found: list[Any]) -> bool:
-    """Whether a frame that holds ``found`` is in ``block``. Up to Python 3.13 it holds a method that leaves the block;
-    from 3.14 on, the block and its function."""
+    """Return whether a frame with the referents ``found`` is inside ``block``, on Python 3.14 and later."""
     leave = type(block).__exit__
     return any(one is leave for one in found)
 
@@ -147,14 +139,13 @@ def _mark(frames: list[Any]) -> None:
     import ctypes
 
     cells = [ctypes.c_ubyte.from_address(id(frame) - _BACK) for frame in frames]
-    # In one call, without a bytecode in between: neither another thread nor the collector runs between reading and
-    # writing.
+    # One call without bytecode, so no other thread or collection can run between the read and the write.
     deque(map(setattr, cells, repeat("value"), map(or_, map(attrgetter("value"), cells), repeat(_MARK))), maxlen=0)
 
 
 @cache
 def _works() -> bool:
-    """Whether the mark works in this interpreter: tried once, on a coroutine."""
+    """Test the technique once, on a coroutine."""
     ran = []
 
     async def tried() -> None:
