@@ -48,6 +48,7 @@ async def test_hooks_surround_handlers_batches_and_steps(mesh: Mesh) -> None:
     @agent.workflow("flow")
     async def flow(run: Run) -> None:
         await run.call("coroutine")
+        await run.step(body)
 
     agent.capability("plain")(body)
     agent.include(hooks)
@@ -55,7 +56,7 @@ async def test_hooks_surround_handlers_batches_and_steps(mesh: Mesh) -> None:
         await mesh.call("plain", timeout=20)
         await mesh.call("batch", timeout=20)
         await (await mesh.start("flow")).result(20)
-    expected = [name for kind in ("task", "task") for name in (f"before {kind}", "body", "after")]
+    expected = [name for kind in ("task", "task", "step") for name in (f"before {kind}", "body", "after")]
     assert [name for name, _ in events] == expected
     threads = [thread for _, thread in events]
     assert threads[0::3] == threads[1::3] == threads[2::3]

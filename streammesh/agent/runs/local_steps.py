@@ -17,6 +17,7 @@ from streammesh.agent.claiming.claimed_entry import RunClaim
 from streammesh.declarations.signature import written
 from streammesh.errors import PayloadError
 from streammesh.handlers.around import Around, Work
+from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.outbox import StepStart
@@ -297,9 +298,9 @@ class LocalSteps:
                     await asyncio.sleep(min(MAX_RETRY_DELAY_S, 0.1 * 2 ** min(attempt, 10)))
                 if self._around:
                     work = Work("step", start.name, run, attempt + 1)
-                    result = await self._around.call(work, partial(self._call, start))
+                    result = await self._around.call(work, partial(self._call, start, attempt + 1))
                 else:
-                    result = await self._call(start)
+                    result = await self._call(start, attempt + 1)
                 self._outbox.step_done(start, result=result, at=self._now())
                 break
             except (Exception, asyncio.CancelledError) as caught:
@@ -330,13 +331,16 @@ class LocalSteps:
                     break
         self._moved()
 
-    async def _call(self, start: StepStart) -> Any:
+    async def _call(self, start: StepStart, attempt: int) -> Any:
         function, args, kwargs = start.function, start.args, start.kwargs
         if start.retries:
             function, args, kwargs = copied(function, args, kwargs, start.kept, self._tables)
         function = self._filled(function)
         if not inspect.iscoroutinefunction(function):
             work = partial(function, *args, **kwargs)
+            if self._around.thread_hooks:
+                step = Work("step", start.name, self._id, attempt)
+                work = partial(call_with_hooks, self._around.thread_hooks, step, work)
             self._queued[start.path] = start
             begins = partial(self._queued.pop, start.path, None)
             return await self._threads.call(self._id, work, partial(_replayed, start), begins)
