@@ -1,6 +1,6 @@
-"""The librarian: every worker in one process, so that any of them can finish what another one began.
+"""The librarian agent, which combines all workers so that any process can take over from any other.
 
-For a small machine, and for `ops/demo`. On a larger one run the workers apart and scale each by its own load.
+It suits small machines and `ops/demo`. For larger workloads, run the workers separately and scale each by its load.
 """
 
 from streammesh import Agent

@@ -1,9 +1,9 @@
-"""The editor: from what the others found to `digest.md`, a text to read.
+"""The editor agent, which renders the other workers' results as `digest.md`.
 
-`assemble-digest` is a pure function of its payload. The digest of some thousand documents can be larger than a payload
-or a result may be; then ask for `head` and for `index` with documents that have no summaries, for `entries` some
-hundred documents at a time, and join the parts in the order head, entries, index. `after` names the last document of
-the entries before, so that the heading of a folder is written once. `list-documents` gives the right order.
+A digest of thousands of documents can exceed the payload and result limits. In that case, request `head` and `index`
+with the summaries omitted, request `entries` a few hundred documents at a time, and join them as head, entries, index.
+Keep the order of `list-documents`. Set `after` to the last path of the previous batch, so that folder headings are not
+repeated.
 """
 
 import re
@@ -16,7 +16,7 @@ from streammesh import Agent, Reject
 from workers.text.sentences import OWNER
 
 SECTIONS = ("head", "entries", "index")
-PLACES = 12  # a keyword of more documents than this names the first ones
+MAX_PATHS_PER_KEYWORD = 12
 PUNCTUATION = re.compile(r"""(["'(“‘]*)(.*?)([)"'”’.,;:!?]*)""")
 QUOTES = {'"', "'"}
 OPERATORS = {"<", "<=", ">", ">=", "==", "!=", "=", "+", "-", "*", "/", "->", "%", "|", "&"}
@@ -33,23 +33,23 @@ agent = Agent("editor", slots=1)
 def assemble_digest(
     documents: list[dict[str, Any]], title: str = "Digest", sections: list[str] | None = None, after: str = ""
 ) -> dict[str, Any]:
-    """Writes the digest. A document is {path, title, words, summary: [sentence], keywords: [term, or {term: ...}]},
-    with `method` and `how` where the summary was chosen among several.
+    """Render the digest. `sections` selects any of head, entries and index.
 
-    Returns {markdown, documents, keywords}, the last two counted. `sections` names some of head, entries and index.
+    A document is {path, title, words, summary: [sentence], keywords: [term, or {term: ...}]}. It also has `method` and
+    `how` if its summary was chosen from several. Returns {markdown, documents: n, keywords: n}.
     """
     wanted = set(sections or SECTIONS)
     if unknown := sorted(wanted - set(SECTIONS)):
-        raise Reject(f"unknown section {unknown[0]!r}: known are {', '.join(SECTIONS)}")
+        raise Reject(f"unknown section {unknown[0]!r}: expected {', '.join(SECTIONS)}")
     if any("path" not in document for document in documents):
-        raise Reject("a document without a path")
+        raise Reject('found a document without a path; add a "path" field to each document')
     documents = sorted(documents, key=lambda document: (folder_of(document), document["path"]))
-    written = {
+    renderers = {
         "head": lambda: head(documents, title),
         "entries": lambda: entries(documents, after),
         "index": lambda: index(documents),
     }
-    parts = [written[section]() for section in SECTIONS if section in wanted]
+    parts = [renderers[section]() for section in SECTIONS if section in wanted]
     return {
         "markdown": "\n\n".join(part for part in parts if part) + "\n",
         "documents": len(documents),
@@ -58,20 +58,20 @@ def assemble_digest(
 
 
 def head(documents: list[dict[str, Any]], title: str) -> str:
-    spoken = [document["words"] for document in documents if document.get("words")]
-    silent = len(documents) - len(spoken)
-    text = f"{counted(len(spoken), 'document')} with {counted(sum(spoken), 'word')}, by folder"
+    word_counts = [document["words"] for document in documents if document.get("words")]
+    empty = len(documents) - len(word_counts)
+    text = f"{pluralize(len(word_counts), 'document')} with {pluralize(sum(word_counts), 'word')}, by folder"
     text += "; at the end an index of keywords."
-    if silent:
-        text += f" {silent:,} more without any prose {'is' if silent == 1 else 'are'} named before the index."
+    if empty:
+        text += f" {empty:,} more without any prose {'is' if empty == 1 else 'are'} named before the index."
     return f"# {prose(title)}\n\n{text}"
 
 
 def entries(documents: list[dict[str, Any]], after: str) -> str:
     parts = []
     before = folder_of({"path": after}) if after else ""
-    spoken = [document for document in documents if document.get("words")]
-    for folder, members in groupby(spoken, key=folder_of):
+    with_prose = [document for document in documents if document.get("words")]
+    for folder, members in groupby(with_prose, key=folder_of):
         if folder != before:
             parts.append("## Top folder" if folder == "." else f"## {folder}/")
         parts += [entry(document) for document in members]
@@ -79,11 +79,11 @@ def entries(documents: list[dict[str, Any]], after: str) -> str:
 
 
 def entry(document: dict[str, Any]) -> str:
-    """One document: title, path and size, summary, keywords."""
+    """Render one document's title, path, word count, summary and keywords."""
     path, title = document["path"], document.get("title") or document["path"]
     name, colon, about = title.partition(": ")
     lines = [f"### `{name}`{colon}{prose(about)}" if path.endswith(".py") else f"### {prose(title)}"]
-    lines.append(f"`{path}`, {counted(document['words'], 'word')}")
+    lines.append(f"`{path}`, {pluralize(document['words'], 'word')}")
     if summary := document.get("summary"):
         lines.append(" ".join(map(quoted, summary)))
     if document.get("how"):
@@ -94,13 +94,13 @@ def entry(document: dict[str, Any]) -> str:
 
 
 def index(documents: list[dict[str, Any]]) -> str:
-    """Every keyword with the documents it was found in, in alphabetical order under its first letter."""
-    silent = [document["path"] for document in documents if not document.get("words")]
-    lines = ["## Documents without prose", places(silent, len(silent)) + "."] if silent else []
+    """Render an alphabetical index of the keywords and the documents that contain them."""
+    empty = [document["path"] for document in documents if not document.get("words")]
+    lines = ["## Documents without prose", path_list(empty, len(empty)) + "."] if empty else []
     lines.append("## Index of keywords")
     terms = index_terms(documents)
     for letter, members in groupby(sorted(terms, key=str.casefold), key=lambda term: term[0].upper()):
-        listed = "\n".join(f"- {prose(term)}: {places(terms[term], PLACES)}" for term in members)
+        listed = "\n".join(f"- {prose(term)}: {path_list(terms[term], MAX_PATHS_PER_KEYWORD)}" for term in members)
         lines.append(f"### {letter}\n\n{listed}")
     return "\n\n".join(lines)
 
@@ -122,24 +122,24 @@ def folder_of(document: dict[str, Any]) -> str:
     return str(PurePosixPath(document["path"]).parent)
 
 
-def places(paths: list[str], limit: int) -> str:
+def path_list(paths: list[str], limit: int) -> str:
     more = f" and {len(paths) - limit} more" if len(paths) > limit else ""
     return ", ".join(f"`{path}`" for path in paths[:limit]) + more
 
 
-def counted(number: int, noun: str) -> str:
+def pluralize(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def quoted(sentence: str) -> str:
-    """A sentence with its full stop; the class or function it is said to be about is set as code."""
+    """Add a missing period to a sentence, and format a leading class or function name as code."""
     sentence += "." if sentence[-1:].isalnum() else ""
     owner = OWNER.match(sentence)
     return f"`{owner[0].strip(': ')}`: {prose(sentence[owner.end() :])}" if owner else prose(sentence)
 
 
 def prose(text: str) -> str:
-    """Text for Markdown: what looks like code is set as code, so that nothing in it acts as markup."""
+    """Wrap code-like words in backticks, so that Markdown does not treat them as markup."""
     found: list[str] = []
     rest = iter(text.split())
     for word in rest:
@@ -156,12 +156,12 @@ def prose(text: str) -> str:
 
 
 def opens_call(word: str) -> bool:
-    """True for the beginning of a call whose brackets close in a later word."""
+    """Return whether the word starts a call whose parentheses close in a later word."""
     return re.search(r"[\w)]\(", word) is not None and word.count("(") > word.count(")") and word.count(" ") < 8
 
 
 def code_in(word: str) -> tuple[str, str, str]:
-    """A word as (punctuation, what may be code, punctuation); brackets and quotes of the code stay in it."""
+    """Split a word into (punctuation, possible code, punctuation). The code keeps its own brackets and quotes."""
     match = PUNCTUATION.fullmatch(word.replace("`", ""))
     before, core, after = match.groups() if match else ("", word, "")
     while before.endswith("(") and ")" in core.partition("(")[0]:
@@ -172,7 +172,7 @@ def code_in(word: str) -> tuple[str, str, str]:
         or (after[0] == ";" and "&" in core)
     ):
         core, after = core + after[0], after[1:]
-    if before and before[-1] == after[:1]:  # quotes around code say what the backticks say
+    if before and before[-1] == after[:1]:  # backticks make the surrounding quotes redundant
         before, after = before[:-1], after[1:]
     return before, core, after
 

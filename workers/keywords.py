@@ -1,8 +1,8 @@
-"""The keyword agent: what a document talks about and the others do not, by TF-IDF.
+"""The keyword agent, which uses TF-IDF to find the terms that distinguish a document.
 
-Two steps, so that each is a small task. `count-terms` reads one text. The caller, who has all counts, adds them up
-to document frequencies (`document_frequencies` does it), and `rank-keywords` gets the counts of one document with the
-frequencies of just those terms. A term is a word or a pair of adjacent words, folded by `workers.text.terms`.
+Two capabilities keep the tasks small. `count-terms` reads one text, and the caller combines all counts with
+`document_frequencies`. `rank-keywords` then takes one document's counts and the frequencies of those terms. A term is a
+word or a pair of adjacent words, normalized by `workers.text.terms`.
 """
 
 import math
@@ -20,14 +20,14 @@ MAX_TERMS = 400
 # Participles, adverbs and dotted names: weak as keywords, and wrong at the end of a pair ("decorator indicating").
 WEAK = re.compile(r"(?<!str)(?<!th)ing$|[^e]ed$|ly$|\w[._]\w")
 WEIGHT_OF_WEAK, WEIGHT_OF_PAIR = 0.6, 0.85
-FAR_BEHIND = 0.3  # a keyword with less than this share of the best score says little
+MIN_RELATIVE_SCORE = 0.3  # as a fraction of the best keyword's score
 
 agent = Agent("keywords", slots=4)
 
 
 @agent.capability("count-terms", timeout=60)
 def count_terms(text: str, limit: int = MAX_TERMS) -> dict[str, Any]:
-    """Counts the terms of a text. Returns {counts: {term: n}, total, words}, with the `limit` most frequent terms."""
+    """Count a text's terms and keep the `limit` most frequent. Returns {counts: {term: n}, total, words}."""
     counts = term_counts(text)
     kept = dict(sorted(counts.items(), key=lambda item: (-item[1], item[0]))[:limit])
     return {"counts": kept, "total": counts.total(), "words": len(words(text))}
@@ -37,9 +37,10 @@ def count_terms(text: str, limit: int = MAX_TERMS) -> dict[str, Any]:
 def rank_keywords(
     counts: dict[str, int], frequencies: dict[str, int], documents: int, limit: int = 6
 ) -> dict[str, Any]:
-    """Ranks the terms of one document. `frequencies` says in how many of the `documents` each occurs (missing: in one).
+    """Rank the terms of one document in a corpus of `documents` documents.
 
-    Returns {keywords: [{term, score}]}, best first. Of terms with the same count, one that is in all documents is last.
+    `frequencies` gives the number of documents that contain each term, and defaults to 1. Rarer terms rank higher.
+    Returns {keywords: [{term, score}]}, best first.
     """
     if documents < 1:
         raise Reject(f"a corpus has at least one document, not {documents}")
@@ -48,14 +49,14 @@ def rank_keywords(
 
 
 def term_counts(text: str) -> Counter[str]:
-    """How often each word and each pair of adjacent words occurs; a pair counts when it occurs at least twice."""
+    """Count words and pairs of adjacent words. Pairs that occur only once are dropped."""
     singles: Counter[str] = Counter()
     pairs: Counter[str] = Counter()
     found = sentences(text)
-    # Who wrote a document under which licence is not what it is about, unless there is nothing else in it.
+    # Skip credits and licenses, unless the document contains nothing else.
     for sentence in [sentence for sentence in found if not BOILERPLATE.search(sentence)] or found:
         if owner := OWNER.match(sentence):
-            # A docstring begins with what it is about; of `class Mailbox` and `Mailbox.add()` that is `Mailbox`.
+            # Count `class Mailbox` and `Mailbox.add()` as the term `Mailbox`.
             sentence = f"{owner[1].partition('.')[0]} . {sentence[owner.end() :]}"
         previous = ""
         for word in words(sentence):
@@ -69,7 +70,7 @@ def term_counts(text: str) -> Counter[str]:
 
 
 def document_frequencies(counts: Iterable[Mapping[str, int]]) -> Counter[str]:
-    """In how many documents each term occurs, from the `counts` of all of them."""
+    """Return the number of documents that contain each term."""
     frequencies: Counter[str] = Counter()
     for document in counts:
         frequencies.update(document.keys())
@@ -77,7 +78,7 @@ def document_frequencies(counts: Iterable[Mapping[str, int]]) -> Counter[str]:
 
 
 def tf_idf(counts: Mapping[str, int], frequencies: Mapping[str, int], documents: int) -> dict[str, float]:
-    """The score of each term: its count to the power of 0.7 (the tenth mention says less) times its rarity."""
+    """Score each term as count ** 0.7 times its rarity. The exponent dampens repeated mentions."""
     scores = {}
     for term, count in counts.items():
         rarity = math.log((documents + 1) / (min(max(frequencies.get(term, 1), 1), documents) + 0.5))
@@ -87,11 +88,11 @@ def tf_idf(counts: Mapping[str, int], frequencies: Mapping[str, int], documents:
 
 
 def best_terms(scores: Mapping[str, float], limit: int) -> list[str]:
-    """The best terms, ties in alphabetical order. Each word appears once, alone or in a pair; none is far behind."""
+    """Return the best terms, breaking ties alphabetically. Skip weak terms and those that repeat a chosen word."""
     chosen: list[str] = []
     used: set[str] = set()
     for term in sorted(scores, key=lambda term: (-scores[term], term)):
-        if len(chosen) == limit or (chosen and scores[term] < FAR_BEHIND * scores[chosen[0]]):
+        if len(chosen) == limit or (chosen and scores[term] < MIN_RELATIVE_SCORE * scores[chosen[0]]):
             break
         if used.isdisjoint(term.split()):
             chosen.append(term)

@@ -1,10 +1,8 @@
-"""The reader: which documents a folder holds (`list-documents`), and what one of them says (`read-document`).
+"""The reader agent, which lists a folder (`list-documents`) and extracts a document's text (`read-document`).
 
-Files are read on the machine the agent runs on, and only below the folder that its operator gave to it
-(`STREAMMESH_DOCUMENTS`, else the one in which it was started); all readers of a mesh need to see the same folder.
-Nothing that is read is ever executed. A file that cannot be read is refused with the reason (`Reject`), so its task
-ends as `failed` instead of being tried again; a readable document without prose is a record with `words` 0, since that
-is nobody's mistake.
+It reads local files under `STREAMMESH_DOCUMENTS`, or under its working directory, and never executes them. All readers
+in a mesh must see the same folder. An unreadable file raises `Reject`, so its task fails without a retry. A document
+without prose is not an error, and returns `words` 0.
 """
 
 import os
@@ -18,25 +16,25 @@ from workers.text import extraction
 from workers.text.terms import words
 
 EXTENSIONS = (".md", ".txt", ".rst", ".html", ".htm", ".py")
-MAX_BYTES = 1_000_000  # a larger file is listed as skipped, and refused
-MAX_TEXT = 200_000  # characters of clean text handed on; a longer text is cut after a paragraph and says so
-MAX_DOCUMENTS = 4_000  # in one listing, so that it fits into a result
+MAX_BYTES = 1_000_000  # larger files are skipped in listings and rejected when read
+MAX_TEXT = 200_000  # characters; longer text is truncated at a paragraph boundary
+MAX_DOCUMENTS = 4_000  # per listing, to stay within the result size limit
 MAX_SKIPS = 100
 TEST_FOLDERS = {"test", "tests", "testing", "testdata", "test_data", "fixtures", "idle_test"}
 INSTALLED = {"site-packages", "dist-packages", "node_modules", "__pycache__"}
 
-TIMEOUT = 60.0  # seconds for one listing, or one document
+TIMEOUT_S = 60.0
 
 agent = Agent("reader", slots=4)
 
 
-@agent.capability("list-documents", timeout=TIMEOUT)
+@agent.capability("list-documents", timeout=TIMEOUT_S)
 def list_documents(folder: str, extensions: list[str] | None = None, after: str = "") -> dict[str, Any]:
-    """The readable documents of a folder below the root, folder by folder; when `more` is true, ask again with `after`
-    the last one.
+    """List the readable documents in a folder, recursively and without following symlinks.
 
     Returns {folder, documents: [path inside folder], more: bool, skipped: {reason: count}, skips: [{path, why}]}.
-    `skips` names at most 100, and no files of other kinds. Links are not followed.
+    If `more` is true, call again with the last path as `after`. `skips` has at most 100 items and omits unsupported
+    file types.
     """
     root = inside(folder)
     if not root.is_dir():
@@ -44,32 +42,32 @@ def list_documents(folder: str, extensions: list[str] | None = None, after: str 
     wanted = tuple(extension.lower() for extension in extensions or EXTENSIONS)
     documents: list[str] = []
     skips: list[tuple[str, str]] = []
-    for here, folders, files in os.walk(root):
-        below = PurePath(here).relative_to(root)
+    for directory, folders, files in os.walk(root):
+        relative = PurePath(directory).relative_to(root)
         for name in [*folders, *files]:
-            if why := reason_to_skip(Path(here, name), wanted):
-                skips.append(((below / name).as_posix(), why))
+            if why := reason_to_skip(Path(directory, name), wanted):
+                skips.append(((relative / name).as_posix(), why))
             elif name in files:
-                documents.append((below / name).as_posix())
-        folders[:] = [name for name in folders if not reason_to_skip(Path(here, name), wanted)]
-    left = sorted((path for path in documents if not after or place_of(path) > place_of(after)), key=place_of)
+                documents.append((relative / name).as_posix())
+        folders[:] = [name for name in folders if not reason_to_skip(Path(directory, name), wanted)]
+    remaining = sorted((path for path in documents if not after or sort_key(path) > sort_key(after)), key=sort_key)
     named = sorted(skip for skip in skips if skip[1] != "another kind of file")
     return {
         "folder": str(root),
-        "documents": left[:MAX_DOCUMENTS],
-        "more": len(left) > MAX_DOCUMENTS,
+        "documents": remaining[:MAX_DOCUMENTS],
+        "more": len(remaining) > MAX_DOCUMENTS,
         "skipped": dict(sorted(Counter(why for _, why in skips).items())),
         "skips": [{"path": path, "why": why} for path, why in named[:MAX_SKIPS]],
     }
 
 
-def place_of(path: str) -> tuple[str, str]:
-    """Documents of one folder stand together, those of the top folder first."""
+def sort_key(path: str) -> tuple[str, str]:
+    """Group documents by folder, with the top folder first."""
     return PurePath(path).parent.as_posix(), path
 
 
 def reason_to_skip(path: Path, extensions: tuple[str, ...]) -> str:
-    """Why a folder or file is not read, in words for the user; "" when it is."""
+    """Return the reason to skip a file or folder, or "" if it should be read."""
     name = path.name.lower()
     if name.startswith("."):
         return "hidden"
@@ -85,20 +83,19 @@ def reason_to_skip(path: Path, extensions: tuple[str, ...]) -> str:
     return f"larger than {MAX_BYTES:,} bytes" if size > MAX_BYTES else "empty" if size == 0 else ""
 
 
-@agent.capability("read-document", timeout=TIMEOUT)
+@agent.capability("read-document", timeout=TIMEOUT_S)
 def read_document(path: str, folder: str = "", max_text: int = MAX_TEXT) -> dict[str, Any]:
-    """Title and clean text of one document below the root. With `folder`, `path` is relative to it and may not lead out
-    of it.
+    """Extract a document's title and clean text. If `folder` is given, `path` is relative to it and must stay in it.
 
-    Returns {path, title, kind, text, words, bytes, encoding, truncated}; `words` counts the whole text, also when cut.
+    Returns {path, title, kind, text, words, bytes, encoding, truncated}. `words` counts the text before truncation.
     """
     if folder and (PurePath(path).is_absolute() or ".." in PurePath(path).parts):
         raise Reject(f"{path} leads out of {folder}")
-    place = inside(folder, path)
-    if folder and not place.is_relative_to(inside(folder)):
+    resolved = inside(folder, path)
+    if folder and not resolved.is_relative_to(inside(folder)):
         raise Reject(f"{path} leads out of {folder}")
     try:
-        data = read(place, MAX_BYTES + 1)
+        data = read(resolved, MAX_BYTES + 1)
     except OSError as error:
         raise Reject(f"cannot read {path}: {error.strerror}") from None
     if len(data) > MAX_BYTES:
@@ -120,7 +117,7 @@ def read_document(path: str, folder: str = "", max_text: int = MAX_TEXT) -> dict
 
 
 def extract(kind: str, data: bytes, text: str, path: str) -> tuple[str, str]:
-    """Title and clean text, by kind of file."""
+    """Return the title and clean text, using the extractor for this file type."""
     name = PurePath(path).stem
     if kind in ("html", "htm"):
         return extraction.web_page(text, name)
@@ -133,7 +130,7 @@ def extract(kind: str, data: bytes, text: str, path: str) -> tuple[str, str]:
 
 
 def decode(data: bytes, path: str) -> tuple[str, str]:
-    """Return text and encoding: by the byte order mark, else UTF-8, Windows-1252 or Latin-1. Rejects binary data."""
+    """Return the text and its encoding. Use the BOM, or try UTF-8, Windows-1252 and Latin-1. Reject binary data."""
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
         attempts = ["utf-16"]
     elif b"\0" in data:
@@ -145,7 +142,7 @@ def decode(data: bytes, path: str) -> tuple[str, str]:
             return data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n"), encoding.removesuffix("-sig")
         except UnicodeDecodeError:
             continue
-    raise Reject(f"{path} is not text in {attempts[0]}, as its first bytes say")
+    raise Reject(f"{path} has a {attempts[0]} byte order mark but is not valid {attempts[0]}")
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
-"""The summarizer: the most telling sentences of a text, word for word and in the order of the text.
+"""The summarizer agent, which quotes a text's key sentences in their original order.
 
-Three methods. `lead` takes the first sentences that can stand alone. `frequency` is SumBasic: sentences made of the
-text's frequent terms, each choice making its own terms count less. `graph` is LexRank: sentences that resemble many
-sentences that do, too, found by power iteration on the similarity graph, with a preference for the beginning of the
-text. Fragments, code, licences and credits are never chosen (`workers.text.sentences.fitness`).
+- `lead` takes the first sentences that can stand alone.
+- `frequency` (SumBasic) favors sentences with frequent terms, and discounts terms that it has already used.
+- `graph` (LexRank) favors sentences that are central in the similarity graph, with a bias toward the start.
 
-Each agent has a method of its own. By that it proposes (message `propose-summary`), and bids for long texts: slower
-methods ask for more time, better ones promise more.
+Fragments, code, licenses and credits are never selected (see `workers.text.sentences.fitness`).
+
+Each agent is assigned one method, which it uses to answer `propose-summary` messages and to bid for long texts.
 """
 
 import math
@@ -18,16 +18,16 @@ from streammesh import Agent, Bid, CallForBids, Message, Reject, TaskContext
 from workers.text.sentences import fitness, places, sentences
 from workers.text.terms import overlap, terms
 
-MAX_SENTENCES = 400  # a longer text is judged by its first sentences; keeps the graph below 80,000 pairs
+MAX_SENTENCES = 400  # later sentences are ignored, which keeps the graph below 80,000 pairs
 DAMPING = 0.75
-ROUNDS = 30
-TOO_SIMILAR = 0.7
+MAX_ITERATIONS = 30
+MAX_OVERLAP = 0.7
 
 agent = Agent("summarizer", slots=4)
 
 
 class Candidate(NamedTuple):
-    """A sentence that may be chosen: its terms in order, and how fit it is to be quoted."""
+    """A quotable sentence with its terms and fitness score."""
 
     sentence: str
     terms: list[str]
@@ -38,15 +38,15 @@ class Candidate(NamedTuple):
 def summarize(
     text: str, sentences: int = 3, method: str = "graph", title: str = "", ctx: TaskContext | None = None
 ) -> dict[str, Any]:
-    """Chooses up to `sentences` sentences by `method` (graph, frequency or lead); none that only repeats the `title`.
+    """Select up to `sentences` sentences, skipping those that only repeat the `title`.
 
-    Method `own` is that of the agent that does it. Gives out the sentences one by one, and returns {sentences: [text],
-    method, considered: n}. A text without a quotable sentence gives an empty list.
+    `method` is graph, frequency, lead, or own for this agent's assigned method. Each sentence is also streamed as a
+    chunk. Returns {sentences: [text], method, considered: n}. The list is empty if no sentence is quotable.
     """
     if method == "own" and ctx is not None:
         method = own(ctx.agent)
     if method not in METHODS:
-        raise Reject(f"unknown method {method!r}: known are {', '.join(METHODS)}")
+        raise Reject(f"unknown method {method!r}: expected {', '.join(METHODS)}")
     if not 1 <= sentences <= 50:
         raise Reject(f"sentences must be 1 to 50, not {sentences}")
     candidates = quotable(text, title)
@@ -59,30 +59,28 @@ def summarize(
 
 
 def own(agent: str) -> str:
-    """The method of the agent with this id: epochs count up, so that neighbours differ."""
+    """Return an agent's assigned method. It rotates with the epoch, so consecutive agents differ."""
     return list(METHODS)[int(agent.rpartition(".")[2]) % len(METHODS)]
 
 
 @agent.on("propose-summary")
 def propose(message: Message) -> dict[str, Any]:
-    """The proposal of this agent for {text, title}, as `summarize` returns it."""
+    """Summarize {text, title} with this agent's assigned method."""
     return summarize(message.payload["text"], method=own(message.to), title=message.payload["title"])
 
 
 @agent.bids("summarize")
 async def bid(call: CallForBids) -> Bid:
-    """By load and fit: the seconds that it takes by this agent's method, more of them the busier it is, and how good
-    that is.
-    """
+    """Bid with the speed and quality of this agent's method. The estimated time grows with its load."""
     method = own(call.bidder)
     busy = 1 - call.free / call.slots
     return Bid(eta=len(call.payload["text"]) / SPEED[method] * (1 + 4 * busy), quality=QUALITY[method])
 
 
 def quotable(text: str, title: str = "") -> list[Candidate]:
-    """The first 400 different sentences of a text that are fit to be quoted and say more than the title does.
+    """Return the first 400 distinct quotable sentences that add something to the title.
 
-    A text without any complete sentence offers its longer list items and headings.
+    If the text has no complete sentence, use its longer list items and headings.
     """
     all_sentences = sentences(text)
     placed = list(zip(all_sentences, places(all_sentences), strict=True))
@@ -106,7 +104,7 @@ def lead(candidates: list[Candidate], count: int) -> list[int]:
 
 
 def frequency(candidates: list[Candidate], count: int) -> list[int]:
-    """SumBasic (Nenkova and Vanderwende, 2005): by the mean probability of the terms, squared once they are said."""
+    """Select by SumBasic (Nenkova and Vanderwende, 2005): mean term probability, squaring each term once used."""
     counts = Counter(term for candidate in candidates for term in candidate.terms)
     weight = {term: n / counts.total() for term, n in counts.items()}
 
@@ -123,14 +121,14 @@ def frequency(candidates: list[Candidate], count: int) -> list[int]:
 
 
 def graph(candidates: list[Candidate], count: int) -> list[int]:
-    """LexRank (Erkan and Radev, 2004), then the best sentences that do not repeat each other."""
+    """Select by LexRank (Erkan and Radev, 2004), skipping sentences that repeat an earlier choice."""
     prior = [candidate.fitness / math.sqrt(1 + index) for index, candidate in enumerate(candidates)]
     ranks = centrality(similarities([candidate.terms for candidate in candidates]), prior)
     scores = [rank * candidate.fitness for rank, candidate in zip(ranks, candidates, strict=True)]
     bags = [set(candidate.terms) for candidate in candidates]
     chosen: list[int] = []
     for index in sorted(range(len(candidates)), key=lambda index: (-scores[index], index)):
-        if len(chosen) < count and all(overlap(bags[index], bags[other]) < TOO_SIMILAR for other in chosen):
+        if len(chosen) < count and all(overlap(bags[index], bags[other]) < MAX_OVERLAP for other in chosen):
             chosen.append(index)
     return chosen
 
@@ -140,41 +138,41 @@ METHODS: dict[str, Callable[[list[Candidate], int], list[int]]] = {
     "frequency": frequency,
     "lead": lead,
 }
-SPEED = {"graph": 1e6, "frequency": 1.1e6, "lead": 2.4e6}  # characters in a second
-QUALITY = {"graph": 1.0, "frequency": 0.9, "lead": 0.4}  # for a long text, whose beginning does not say it all
+SPEED = {"graph": 1e6, "frequency": 1.1e6, "lead": 2.4e6}  # characters per second
+QUALITY = {"graph": 1.0, "frequency": 0.9, "lead": 0.4}  # for long texts, where the opening is a poor summary
 
 
 def similarities(bags: list[list[str]]) -> list[dict[int, float]]:
-    """For each sentence its neighbours with the cosine of their TF-IDF vectors; no common term, no neighbour."""
-    spread = Counter(term for bag in bags for term in set(bag))
-    holders: dict[str, list[tuple[int, float]]] = defaultdict(list)  # who has this term, and how much of it
+    """Return each sentence's TF-IDF cosine similarity to the sentences with which it shares a term."""
+    document_frequency = Counter(term for bag in bags for term in set(bag))
+    postings: dict[str, list[tuple[int, float]]] = defaultdict(list)  # term -> [(sentence index, weight)]
     for index, bag in enumerate(bags):
-        vector = {term: n * math.log(1 + len(bags) / spread[term]) for term, n in Counter(bag).items()}
+        vector = {term: n * math.log(1 + len(bags) / document_frequency[term]) for term, n in Counter(bag).items()}
         length = math.sqrt(sum(value * value for value in vector.values()))
         for term, value in vector.items():
-            holders[term].append((index, value / length))
+            postings[term].append((index, value / length))
     edges: list[dict[int, float]] = [{} for _ in bags]
-    for entries in holders.values():
-        for position, (one, left) in enumerate(entries):
-            for other, right in entries[position + 1 :]:
-                edges[one][other] = edges[other][one] = edges[one].get(other, 0.0) + left * right
+    for entries in postings.values():
+        for position, (first, left) in enumerate(entries):
+            for second, right in entries[position + 1 :]:
+                edges[first][second] = edges[second][first] = edges[first].get(second, 0.0) + left * right
     return edges
 
 
 def centrality(edges: list[dict[int, float]], prior: list[float]) -> list[float]:
-    """How often a walk along the edges is at each sentence, if it now and then restarts by `prior`: power iteration."""
+    """Compute personalized PageRank by power iteration, with `prior` as the restart distribution."""
     restart = [value / sum(prior) for value in prior]
     degree = [sum(row.values()) for row in edges]
     ranks = restart
-    for _ in range(ROUNDS):
-        stuck = sum(rank for rank, row in zip(ranks, edges, strict=True) if not row)  # nowhere to walk to: restart
-        flow = [(1 - DAMPING + DAMPING * stuck) * value for value in restart]
+    for _ in range(MAX_ITERATIONS):
+        dangling = sum(rank for rank, row in zip(ranks, edges, strict=True) if not row)  # nodes without edges restart
+        flow = [(1 - DAMPING + DAMPING * dangling) * value for value in restart]
         for index, row in enumerate(edges):
             for other, weight in row.items():
                 flow[other] += DAMPING * ranks[index] * weight / degree[index]
-        moved = sum(abs(new - old) for new, old in zip(flow, ranks, strict=True))
+        change = sum(abs(new - old) for new, old in zip(flow, ranks, strict=True))
         ranks = flow
-        if moved < 1e-6:
+        if change < 1e-6:
             break
     return ranks
 

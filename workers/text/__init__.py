@@ -1,5 +1,4 @@
-"""The knowledge of the agents about text: plain functions on strings; nothing here knows streammesh.
+"""Text processing for the example agents. This package does not depend on streammesh.
 
-`cleaning` and `extraction` make clean text of documents, `sentences` and `terms` take it apart. Clean text has one form
-everywhere: paragraphs without line breaks, separated by one blank line. A heading or a list item is a paragraph.
+"Clean text" is a sequence of single-line paragraphs separated by blank lines. Headings and list items are paragraphs.
 """

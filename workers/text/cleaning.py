@@ -1,7 +1,7 @@
-"""Markup to clean text: plain text, reStructuredText and docstrings by `plain`, Markdown by `markdown`.
+"""Conversion of plain text, reStructuredText, docstrings and Markdown to clean text.
 
-Both promise prose only: no code, doctests, tables, directives, field lists or inline marks. They never fail: what they
-do not understand is kept as text. Where code and prose look alike they rather cut, since a digest quotes word for word.
+Code, doctests, tables, directives, field lists and inline markup are removed. Unrecognized markup is kept as text and
+never causes an error. Text that could be either code or prose is dropped, because digests quote it verbatim.
 """
 
 import re
@@ -36,7 +36,7 @@ INLINE = [
     (re.compile(pattern), replacement)
     for pattern, replacement in (
         (r"\s+", " "),
-        (r" ?<(?:https?|ftp|mailto):[^>\s]{0,500}>(?!`)", ""),  # a link in angle brackets says nothing in prose
+        (r" ?<(?:https?|ftp|mailto):[^>\s]{0,500}>(?!`)", ""),  # links in angle brackets
         (r":[\w:+-]{1,60}:`~?!?([^`<]+?) ?<[^`]*>`", r"\1"),  # :role:`text <target>`
         (r":[\w:+-]{1,60}:`~(?:[^`]*\.)?([^`.]+)`", r"\1"),  # :role:`~package.name` shows its end, as Sphinx does
         (r":[\w:+-]{1,60}:`!?([^`]+)`", r"\1"),
@@ -72,20 +72,20 @@ MARKDOWN = [
     )
 ]
 
-# Inside a code span nothing is markup: its special characters hide in a private area of Unicode until all is done.
-HIDDEN = str.maketrans({character: chr(0xE000 + ord(character)) for character in "*_<>[]`'|\\#:~"})
-SHOWN = {ord(private): character for character, private in HIDDEN.items()}
+# Map special characters in code spans to the Unicode private use area, so that they are not parsed as markup.
+MASK = str.maketrans({character: chr(0xE000 + ord(character)) for character in "*_<>[]`'|\\#:~"})
+UNMASK = {ord(private): character for character, private in MASK.items()}
 
 
 def plain(text: str) -> str:
-    """Clean text of plain text, reStructuredText or a docstring."""
+    """Convert plain text, reStructuredText or a docstring to clean text."""
     text = re.sub(r"``([^`\n](?:.*?[^`\n])??)``", hide, text)
     paragraphs = (inline(item) for block in prose_blocks(text) for item in items(block))
-    return "\n\n".join(paragraph for paragraph in paragraphs if paragraph).translate(SHOWN)
+    return "\n\n".join(paragraph for paragraph in paragraphs if paragraph).translate(UNMASK)
 
 
 def markdown(text: str) -> str:
-    """Clean text of a Markdown document."""
+    """Convert Markdown to clean text."""
     text = "\n\n" + "\n".join(line.rstrip() for line in text.splitlines())
     text = re.sub(r"(?<!`)(`{1,3})([^`\n]+(?:\n[^`\n]+)?)\1(?!`)", hide, INDENTED.sub("\n", FENCE.sub("\n", text)))
     for pattern, replacement in MARKDOWN:
@@ -94,18 +94,18 @@ def markdown(text: str) -> str:
 
 
 def hide(span: re.Match[str]) -> str:
-    return span[span.lastindex or 0].translate(HIDDEN)
+    return span[span.lastindex or 0].translate(MASK)
 
 
 def inline(paragraph: str) -> str:
-    """The paragraph on one line and without inline markup."""
+    """Collapse a paragraph to one line and remove its inline markup."""
     for pattern, replacement in INLINE:
         paragraph = pattern.sub(replacement, paragraph)
     return paragraph.strip()
 
 
 def prose_blocks(text: str) -> Iterator[list[str]]:
-    """Groups of adjacent lines, without literal blocks, doctests, tables and directives that hold no prose."""
+    """Yield groups of adjacent lines, skipping literal blocks, doctests, tables and non-prose directives."""
     block: list[str] = []
     skip: int | None = None  # everything indented deeper than this is a literal block or a directive's content
     doctest = False
@@ -135,7 +135,7 @@ def prose_blocks(text: str) -> Iterator[list[str]]:
 
 
 def is_code(lines: list[str]) -> bool:
-    """True when at least half of the lines look like code rather than prose."""
+    """Return whether at least half of the lines look like code."""
     is_heading = any(map(RULE.match, lines[:2]))
     return not is_heading and 2 * sum(map(is_code_line, lines)) >= len(lines)
 
@@ -150,13 +150,13 @@ def is_code_line(line: str) -> bool:
 
 
 def items(block: list[str]) -> Iterator[str]:
-    """The paragraphs of a block: headings, list items and runs of text, each as one string."""
+    """Yield each heading, list item and paragraph in a block as one string."""
     item: list[str] = []
     indent = 0
     for line in [*block, ""]:
         before, indent = indent, len(line) - len(line.lstrip())
         bullet, rule = BULLET.match(line), RULE.match(line)
-        if not line or bullet or rule or FIELD.match(line) or (item and starts_anew(item, line, before - indent)):
+        if not line or bullet or rule or FIELD.match(line) or (item and starts_paragraph(item, line, before - indent)):
             if item and (rule or not (FIELD.match(item[0]) or is_code(item))):
                 yield " ".join(item)
             item = []
@@ -167,8 +167,8 @@ def items(block: list[str]) -> Iterator[str]:
             item.append(line.strip())
 
 
-def starts_anew(item: list[str], line: str, dedent: int) -> bool:
-    """Whether a line begins a new paragraph, by its indentation, or because the one before lacks its full stop."""
+def starts_paragraph(item: list[str], line: str, dedent: int) -> bool:
+    """Return whether a line starts a paragraph, based on indentation and the previous line's punctuation."""
     open_end = item[-1][-1:] not in ".:!?;,"
     if open_end and STARTER.match(line):
         return True

@@ -1,6 +1,6 @@
-"""Documents to a title and clean text, one function for each kind: `prose`, `web_page`, `python_module`.
+"""Extraction of a title and clean text from prose, HTML and Python files. Nothing is executed or fetched.
 
-The title is never empty when the name given is not. Nothing is executed, and nothing is fetched.
+If a document has no title, the given name is used.
 """
 
 import ast
@@ -14,24 +14,23 @@ from pathlib import PurePath
 from workers.text import cleaning
 
 TITLE_LENGTH = 120  # a longer first line is a sentence rather than a title
-#: Elements inside a paragraph; all others begin a new one.
+#: Inline elements. Every other element starts a new paragraph.
 INLINE = {"a", "abbr", "b", "bdi", "bdo", "big", "cite", "code", "del", "dfn", "em", "font", "i", "img", "ins", "kbd",
           "label", "mark", "q", "s", "samp", "small", "span", "strong", "sub", "sup", "tt", "u", "var"}  # fmt: skip
-#: Elements whose content is no prose.
-SILENT = {"aside", "button", "footer", "form", "iframe", "math", "nav", "noscript", "pre", "script", "select", "style",
-          "svg", "table", "template", "textarea"}  # fmt: skip
+#: Elements whose content is not prose.
+IGNORED_TAGS = {"aside", "button", "footer", "form", "iframe", "math", "nav", "noscript", "pre", "script", "select",
+                "style", "svg", "table", "template", "textarea"}  # fmt: skip
 
-# Odd escapes in other people's source are not for our log. A filter for this one name is safe in threads; a block with
-# catch_warnings is not.
+# Suppress warnings about invalid escapes in parsed documents. Unlike catch_warnings, a permanent filter is thread-safe.
 SOURCE = "<document>"
 warnings.filterwarnings("ignore", module=re.escape(SOURCE))
 
-# CPython 3.11 counts the depth of a tree in one place for all threads, and fails when two parse at once.
-PARSING = threading.Lock()
+# CPython 3.11 shares its AST recursion counter between threads, so concurrent parses can fail.
+PARSE_LOCK = threading.Lock()
 
 
 def prose(text: str, name: str, markup: str = "plain") -> tuple[str, str]:
-    """Title and text of a document in plain text, reStructuredText or Markdown. A short first line is the title."""
+    """Return the title and text of plain text, reStructuredText or Markdown. A short first line is the title."""
     clean = cleaning.markdown(text) if markup == "markdown" else cleaning.plain(text)
     first = clean.partition("\n\n")[0]
     return (first.rstrip(".") if could_be_title(first) else name), clean
@@ -42,18 +41,18 @@ def could_be_title(line: str) -> bool:
 
 
 class Page(HTMLParser):
-    """Collects the titles and the visible prose of a web page: for each element a list of pieces."""
+    """Collects a web page's titles and visible prose, as a list of text fragments for each element."""
 
     def __init__(self) -> None:
         super().__init__(convert_charrefs=True)
         self.titles: dict[str, list[list[str]]] = {"title": [], "h1": []}
         self.paragraphs: list[list[str]] = [[]]
-        self.silent: list[str] = []
+        self.ignored: list[str] = []
         self.heading = ""
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        if tag in SILENT:
-            self.silent.append(tag)
+        if tag in IGNORED_TAGS:
+            self.ignored.append(tag)
         elif tag not in INLINE:
             self.paragraphs.append([])
         if tag in self.titles:
@@ -61,9 +60,9 @@ class Page(HTMLParser):
             self.titles[tag].append([])
 
     def handle_endtag(self, tag: str) -> None:
-        if tag in self.silent:
-            # An element left open inside must not silence the rest of the page.
-            del self.silent[self.silent.index(tag) :]
+        if tag in self.ignored:
+            # Also close any unclosed children, which would otherwise hide the rest of the page.
+            del self.ignored[self.ignored.index(tag) :]
         elif tag not in INLINE:
             self.paragraphs.append([])
         if tag == self.heading:
@@ -72,44 +71,44 @@ class Page(HTMLParser):
     def handle_data(self, data: str) -> None:
         if self.heading:
             self.titles[self.heading][-1].append(data)
-        if not self.silent and self.heading != "title":
+        if not self.ignored and self.heading != "title":
             self.paragraphs[-1].append(data)
 
 
 def web_page(text: str, name: str) -> tuple[str, str]:
-    """Title and text of an HTML page, without scripts, styles, code, tables and navigation."""
+    """Return the title and text of an HTML page, without scripts, styles, code, tables or navigation."""
     page = Page()
     page.feed(text)
     page.close()
     titles, headings, paragraphs = map(joined, (page.titles["title"], page.titles["h1"], page.paragraphs))
-    # Of "Closures - The Book" the heading is "Closures"; a heading that the title does not begin with is the site's.
-    fitting = [heading for heading in headings if not titles or titles[0].startswith(heading)]
+    # Prefer a heading that starts the title ("Closures" in "Closures - The Book"). Other headings name the site.
+    matching = [heading for heading in headings if not titles or titles[0].startswith(heading)]
     titles = [re.sub(r"\s+[|·–—-]\s+[^|·–—]*$", "", title) for title in titles]
-    return next(iter(fitting + titles + headings), name), "\n\n".join(paragraphs)
+    return next(iter(matching + titles + headings), name), "\n\n".join(paragraphs)
 
 
 def joined(elements: list[list[str]]) -> list[str]:
-    """The text of each element that has any, on one line."""
+    """Return the text of each non-empty element as one line."""
     texts = (" ".join("".join(pieces).replace("¶", " ").split()) for pieces in elements)
     return [text for text in texts if text]
 
 
 def python_module(source: bytes, name: str) -> tuple[str, str]:
-    """Title and text of a Python file: the docstrings of the module and of its public classes, functions and methods.
+    """Return the title of a Python file and the docstrings of the module and its public definitions.
 
-    Each docstring but the module's begins with the name it belongs to, as in `heappush(): Push item onto heap.` or
-    `class Counter: Dict subclass for counting hashable items.` The source is parsed, never run. Raises SyntaxError or
-    ValueError for what this Python cannot parse.
+    Each definition's docstring is prefixed with its name, as in `heappush(): Push item onto heap.` or
+    `class Counter: Dict subclass for counting hashable items.` Raises `SyntaxError` or `ValueError` if this Python
+    version cannot parse the source.
     """
-    with PARSING:
+    with PARSE_LOCK:
         tree = ast.parse(source, filename=SOURCE)
     own_name = rf"^(?:module\s+)?(?:[\w.]+\.)?{re.escape(name.rpartition('.')[2])}(?:\.py)?\s*[-:–]+\s*"
     overview = re.sub(own_name, "", docstring(tree, ""), flags=re.IGNORECASE)
-    about = overview.partition("\n\n")[0].rstrip(".")
-    if re.match(r"[a-z]+[ ,-]", about):
-        about = about[0].upper() + about[1:]
-    says_more = about.casefold().removesuffix(" module") != name.casefold()
-    title = f"{name}: {about}" if could_be_title(about) and says_more else name
+    subject = overview.partition("\n\n")[0].rstrip(".")
+    if re.match(r"[a-z]+[ ,-]", subject):
+        subject = subject[0].upper() + subject[1:]
+    says_more = subject.casefold().removesuffix(" module") != name.casefold()
+    title = f"{name}: {subject}" if could_be_title(subject) and says_more else name
     return title, "\n\n".join(text for text in (overview, *member_docstrings(tree, "")) if text)
 
 
@@ -127,7 +126,7 @@ def member_docstrings(parent: ast.AST, prefix: str) -> list[str]:
 
 
 def docstring(node: ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef, owner: str) -> str:
-    """The clean docstring; its first paragraph gets the full stop that docstrings of one line often lack."""
+    """Return a node's docstring as clean text, adding a period to the first paragraph if it has none."""
     first, gap, rest = cleaning.plain(inspect.cleandoc(ast.get_docstring(node, clean=False) or "")).partition("\n\n")
     if first and (first[-1].isalnum() or first[-1] in ")'\""):
         first += "."
@@ -135,7 +134,7 @@ def docstring(node: ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunct
 
 
 def module_name(path: str) -> str:
-    """`asyncio/base_events.py` -> `asyncio.base_events`; `json/__init__.py` -> `json`."""
+    """Convert a path to a module name, such as `asyncio/base_events.py` to `asyncio.base_events`."""
     pure = PurePath(path)
     parts = [part for part in pure.with_suffix("").parts if part != "__init__"]
     dotted = not pure.is_absolute() and all(part.isidentifier() for part in parts)

@@ -1,8 +1,4 @@
-"""Clean text to sentences, and whether a sentence is fit to be quoted.
-
-`sentences` gives back every word of the text in order. `fitness` is a matter of taste, put down as rules: a digest is
-only as good as the worst sentence in it.
-"""
+"""Sentence splitting, and heuristics for whether a sentence can be quoted out of context."""
 
 import re
 
@@ -17,7 +13,7 @@ ABBREVIATION = re.compile(
     re.IGNORECASE | re.VERBOSE,
 )
 
-#: How `extraction` marks what a docstring is about.
+#: Matches the name that `extraction` puts before a docstring.
 OWNER = re.compile(r"(?=class |\S+\(\): )(?:class )?([A-Za-z_][\w.]*)(?:\(\))?: (?=\S)")
 BOILERPLATE = re.compile(
     r"""copyright|©|\(c\)\s|all\ rights\ reserved|licen[cs]e|warrant(?:y|ies)|permission\ is|redistribut|spdx
@@ -47,12 +43,12 @@ BACKWARD = re.compile(
 HANGING = re.compile(r"\.\.\.$|etc\.\)$|\b(?:(?<!it )(?<!there )is|are|the|an?|and|or|of|following)\W$", re.IGNORECASE)
 RUN_ON = re.compile(r"[a-z)][.!?] [a-z]\w")
 PLAIN = re.compile(r"""["'(\[“‘]*[A-Za-zÀ-ž’'/-]+["')\]”’.,;:!?]*|\d+[.,]?|–""")
-LONGEST = 2000  # characters: what has more is no sentence, and the rules take their time for it
+MAX_SENTENCE_CHARS = 2000  # longer strings are not sentences, and the patterns are slow on them
 PAIRS = ("()", "[]", "{}", "“”")
 
 
 def sentences(text: str) -> list[str]:
-    """The sentences of clean text in order, word for word; a heading or list item without a full stop is one, too."""
+    """Split clean text into sentences, keeping every word. A heading or list item counts as a sentence."""
     found = []
     for paragraph in text.split("\n\n"):
         pieces = paragraph.split()
@@ -65,7 +61,7 @@ def sentences(text: str) -> list[str]:
 
 
 def ends_sentence(piece: str, following: str) -> bool:
-    """Whether a sentence ends after `piece`, given the word that comes next."""
+    """Return whether a sentence ends after `piece`, given the next word."""
     if not TERMINAL.search(piece) or not OPENER.match(following):
         return False
     if piece.endswith(")") and not following[0].isalpha():  # "it moves (on-screen!) 15 pixels"
@@ -75,8 +71,8 @@ def ends_sentence(piece: str, following: str) -> bool:
 
 
 def fitness(sentence: str) -> float:
-    """How fit a sentence is to be quoted alone, from 0.0 (never: fragments, code, licences, credits) to 1.0."""
-    if len(sentence) > LONGEST:
+    """Score how well a sentence stands alone, from 0.0 (fragments, code, licenses and credits) to 1.0."""
+    if len(sentence) > MAX_SENTENCE_CHARS:
         return 0.0
     body = OWNER.sub("", sentence, count=1)
     size = len(body.split())
@@ -97,10 +93,10 @@ def fitness(sentence: str) -> float:
 
 
 def places(all_sentences: list[str]) -> list[float]:
-    """The weight of each sentence by its place in the text, from 0.0 to 1.0: a text says first what it is about.
+    """Weight each sentence by position, from 0.0 to 1.0, because texts usually state their subject first.
 
-    From the first docstring of a class or function on, sentences are about parts of the whole and count half; those
-    that do not name the part, a quarter.
+    After the first class or function docstring, sentences describe details. They count half if they name the class or
+    function, and a quarter otherwise.
     """
     found = []
     part = 1.0
@@ -114,12 +110,12 @@ def places(all_sentences: list[str]) -> list[float]:
 
 
 def is_complete(text: str) -> bool:
-    """Begins like a sentence, ends like one, and closes what it opens."""
+    """Return whether the text starts and ends like a sentence and has balanced brackets and quotes."""
     balanced = all(text.count(pair[0]) == text.count(pair[1]) for pair in PAIRS) and text.count('"') % 2 == 0
     return balanced and bool(OPENER.match(text) and TERMINAL.search(text)) and not HANGING.search(text)
 
 
 def is_prose(text: str) -> bool:
-    """Mostly plain words, and not shouted."""
+    """Return whether the text is mostly plain words and not all uppercase."""
     pieces = text.split()
     return not text.isupper() and sum(1 for piece in pieces if PLAIN.fullmatch(piece)) >= 0.6 * len(pieces)

@@ -1,7 +1,7 @@
-"""The words of a text, and the terms that they count for.
+"""Tokenization of text into words and terms.
 
-A term is a word that carries meaning: lower case, singular, no stop word. Order is that of the text. Other languages
-than English work too, without stop words and folding of their own.
+A term is a lowercase, singular word that is not a stop word. Stop words and plural rules are English only, but text in
+other languages is still tokenized.
 """
 
 import re
@@ -40,20 +40,20 @@ ADDRESS = re.compile(r"(?<!\w)\w{1,12}://\S+")
 
 
 def words(text: str) -> list[str]:
-    """The words of a text in order; a name such as `os.path` is one word, an address is none."""
+    """Return the words of a text in order. A dotted name such as `os.path` is one word, and URLs are skipped."""
     return WORD.findall(ADDRESS.sub(" ", text) if "://" in text else text)
 
 
 def terms(text: str) -> list[str]:
-    """The terms of a text in order."""
+    """Return the terms of a text in order."""
     return [term for term in map(fold, words(text)) if term]
 
 
 @lru_cache(maxsize=20_000)
 def fold(word: str) -> str:
-    """The term a word counts for, or "" for a stop word. Only regular plurals are folded, so that a term stays a word.
+    """Normalize a word to its term, or to "" for a stop word.
 
-    Names in mixed case stay as they are: `StringIO` reads better than `stringio`.
+    Only plurals are stemmed, so that terms remain readable. Mixed-case names such as `StringIO` are unchanged.
     """
     word = word.replace("’", "'").strip("_").removesuffix("'s")
     if MIXED_CASE.search(word):
@@ -73,5 +73,5 @@ def fold(word: str) -> str:
 
 
 def overlap(one: Set[str], other: Set[str]) -> float:
-    """The terms that both sets have, as a share of the smaller one: 0.0 to 1.0."""
+    """Return the overlap coefficient: the size of the intersection divided by the size of the smaller set."""
     return len(one & other) / min(len(one), len(other)) if one and other else 0.0
