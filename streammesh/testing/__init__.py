@@ -1,8 +1,4 @@
-"""Tests of your own handlers and workflows: `plugin` has the fixtures, and shows how to use them.
-
-`until_idle` runs agents until nothing is left, `clock` moves the time of a mesh, `leaks` finds keys that stay, `replay`
-checks changed workflows against recorded journals.
-"""
+"""Helpers for testing your handlers and workflows. The pytest fixtures are documented in `plugin`."""
 
 from streammesh.testing.clock import MeshClock
 from streammesh.testing.leaks import leaked_keys

@@ -1,7 +1,7 @@
-"""The clock of a mesh under test, which can be moved: a sleep of 30 days is tested in milliseconds.
+"""A movable clock for tests, with which a 30-day sleep takes milliseconds.
 
-The clock of such a mesh is marked in `{mesh}:meta`. Any process that opens the mesh from then on reads its time from
-the server's clock, plus the offset in `{mesh}:clock`. No other mesh ever reads that key.
+Taking the clock sets a flag in `{mesh}:meta`. Processes that open the mesh afterwards add the offset in `{mesh}:clock`
+to the Redis time. A mesh without the flag never reads that key.
 """
 
 from __future__ import annotations
@@ -19,35 +19,35 @@ if TYPE_CHECKING:
 
 
 _log = logger("streammesh.testing")
-#: How many due times are fired in one step.
-BATCH = 1000
-#: How many due times one `MeshClock.advance` stops at.
-STOPS = 1000
+FIRE_BATCH_SIZE = 1000
+#: The number of due times at which one call of `MeshClock.advance` may stop.
+MAX_ADVANCE_STEPS = 1000
 
 
 class MeshClock:
-    """Moves the time of one mesh, forward only. Make it with `take`, before agents open the mesh.
+    """Moves the time of one mesh forward. Create it with `take` before any agent opens the mesh.
 
-    These times move: timers of runs, delayed tasks, retries, deadlines, schedules, and `Run.now`. These do not, because
-    they belong to the server or the process: leases, how long finished tasks and runs are kept, `timeout=` of handlers
-    and of calls that wait, and `datetime.now()`.
+    The clock affects workflow timers, delayed tasks, retries, deadlines, schedules and `Run.now`.
+
+    It does not affect leases, the retention of finished tasks and runs, the `timeout=` of handlers and waiting calls,
+    or `datetime.now()`. These follow the real time of Redis or the process.
     """
 
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
-        self._ahead = 0
+        self._offset_ms = 0
 
     @classmethod
     async def take(cls, mesh: Mesh) -> MeshClock:
-        """Take the clock of an open mesh, which must be one for tests: it cannot be given back."""
+        """Take control of an open mesh's clock. This cannot be undone, so use it only on a test mesh."""
         clock = cls(mesh)
         mesh.store.movable = True
-        clock._ahead = int(await mesh.store.command("GET", mesh.keys.clock()) or 0)
+        clock._offset_ms = int(await mesh.store.command("GET", mesh.keys.clock()) or 0)
         await clock._move(0)
         return clock
 
     async def now(self) -> datetime:
-        """The time of the mesh."""
+        """Return the current time of the mesh."""
         return datetime.fromtimestamp(await self._move(0) / 1000, UTC)
 
     async def advance(
@@ -61,31 +61,31 @@ class MeshClock:
         seconds: float = 0,
         patience: float = 5.0,
     ) -> datetime:
-        """Let time pass, from one due time to the next, and let the agents finish the work that each starts; returns
-        the time then.
+        """Advance the clock from one due time to the next, and return the final time.
 
-        So everything happens in its order and in time: a schedule of every day starts a run a day. Where agents do not
-        finish within ``patience`` seconds (a handler waits for your test), time passes without them. Where no agent is
-        alive nobody starts anything, and it is a `jump`. Raises RuntimeError after 1,000 due times, such as those of a
-        schedule of every second.
+        Agents finish their work at each due time, so events happen in order and a daily schedule starts one run per
+        day. If agents are still busy after ``patience`` seconds, for example because a handler waits for your test, the
+        clock advances anyway. With no live agents, this is the same as `jump`.
+
+        Raises `RuntimeError` after 1,000 due times, which a schedule that fires every second quickly reaches.
         """
         target = await self._move(0) + _ms(by + timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds))
-        stops = 0
+        steps = 0
         while await self._mesh.agents():
-            await self._settled(patience)
-            due, what = await self._due()
+            await self._wait_until_idle(patience)
+            due, timer = await self._next_due()
             if due > target:
                 break
-            if stops == STOPS:
+            if steps == MAX_ADVANCE_STEPS:
                 raise RuntimeError(
-                    f"something was due {STOPS:,} times, at last {what!r}, and {timedelta(milliseconds=target - due)} "
-                    "are left to advance: jump(…) moves the clock over them, then advance(…) goes the rest"
+                    f"advance() stopped after {MAX_ADVANCE_STEPS:,} due times, at {timer!r}, with "
+                    f"{timedelta(milliseconds=target - due)} remaining; skip ahead with jump(), then call advance()"
                 )
-            stops += 1
+            steps += 1
             await self._move(max(0, int(due) - await self._move(0)))
             await self._fire(patience)
         await self._move(max(0, target - await self._move(0)))
-        await self._nudge()
+        await self._notify_agents()
         return await self.now()
 
     async def jump(
@@ -98,79 +98,78 @@ class MeshClock:
         minutes: float = 0,
         seconds: float = 0,
     ) -> datetime:
-        """Move the clock at once, as if no agent had been there meanwhile; returns the time then. Agents notice it."""
+        """Move the clock in one step, as if all agents had been offline. Notify the agents and return the new time."""
         await self._move(_ms(by + timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)))
-        await self._nudge()
+        await self._notify_agents()
         return await self.now()
 
     async def _move(self, by: int) -> int:
-        """ms now, by the moved clock. A call that is repeated after a lost reply does not move the clock a second
-        time."""
-        self._ahead += by
+        """Add ``by`` ms and return the time in ms. The script takes the total offset, so retrying it is safe."""
+        self._offset_ms += by
         keys, now = self._mesh.keys, 0
         for shard in reversed(range(keys.shards)):
-            now = int(await self._mesh.store.run("clock_move", [keys.prefix(shard)], [self._ahead]))
+            now = int(await self._mesh.store.run("clock_move", [keys.prefix(shard)], [self._offset_ms]))
         return now
 
-    async def _nudge(self) -> None:
+    async def _notify_agents(self) -> None:
         """Notify agents in every process that the clock has moved."""
         await self._mesh.store.command(
             "XADD", self._mesh.keys.control, "MAXLEN", "~", 1000, "*", "type", "clock", "at", iso_now()
         )
 
-    async def _due(self) -> tuple[float, str]:
-        """The next due time, in ms, and of what it is; infinity where nothing is due."""
+    async def _next_due(self) -> tuple[float, str]:
+        """Return the time in ms and the name of the next timer. The time is infinite if there is none."""
         keys = self._mesh.keys
         heads = await self._mesh.store.commands(
             [("ZRANGE", keys.due(shard), 0, 0, "WITHSCORES") for shard in range(keys.shards)]
         )
         return min(((int(float(head[1])), str(head[0])) for head in heads if head), default=(math.inf, ""))
 
-    async def _fire(self, patience: float) -> None:
-        """Fire everything that is due now: here if it needs no agent, else by the agents."""
+    async def _fire(self, timeout: float) -> None:
+        """Fire every timer that is due, directly if possible and otherwise through the agents."""
         mesh = self._mesh
         for shard in range(mesh.keys.shards):
-            count, rest = BATCH, list[str]()
-            while count == BATCH:
-                fired = await mesh.timers.fire(shard, BATCH)
+            count, for_agents = FIRE_BATCH_SIZE, list[str]()
+            while count == FIRE_BATCH_SIZE:
+                fired = await mesh.timers.fire(shard, FIRE_BATCH_SIZE)
                 count = fired.count
                 for member in fired.others:
                     kind, _, id = member.partition(" ")
                     if kind == "schedule":
                         await mesh.schedules.fire(id)
                     else:
-                        rest.append(member)
-            if rest:
-                # Firing delayed them by two seconds, in case an agent dies on them.
+                        for_agents.append(member)
+            if for_agents:
+                # `timers.fire` postponed these by two seconds to guard against agent crashes. Make them due again.
                 due, now = mesh.keys.due(shard), await self._move(0)
-                await mesh.store.commands([("ZADD", due, "XX", now, member) for member in rest])
-                await self._nudge()
-                await self._gone(due, rest, now, patience)
+                await mesh.store.commands([("ZADD", due, "XX", now, member) for member in for_agents])
+                await self._notify_agents()
+                await self._wait_until_fired(due, for_agents, now, timeout)
 
-    async def _gone(self, due: str, members: list[str], score: int, patience: float) -> None:
-        end = asyncio.get_running_loop().time() + patience
-        while asyncio.get_running_loop().time() < end:
+    async def _wait_until_fired(self, due: str, members: list[str], score: int, timeout: float) -> None:
+        deadline = asyncio.get_running_loop().time() + timeout
+        while asyncio.get_running_loop().time() < deadline:
             scores = await self._mesh.store.commands([("ZSCORE", due, member) for member in members])
-            if all(one is None or int(float(one)) > score for one in scores):
+            if all(current is None or int(float(current)) > score for current in scores):
                 return
             await asyncio.sleep(0.005)
 
-    async def _settled(self, patience: float) -> None:
-        """Wait until no work that the live agents offer waits or runs."""
-        end = asyncio.get_running_loop().time() + patience
-        calm, busy = 0, list[str]()
-        # Twice: streams are read one after the other, and an entry may have moved from one to another meanwhile.
-        while calm < 2 and asyncio.get_running_loop().time() < end:
-            busy = await self._busy()
-            calm = 0 if busy else calm + 1
+    async def _wait_until_idle(self, timeout: float) -> None:
+        """Wait until the live agents have no queued or running work."""
+        deadline = asyncio.get_running_loop().time() + timeout
+        idle_checks, busy = 0, list[str]()
+        # Require two idle checks, because an entry can move between streams while they are being read.
+        while idle_checks < 2 and asyncio.get_running_loop().time() < deadline:
+            busy = await self._busy_streams()
+            idle_checks = 0 if busy else idle_checks + 1
             if busy:
                 await asyncio.sleep(0.002)
-        if calm < 2:
-            said = "the clock goes on after %g s, though agents are still at work (%s); patience= lets it wait longer"
-            _log.warning(said, patience, ", ".join(busy) or "it has just ended")
+        if idle_checks < 2:
+            message = "advancing the clock after %g s although agents are still busy (%s); raise patience= to wait"
+            _log.warning(message, timeout, ", ".join(busy) or "the work has just finished")
 
-    async def _busy(self) -> list[str]:
-        """The streams in which work waits or runs."""
+    async def _busy_streams(self) -> list[str]:
+        """Return the streams that hold queued or running work."""
         keys = self._mesh.keys
         streams: set[str] = set()
         for agent in await self._mesh.agents():
@@ -188,5 +187,5 @@ class MeshClock:
 
 def _ms(by: timedelta) -> int:
     if by < timedelta(0):
-        raise ValueError(f"the clock of a mesh goes forward only, and {by} is backward")
+        raise ValueError(f"cannot move the clock by {by}: it moves forward only")
     return round(by.total_seconds() * 1000)

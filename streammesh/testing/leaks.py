@@ -1,21 +1,21 @@
-"""Finds keys that a test leaves behind without a time to live."""
+"""Detection of keys that a test leaves behind without a TTL."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    # Only for the type checker: a test session that uses no fixture of these should not pay for the client.
+    # Avoid importing the client in pytest sessions that never use these fixtures.
     from streammesh import Mesh
 
 
-#: The keys of a mesh that may stay without a TTL, by the first word after the prefix.
-_STANDING = """
+#: Keys that may exist without a TTL, by their first segment after the prefix.
+_PERSISTENT_KINDS = """
 meta clock caps cap offers agents members events refused control broadcast sweep inboxes tasks due dead letters runs
 workflows auctions votes topic topics gated limits limit weights arrivals ended started tally halted-runs failed-runs
 totals bulks
 """
-STANDING = frozenset(_STANDING.split())
+PERSISTENT_KINDS = frozenset(_PERSISTENT_KINDS.split())
 
 
 async def _keys(mesh: Mesh) -> list[str]:
@@ -23,37 +23,37 @@ async def _keys(mesh: Mesh) -> list[str]:
     for shard in range(mesh.keys.shards):
         cursor = "0"
         while True:
-            cursor, some = await mesh.store.command(
+            cursor, batch = await mesh.store.command(
                 "SCAN", cursor, "MATCH", mesh.keys.prefix(shard) + "*", "COUNT", 1000
             )
-            found.update(some)
+            found.update(batch)
             if str(cursor) == "0":
                 break
     return sorted(found)
 
 
 async def leaked_keys(mesh: Mesh) -> list[str]:
-    """The leftovers of a mesh that nobody will ever remove, in words: unfinished tasks, and keys that lack a TTL."""
+    """Return a description of each unfinished task or run, and of each key that unexpectedly has no TTL."""
     leaks = []
     keys = await _keys(mesh)
     ttls = await mesh.store.commands([("PTTL", key) for key in keys])
     for key, ttl in zip(keys, ttls, strict=True):
         if ttl != -1:
             continue
-        word, _, rest = key.partition("}:")[2].partition(":")
-        if word == "task":
+        kind, _, rest = key.partition("}:")[2].partition(":")
+        if kind == "task":
             state = await mesh.store.command("HGET", key, "state")
             leaks.append(f"task {rest} is {state}, without a TTL")
-        elif word == "run":
+        elif kind == "run":
             state = await mesh.store.command("HGET", key, "state")
             leaks.append(f"run {rest} is {state}, without a TTL")
-        elif word in ("inbox", "mail") and await mesh.store.command("ZSCORE", f"{mesh.keys.prefix()}vanished", rest):
-            # Of an agent that has died: the next sweep clears it.
+        elif kind in ("inbox", "mail") and await mesh.store.command("ZSCORE", f"{mesh.keys.prefix()}vanished", rest):
+            # The next sweep deletes the streams of a dead agent.
             continue
-        elif word not in STANDING:
+        elif kind not in PERSISTENT_KINDS:
             leaks.append(f"{key} has no TTL")
-        elif word in ("tasks", "runs", "due"):
-            count = await mesh.store.command("ZCARD" if word == "due" else "XLEN", key)
+        elif kind in ("tasks", "runs", "due"):
+            count = await mesh.store.command("ZCARD" if kind == "due" else "XLEN", key)
             if count:
-                leaks.append(f"{key} holds {count} that nobody has finished")
+                leaks.append(f"{key} holds {count} unfinished entries")
     return leaks

@@ -1,7 +1,7 @@
-"""Pytest fixtures for your own handlers: a mesh for every test, and an agent that works until nothing is left.
+"""Pytest fixtures that give each test its own mesh and run agents until they are idle.
 
-The plugin comes with the package; anyio's plugin, which streammesh installs, runs async tests and fixtures
-(`@pytest.mark.anyio`, or ``anyio_mode = "auto"`` in the settings of pytest). Nothing else is needed.
+Installing streammesh registers this plugin. It also installs anyio, whose plugin runs async tests and fixtures. Mark
+async tests with `@pytest.mark.anyio`, or set ``anyio_mode = "auto"`` in your pytest configuration.
 
     import pytest
     from streammesh import Agent, Mesh, Run, errors
@@ -28,14 +28,13 @@ The plugin comes with the package; anyio's plugin, which streammesh installs, ru
     @pytest.mark.anyio
     async def test_nobody_gets_three_attempts(mesh: Mesh, run_until_idle, no_leaked_keys) -> None:
         task = await mesh.enqueue("send-mail", {"to": "nobody"})
-        report = await run_until_idle(agent)  # nor for the waits between the attempts
+        report = await run_until_idle(agent)  # skips the retry backoff too
         assert (report.attempts, report.dead) == (3, 1)
         with pytest.raises(errors.TaskDead, match="LookupError"):
             await task.result(timeout=1)
 
-Time can be moved, so that a wait of a month is tested in milliseconds: `mesh_clock.advance` goes from one due time to
-the next, and lets the agents finish the work that each starts; `mesh_clock.jump` moves the clock at once, as if no
-agent had been there.
+To test a month-long wait in milliseconds, move the clock. `mesh_clock.advance` steps through each due time and lets the
+agents finish the resulting work. `mesh_clock.jump` moves the clock in one step, as if all agents had been offline.
 
     @agent.workflow("remind")
     async def remind(run: Run, to: str) -> str:
@@ -49,32 +48,33 @@ agent had been there.
             await mesh_clock.advance(days=31)
             assert await reminder.result(timeout=1) == "sent to bob"
 
-Tests of Flask, Django and other plain code have a `streammesh.sync.Mesh`, and no ``async``:
+For Flask, Django and other synchronous code, `sync_mesh` provides a `streammesh.sync.Mesh`:
 
     def test_a_form_sends_a_mail(sync_mesh, sync_run_until_idle) -> None:
-        task = sync_mesh.enqueue("send-mail", {"to": "eve"})  # or a request to your application, which does that
+        task = sync_mesh.enqueue("send-mail", {"to": "eve"})  # or call the view that enqueues it
         assert sync_run_until_idle(agent).succeeded == 1
         assert task.result(timeout=1) == "sent to eve"
 
-`Mesh.connect()` without arguments, in the application under test, reaches the mesh of the test. A client that stands at
-the top of a module has read the environment before: ``monkeypatch.setattr(signup, "mesh", sync_mesh)``.
+In the application under test, `Mesh.connect()` without arguments connects to the test's mesh. A module-level client has
+already read the environment, so replace it with ``monkeypatch.setattr(signup, "mesh", sync_mesh)``.
 
-Fixtures: ``mesh_url`` (``--mesh-url``; without it an in-memory server for each test), ``mesh`` (an open client in a
-namespace that no other test has; its keys in a real server are deleted afterwards), ``agent`` (an Agent without
-handlers), ``run_until_idle``, ``sync_mesh`` and ``sync_run_until_idle``, ``mesh_clock`` (a
-`streammesh.testing.clock.MeshClock`, whose docstring lists the times that move and those that do not;
-``MeshClock.take(mesh)`` is the same for a mesh of your own), ``no_leaked_keys`` (fails the test when it leaves
-unfinished tasks or keys that would stay for ever; for every test at once: an autouse fixture of yours that requests
-it).
+The plugin provides these fixtures:
 
-A changed workflow is tested against the recorded journals of its runs, before it meets them:
-``assert_replays(workflow, "press.jsonl")``, with a journal that `streammesh run history ID --json` wrote, or with the
-records of ``await handle.history()``.
+- ``mesh_url``: the value of ``--mesh-url``, or a separate in-memory server for each test.
+- ``mesh`` and ``sync_mesh``: an open client in a unique namespace, whose keys are deleted after the test.
+- ``agent``: an `Agent` without handlers.
+- ``run_until_idle`` and ``sync_run_until_idle``: run agents until no work remains.
+- ``mesh_clock``: a `MeshClock`. For a mesh that you created yourself, use ``MeshClock.take(mesh)``.
+- ``no_leaked_keys``: fails a test that leaves unfinished tasks or permanent keys. Request it from an autouse fixture to
+check every test.
 
-With pytest-asyncio its mode has to be ``auto`` (asyncio_mode = "auto"): its strict mode ignores the fixtures of other
-plugins.
+Before you deploy a changed workflow, replay recorded journals with ``assert_replays(workflow, "press.jsonl")``. Pass a
+file written by `streammesh run history ID --json`, or the records from ``await handle.history()``.
 
-Nothing here kills an agent: a part of a process cannot be killed realistically. Start a process of your own for that.
+If you use pytest-asyncio, set ``asyncio_mode = "auto"``. Its strict mode ignores async fixtures from other plugins.
+
+These fixtures run agents inside the test process, so they cannot simulate a crash. To test one, kill an agent that runs
+in a separate process.
 """
 
 from __future__ import annotations
@@ -87,44 +87,40 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    # Only for the type checker: a test session that uses no fixture of these should not pay for the client.
+    # Avoid importing the client in pytest sessions that never use these fixtures.
     from streammesh import Agent, Mesh
     from streammesh import sync as plain
     from streammesh.testing.clock import MeshClock
 from streammesh.testing.leaks import _keys, leaked_keys
 from streammesh.testing.until_idle import Report, run_until_idle
 
-# -- the plugin
-
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.getgroup("streammesh").addoption(
         "--mesh-url",
         metavar="URL",
-        help="the server for the fixture `mesh`, such as redis://localhost:6379 (default: an in-memory one for each "
-        "test)",
+        help="Redis URL for the `mesh` fixture, such as redis://localhost:6379 (default: in-memory, one per test)",
     )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Where anyio would run a test on every backend that is installed, streammesh runs on asyncio only."""
-    others = [item for item in items if _ours(item, "mesh") and _backend(item) != "asyncio"]
-    if others:
-        items[:] = [item for item in items if item not in others]
-        config.hook.pytest_deselected(items=others)
+    """Deselect anyio's non-asyncio variants of tests that use `mesh`, because streammesh requires asyncio."""
+    deselected = [item for item in items if _uses_fixture(item, "mesh") and _backend(item) != "asyncio"]
+    if deselected:
+        items[:] = [item for item in items if item not in deselected]
+        config.hook.pytest_deselected(items=deselected)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """pytest-asyncio ignores async fixtures of other plugins in its strict mode: pytest's own message for that names no
-    cure."""
+    """Explain the fix when pytest-asyncio's strict mode would ignore this plugin's async fixtures."""
     if item.get_closest_marker("asyncio") is None or item.get_closest_marker("anyio") is not None:
         return
-    if any(_ours(item, name) for name in ("mesh", "mesh_clock")) and _strict(item.config):
+    if any(_uses_fixture(item, name) for name in ("mesh", "mesh_clock")) and _strict(item.config):
         pytest.fail(
-            "the fixture `mesh` is asynchronous, and pytest-asyncio runs it in its mode `auto` only: set asyncio_mode "
-            '= "auto" in the '
-            "configuration of pytest, or mark the test with @pytest.mark.anyio in place of @pytest.mark.asyncio",
+            "the async `mesh` fixture does not work in pytest-asyncio's strict mode: "
+            'set asyncio_mode = "auto" in your pytest configuration, '
+            "or mark the test with @pytest.mark.anyio instead of @pytest.mark.asyncio",
             pytrace=False,
         )
 
@@ -134,8 +130,8 @@ def _strict(config: pytest.Config) -> bool:
     return str(getattr(mode, "value", mode)) == "strict"
 
 
-def _ours(item: pytest.Item, name: str) -> bool:
-    """Whether the item uses this plugin's fixture of that name, rather than one of its project with the same name."""
+def _uses_fixture(item: pytest.Item, name: str) -> bool:
+    """Return whether the test uses this plugin's fixture, and not a project fixture with the same name."""
     known = getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {}).get(name)
     return known is not None and getattr(known[-1].func, "__module__", "") == __name__
 
@@ -148,25 +144,25 @@ def _backend(item: pytest.Item) -> str:
 
 @pytest.fixture
 def mesh_url(request: pytest.FixtureRequest) -> str:
-    """The server's URL: ``--mesh-url``, else an in-memory server that no other test has."""
+    """Return the value of ``--mesh-url``, or the URL of a new in-memory server."""
     given: str | None = request.config.getoption("--mesh-url")
     return given or f"memory://{secrets.token_hex(5)}"
 
 
 @pytest.fixture
 async def mesh(mesh_url: str) -> AsyncIterator[Mesh]:
-    """An open client, in a namespace that no other test has; `Mesh.connect()` in your code reaches the same mesh."""
+    """Provide an open client in a unique namespace. `Mesh.connect()` in your code connects to the same mesh."""
     from streammesh import Mesh
 
-    with _named(mesh_url):
+    with _isolated_environment(mesh_url):
         async with Mesh.connect() as mesh:
             yield mesh
             await _clear(mesh)
 
 
 @contextmanager
-def _named(url: str) -> Iterator[None]:
-    """The environment names a new mesh at ``url``."""
+def _isolated_environment(url: str) -> Iterator[None]:
+    """Point the environment variables at a new namespace on ``url``."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("STREAMMESH_REDIS_URL", url)
         patch.setenv("STREAMMESH_NAMESPACE", f"test-{secrets.token_hex(5)}")
@@ -175,7 +171,7 @@ def _named(url: str) -> Iterator[None]:
 
 @pytest.fixture
 def agent() -> Agent:
-    """An Agent without handlers: declare them in the test."""
+    """Provide an `Agent` on which the test can declare handlers."""
     from streammesh import Agent
 
     return Agent("test", slots=8)
@@ -183,7 +179,7 @@ def agent() -> Agent:
 
 @pytest.fixture(name="run_until_idle")
 def _run_until_idle(mesh: Mesh) -> Callable[..., Awaitable[Report]]:
-    """`run_until_idle` of this module, on the fixture `mesh`: ``report = await run_until_idle(agent)``."""
+    """Provide `run_until_idle` bound to the `mesh` fixture: ``report = await run_until_idle(agent)``."""
 
     async def run(*agents: Agent, timeout: float = 30.0) -> Report:
         return await run_until_idle(mesh, *agents, timeout=timeout)
@@ -193,11 +189,10 @@ def _run_until_idle(mesh: Mesh) -> Callable[..., Awaitable[Report]]:
 
 @pytest.fixture
 def sync_mesh(mesh_url: str) -> Iterator[plain.Mesh]:
-    """An open client for tests without ``async``, in a namespace that no other test has; `Mesh.connect()` in your code
-    reaches the same mesh."""
+    """Provide a synchronous client in a unique namespace. `Mesh.connect()` in your code connects to the same mesh."""
     from streammesh.sync import Mesh
 
-    with _named(mesh_url), Mesh.connect() as mesh:
+    with _isolated_environment(mesh_url), Mesh.connect() as mesh:
         yield mesh
         mesh.wait(_clear)
 
@@ -209,7 +204,7 @@ async def _clear(mesh: Mesh) -> None:
 
 @pytest.fixture
 def sync_run_until_idle(sync_mesh: plain.Mesh) -> Callable[..., Report]:
-    """`run_until_idle` on the fixture `sync_mesh`, without ``async``: ``report = sync_run_until_idle(agent)``."""
+    """Provide `run_until_idle` bound to the `sync_mesh` fixture: ``report = sync_run_until_idle(agent)``."""
 
     def run(*agents: Agent, timeout: float = 30.0) -> Report:
         return sync_mesh.wait(lambda mesh: run_until_idle(mesh, *agents, timeout=timeout))
@@ -219,7 +214,7 @@ def sync_run_until_idle(sync_mesh: plain.Mesh) -> Callable[..., Report]:
 
 @pytest.fixture
 async def mesh_clock(mesh: Mesh) -> MeshClock:
-    """The clock of the fixture `mesh`, which can be moved: ``await mesh_clock.advance(days=30)``."""
+    """Provide a movable clock for the `mesh` fixture: ``await mesh_clock.advance(days=30)``."""
     from streammesh.testing.clock import MeshClock
 
     return await MeshClock.take(mesh)
@@ -227,17 +222,15 @@ async def mesh_clock(mesh: Mesh) -> MeshClock:
 
 @pytest.fixture
 def no_leaked_keys(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fail a test that leaves unfinished tasks, or keys that would stay for ever.
-    Does nothing in tests without `mesh`.
-    """
+    """Fail a test that leaves unfinished tasks or permanent keys. Has no effect on tests that do not use `mesh`."""
     if "mesh" not in request.fixturenames:
         yield
         return
     mesh: Any = request.getfixturevalue("mesh")
     yield
-    # The test's own loop does not run now: another client reads the same mesh.
+    # The test's event loop is not running during this teardown, so use a separate synchronous client.
     from streammesh.sync import Mesh as SyncMesh
 
-    with SyncMesh.connect(mesh.url, namespace=mesh.namespace, shards=mesh.keys.shards) as look:
-        leaks = look.wait(leaked_keys)
+    with SyncMesh.connect(mesh.url, namespace=mesh.namespace, shards=mesh.keys.shards) as client:
+        leaks = client.wait(leaked_keys)
     assert not leaks, "the test leaves behind: " + "; ".join(leaks)

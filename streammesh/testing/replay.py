@@ -1,4 +1,4 @@
-"""Replays recorded journals in a test."""
+"""Replay testing of workflows against recorded journals."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    # Only for the type checker: a test session that uses no fixture of these should not pay for the client.
+    # Avoid importing the client in pytest sessions that never use these fixtures.
     from streammesh import Agent
 
 
 def assert_replays(
     workflow: Agent | Callable[..., Any], journal: str | Path | Sequence[Mapping[str, Any]], *, id: str | None = None
 ) -> None:
-    """Fail unless the code of a workflow fits a recorded journal: all of it, every prefix, and the recorded end.
+    """Fail the test unless the workflow replays the journal and every prefix of it, and reaches the recorded outcome.
 
-    ``workflow`` is the function, or an Agent that has it; ``journal`` a list of records, or the path of a file with one
-    a line; ``id`` the run's, where its random numbers (random, uuid) or children matter.
+    ``workflow`` is the workflow function or an `Agent` that declares it. ``journal`` is a list of records or the path
+    of a JSON Lines file. Pass the original run's ``id`` if the workflow uses random numbers, UUIDs or child runs.
     """
     from streammesh.agent.agent import Agent
     from streammesh.errors import NonDeterminism
@@ -37,10 +37,10 @@ def assert_replays(
         code = workflow.workflows[stream]
     else:
         code = Workflow.make(name, version, workflow)
-    where = f"{journal}: " if isinstance(journal, str | Path) else ""
+    prefix = f"{journal}: " if isinstance(journal, str | Path) else ""
     try:
         remark = replay_every_prefix(code, records, id=id).remark
     except NonDeterminism as error:
         remark = str(error)
     if remark:
-        pytest.fail(f"{where}{remark}", pytrace=False)
+        pytest.fail(f"{prefix}{remark}", pytrace=False)

@@ -1,4 +1,4 @@
-"""Runs an agent until nothing is left to do."""
+"""Running agents inside a test process."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    # Only for the type checker: a test session that uses no fixture of these should not pay for the client.
+    # Avoid importing the client in pytest sessions that never use these fixtures.
     from streammesh import Agent, Mesh
     from streammesh import sync as plain
 from streammesh.testing.leaks import _keys
 
-#: Everything that is due within so many seconds from now is fired.
-EVER = 10 * 365 * 86_400.0
-#: Seconds after which delayed work is fired though other work goes on, and has not moved: it may wait for that.
-PATIENCE = 5.0
+#: Far enough ahead to fire every timer.
+FIRE_AHEAD_S = 10 * 365 * 86_400.0
+#: If pending work makes no progress for this long, timers are fired anyway, because it may be waiting for one.
+STALL_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The outcomes of the tasks of a mesh: how many are in each final state, and how many attempts that took.
+    """The task counts returned by `run_until_idle`.
 
-    ``attempts`` were begun and ``fired`` delayed ones (retries too) were queued during this run; the other numbers
-    count every record of the mesh.
+    ``attempts`` counts the attempts started during the call, and ``fired`` the delayed tasks and retries that were
+    queued during it. The other fields count all task records in the mesh by final state.
     """
 
     attempts: int
@@ -39,53 +39,54 @@ class Report:
 
 
 async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0) -> Report:
-    """Run ``agents`` in this process until no work that they offer waits, runs or is delayed, and none of their runs
-    moves.
+    """Run agents in this process until they have no queued, running or delayed work and their runs cannot progress.
 
-    Delayed tasks, retries and timers of runs are fired ahead of time, as soon as nothing else is at work; schedules and
-    deadlines are not.
-    Broadcasts are not waited for. The agents leave in order afterwards. Raises TimeoutError, which lists the work that
-    was left, after ``timeout`` seconds; and any error with which an agent could not start.
+    Delayed tasks, retries and workflow timers fire early, as soon as nothing else is running. Schedules and deadlines
+    do not. The function does not wait for broadcasts. It shuts the agents down gracefully before it returns.
+
+    Raises `TimeoutError`, listing the remaining work, after ``timeout`` seconds. Agent startup errors propagate.
     """
     await _check_sleep()
     serving = [asyncio.create_task(agent.serve(mesh)) for agent in agents]
     attempts = fired = 0
-    # A check instead of a cancellation: before Python 3.12 the in-memory server may swallow one.
+    # Poll a deadline instead of cancelling. Before Python 3.12, the in-memory server can swallow a cancellation.
     clock = asyncio.get_running_loop().time
-    began = moved = clock()
-    left: list[str] = []
+    started = last_progress = clock()
+    pending: list[str] = []
     ready = idle_before = False
     try:
         while True:
-            for one in serving:
-                if one.done():
-                    one.result()
+            for task in serving:
+                if task.done():
+                    task.result()
                     raise RuntimeError("an agent stopped before its work was done")
             if not ready:
                 ready = {agent.serving.id if agent.serving else "" for agent in agents} <= await _ready(mesh)
             else:
-                before, left = left, await _left(mesh, agents)
-                moved = moved if left == before else clock()
-                # A minute does not pass while a task that its run waits for takes a moment.
-                at_rest = not left or clock() - moved > PATIENCE
-                soon = await _fire_everything(mesh) if at_rest else 0
-                fired += soon
-                idle = not (left or soon or await mesh.timers.waiting())
-                # Twice: a task that a handler has just enqueued may have been missing at the first check.
+                before, pending = pending, await _pending_work(mesh, agents)
+                last_progress = last_progress if pending == before else clock()
+                # Hold timers while work is progressing, so that a run's timeout does not overtake a short task.
+                may_fire = not pending or clock() - last_progress > STALL_TIMEOUT_S
+                fired_now = await _fire_everything(mesh) if may_fire else 0
+                fired += fired_now
+                idle = not (pending or fired_now or await mesh.timers.waiting())
+                # Require two idle checks, because the first can miss a task that a handler has just enqueued.
                 if idle and idle_before:
                     break
                 idle_before = idle
-            if clock() - began > timeout:
+            if clock() - started > timeout:
                 delayed = await mesh.timers.waiting()
-                still = [*await _left(mesh, agents), *([f"{delayed} delayed"] if delayed else [])]
-                said = ", ".join(still) or "something comes again and again"
-                raise TimeoutError(f"not idle after {timeout:g} s: {said}; does a handler wait, or ask for ever more?")
-            # A look costs several calls: after a long wait the next one may come later.
-            await asyncio.sleep(min(0.05, max(0.005, (clock() - began) / 20)))
+                remaining = [*await _pending_work(mesh, agents), *([f"{delayed} delayed"] if delayed else [])]
+                details = ", ".join(remaining) or "new work keeps arriving"
+                raise TimeoutError(
+                    f"not idle after {timeout:g} s: {details}; check for a handler that blocks or enqueues endlessly"
+                )
+            # Each poll takes several round trips, so poll less often as the wait grows.
+            await asyncio.sleep(min(0.05, max(0.005, (clock() - started) / 20)))
     finally:
         for agent in agents:
             if agent.serving:
-                attempts += sum(one.settler.claimed for one in agent.serving.parts.task_claimers)
+                attempts += sum(claimer.settler.claimed for claimer in agent.serving.parts.task_claimers)
                 fired += agent.serving.parts.counters.fired
             agent.stop()
         await asyncio.gather(*serving, return_exceptions=True)
@@ -96,36 +97,34 @@ async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0) -> R
 
 
 async def _check_sleep() -> None:
-    """Raise ConfigError where the test has replaced `asyncio.sleep` by something that does not wait: the agents would
-    never let go of the loop."""
-    turned: list[bool] = []
-    asyncio.get_running_loop().call_soon(turned.append, True)
+    """Raise `ConfigError` if `asyncio.sleep` is mocked and does not yield, which would make agents block the loop."""
+    yielded: list[bool] = []
+    asyncio.get_running_loop().call_soon(yielded.append, True)
     await asyncio.sleep(0)
-    if not turned:
+    if not yielded:
         from streammesh.errors import ConfigError
 
         raise ConfigError(
-            "asyncio.sleep is replaced, and the agents sleep by it, too: write `from asyncio import sleep` in the "
-            "module of the handler, and replace sleep there"
+            "asyncio.sleep is replaced, but the agents depend on it: use `from asyncio import sleep` in the "
+            "handler's module and patch `sleep` there"
         )
 
 
 @asynccontextmanager
 async def working(mesh: Mesh, *agents: Agent, timeout: float = 30.0) -> AsyncIterator[None]:
-    """``async with working(mesh, agent):`` the agents serve in this process, ready from the beginning, drained at the
-    end.
+    """Run agents in this process for the duration of ``async with working(mesh, agent):``.
 
-    Raises any error with which an agent could not start, and TimeoutError when one is not ready after ``timeout``
-    seconds.
+    The agents are ready when the block starts and are drained when it exits. Raises `TimeoutError` if an agent is not
+    ready after ``timeout`` seconds. Agent startup errors propagate.
     """
     await _check_sleep()
     serving = [asyncio.create_task(agent.serve(mesh)) for agent in agents]
     try:
         async with asyncio.timeout(timeout):
             while not {agent.serving.id if agent.serving else "" for agent in agents} <= await _ready(mesh):
-                for one in serving:
-                    if one.done():
-                        one.result()
+                for task in serving:
+                    if task.done():
+                        task.result()
                 await asyncio.sleep(0.005)
         yield
     finally:
@@ -136,39 +135,37 @@ async def working(mesh: Mesh, *agents: Agent, timeout: float = 30.0) -> AsyncIte
 
 @contextmanager
 def sync_working(mesh: plain.Mesh, *agents: Agent, timeout: float = 30.0) -> Iterator[None]:
-    """As `working`, for tests without ``async``: ``with sync_working(sync_mesh, agent):``. The agents serve in the
-    thread of that client."""
-    span = mesh.wait(lambda own: _entered(own, agents, timeout))
+    """Run agents on a synchronous client's thread, like `working`: ``with sync_working(sync_mesh, agent):``."""
+    context = mesh.wait(lambda async_mesh: _entered(async_mesh, agents, timeout))
     try:
         yield
     finally:
-        mesh.wait(lambda _: span.__aexit__(None, None, None))
+        mesh.wait(lambda _: context.__aexit__(None, None, None))
 
 
 async def _entered(mesh: Mesh, agents: tuple[Agent, ...], timeout: float) -> AbstractAsyncContextManager[None]:
-    span = working(mesh, *agents, timeout=timeout)
-    await span.__aenter__()
-    return span
+    context = working(mesh, *agents, timeout=timeout)
+    await context.__aenter__()
+    return context
 
 
 async def _ready(mesh: Mesh) -> set[str]:
-    return {one.id for one in await mesh.agents() if one.state == "ready"}
+    return {info.id for info in await mesh.agents() if info.state == "ready"}
 
 
 async def _fire_everything(mesh: Mesh) -> int:
-    return sum([(await mesh.timers.fire(shard, ahead=EVER)).count for shard in range(mesh.keys.shards)])
+    return sum([(await mesh.timers.fire(shard, ahead=FIRE_AHEAD_S)).count for shard in range(mesh.keys.shards)])
 
 
-async def _left(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
-    """The work that these agents have to do now, in words. A stream's length is the number of its unfinished
-    entries."""
+async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
+    """Describe the agents' pending work. Settled entries are deleted, so a stream's length is its backlog."""
     keys = mesh.keys
-    about = await mesh.registry.capabilities()
+    capabilities = await mesh.registry.capabilities()
     streams = {
         keys.tasks(name, lane, shard): name + ("" if lane == "normal" else f" ({lane})")
         for agent in agents
         for name in agent.handlers
-        if not about.get(name, {}).get("paused")
+        if not capabilities.get(name, {}).get("paused")
         for lane in ("high", "normal", "low")
         for shard in range(keys.shards)
     }
@@ -180,11 +177,11 @@ async def _left(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
         for name in agent.workflows:
             streams.update((keys.runs(name, shard), f"runs of {name}") for shard in range(keys.shards))
     lengths = await mesh.store.commands([("XLEN", stream) for stream in streams])
-    left = [f"{length} of {what}" for what, length in zip(streams.values(), lengths, strict=True) if length]
-    names = [name for agent in agents for name in agent.handlers if not about.get(name, {}).get("paused")]
-    lines = (await mesh.limits.lines(names)).items()
-    left += [f"{count} of {name} in line for its limits" for name, (count, _) in lines if count]
-    return left
+    pending = [f"{length} of {label}" for label, length in zip(streams.values(), lengths, strict=True) if length]
+    names = [name for agent in agents for name in agent.handlers if not capabilities.get(name, {}).get("paused")]
+    queues = (await mesh.limits.lines(names)).items()
+    pending += [f"{count} of {name} in line for its limits" for name, (count, _) in queues if count]
+    return pending
 
 
 async def _states(mesh: Mesh) -> Counter[str]:

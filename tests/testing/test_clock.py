@@ -215,7 +215,7 @@ async def test_a_schedule_of_every_second_is_named_before_a_test_takes_hours(
     serve,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(clock, "STOPS", 3)
+    monkeypatch.setattr(clock, "MAX_ADVANCE_STEPS", 3)
     await serve(sleeper())
     await mesh.schedule("tick", every=1, task="echo", input={"word": "tick"})
     with pytest.raises(RuntimeError, match=r"due 3 times, at last 'schedule tick', and 23:59:5.* jump\("):

@@ -95,7 +95,7 @@ def test_a_test_that_leaves_work_behind_fails(session: pytest.Pytester) -> None:
     outcome = session.runpytest_inprocess()
     outcome.assert_outcomes(passed=5, errors=3)
     outcome.stdout.fnmatch_lines_random(
-        ["*task forgotten is queued, without a TTL*", "*due holds 1 that nobody has finished*", "*scratch has no TTL*"]
+        ["*task forgotten is queued, without a TTL*", "*due holds 1 unfinished entries*", "*scratch has no TTL*"]
     )
 
 
@@ -286,7 +286,7 @@ async def test_paused_work_is_left_alone(mesh: Mesh) -> None:
     assert (await run_until_idle(mesh, agent)).succeeded == 0
     assert await leaked_keys(mesh) == [
         "task later is queued, without a TTL",
-        f"{mesh.keys.tasks('rest')} holds 1 that nobody has finished",
+        f"{mesh.keys.tasks('rest')} holds 1 unfinished entries",
     ]
     await mesh.resume("rest")
     assert (await run_until_idle(mesh, agent)).succeeded == 1

@@ -35,7 +35,7 @@ async def test_a_minute_does_not_pass_while_a_call_takes_a_moment(mesh: Mesh) ->
 
 
 async def test_it_passes_for_a_handler_that_waits_for_it(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(until_idle, "PATIENCE", 0.1)
+    monkeypatch.setattr(until_idle, "STALL_TIMEOUT_S", 0.1)
     agent = Agent("library")
 
     @agent.workflow("night")
