@@ -1,7 +1,7 @@
-"""An agent's card in the A2A format: the JSON of an AgentCard, made from the data of the registry.
+"""Conversion of registry data to an A2A AgentCard.
 
-The agent is reached through the mesh, not by HTTP. Its only interface therefore has a custom scheme and binding,
-and the card claims none of the optional A2A abilities (streaming, push notifications).
+Agents are reached through the mesh and not over HTTP, so the card declares a custom scheme and binding. It does not
+claim the optional A2A features (streaming and push notifications).
 """
 
 from __future__ import annotations
@@ -21,43 +21,42 @@ BINDING = "streammesh:binding/v1"
 
 @dataclass(frozen=True, slots=True)
 class Skill:
-    """The version and metadata of one capability of one agent, for those who choose among agents.
-    Queues do not use them."""
+    """The version and metadata of an agent's capability. They affect agent selection, but not queues."""
 
     version: int = 1
     metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     def fits(self, version: int | None, metadata: Mapping[str, str] | None) -> bool:
-        """Whether it has that version (None: any) and at least that metadata."""
+        """Return whether the version matches (None matches any) and ``metadata`` is a subset of this skill's."""
         return (version is None or version == self.version) and (metadata or {}).items() <= self.metadata.items()
 
     def tags(self) -> list[str]:
-        """As words: 'version: 2', 'lang: de'."""
+        """Return tags such as 'version: 2' and 'lang: de'."""
         version = [f"version: {self.version}"] if self.version != 1 else []
         return version + [f"{name}: {value}" for name, value in sorted(self.metadata.items())]
 
 
 def write_skills(skills: Iterable[tuple[str, Skill]]) -> str:
-    """The text for the registry: JSON of the skills that are not plain version 1, '' when all are."""
-    said = {
+    """Encode the non-default skills as JSON for the registry. Return '' if there are none."""
+    encoded = {
         name: {"version": skill.version, **({"metadata": dict(skill.metadata)} if skill.metadata else {})}
         for name, skill in skills
         if skill != Skill()
     }
-    return codec.encode(said, what="skills", sort=True).decode() if said else ""
+    return codec.encode(encoded, what="skills", sort=True).decode() if encoded else ""
 
 
 def read_skills(text: str) -> dict[str, Skill]:
-    """The skills in a text of `write_skills`; anything unreadable in it counts as missing."""
+    """Decode the output of `write_skills`. Malformed input gives an empty dict."""
     if not text:
         return {}
     try:
-        said = codec.decode_object(text)
+        decoded = codec.decode_object(text)
         return {
             name: Skill(
-                int(one.get("version", 1)), {str(key): str(value) for key, value in one.get("metadata", {}).items()}
+                int(entry.get("version", 1)), {str(key): str(value) for key, value in entry.get("metadata", {}).items()}
             )
-            for name, one in said.items()
+            for name, entry in decoded.items()
         }
     except (PayloadError, AttributeError, TypeError, ValueError):
         return {}
@@ -72,13 +71,13 @@ def agent_card(
     workflows: Iterable[str] = (),
     message_types: Iterable[str] = (),
 ) -> dict[str, Any]:
-    """The card of the agent ``id``; ``skills`` are its capabilities, each with the fields of its hash (description,
-    takes).
+    """Build the AgentCard of an agent.
 
-    ``said`` are the agent's own skills: versions and metadata become tags. Workflows are skills too. A2A requires at
-    least one skill, so an agent with neither lists the message types that it handles.
+    ``skills`` pairs each capability with its hash fields (description and takes). ``said`` holds the agent's declared
+    versions and metadata, which become tags. Workflows are also listed as skills. A2A requires at least one skill, so
+    an agent with neither lists the message types that it handles.
 
-    Agents have no version of their own: it is always "1".
+    Agents are not versioned, so the card's version is always "1".
     """
     listed: list[dict[str, Any]] = [
         {

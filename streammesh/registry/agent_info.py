@@ -1,4 +1,4 @@
-"""A live agent, as others see it."""
+"""A snapshot of a live agent."""
 
 from __future__ import annotations
 
@@ -9,24 +9,26 @@ from dataclasses import dataclass, field
 from streammesh.registry.a2a_card import Skill, read_skills
 from streammesh.store.lenient_replies import number, whole
 
-#: The share of its lease after which an agent that has not beaten is suspect: it beats four times in each lease.
-SUSPECT = 0.75
+#: Agents send four heartbeats per lease, so this fraction corresponds to three missed heartbeats.
+SUSPECT_LEASE_FRACTION = 0.75
 
 
 @dataclass(frozen=True, slots=True)
 class AgentInfo:
-    """A live agent as it was when it was looked at.
+    """A snapshot of a live agent.
 
-    ``state`` is its own report (starting, ready, draining), ``status`` that of the others: alive, or suspect when it
-    has missed three beats. ``lease`` is in seconds. ``fields`` is its whole card as text, where the registry was read
-    (`Mesh.agents`); it is empty in a picture from memory (`Mesh.peers`).
+    ``state`` is what the agent reports: starting, ready or draining. ``status`` is alive, or suspect if the agent has
+    missed three heartbeats. ``lease`` is in seconds.
+
+    ``fields`` holds the agent's complete registry card. `Mesh.agents` fills it in. In the cached results of
+    `Mesh.peers` it is empty, and so are ``topics``, ``schedules`` and ``behind``.
     """
 
     id: str
     name: str
     epoch: int
     capabilities: tuple[str, ...]
-    #: The types of messages that it has handlers for.
+    #: The message types that the agent handles.
     types: tuple[str, ...]
     state: str
     slots: int
@@ -34,15 +36,15 @@ class AgentInfo:
     busy: int
     status: str = "alive"
     lease: float = 10.0
-    #: Version and metadata of its capabilities: those that are plain version 1 are left out.
+    #: The version and metadata of each capability, omitting those at version 1 without metadata.
     skills: Mapping[str, Skill] = field(default_factory=dict, hash=False)
     fields: Mapping[str, str] = field(default_factory=dict, hash=False, compare=False)
-    #: When it was so, on this process's monotonic clock.
+    #: The time of the snapshot on this process's monotonic clock.
     seen: float = field(default_factory=time.monotonic, compare=False)
 
     @staticmethod
     def of(id: str, fields: Mapping[str, str], silent: float = 0.0, *, whole_card: bool = False) -> AgentInfo:
-        """From the fields of its card; ``silent`` is the seconds since its last beat."""
+        """Build a snapshot from a card's fields. ``silent`` is the number of seconds since the last heartbeat."""
         lease = number(fields.get("lease"), 10.0)
         return AgentInfo(
             id,
@@ -53,7 +55,7 @@ class AgentInfo:
             fields.get("state", ""),
             whole(fields.get("slots")),
             whole(fields.get("busy")),
-            "suspect" if silent > SUSPECT * lease + 0.1 else "alive",
+            "suspect" if silent > SUSPECT_LEASE_FRACTION * lease + 0.1 else "alive",
             lease,
             read_skills(fields.get("skills", "")),
             fields if whole_card else {},
@@ -61,41 +63,40 @@ class AgentInfo:
         )
 
     def skill(self, capability: str) -> Skill:
-        """The version and the metadata of a capability that it offers."""
+        """Return the version and metadata of one of the agent's capabilities."""
         return self.skills.get(capability, Skill())
 
     @property
     def age(self) -> float:
-        """Seconds since it was so."""
+        """The age of this snapshot in seconds."""
         return time.monotonic() - self.seen
 
     @property
     def load(self) -> float:
-        """The share of its slots that are in use."""
+        """The fraction of the agent's slots that are in use."""
         return self.busy / max(1, self.slots)
 
     @property
     def willing(self) -> bool:
-        """Whether new work should be sent to it."""
+        """Whether the agent is ready and not suspect, and so should receive new work."""
         return self.state == "ready" and self.status == "alive"
 
     @property
     def full(self) -> bool:
-        """Whether no slot is free."""
+        """Whether all slots are in use."""
         return self.busy >= self.slots
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """The topics on which it votes; of a whole card."""
+        """The topics on which the agent votes."""
         return tuple(self.fields.get("topics", "").split())
 
     @property
     def schedules(self) -> tuple[str, ...]:
-        """The names of the schedules that it declares; of a whole card."""
+        """The names of the schedules that the agent declares."""
         return tuple(self.fields.get("schedules", "").split())
 
     @property
     def behind(self) -> tuple[str, ...]:
-        """Tasks that were asked to stop, whose attempt is over, but whose code still runs there: each takes a slot. Of
-        a whole card."""
+        """The abandoned tasks whose code is still running after it was asked to stop. Each occupies a slot."""
         return tuple(self.fields.get("behind", "").split())

@@ -1,4 +1,4 @@
-"""Agents that join, change, leave and die, and the watchers that are notified of it."""
+"""Membership events and their delivery to watcher functions."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ _log = logger("streammesh.peers")
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """One entry of the members feed. ``cursor`` is its place: a read from there begins with the next entry.
+    """An event in the membership feed. Reading from ``cursor`` starts at the next event.
 
-    ``type`` is joined (reason new, or back: it had been out for a while), changed (its state or what it offers), left
-    (reason left: by itself) or died (reason expired: its lease ended; vanished: it had no connection
-    left; evicted: an operator evicted it).
+    ``type`` is one of:
+
+    - joined: ``reason`` is new, or back if the agent rejoined after an absence.
+    - changed: the agent's state or capabilities changed.
+    - left: the agent shut down, and ``reason`` is left.
+    - died: ``reason`` is expired (its lease ran out), vanished (its connections closed) or evicted (by an operator).
     """
 
     cursor: str
@@ -32,7 +35,7 @@ class Membership:
 
     @staticmethod
     def read(cursor: str, fields: Mapping[str, str]) -> Membership:
-        """The entry ``cursor`` with ``fields`` as they are in the stream."""
+        """Build an event from a stream entry's ID and fields."""
         return Membership(
             cursor,
             fields.get("type", ""),
@@ -44,31 +47,31 @@ class Membership:
 
 
 class Watchers:
-    """Notifies those who watch the members: of one event after the other, in the order of the feed."""
+    """Calls watcher functions for one membership event at a time, in feed order."""
 
     def __init__(self, watching: Sequence[tuple[frozenset[str], Callable[[Membership], Any]]]) -> None:
         self._watching = watching
-        self._news: asyncio.Queue[Membership] = asyncio.Queue()
+        self._events: asyncio.Queue[Membership] = asyncio.Queue()
 
-    def tell(self, one: Membership) -> None:
-        """Queue an entry of the feed for the watchers."""
-        if any(one.type in types for types, _ in self._watching):
-            self._news.put_nowait(one)
+    def tell(self, event: Membership) -> None:
+        """Queue an event if any watcher is interested in it."""
+        if any(event.type in types for types, _ in self._watching):
+            self._events.put_nowait(event)
 
     async def loop(self) -> None:
-        """Notify the watchers, for ever. An error of one is logged, and the next is notified."""
+        """Deliver events until cancelled. A failing watcher is logged and does not affect the others."""
         while True:
-            one = await self._news.get()
+            event = await self._events.get()
             for types, function in self._watching:
-                if one.type not in types:
+                if event.type not in types:
                     continue
                 try:
-                    await in_own_task(call_function(function, one))
+                    await in_own_task(call_function(function, event))
                 except Raised as raised:
                     _log.error(
-                        "what watches the members failed on %s of %s: %s",
-                        one.type,
-                        one.agent,
+                        "a membership watcher failed on the %s event of %s: %s",
+                        event.type,
+                        event.agent,
                         error_text(raised.error),
                         exc_info=exc_info(raised.error),
                     )

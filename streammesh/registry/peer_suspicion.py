@@ -1,9 +1,9 @@
-"""Finds suspect peers: those that are late, fail, or are suspected by others.
-Suspicion affects only routing, and ends by itself.
+"""A failure detector that suspects peers which are late, fail requests, or are reported by other agents.
 
-Pure: no clock, no I/O. All times are seconds on one clock of the caller's (the server's, best). Work moves only when a
-lease has ended, by the server's clock: nothing here can expire an agent. An agent judges itself first: if its own loop
-stood still, everybody looks late, so its thresholds grow and its judgement waits.
+Suspicion is temporary and affects only routing. Work is reassigned only when Redis expires an agent. An observer whose
+own event loop stalls sees every peer as late, so it relaxes its thresholds until it has recovered.
+
+Callers supply all times, in seconds on one clock, preferably that of Redis.
 """
 
 from __future__ import annotations
@@ -13,63 +13,61 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-#: Intervals between beats that are remembered of each peer; fewer than `FEW` are not enough to judge by.
-REMEMBERED, FEW = 100, 3
-#: The worst score that an observer may give itself: thresholds are then nine times as long.
-WORST = 8
-#: Punctual ticks before an observer that had stood still judges again.
-CLEAN = 3
-#: Fewer late peers than this are never a mass failure, whatever their share of all.
-FEW_LATE = 3
+#: The number of heartbeat intervals kept for each peer, and the minimum needed for statistics.
+MAX_INTERVALS, MIN_INTERVALS = 100, 3
+#: At this score, thresholds are nine times their normal length.
+MAX_HEALTH_PENALTY = 8
+#: The consecutive on-time ticks that an observer needs after a stall.
+RECOVERY_TICKS = 3
+#: Fewer late peers than this never count as a mass failure, even if they are a majority.
+MIN_MASS_FAILURE_PEERS = 3
 
 
 class SelfHealth:
-    """An observer's score of its own punctuality. ``tick`` is the planned interval between its looks, in seconds.
+    """Scores the observer's own timeliness. ``tick`` is the planned interval between checks, in seconds.
 
-    Each gap between two ticks that is longer than planned by more than ``slack`` seconds, and each failed beat, makes
-    the score one worse; `CLEAN` punctual ticks make it one better.
+    The score rises by one for each failed heartbeat and for each tick that is more than ``slack`` seconds late. It
+    falls by one after every `RECOVERY_TICKS` on-time ticks.
     """
 
     def __init__(self, tick: float, slack: float) -> None:
         self._tick = tick
         self._slack = slack
         self._last: float | None = None
-        self._clean = CLEAN
+        self._on_time_ticks = RECOVERY_TICKS
         self.score = 0
 
     def ticked(self, now: float, meant: float | None = None) -> float:
-        """Note a look of the observer, planned ``meant`` seconds after the last (default:
-        ``tick``); returns how late it was."""
+        """Record a tick and return how late it was. ``meant`` overrides the planned interval."""
         late = 0.0 if self._last is None else now - self._last - (self._tick if meant is None else meant)
         self._last = now
         if late > self._slack:
             self.stumbled()
         else:
-            self._clean += 1
-            if self._clean % CLEAN == 0 and self.score:
+            self._on_time_ticks += 1
+            if self._on_time_ticks % RECOVERY_TICKS == 0 and self.score:
                 self.score -= 1
         return max(0.0, late)
 
     def stumbled(self) -> None:
-        """Note a fault of the observer's own: a beat that failed, a loop that stood still."""
-        self.score = min(WORST, self.score + 1)
-        self._clean = 0
+        """Record a local fault, such as a failed heartbeat or a stalled event loop."""
+        self.score = min(MAX_HEALTH_PENALTY, self.score + 1)
+        self._on_time_ticks = 0
 
     @property
     def sound(self) -> bool:
         """Whether the observer may declare a peer dead."""
-        return self._clean >= CLEAN
+        return self._on_time_ticks >= RECOVERY_TICKS
 
     @property
     def stretch(self) -> float:
-        """The factor by which its thresholds are longer than those of a healthy observer."""
+        """The multiplier applied to lateness thresholds."""
         return 1.0 + self.score
 
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """The changes at one look.
-    ``held``: more than half of all are late at once, so nobody is suspected for being late."""
+    """The changes found by one check. ``held`` means that lateness was ignored because most peers were late."""
 
     suspected: Mapping[str, str]
     cleared: tuple[str, ...]
@@ -80,7 +78,7 @@ class Judgement:
 class _Peer:
     at: float
     beat: float
-    intervals: deque[float] = field(default_factory=lambda: deque(maxlen=REMEMBERED))
+    intervals: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_INTERVALS))
     broken: bool = False
     total: float = 0.0
     squares: float = 0.0
@@ -89,20 +87,20 @@ class _Peer:
         if not regular:
             self.at = at
             return
-        if len(self.intervals) == REMEMBERED:
-            gone = self.intervals[0]
-            self.total -= gone
-            self.squares -= gone * gone
+        if len(self.intervals) == MAX_INTERVALS:
+            oldest = self.intervals[0]
+            self.total -= oldest
+            self.squares -= oldest * oldest
         interval = at - self.at
         self.intervals.append(interval)
         self.total += interval
         self.squares += interval * interval
         self.at = at
 
-    def patience(self) -> float:
-        """The age at which its last beat is late: three beats, or four deviations above the mean of its intervals."""
+    def late_after(self) -> float:
+        """Return the heartbeat age that counts as late: three periods, or four standard deviations above the mean."""
         count = len(self.intervals)
-        if count < FEW:
+        if count < MIN_INTERVALS:
             return 3 * self.beat
         mean = self.total / count
         deviation = math.sqrt(max(0.0, self.squares / count - mean * mean))
@@ -110,11 +108,9 @@ class _Peer:
 
 
 class FailureDetector:
-    """One agent's judgement of its peers.
-    ``beat`` is the interval, in seconds, that is expected of a peer whose own is not known.
+    """One agent's assessment of its peers. ``beat`` is the default heartbeat interval in seconds.
 
-    `heard`, `broken` and `reported` give it facts; `judge` looks at all peers, `why` returns
-    the last result for one of them.
+    Feed it observations with `heard`, `broken` and `reported`, and then call `judge`.
     """
 
     def __init__(self, beat: float, health: SelfHealth | None = None) -> None:
@@ -123,29 +119,27 @@ class FailureDetector:
         self._peers: dict[str, _Peer] = {}
         self._reports: dict[str, frozenset[str]] = {}
         self._suspects: dict[str, str] = {}
-        self._looked: float | None = None
+        self._last_check: float | None = None
         self.held = False
 
     def heard(self, peer: str, at: float, beat: float | None = None) -> None:
-        """Note that the peer beat at ``at``, and plans a beat every ``beat`` seconds.
-        A beat no newer than the last one changes nothing."""
+        """Record a peer's heartbeat time and its planned interval. Old and repeated heartbeats are ignored."""
         known = self._peers.get(peer)
         if known is None:
             self._peers[peer] = _Peer(at, beat or self._beat)
         elif at > known.at:
             known.beat = beat or known.beat
-            # An observer that looks less often than the peer beats misses beats:
-            # the interval between two that it sees says nothing.
-            known.heard(at, regular=self._looked is None or at - self._looked <= 1.5 * known.beat)
+            # An observer that polls slowly misses heartbeats, so the gap that it sees is not a valid sample.
+            known.heard(at, regular=self._last_check is None or at - self._last_check <= 1.5 * known.beat)
 
     def broken(self, peer: str, open: bool) -> None:
-        """Note that our circuit breaker for the peer opened, or closed."""
+        """Record that the local circuit breaker for a peer opened or closed."""
         known = self._peers.get(peer)
         if known:
             known.broken = open
 
     def reported(self, by: str, suspects: Iterable[str]) -> None:
-        """Set all peers that ``by`` suspects now. A peer that two others report is suspect."""
+        """Replace the set of peers that ``by`` suspects. A peer reported by two other agents becomes suspect."""
         self._reports[by] = frozenset(suspects)
 
     def forget(self, peer: str) -> None:
@@ -155,11 +149,11 @@ class FailureDetector:
         self._suspects.pop(peer, None)
 
     def judge(self, now: float) -> Judgement:
-        """Look at everybody; returns who became suspect and why ('late', 'breaker', 'peers'), and who no longer is."""
-        late = {id for id, peer in self._peers.items() if now - peer.at > peer.patience() * self.health.stretch}
-        self._looked = now
-        # When most are late, the cause is this observer, or the server.
-        self.held = len(late) >= FEW_LATE and 2 * len(late) > len(self._peers)
+        """Check all peers. Return the new suspects with reasons ('late', 'breaker', 'peers') and the cleared peers."""
+        late = {id for id, peer in self._peers.items() if now - peer.at > peer.late_after() * self.health.stretch}
+        self._last_check = now
+        # If most peers are late, the likely cause is this observer or Redis.
+        self.held = len(late) >= MIN_MASS_FAILURE_PEERS and 2 * len(late) > len(self._peers)
         votes: dict[str, int] = {}
         for by, named in self._reports.items():
             for id in named:
@@ -181,15 +175,14 @@ class FailureDetector:
         )
 
     def why(self, peer: str) -> str:
-        """'' for a peer that is not suspect, else the reason, by the last look."""
+        """Return why a peer was suspect at the last check, or '' if it was not."""
         return self._suspects.get(peer, "")
 
     @property
     def suspects(self) -> Mapping[str, str]:
-        """Suspect -> reason, by the last look."""
+        """The reason for each suspect at the last check."""
         return dict(self._suspects)
 
     def firsthand(self) -> tuple[str, ...]:
-        """The peers suspected by our own observation.
-        Only these are reported to others: else reports would confirm each other."""
+        """Return the peers suspected from direct observation. Sharing only these stops reports from echoing."""
         return tuple(sorted(id for id, reason in self._suspects.items() if reason != "peers"))

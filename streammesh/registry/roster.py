@@ -1,7 +1,7 @@
-"""A picture of the live agents in memory, which costs no read to look at.
+"""An in-memory cache of the live agents.
 
-An agent keeps the picture by the members feed, which it reads together with its other streams; a client reads it at the
-first call. The load of all agents comes by one read, in the background, and only while somebody asks.
+An agent keeps the cache current from the membership feed. A client loads it on first use. Loads are refreshed with one
+background read, and only while the cache is being used.
 """
 
 from __future__ import annotations
@@ -21,50 +21,48 @@ from streammesh.store.stream_tail import Tail, place
 from streammesh.wire.keys import Keys
 from streammesh.wire.printable import logger
 
-#: A picture older than this, in seconds, is renewed in the background when somebody looks at it.
-STALE = 1.0
-#: A client that does not follow the feed waits for a new picture when its own is older than this, in seconds.
-OUTDATED = 5.0
+#: Using a cache older than this starts a background refresh.
+REFRESH_AFTER_S = 1.0
+#: A client that does not follow the feed waits for a refresh if the cache is older than this.
+MAX_AGE_S = 5.0
 
 _log = logger("streammesh.peers")
 
 
 class Roster:
-    """The picture that one process has of the mesh."""
+    """One process's cached view of the agents in a mesh."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys
         self._peers: dict[str, AgentInfo] = {}
-        self._looked = float("-inf")
-        self._looking: asyncio.Task[None] | None = None
-        #: How many followers give every entry of the feed to `take`: with one, the picture is current without a read.
+        self._refreshed_at = float("-inf")
+        self._refresh_task: asyncio.Task[None] | None = None
+        #: The number of readers that pass feed events to `take`. With at least one, membership is always current.
         self.followers = 0
-        #: Returns why the agent that keeps the picture suspects a peer, '' if it does not.
-        #: A client judges by the last beat.
+        #: Returns why the local agent suspects a peer, or ''. Clients leave this unset and use the heartbeat age.
         self.doubt: Callable[[str], str] | None = None
-        #: The last entry of the feed that is in the picture.
+        #: The last feed entry applied to the cache.
         self.cursor = "0-0"
 
-    # -- reading
+    # -- Reading
 
     async def peers(self, capability: str | None = None, *, fresh: bool = False) -> list[AgentInfo]:
-        """The live agents (that offer ``capability``), in the order of their names; ``fresh`` reads them again, in one
-        trip.
+        """Return the live agents sorted by name, optionally only those that offer ``capability``.
 
-        Otherwise from memory: an agent always has it, a client reads it at the first call,
-        and when it is older than 5 s.
+        With ``fresh``, read them from Redis in one round trip. Otherwise use the cache, which a client loads on first
+        use and reloads when it is more than 5 s old.
         """
-        age = time.monotonic() - self._looked
-        if fresh or age == float("inf") or (age > OUTDATED and not self.followers):
+        age = time.monotonic() - self._refreshed_at
+        if fresh or age == float("inf") or (age > MAX_AGE_S and not self.followers):
             await self.look()
         return self.known(capability)
 
     def known(self, capability: str | None = None) -> list[AgentInfo]:
-        """The agents in memory, at once. The picture is renewed in the background when it is older than a second."""
-        age = time.monotonic() - self._looked
-        if age > STALE * max(1.0, len(self._peers) / 50) and self._looking is None:
-            self._looking = behind(self._look_behind())
+        """Return the cached agents without waiting, and start a background refresh if the cache is stale."""
+        age = time.monotonic() - self._refreshed_at
+        if age > REFRESH_AFTER_S * max(1.0, len(self._peers) / 50) and self._refresh_task is None:
+            self._refresh_task = behind(self._refresh_in_background())
         return [
             peer if (status := self._status(peer)) == peer.status else replace(peer, status=status)
             for peer in self._peers.values()
@@ -72,7 +70,7 @@ class Roster:
         ]
 
     def cached(self) -> list[AgentInfo]:
-        """The agents in memory, without the background read that `known` may start. Their load may be outdated."""
+        """Return the cached agents without starting a refresh. Their loads may be outdated."""
         return list(self._peers.values())
 
     def _status(self, peer: AgentInfo) -> str:
@@ -81,22 +79,21 @@ class Roster:
         return "suspect" if self.doubt(peer.id) else "alive"
 
     def get(self, id: str) -> AgentInfo | None:
-        """That one agent as it is in memory."""
+        """Return a cached agent, or None."""
         return self._peers.get(id)
 
     async def page(self, cursor: int = 0, count: int = 100) -> tuple[list[AgentInfo], int]:
-        """Up to ``count`` live agents from place ``cursor`` on, read now, and where the next page begins (0: there is
-        none).
+        """Read up to ``count`` live agents from position ``cursor``. Return them and the next cursor (0 at the end).
 
-        Beats move agents between pages: for an exact list of all use `peers`.
+        Heartbeats move agents between pages, so use `peers` for an exact list.
         """
         _, peers = await self._read(cursor, cursor + count - 1)
         return peers, cursor + count if len(peers) >= count else 0
 
     async def members(self, since: str = "0-0") -> AsyncIterator[Membership]:
-        """The members feed after the place ``since`` ('0-0': from its beginning, '$': from now), in order, without end.
+        """Yield the membership events after ``since`` indefinitely. '0-0' starts at the oldest event and '$' at now.
 
-        About 10,000 entries are kept; a reader that is further behind misses the older ones.
+        About 10,000 events are retained. A reader that falls further behind misses the older events.
         """
         if since == "$":
             newest = await self._store.command("XREVRANGE", self._keys.members, "+", "-", "COUNT", 1)
@@ -110,58 +107,58 @@ class Roster:
         finally:
             await tail.link.close()
 
-    # -- keeping it current
+    # -- Updating
 
     async def follow(self, cursor: str) -> None:
-        """Take a picture; from now on every entry of the feed after ``cursor`` goes to `take`, until `unfollow`."""
+        """Load the cache. The caller must pass every feed entry after ``cursor`` to `take` until `unfollow`."""
         self.cursor = max(self.cursor, cursor, key=place)
         await self.look()
         self.followers += 1
 
     def unfollow(self) -> None:
-        """End one `follow`."""
+        """Undo one call of `follow`."""
         self.followers -= 1
 
     def step_back(self, cursor: str) -> None:
-        """The feed goes on after ``cursor``: the server that is the primary now never had later entries."""
+        """Rewind to ``cursor`` after a failover to a primary that never received the later entries."""
         self.cursor = min(self.cursor, cursor, key=place)
 
     def take(self, cursor: str, fields: Mapping[str, str]) -> Membership:
-        """Take in one entry of the feed."""
-        one = Membership.read(cursor, fields)
+        """Apply a feed entry to the cache and return it as an event."""
+        event = Membership.read(cursor, fields)
         if place(cursor) <= place(self.cursor):
-            return one
+            return event
         self.cursor = cursor
-        known = self._peers.get(one.agent)
-        if one.type in ("left", "died"):
-            self._peers.pop(one.agent, None)
-        elif one.type in ("joined", "changed") and fields.get("name"):
-            self._peers[one.agent] = replace(AgentInfo.of(one.agent, fields), busy=known.busy if known else 0)
-        return one
+        known = self._peers.get(event.agent)
+        if event.type in ("left", "died"):
+            self._peers.pop(event.agent, None)
+        elif event.type in ("joined", "changed") and fields.get("name"):
+            self._peers[event.agent] = replace(AgentInfo.of(event.agent, fields), busy=known.busy if known else 0)
+        return event
 
     async def look(self) -> None:
-        """Read all agents again."""
+        """Reload all agents from Redis."""
         newest, peers = await self._read(0, -1)
-        self._looked = time.monotonic()
+        self._refreshed_at = time.monotonic()
         seen = {peer.id: peer for peer in peers}
         if place(newest) >= place(self.cursor):
             self._peers = seen
             if not self.followers:
                 self.cursor = newest
         else:
-            # The feed has already brought later changes: of this read only the load is used.
+            # The feed has already delivered later changes, so keep its membership and update only the loads.
             self._peers = {id: seen.get(id, peer) for id, peer in self._peers.items()}
 
-    async def _look_behind(self) -> None:
+    async def _refresh_in_background(self) -> None:
         try:
             await self.look()
         except Forbidden:
-            # The error is in the log already.
+            # The store has already logged this error.
             return
         except MeshError as error:
-            _log.warning("the picture of the mesh is %.1f s old: %s", self._since(), error)
+            _log.warning("could not refresh the agent list, which is %.1f s old: %s", self._age(), error)
         finally:
-            self._looking = None
+            self._refresh_task = None
 
     async def _read(self, first: int, last: int) -> tuple[str, list[AgentInfo]]:
         now, newest, *rows = await self._store.run("agent_list", [self._keys.prefix()], [first, last])
@@ -173,19 +170,18 @@ class Roster:
         found.sort(key=lambda peer: (peer.name, peer.epoch))
         return str(newest), found
 
-    def _since(self) -> float:
-        age = time.monotonic() - self._looked
+    def _age(self) -> float:
+        age = time.monotonic() - self._refreshed_at
         return 0.0 if age == float("inf") else age
 
     async def close(self) -> None:
-        """Stop reading in the background."""
-        if self._looking:
-            self._looking.cancel()
+        """Cancel any background refresh."""
+        if self._refresh_task:
+            self._refresh_task.cancel()
 
 
 def why_none(offering: list[AgentInfo], *, paused: bool = False) -> str:
-    """Why no agent of ``offering`` can get new work:
-    none_registered, all_paused, all_draining, all_suspect or all_full."""
+    """Return the `NoCapableAgent` reason that explains why none of these agents can accept work."""
     if not offering:
         return "none_registered"
     if paused:

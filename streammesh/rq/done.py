@@ -1,7 +1,7 @@
-"""RQ's workers call these functions when a job of a bridge begins or ends: each writes a line into the mesh's stream.
+"""Callbacks with which RQ workers report job progress to the mesh. Their dotted names are stored in RQ jobs.
 
-A worker that has streammesh installed reports at once; for all others the bridge finds the end by its own check, about
-a second later. Nothing here may fail a job: after an error here, that check finds the end.
+A callback must never fail its job. If it cannot report, or the worker does not have streammesh installed, the bridge
+finds the outcome by polling about a second later.
 """
 
 from __future__ import annotations
@@ -9,45 +9,45 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-#: The key of a job's meta that holds the exception of its function.
+#: The key in a job's meta that holds the exception raised by its function.
 RAISED = "streammesh_raised"
-#: About how many ends are kept for bridges that read late.
+#: The approximate number of reports retained for slow readers.
 ENDED_LENGTH = 10_000
 
 
 def began(job: Any, connection: Any) -> None:
-    """An agent's own workers call it: the job's time begins."""
-    _tell(job, connection, "began")
+    """Report that the handler has started, which starts its timeout. Only an agent's private workers call this."""
+    _report(job, connection, "began")
 
 
 def returned(job: Any, connection: Any) -> None:
-    """An agent's own workers call it: the job's time is over, and its work-horse ends."""
-    _tell(job, connection, "returned")
+    """Report that the handler has returned and its work-horse is exiting. Only private workers call this."""
+    _report(job, connection, "returned")
 
 
 def succeeded(job: Any, connection: Any, result: Any, *_: Any) -> None:
-    """RQ's on_success."""
-    _tell(job, connection, "finished")
+    """Report success, as RQ's `on_success` callback."""
+    _report(job, connection, "finished")
 
 
 def failed(job: Any, connection: Any, _: Any = None, error: BaseException | None = None, *__: Any) -> None:
-    """RQ's on_failure: an exception, or its timeout. A killed work-horse calls nothing."""
+    """Report an exception or timeout, as RQ's `on_failure` callback. A killed work-horse does not call it."""
     with contextlib.suppress(Exception):
-        # RQ's workers load it only here.
+        # Imported lazily so that successful jobs do not pay for it.
         from streammesh.isolation.worker_process import error_head
 
         if error is not None:
             job.meta[RAISED] = error_head(error)
             job.save_meta()
-    _tell(job, connection, "failed")
+    _report(job, connection, "failed")
 
 
 def stopped(job: Any, connection: Any, *_: Any) -> None:
-    """RQ's on_stopped."""
-    _tell(job, connection, "stopped")
+    """Report that the job was stopped, as RQ's `on_stopped` callback."""
+    _report(job, connection, "stopped")
 
 
-def _tell(job: Any, connection: Any, state: str) -> None:
+def _report(job: Any, connection: Any, state: str) -> None:
     with contextlib.suppress(Exception):
         stream = job.meta["streammesh"]
         connection.xadd(stream, {"job": job.id, "state": state}, maxlen=ENDED_LENGTH, approximate=True)

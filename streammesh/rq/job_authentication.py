@@ -1,4 +1,4 @@
-"""How a work-horse recognizes its agent's orders: by a shared secret that is never written to the server."""
+"""Signing of messages between an agent and its work-horses, with a secret that is never stored in Redis."""
 
 from __future__ import annotations
 
@@ -7,5 +7,5 @@ from hashlib import sha256
 
 
 def proof_of(secret: str, job: str, order: str) -> str:
-    """The signature of an order for a job; only the agent and its workers can compute it."""
+    """Return the HMAC that binds a message to a job."""
     return hmac.new(secret.encode(), f"{job}\n{order}".encode(), sha256).hexdigest()

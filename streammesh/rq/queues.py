@@ -1,4 +1,4 @@
-"""Reads RQ's queues, moves their jobs into the mesh, and reads RQ's cron files. Blocking, as RQ is."""
+"""Blocking helpers that inspect RQ queues, move their jobs into the mesh and read RQ cron files."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from streammesh.errors import ConfigError, InvalidName, PayloadConflict, Payload
 from streammesh.serialization import codec
 from streammesh.wire.names import check_id
 
-#: The list of the jobs that are being moved: after a crash `take` goes on from there.
+#: The key prefix for jobs that are being moved. `take` resumes from this list after a crash.
 LEAVING = "rq:streammesh:leaving:"
 
 
 @dataclass(frozen=True, slots=True)
 class QueueCounts:
-    """One queue: jobs that wait and jobs in each of RQ's registries, and its workers."""
+    """The number of waiting jobs, jobs in each RQ registry, and workers for one queue."""
 
     queue: str
     waiting: int
@@ -36,7 +36,7 @@ class QueueCounts:
 
 @dataclass(frozen=True, slots=True)
 class WaitingJob:
-    """One waiting job: its function and keyword arguments; or why it cannot become a task."""
+    """A queued RQ job. ``problem`` explains why it cannot become a task, if it cannot."""
 
     id: str
     function: str
@@ -46,7 +46,7 @@ class WaitingJob:
 
 @dataclass(frozen=True, slots=True)
 class Cron:
-    """One job of a cron file, as a schedule; or why it cannot be one. ``every`` in seconds."""
+    """A job from an RQ cron file. ``every`` is in seconds. ``problem`` explains why it cannot become a schedule."""
 
     name: str
     function: str
@@ -58,7 +58,7 @@ class Cron:
 
 
 def numbers(client: Any) -> list[QueueCounts]:
-    """Every queue that RQ knows, by name."""
+    """Return the counts for every RQ queue, sorted by name."""
     from rq import Queue, Worker
 
     found = []
@@ -70,7 +70,7 @@ def numbers(client: Any) -> list[QueueCounts]:
             queue.failed_job_registry,
             queue.finished_job_registry,
         )
-        # RQ's own counts would clean up, and so change the queues that are only read here.
+        # RQ's count methods also clean up the registries, and this function must be read-only.
         started, scheduled, deferred, failed, finished = (int(client.zcard(registry.key)) for registry in registries)
         workers = Worker.count(connection=client, queue=queue)
         found.append(QueueCounts(queue.name, queue.count, started, scheduled, deferred, failed, finished, workers))
@@ -78,37 +78,37 @@ def numbers(client: Any) -> list[QueueCounts]:
 
 
 def waiting(client: Any, queue: str, *, trust_pickle: bool = False) -> list[WaitingJob]:
-    """The jobs that wait in a queue, in their order; jobs that `take` had begun to move come first."""
+    """Return a queue's waiting jobs in order, starting with any that `take` has partly moved."""
     ids = [*client.lrange(LEAVING + queue, 0, -1)[::-1], *client.lrange(f"rq:queue:{queue}", 0, -1)]
-    return [_found(client, id.decode(), trust_pickle=trust_pickle) for id in ids]
+    return [_read_job(client, id.decode(), trust_pickle=trust_pickle) for id in ids]
 
 
 def take(
     client: Any, queue: str, enqueue: Callable[[WaitingJob], None], *, trust_pickle: bool = False
 ) -> Iterator[tuple[WaitingJob, bool]]:
-    """Move every waiting job: remove it from RQ's queue in one step, then ``enqueue`` it (with the job's id), then
-    delete it.
+    """Move every waiting job into the mesh, and yield (job, whether it was moved).
 
-    Yields (job, whether it was moved). No worker of RQ can begin a job that is being moved; after a crash in between
-    the next call goes on with it, and its id makes the task the same one. Jobs that cannot be moved stay in the queue.
+    Each job is atomically removed from its queue, so that no RQ worker can start it. It is then passed to ``enqueue``
+    and deleted. After a crash, the next call resumes the move, and the job's ID prevents a duplicate task. Jobs that
+    cannot be moved stay in the queue.
     """
-    home, leaving = f"rq:queue:{queue}", LEAVING + queue
-    for _ in range(client.llen(leaving) + client.llen(home)):
-        # Jobs whose move had begun come first; they stand at the right end, as RQ's next job stands at the left one.
-        id = client.lindex(leaving, -1) or client.lmove(home, leaving, "LEFT", "LEFT")
+    source, leaving = f"rq:queue:{queue}", LEAVING + queue
+    for _ in range(client.llen(leaving) + client.llen(source)):
+        # Finish interrupted moves first. They are at the right end of `leaving`, and RQ's next job is at the left.
+        id = client.lindex(leaving, -1) or client.lmove(source, leaving, "LEFT", "LEFT")
         if id is None:
             return
-        found = _found(client, id.decode(), trust_pickle=trust_pickle)
+        found = _read_job(client, id.decode(), trust_pickle=trust_pickle)
         if found.problem:
-            # It goes to the end of the queue: each job is checked once.
-            client.lmove(leaving, home, "RIGHT", "RIGHT")
+            # Return it to the back of the queue, so that each job is checked once.
+            client.lmove(leaving, source, "RIGHT", "RIGHT")
             yield found, False
             continue
         try:
             enqueue(found)
         except (ConfigError, PayloadError, PayloadConflict) as error:
-            # No task was made of it.
-            client.lmove(leaving, home, "RIGHT", "RIGHT")
+            # No task was created, so the job can safely return to RQ.
+            client.lmove(leaving, source, "RIGHT", "RIGHT")
             yield replace(found, problem=str(error)), False
             continue
         client.delete(f"rq:job:{found.id}")
@@ -116,12 +116,12 @@ def take(
         yield found, True
 
 
-def _found(client: Any, id: str, *, trust_pickle: bool) -> WaitingJob:
+def _read_job(client: Any, id: str, *, trust_pickle: bool) -> WaitingJob:
     from rq.exceptions import DeserializationError, NoSuchJobError
     from rq.job import Job
 
     try:
-        # RQ also fetches a pickled job without unpickling it, as long as only its id and status are read.
+        # Fetching a pickled job does not unpickle it, as long as only its ID and status are read.
         job = Job.fetch(id, connection=client, serializer="json")
     except NoSuchJobError:
         return WaitingJob(id, "", {}, "its record is gone")
@@ -130,7 +130,7 @@ def _found(client: Any, id: str, *, trust_pickle: bool) -> WaitingJob:
     except (DeserializationError, UnicodeDecodeError, ValueError):
         if not trust_pickle:
             return WaitingJob(
-                id, "", {}, "pickled: whoever wrote it could run anything here; --trust-pickle if that was you"
+                id, "", {}, "pickled: loading it could run arbitrary code; pass --trust-pickle if you trust its source"
             )
         job = Job.fetch(id, connection=client, serializer="pickle")
         try:
@@ -138,22 +138,22 @@ def _found(client: Any, id: str, *, trust_pickle: bool) -> WaitingJob:
         except Exception as error:
             return WaitingJob(id, "", {}, f"cannot be read: {error}")
     if job.instance is not None:
-        return WaitingJob(id, function, {}, "is a method of an object, which a task cannot have; let `rq worker` do it")
+        return WaitingJob(id, function, {}, "is a method of an object, which tasks do not support; use `rq worker`")
     if job.dependent_ids:
-        return WaitingJob(id, function, {}, "other jobs of RQ depend on it; let `rq worker` do it, and drain again")
+        return WaitingJob(id, function, {}, "other RQ jobs depend on it; run it with `rq worker`, then drain again")
     if args:
-        named = _named(function, list(args), kwargs)
+        named = _import_and_bind(function, list(args), kwargs)
         if named is None:
             return WaitingJob(
                 id, function, kwargs, "has positional arguments, and its function cannot be imported to name them"
             )
         kwargs = named
-    problem = _refusal(kwargs, id)
+    problem = _validation_error(kwargs, id)
     return WaitingJob(id, function, {} if problem else kwargs, problem)
 
 
-def _refusal(payload: Mapping[str, Any], id: str | None = None) -> str:
-    """The words with which the mesh would refuse a task; '' where it takes it."""
+def _validation_error(payload: Mapping[str, Any], id: str | None = None) -> str:
+    """Return the error that enqueueing this payload and ID would raise, or '' if they are valid."""
     try:
         codec.encode(codec.fields_of(payload))
         if id is not None:
@@ -163,62 +163,63 @@ def _refusal(payload: Mapping[str, Any], id: str | None = None) -> str:
     return ""
 
 
-def _named(function: str, args: list[Any], kwargs: Mapping[str, Any]) -> dict[str, Any] | None:
-    """All arguments by name, where the function can be imported here."""
+def _import_and_bind(function: str, args: list[Any], kwargs: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Import a function by its dotted name and return its arguments as keywords, or None if that fails."""
     module, _, name = function.rpartition(".")
     try:
-        return _bound(getattr(import_module(module), name), args, kwargs)
+        return _bind_by_name(getattr(import_module(module), name), args, kwargs)
     except (ImportError, AttributeError, ValueError):
         return None
 
 
 def capability_of(function: str) -> str:
-    """The default name of a function's capability: the function's name in the characters that capabilities may have."""
+    """Derive a valid capability name from a function's name."""
     return re.sub(r"[^a-z0-9._-]", "-", function.lower())
 
 
 def crons(file: Path) -> list[Cron]:
-    """The jobs that a cron file of RQ registers by ``rq.cron.register``. The file is executed, as RQ does it. Raises
-    ConfigError."""
+    """Execute an RQ cron file and return the jobs that it registers with ``rq.cron.register``. Raises `ConfigError`."""
     from rq.cron import CronScheduler
 
     if not file.is_file():
         raise ConfigError(f"there is no file {file}")
-    scheduler = CronScheduler(connection=_Nowhere(), logging_level=logging.CRITICAL)  # type: ignore[arg-type]
+    scheduler = CronScheduler(connection=_NullConnection(), logging_level=logging.CRITICAL)  # type: ignore[arg-type]
     try:
         scheduler.load_config_from_file(str(file.resolve()))
     except Exception as error:
-        raise ConfigError(f"{file} cannot be read as a cron file of RQ: {error}") from error
+        raise ConfigError(f"{file} cannot be read as an RQ cron file: {error}") from error
     found: list[Cron] = []
     for job in scheduler.get_jobs():
         name = base = capability_of(job.name)
         number = 1
-        while name in {one.name for one in found}:
+        while name in {cron.name for cron in found}:
             number += 1
             name = f"{base}-{number}"
         payload: Mapping[str, Any] | None = job.kwargs
         if job.args:
             function = job.func
-            payload = _bound(function, job.args, job.kwargs) if function else None
-        problem = _refusal(payload) if payload is not None else "has positional arguments that cannot be named"
+            payload = _bind_by_name(function, job.args, job.kwargs) if function else None
+        problem = _validation_error(payload) if payload is not None else "has positional arguments that cannot be named"
         kept = {} if problem else payload or {}
         found.append(Cron(name, job.func_name, job.queue_name, job.cron, job.interval, kept, problem))
     return found
 
 
-def _bound(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any] | None:
-    """All arguments by name; None where the function has some without a name."""
-    odd = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_KEYWORD)
+def _bind_by_name(
+    function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> dict[str, Any] | None:
+    """Return all arguments as keywords, or None if they do not bind or the function has unnamed parameters."""
+    unnamed_kinds = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_KEYWORD)
     try:
         bound = signature_of(function).bind(*args, **kwargs)
     except (TypeError, ValueError):
         return None
-    if any(parameter.kind in odd for parameter in bound.signature.parameters.values()):
+    if any(parameter.kind in unnamed_kinds for parameter in bound.signature.parameters.values()):
         return None
     return dict(bound.arguments)
 
 
-class _Nowhere:
-    """Replaces the connection that RQ's scheduler wants; reading a file needs none."""
+class _NullConnection:
+    """Stands in for the connection that RQ's scheduler requires but does not use to read a file."""
 
     connection_pool: Any = None

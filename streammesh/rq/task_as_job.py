@@ -1,8 +1,8 @@
-"""A task becomes a job of RQ, once, and the job's outcome becomes the task's.
+"""The bridge that runs a task as an RQ job and returns the job's outcome.
 
-The job's id is made of the task's, and RQ refuses a second job with the same id: an agent that takes over the task
-after a crash finds the job and waits for it. The worker's callback reports the end of the job; the bridge also checks
-once a second, because a killed work-horse calls nothing.
+The job ID is derived from the task ID, and RQ rejects duplicates. An agent that takes over the task after a crash
+therefore waits for the existing job. Worker callbacks report when a job ends. The bridge also polls once a second,
+because a killed work-horse runs no callback.
 """
 
 from __future__ import annotations
@@ -35,26 +35,30 @@ from streammesh.store.sync_redis_client import blocking_client, is_passing
 from streammesh.wire.option_checks import switch
 from streammesh.wire.text_checks import is_text, plain
 
-#: Seconds between two checks of the jobs that are waited for, and between two removals of jobs that dead workers left.
-LOOK, CLEAR = 1.0, 15.0
-#: Seconds between two checks of a job that is about to end or to begin, and for how long it is checked so often.
-SOON, CLOSELY = 0.02, 3.0
-#: Seconds after which a task comes again, where RQ's server could not take its job.
-AWAY = 2.0
-#: Seconds that an ended job and its result are kept by RQ.
+POLL_INTERVAL_S = 1.0
+#: How often jobs orphaned by dead workers are marked as failed.
+CLEANUP_INTERVAL_S = 15.0
+#: A job that is about to start or finish is polled faster for a short time.
+FAST_POLL_INTERVAL_S = 0.02
+FAST_POLL_DURATION_S = 3.0
+#: The delay before a task is retried if RQ's Redis could not accept its job.
+DISPATCH_RETRY_S = 2.0
+#: Seconds for which RQ keeps a finished job and its result.
 RQ_RESULT_TTL = 86_400
-#: The key of a job's meta that holds `Job.of`.
-OF = "streammesh_of"
-#: The cancellation of an attempt says one of these where its task goes on at another agent.
-HANDED_ON = {"release", "lost"}
+#: The key in a job's meta that holds `Job.of`.
+ORIGIN_KEY = "streammesh_of"
+#: Cancellation reasons which mean that another agent continues the task.
+REASSIGN_REASONS = {"release", "lost"}
 
 _log = logging.getLogger("streammesh.agent")
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job to run: a function by its dotted name, a queue, the seconds that it may take. ``of`` tells the work
-    apart from other work whose job has the same id: of another mesh, or of an earlier task."""
+    """An RQ job to run. ``function`` is a dotted name, and ``timeout`` is in seconds.
+
+    ``of`` identifies the task. It distinguishes this job from a job with the same ID from another mesh or earlier task.
+    """
 
     id: str
     function: str
@@ -64,41 +68,45 @@ class Job:
 
 
 def job_id(task: str, failures: int) -> str:
-    """The id of the job of a task after so many failures, in the characters that RQ allows.
+    """Return a valid RQ job ID for a task and its failure count.
 
-    Attempts that ended without an outcome (their agent died) share it: they wait for one job.
+    Attempts interrupted by an agent crash do not count as failures, so they share one job.
     """
     plain = re.sub(r"[^A-Za-z0-9_-]", "-", task)
     if plain != task:
-        # Two tasks whose ids differ only in replaced characters still get two jobs.
+        # The hash keeps IDs distinct if they differ only in replaced characters.
         plain = f"{plain[:96]}-{sha1(task.encode()).hexdigest()[:12]}"
     return f"{plain}-r{failures}" if failures else plain
 
 
 class Bridge:
-    """The connection of one agent to the RQ at ``url`` (without one: at the mesh's own server). Opened by the first
-    job. The mesh's own server may be away, or full, for any time; while another one is, tasks go back to wait."""
+    """An agent's lazily opened connection to RQ, at ``url`` or on the mesh's own Redis.
+
+    If the mesh's Redis is unavailable or full, calls wait indefinitely. If a separate Redis is, tasks are deferred.
+    """
 
     def __init__(self, url: str | None = None) -> None:
         if url is not None and not is_text(url):
-            raise ConfigError(f"url= of RQ is a {type(url).__name__}; expected a text, such as redis://localhost:6379")
+            raise ConfigError(
+                f"url= of RQ is a {type(url).__name__}; expected a string, such as redis://localhost:6379"
+            )
         self._url = url
         self._store: Store | None = None
-        #: Whether RQ has a URL of its own, and so this bridge a store of its own.
+        #: Whether RQ uses a separate URL, in which case the bridge owns a separate store.
         self.elsewhere = bool(url)
         self._client: Any = None
         self._stream = ""
         self._waiting: dict[str, tuple[Job, asyncio.Future[Any]]] = {}
-        self._told: dict[str, dict[str, Callable[[], None]]] = {}
-        #: Job -> until when (monotonic) it is checked closely: RQ calls back before it stores the end of a job.
+        self._progress_callbacks: dict[str, dict[str, Callable[[], None]]] = {}
+        #: The monotonic time until which each job is polled fast. RQ runs callbacks before it stores the outcome.
         self._ending: dict[str, float] = {}
-        #: The same for cancelled jobs: a worker that has just taken one from its queue begins it all the same.
+        #: The same for cancelled jobs, because a worker that has just dequeued a job still starts it.
         self._stopping: dict[Job, float] = {}
-        #: The queues of which the log has said that they have no worker.
+        #: The queues that have already been logged as having no worker.
         self._unserved: set[str] = set()
         self._quiet_until = 0.0
         self._loops: list[asyncio.Task[None]] = []
-        self._look = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._opening = asyncio.Lock()
 
     async def run(
@@ -111,23 +119,25 @@ class Bridge:
         callbacks: bool = True,
         told: Mapping[str, Callable[[], None]] | None = None,
     ) -> Any:
-        """Dispatch the job unless it is there already, wait for its end, and return its result (any JSON).
+        """Enqueue the job unless it already exists, wait for it to finish, and return its JSON result.
 
-        Raises the exception of its function (a class of the same name and kind), and RqJobFailed when it died, was
-        stopped or is gone. When the wait is cancelled and ``ends(cancellation)``, the job is cancelled too, or stopped;
-        else it goes on, for the agent that takes over the task. ``told`` has the functions to call, once each, when an
-        agent's own worker says that the job's function ``began``, and that it has ``returned``.
+        An exception from the job is raised as a class with the same name and kind. Raises `RqJobFailed` if the job
+        crashed, was stopped or disappeared.
+
+        If this call is cancelled and ``ends(cancellation)`` is true, the job is cancelled or stopped. Otherwise it
+        keeps running for the agent that takes over. ``told`` maps "began" and "returned" to callbacks, each called once
+        when a private worker reports that state.
         """
         await self._open(mesh)
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         if told is not None:
-            self._told[job.id] = dict(told)
+            self._progress_callbacks[job.id] = dict(told)
         dispatch = unlisted(in_own_thread(partial(self._dispatch, job, payload, callbacks)))
         try:
             job = await self._dispatched(dispatch)
-            # Only now: a look for it before finds no job. It may have ended long ago, while another agent had the task.
+            # Poll only after dispatch, or the job would seem to be missing. It may have finished under another agent.
             self._waiting[job.id] = job, future
-            self._look.set()
+            self._wakeup.set()
             return await future
         except asyncio.CancelledError as cancelled:
             if ends(cancelled):
@@ -135,48 +145,46 @@ class Bridge:
             raise
         finally:
             self._waiting.pop(job.id, None)
-            self._told.pop(job.id, None)
+            self._progress_callbacks.pop(job.id, None)
             self._ending.pop(job.id, None)
 
     async def _dispatched(self, dispatch: Awaitable[Job]) -> Job:
-        """The job, once it is in its queue. Raises Retry while RQ's server cannot serve: the task holds no slot
-        meanwhile, and can be cancelled."""
+        """Wait for dispatch. If RQ's Redis is unavailable, raise `Retry` to free the slot and allow cancellation."""
         try:
             return await asyncio.shield(dispatch)
         except Exception as error:
             if not is_passing(error):
                 raise
-            said = f"the server of RQ cannot take a job now: {error}"
+            reason = f"RQ's Redis server cannot accept a job now: {error}"
             if time.monotonic() > self._quiet_until:
-                self._quiet_until = time.monotonic() + CLEAR
-                _log.warning("%s; its tasks wait", said)
-            raise Retry(AWAY, said) from None
+                self._quiet_until = time.monotonic() + CLEANUP_INTERVAL_S
+                _log.warning("%s; its tasks will be retried", reason)
+            raise Retry(DISPATCH_RETRY_S, reason) from None
 
     def tell(self, job: str, state: str) -> None:
-        """An agent's own worker says that the function of a job ``began``, or has ``returned``."""
-        self._told.get(job, {}).pop(state, _nothing)()
+        """Run the callback for a private worker's "began" or "returned" report."""
+        self._progress_callbacks.get(job, {}).pop(state, _noop)()
 
     async def worker_of(self, job: Job) -> str | None:
-        """The name of the worker that does a job now; None where the job has left its queue, and names none; else ''.
-        Raises nothing."""
+        """Return the name of the job's worker, None if it was dequeued but has no worker, or ''. Never raises."""
         with contextlib.suppress(Exception):
             if job.id in self._waiting:
                 return await in_own_thread(partial(self._worker_of, job))
         return ""
 
     async def _cancel(self, dispatch: Awaitable[Job]) -> None:
-        """Cancel or stop a job, once it is in its queue."""
+        """Wait for a job to be dispatched, then cancel or stop it."""
         job = await dispatch
         try:
             stopped = await in_own_thread(partial(self._stop, job))
         except Exception as error:
             if not is_passing(error):
                 raise
-            # As soon as the server is back.
+            # `_reconcile` tries again when Redis is available.
             stopped = False
         if not stopped:
-            self._stopping[job] = time.monotonic() + CLOSELY
-            self._look.set()
+            self._stopping[job] = time.monotonic() + FAST_POLL_DURATION_S
+            self._wakeup.set()
 
     async def _open(self, mesh: Mesh) -> None:
         async with self._opening:
@@ -196,7 +204,7 @@ class Bridge:
             ]
 
     async def close(self) -> None:
-        """Close the connections; jobs go on."""
+        """Close the connections without stopping any jobs."""
         for loop in self._loops:
             loop.cancel()
         await asyncio.gather(*self._loops, return_exceptions=True)
@@ -206,7 +214,7 @@ class Bridge:
         if self._client is not None:
             await in_own_thread(self._client.close)
 
-    # -- noticing the end of jobs
+    # -- Detecting finished jobs
 
     async def _supervised(self, loop: Callable[[], Any]) -> None:
         while True:
@@ -216,7 +224,7 @@ class Bridge:
                 raise
             except Exception as error:
                 _log.warning("the bridge to RQ was interrupted: %s", error)
-            await asyncio.sleep(LOOK)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _listen(self, cursor: str) -> None:
         assert self._store is not None
@@ -224,23 +232,25 @@ class Bridge:
         while True:
             for stream, entry, flat in await tail.next(1000):
                 tail.cursors[stream] = entry
-                said = dict(zip(flat[::2], flat[1::2], strict=True))
-                if said.get("state") in ("began", "returned"):
-                    self.tell(said.get("job", ""), said["state"])
-                elif said.get("job") in self._waiting:
-                    self._ending[said["job"]] = time.monotonic() + CLOSELY
-                    self._look.set()
+                report = dict(zip(flat[::2], flat[1::2], strict=True))
+                if report.get("state") in ("began", "returned"):
+                    self.tell(report.get("job", ""), report["state"])
+                elif report.get("job") in self._waiting:
+                    self._ending[report["job"]] = time.monotonic() + FAST_POLL_DURATION_S
+                    self._wakeup.set()
 
     async def _reconcile(self) -> None:
-        """Check the jobs that are waited for whenever one has ended, and once a second."""
+        """Poll the awaited jobs once a second, and whenever a callback reports that one has ended."""
         next_clear = 0.0
         clock = asyncio.get_running_loop().time
         while True:
             soon = self._stopping or max(self._ending.values(), default=0.0) > time.monotonic()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SOON if soon else LOOK if self._waiting else None):
-                    await self._look.wait()
-            self._look.clear()
+                async with asyncio.timeout(
+                    FAST_POLL_INTERVAL_S if soon else POLL_INTERVAL_S if self._waiting else None
+                ):
+                    await self._wakeup.wait()
+            self._wakeup.clear()
             for job, until in [*self._stopping.items()]:
                 if await in_own_thread(partial(self._stop, job)) or time.monotonic() > until:
                     del self._stopping[job]
@@ -249,7 +259,7 @@ class Bridge:
                 continue
             clear = clock() >= next_clear
             if clear:
-                next_clear = clock() + CLEAR
+                next_clear = clock() + CLEANUP_INTERVAL_S
             for id, outcome in (await in_own_thread(partial(self._outcomes, jobs, clear))).items():
                 _, future = self._waiting.get(id, (None, None))
                 if future is None or future.done():
@@ -259,28 +269,30 @@ class Bridge:
                 else:
                     future.set_result(outcome[0])
 
-    # -- in a thread, because RQ blocks
+    # -- Blocking RQ calls, which run in a thread
 
     def _dispatch(self, job: Job, payload: dict[str, Any], callbacks: bool) -> Job:
-        """Enqueue the job unless it is there already; returns it. One that has asked for another attempt (a Retry, say)
-        is over: then it is the next one, under another id; so it is where that job is of other work."""
+        """Enqueue the job unless it already exists, and return it with its final ID.
+
+        A new ID is used if the existing job belongs to other work, or ended by requesting another attempt (`Retry`).
+        """
         from rq import Callback, Queue
         from rq.exceptions import DuplicateJobError
         from rq.job import Job as RqJob
 
-        told: dict[str, Any] = {}
+        callback_args: dict[str, Any] = {}
         if callbacks:
-            told = {
+            callback_args = {
                 "on_success": Callback("streammesh.rq.done.succeeded"),
                 "on_failure": Callback("streammesh.rq.done.failed"),
                 "on_stopped": Callback("streammesh.rq.done.stopped"),
             }
         queue = Queue(job.queue, connection=self._client, serializer="json")
-        apart = f"{job.id}-{sha1(job.of.encode()).hexdigest()[:12]}"
-        # The other job may be gone since an earlier agent went out of its way.
-        if job.of and RqJob.exists(apart, self._client):
-            job = replace(job, id=apart)
-        first, number = job.id, 0
+        alternate_id = f"{job.id}-{sha1(job.of.encode()).hexdigest()[:12]}"
+        # A previous agent may have used the alternate ID because of a conflicting job that has since been deleted.
+        if job.of and RqJob.exists(alternate_id, self._client):
+            job = replace(job, id=alternate_id)
+        base_id, number = job.id, 0
         while True:
             try:
                 queue.enqueue_call(
@@ -291,59 +303,60 @@ class Bridge:
                     unique=True,
                     result_ttl=RQ_RESULT_TTL,
                     failure_ttl=RQ_RESULT_TTL,
-                    meta={"streammesh": self._stream, OF: job.of},
+                    meta={"streammesh": self._stream, ORIGIN_KEY: job.of},
                     description=job.function,
-                    **told,
+                    **callback_args,
                 )
                 return job
             except DuplicateJobError:
                 (known,) = RqJob.fetch_many([job.id], connection=self._client, serializer="json")
-                # Jobs of earlier releases do not say it; those of the application's own code have no stream.
-                if known is not None and ("streammesh" not in known.meta or known.meta.get(OF, job.of) != job.of):
-                    if first != apart:
-                        first, number, job = apart, 0, replace(job, id=apart)
+                # Jobs from earlier releases have no origin. Jobs enqueued by the application itself have no stream.
+                if known is not None and (
+                    "streammesh" not in known.meta or known.meta.get(ORIGIN_KEY, job.of) != job.of
+                ):
+                    if base_id != alternate_id:
+                        base_id, number, job = alternate_id, 0, replace(job, id=alternate_id)
                         continue
                 elif known is None or known.meta.get(RAISED, {}).get("end", "raised") in ("raised", "reject"):
                     return job
             number += 1
-            job = replace(job, id=f"{first}-n{number}")
+            job = replace(job, id=f"{base_id}-n{number}")
 
     def _outcomes(self, jobs: list[Job], clear: bool) -> dict[str, BaseException | tuple[Any]]:
-        """Job id -> (result,) or the error, for those that have ended."""
+        """Return (result,) or an exception for each job that has ended, by job ID."""
         from rq.job import Job as RqJob
         from rq.registry import StartedJobRegistry
 
         if clear:
-            # If the whole worker of a job died, the job becomes failed here; RQ's own workers do that only now and
-            # then.
+            # Fail the jobs of dead workers now. RQ's own workers do this only occasionally.
             for queue in {job.queue for job in jobs}:
                 StartedJobRegistry(queue, connection=self._client, serializer="json").cleanup()
-            self._name_unserved({job.queue for job in jobs if job.of})
+            self._warn_unserved({job.queue for job in jobs if job.of})
         found = RqJob.fetch_many([job.id for job in jobs], connection=self._client, serializer="json")
         outcomes: dict[str, BaseException | tuple[Any]] = {}
         for job, known in zip(jobs, found, strict=True):
-            where = f"job {job.id} of RQ's queue {job.queue}"
+            label = f"job {job.id} of RQ's queue {job.queue}"
             if known is None:
-                outcomes[job.id] = RqJobFailed(f"{where} is gone: somebody deleted it, or its server lost data")
+                outcomes[job.id] = RqJobFailed(f"{label} is gone: it was deleted, or its Redis server lost data")
                 continue
             match str(known.get_status(refresh=False)).rpartition(".")[2].lower():
                 case "finished":
-                    outcomes[job.id] = self._result(known, where)
+                    outcomes[job.id] = self._result(known, label)
                 case "failed":
-                    outcomes[job.id] = _raised(known) or RqJobFailed(f"{where} failed: {_last_line(known)}")
+                    outcomes[job.id] = _raised(known) or RqJobFailed(f"{label} failed: {_last_line(known)}")
                 case "stopped" | "canceled" as state:
-                    outcomes[job.id] = RqJobFailed(f"{where} was {state}")
+                    outcomes[job.id] = RqJobFailed(f"{label} was {state}")
         return outcomes
 
-    def _name_unserved(self, queues: set[str]) -> None:
-        """Log those of the queues that have no worker, once until they have one."""
+    def _warn_unserved(self, queues: set[str]) -> None:
+        """Warn about each queue that has no worker, once per outage."""
         from rq import Queue, Worker
 
-        unserved = {one for one in queues if not Worker.count(queue=Queue(one, connection=self._client))}
+        unserved = {name for name in queues if not Worker.count(queue=Queue(name, connection=self._client))}
         for queue in unserved - self._unserved:
             _log.warning(
-                "RQ's queue %r has no worker now: its tasks wait, and each takes a slot of this agent; check the name, "
-                "or start one: rq worker -S json %s",
+                "RQ's queue %r has no worker: each of its tasks occupies a slot of this agent while it waits; "
+                "check the queue name, or start a worker: rq worker -S json %s",
                 queue,
                 queue,
             )
@@ -358,28 +371,28 @@ class Bridge:
         return (known.worker_name or "") if known.is_started else ""
 
     @staticmethod
-    def _result(known: Any, where: str) -> Exception | tuple[Any]:
+    def _result(known: Any, label: str) -> Exception | tuple[Any]:
         from rq.defaults import UNSERIALIZABLE_RETURN_VALUE_PAYLOAD
 
         try:
             value = known.return_value()
             if value == UNSERIALIZABLE_RETURN_VALUE_PAYLOAD:
-                raise InvalidPayload("RQ's workers write results as plain JSON: text, numbers, lists and objects")
-            # The result of a handler's own work-horse is wrapped in a frame: each quote is four times as long.
+                raise InvalidPayload("RQ's workers write results as plain JSON: strings, numbers, lists and objects")
+            # A private work-horse's result is nested JSON, in which escaping makes each quote four times as long.
             codec.encode(value, limit=5 * codec.MAX_BYTES, what="result")
         except Exception as error:
-            return Unfit(f"the result of {where} cannot be read: {error}", "invalid_result")
+            return Unfit(f"the result of {label} cannot be read: {error}", "invalid_result")
         return (value,)
 
     def _stop(self, job: Job) -> bool:
-        """False where the job has not begun, so far."""
+        """Stop or cancel a job. Return False if it has not started, because a worker could still start it."""
         from rq.command import send_stop_job_command
         from rq.exceptions import InvalidJobOperation, NoSuchJobError
         from rq.job import Job as RqJob
 
         with contextlib.suppress(NoSuchJobError, InvalidJobOperation):
             known = RqJob.fetch(job.id, connection=self._client, serializer="json")
-            # Not by its state: `cancel` may have written over that of a job which began at that moment.
+            # The state alone is unreliable, because `cancel` can overwrite it just as the job starts.
             if known.worker_name and (known.is_started or known.is_canceled):
                 send_stop_job_command(self._client, job.id, serializer="json")
             elif not (known.is_finished or known.is_failed or known.is_stopped):
@@ -390,18 +403,16 @@ class Bridge:
 
 
 def bridged(bridge: Bridge, function: str, queue: str, timeout: float, *, callbacks: bool) -> Callable[..., Any]:
-    """A handler that runs its work in RQ. Raises ConfigError when RQ could not run it."""
+    """Return a handler that runs ``function`` as an RQ job. Raises `ConfigError` for invalid options."""
     if find_spec("rq") is None:
-        raise ConfigError("the bridge to RQ needs it: pip install '/path/to/streammesh[rq]'")
+        raise ConfigError("the rq package is not installed: pip install '/path/to/streammesh[rq]'")
     if not is_text(function) or not re.fullmatch(r"[A-Za-z_][\w.]*\.[A-Za-z_]\w*", function):
-        raise ConfigError(
-            f"{function!r} is no function that RQ could import; expected a dotted name such as reports.build"
-        )
+        raise ConfigError(f"RQ cannot import the function {function!r}; expected a dotted name such as reports.build")
     if not is_text(queue):
-        raise ConfigError(f"queue={queue!r:.80} is not usable; expected the name of a queue of RQ")
+        raise ConfigError(f"invalid queue={queue!r:.80}: expected the name of an RQ queue")
     function, queue, callbacks = plain(function), plain(queue), switch(callbacks, "callbacks")
     if not timeout > 0:
-        raise ConfigError(f"timeout={timeout!r} is not usable; expected seconds above 0")
+        raise ConfigError(f"invalid timeout={timeout!r}: expected a positive number of seconds")
 
     async def run(streammesh_task: TaskContext, **payload: Any) -> Any:
         task = streammesh_task
@@ -410,11 +421,11 @@ def bridged(bridge: Bridge, function: str, queue: str, timeout: float, *, callba
             limit = max(1.0, min(limit, task.deadline / 1000 - time.time()))
 
         def ends(cancelled: asyncio.CancelledError) -> bool:
-            """Whether the task is cancelled, or past its deadline; else the agent only hands it on."""
+            """Return whether the task is cancelled or past its deadline, as opposed to being reassigned."""
             late = task.deadline is not None and time.time() * 1000 > task.deadline - 500
-            return late or (task.cancel_requested and not set(cancelled.args) & HANDED_ON)
+            return late or (task.cancel_requested and not set(cancelled.args) & REASSIGN_REASONS)
 
-        # A task that is retried by hand, or whose id is used again, has another time; one that is taken over has not.
+        # The enqueue time changes on a manual retry or when the ID is reused, but not on a takeover.
         enqueued = (await task.mesh.queue.record(task.id)).fields.get("enqueued_at")
         of = f"{task.mesh.namespace} {task.id} {enqueued} {task.failures}"
         job = Job(job_id(task.id, task.failures), function, queue, limit, of)
@@ -425,24 +436,24 @@ def bridged(bridge: Bridge, function: str, queue: str, timeout: float, *, callba
 
 
 def _raised(known: Any) -> BaseException | None:
-    """The exception that a worker with streammesh has written into its job; None where there is none."""
+    """Return the exception that the `failed` callback stored in the job, or None."""
     head = known.meta.get(RAISED)
     try:
         if isinstance(head, dict):
             unpacked(head, b"")
     except BaseException as error:
-        # Such as one that stands for a SystemExit.
+        # This includes stand-ins for SystemExit.
         return error
     return None
 
 
-def _nothing() -> None:
-    """For jobs that nobody waits for."""
+def _noop() -> None:
+    """Do nothing, as the default progress callback."""
 
 
 def _last_line(known: Any) -> str:
-    """The exception, without its traceback."""
+    """Return the last line of the job's traceback, which names the exception."""
     latest = known.latest_result()
     text = (latest.exc_string if latest is not None else "") or ""
     lines = [line for line in text.strip().splitlines() if line.strip()]
-    return lines[-1].strip() if lines else "RQ kept no reason"
+    return lines[-1].strip() if lines else "RQ recorded no reason"

@@ -1,11 +1,10 @@
-"""An agent's private RQ worker; its work-horses run the handlers.
+"""An agent's private RQ worker, whose work-horses run handlers. Running agents start this module by name.
 
-Its stdin is a pipe from the agent. The first line holds the URL of the server and a secret (a command line would show
-both). When the pipe ends, the agent has ended, and the worker ends with all processes that it started.
+Stdin is a pipe from the agent. Its first line holds the Redis URL and a secret, which a command line would expose.
+When the pipe closes, the worker kills itself and every process that it started.
 
-Anybody who may write to the server may also write into the queue. So the worker trusts only orders that the agent has
-signed, for this very job: it refuses any other job, and reads none of the functions, callbacks and addresses that RQ
-would call for a job.
+Anyone with write access to Redis can add to the queue. The worker therefore runs only orders that the agent signed for
+that specific job, and ignores the function, callbacks and webhooks stored in a job.
 """
 
 from __future__ import annotations
@@ -53,86 +52,87 @@ from streammesh.wire.printable import logger
 
 __all__ = ["main"]
 
-#: Seconds after which a function of `atexit`, or the wait for the jobs of pools, is interrupted.
-GOODBYE = 10.0
+#: The time after which an `atexit` function, or the wait for an executor's jobs, is interrupted.
+CLEANUP_TIMEOUT_S = 10.0
 
 _log = logger("streammesh.worker")
 
 
 class Order(Job):
-    """A job as this worker sees it: an order of the agent, or nothing."""
+    """An RQ job that runs only if it carries an order signed by the agent."""
 
     #: The settings that the agent sent when it started the worker.
-    said: ClassVar[Mapping[str, Any]]
+    settings: ClassVar[Mapping[str, Any]]
 
     def _execute(self) -> Any:
-        given = self._order()
-        if given is None:
-            said = (
-                f"job {self.id} of RQ's queue {self.origin} is not one of agent {self.said['agent']}: nothing was run"
+        order = self._order()
+        if order is None:
+            message = (
+                f"job {self.id} of RQ's queue {self.origin} was not signed by agent {self.settings['agent']}: "
+                "nothing was run"
             )
             logging.getLogger("streammesh.agent").error(
-                "agent=%s refused a job of somebody who writes into its queue: %s", self.said["agent"], ascii(said)
+                "agent=%s rejected a foreign job in its private RQ queue: %s", self.settings["agent"], ascii(message)
             )
-            raise RqJobFailed(said)
-        answer = json.dumps(self._answer(given))
-        return {"answer": answer, "proof": proof_of(self.said["secret"], f"end of {self.id}", answer)}
+            raise RqJobFailed(message)
+        answer = json.dumps(self._answer(order))
+        return {"answer": answer, "proof": proof_of(self.settings["secret"], f"end of {self.id}", answer)}
 
-    def _answer(self, given: Mapping[str, Any]) -> dict[str, Any]:
+    def _answer(self, order: Mapping[str, Any]) -> dict[str, Any]:
         own_pipe()
-        # Before the import: there `logging.basicConfig` would open the agent's file anew for each task.
-        log_as(self.said["agent"], given["task"])
-        _forget_goodbyes()
+        # Set up logging first, or `logging.basicConfig` in the imported module would reopen the log for each task.
+        log_as(self.settings["agent"], order["task"])
+        _clear_inherited_exit_hooks()
         try:
-            handler, declared = self._loaded(given)
+            handler, declared = self._load_handler(order)
         except ConfigError as error:
             return {"head": {"end": "lost", "said": str(error)}, "body": ""}
         stay_at_signals()
-        # Once more: the import may have set up loggers.
-        take_levels(self.said.get("levels", {}))
-        log_as(self.said["agent"], given["task"])
-        self._tell("began", done.began)
+        # Repeat the setup, because the import may have configured loggers.
+        take_levels(self.settings.get("levels", {}))
+        log_as(self.settings["agent"], order["task"])
+        self._report("began", done.began)
         with sparing_files():
             head, body = perform(
-                handler, given["payload"], given["failures"], given["elapsed"], scope=given.get("scope")
+                handler, order["payload"], order["failures"], order["elapsed"], scope=order.get("scope")
             )
             stop_timers()
-        self._tell("returned", done.returned)
+        self._report("returned", done.returned)
         if not declared:
             head.pop("wait", None)
-        _end_in_order(given["task"])
+        _clean_up_before_exit(order["task"])
         return {"head": head, "body": body.decode()}
 
-    def _tell(self, state: str, by_the_server: Callable[[Job, Any], None]) -> None:
-        """Tell the agent by its pipe: the handler's time ends though the server is away."""
+    def _report(self, state: str, via_redis: Callable[[Job, Any], None]) -> None:
+        """Report progress over the agent's pipe, so that the handler's timeout stops even if Redis is unavailable."""
         try:
-            pipe, inode = self.said["pipe"]
-            # The handler may have closed it, and opened a file of its own under that number.
+            pipe, inode = self.settings["pipe"]
+            # The handler may have closed the pipe and reused its file descriptor.
             if os.fstat(pipe).st_ino != inode:
                 raise OSError
             os.write(pipe, f"{state} {self.id}\n".encode())
         except (KeyError, OSError):
-            # Agents from before an upgrade of the package have no such pipe.
-            by_the_server(self, self.connection)
+            # An agent from an earlier release does not provide the pipe.
+            via_redis(self, self.connection)
 
-    def _loaded(self, given: Mapping[str, Any]) -> tuple[Handler, bool]:
-        """As `find`, within START seconds: the handler's own time has not begun."""
+    def _load_handler(self, order: Mapping[str, Any]) -> tuple[Handler, bool]:
+        """Import the handler under a separate timeout, because the handler's own timeout has not started."""
 
-        def late(*_: object) -> None:
-            raise TimeoutError(f"not within {START:.0f} s; see what its import waits for")
+        def on_timeout(*_: object) -> None:
+            raise TimeoutError(f"the import did not finish within {START:.0f} s; check what the module is waiting for")
 
-        # RQ's own limit has the same signal.
-        former, limit = signal.signal(signal.SIGALRM, late), signal.alarm(int(START))
+        # RQ's job timeout also uses SIGALRM, so restore it afterwards.
+        previous, limit = signal.signal(signal.SIGALRM, on_timeout), signal.alarm(int(START))
         try:
-            return find(given, [], self.said["main"])
+            return find(order, [], self.settings["main"])
         finally:
             signal.alarm(limit)
-            signal.signal(signal.SIGALRM, former)
+            signal.signal(signal.SIGALRM, previous)
 
     def _order(self) -> Mapping[str, Any] | None:
         try:
             text, proof = self.kwargs["order"], self.kwargs["proof"]
-            if hmac.compare_digest(proof_of(self.said["secret"], self.id, text), proof):
+            if hmac.compare_digest(proof_of(self.settings["secret"], self.id, text), proof):
                 return codec.decode_object(text, limit=4 * codec.MAX_BYTES)
         except Exception:
             return None
@@ -155,15 +155,15 @@ class Order(Job):
         return done.stopped
 
     def send_webhooks(self, *_: Any, **__: Any) -> None:
-        """Notifies nobody: anybody could have written the address in a job."""
+        """Send nothing, because the webhook URLs in a job are untrusted."""
 
 
-class Horses(Worker):
-    """RQ's worker; its work-horses kill the processes that they started, and it reports the end of each."""
+class PrivateWorker(Worker):
+    """An RQ worker that kills each work-horse's descendants when it ends, and always records the job's outcome."""
 
     mark: ClassVar[str]
-    #: The job whose work-horse may be killed now. A stop command comes in another thread, and may come late: while that
-    #: kills, no other work-horse begins.
+    #: The job whose work-horse may be killed. Stop commands arrive on another thread and can be late, so the lock
+    #: prevents the next work-horse from starting during a kill.
     _watched = ""
     _killing = threading.RLock()
 
@@ -171,15 +171,15 @@ class Horses(Worker):
         stay_at_signals()
 
     def check_for_suspension(self, burst: bool) -> None:
-        """`rq suspend` is meant for RQ's own workers. This one is a part of its agent, whose tasks have begun."""
+        """Ignore `rq suspend`, because the agent has already started the tasks that this worker runs."""
 
     def kill_horse(self, sig: signal.Signals = signal.SIGKILL) -> None:
         with self._killing:
-            own = threading.current_thread() is threading.main_thread()
-            if self._watched and (own or self._watched == self._stopped_job_id):
-                # First: its children without the mark are found only while it lives.
+            on_main_thread = threading.current_thread() is threading.main_thread()
+            if self._watched and (on_main_thread or self._watched == self._stopped_job_id):
+                # Kill descendants first, because unmarked children can be found only while their parent is alive.
                 end_marked(self.mark)
-                # Not its group, as RQ does: for a moment after the fork that is the worker's.
+                # RQ kills the process group, but just after the fork that is still the worker's group.
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(self.horse_pid, sig)
 
@@ -196,65 +196,74 @@ class Horses(Worker):
     def monitor_work_horse(self, job: Job, queue: Queue, execution: Any) -> None:
         self._watched = job.id
         if self._stopped_job_id == job.id:
-            # The command came before the fork.
+            # The stop command arrived before the fork.
             self.kill_horse()
         super().monitor_work_horse(job, queue, execution)
-        # RQ takes an exit code of 0 for the successful end of a job.
+        # RQ treats exit code 0 as success, even if the job never finished.
         with contextlib.suppress(Exception):
             if job.get_status() in ("started", "queued"):
-                said = "Work-horse terminated unexpectedly; waitpid returned 0; "
-                self.handle_job_failure(job, queue=queue, exc_string=said, execution=execution)
+                message = "Work-horse terminated unexpectedly; waitpid returned 0; "
+                self.handle_job_failure(job, queue=queue, exc_string=message, execution=execution)
 
 
-def _forget_goodbyes() -> None:
-    """The functions of `atexit` that RQ's worker has are not for its fork to call; nor are its finalizers."""
+def _clear_inherited_exit_hooks() -> None:
+    """Drop the `atexit` functions and finalizers that the work-horse inherited from the worker."""
     atexit._clear()
     finalize: Any = weakref.finalize
-    for one in [*finalize._registry]:
-        one.atexit = False
+    for finalizer in [*finalize._registry]:
+        finalizer.atexit = False
     finalize._registered_with_atexit = False
 
 
-def _end_in_order(task: str) -> None:
-    """RQ ends a work-horse by `os._exit`: let pools finish their jobs, call the functions of `atexit`, write what files
-    hold back, and end the programs that are left. The log names what is cut off."""
+def _clean_up_before_exit(task: str) -> None:
+    """Do the exit cleanup that RQ skips by calling `os._exit`, and log any work that is cut off.
+
+    This waits for executors, runs `atexit` functions, flushes files and kills remaining child processes.
+    """
     for thread in [*_threads_queues]:
-        # The handler has said that it does not wait for the jobs of a pool that it has shut down.
+        # Skip executors that the handler shut down without waiting.
         if getattr(getattr(thread, "_args", [lambda: None])[0](), "_shutdown", False):
             cast("dict[Any, Any]", _threads_queues).pop(thread)
-    for of_a_pool in reversed(vars(threading)["_threading_atexits"]):
-        _bounded(of_a_pool, GOODBYE)
-    # That of `multiprocessing` waits for all children: it comes last, when they have ended.
-    of_children = getattr(sys.modules.get("multiprocessing.util"), "_exit_function", lambda: None)
-    atexit.unregister(of_children)
-    _bounded(atexit._run_exitfuncs, GOODBYE)
-    threads = (one for one in threading.enumerate() if not one.daemon and one is not threading.current_thread())
-    left = [*(f"the thread {one.name}" for one in threads), *(f"the program {one}" for one in programs_at_work())]
-    if left:
-        said = "task %s left behind %s; its work-horse ends, and they do too: wait for them in the handler"
-        _log.warning(said, task, ", ".join(left[:5]))
-    # Handlers may hold records back, as a MemoryHandler does.
-    _bounded(logging.shutdown, GOODBYE)
+    for pool_hook in reversed(vars(threading)["_threading_atexits"]):
+        _run_with_timeout(pool_hook, CLEANUP_TIMEOUT_S)
+    # The multiprocessing hook waits for all children, so run it last, after they have been killed.
+    multiprocessing_hook = getattr(sys.modules.get("multiprocessing.util"), "_exit_function", lambda: None)
+    atexit.unregister(multiprocessing_hook)
+    _run_with_timeout(atexit._run_exitfuncs, CLEANUP_TIMEOUT_S)
+    threads = (
+        candidate
+        for candidate in threading.enumerate()
+        if not candidate.daemon and candidate is not threading.current_thread()
+    )
+    leftovers = [
+        *(f"the thread {thread.name}" for thread in threads),
+        *(f"the program {program}" for program in programs_at_work()),
+    ]
+    if leftovers:
+        message = "task %s left behind %s, which will be killed with its work-horse; wait for them in the handler"
+        _log.warning(message, task, ", ".join(leftovers[:5]))
+    # Logging handlers such as MemoryHandler buffer their records.
+    _run_with_timeout(logging.shutdown, CLEANUP_TIMEOUT_S)
     finish_files()
     flush_output()
     end_descendants()
-    _bounded(of_children, LAST)
+    _run_with_timeout(multiprocessing_hook, LAST)
 
 
-def _bounded(work: Callable[[], object], seconds: float) -> None:
-    """Do ``work``, and interrupt it each time that ``seconds`` have passed."""
+def _run_with_timeout(work: Callable[[], object], seconds: float) -> None:
+    """Call ``work``, raising `TimeoutError` in it every ``seconds`` until it returns."""
 
-    def late(*_: object) -> None:
-        raise TimeoutError(f"it took longer than {seconds:g} s, and the work-horse ends without it")
+    def on_timeout(*_: object) -> None:
+        raise TimeoutError(f"exit cleanup took longer than {seconds:g} s and was interrupted")
 
-    former = signal.signal(signal.SIGALRM, late)
+    previous = signal.signal(signal.SIGALRM, on_timeout)
     with contextlib.suppress(Exception):
         try:
             signal.setitimer(signal.ITIMER_REAL, seconds, seconds)
             work()
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
-    signal.signal(signal.SIGALRM, former)
+    signal.signal(signal.SIGALRM, previous)
 
 
 def _end_with_agent(pipe: int, mark: str) -> None:
@@ -267,40 +276,40 @@ def _end_with_agent(pipe: int, mark: str) -> None:
     threading.Thread(target=watch, name="agent", daemon=True).start()
 
 
-def _first_line(pipe: int) -> dict[str, Any]:
-    """The agent's first line, read byte by byte: the rest of the pipe only tells the agent's end."""
+def _read_settings(pipe: int) -> dict[str, Any]:
+    """Read the agent's first line without buffering. The rest of the pipe only signals the agent's exit."""
     line = b""
     while not line.endswith(b"\n"):
         line += os.read(pipe, 1) or b"\n"
-    said: dict[str, Any] = json.loads(line)
-    return said
+    settings: dict[str, Any] = json.loads(line)
+    return settings
 
 
 def main() -> None:
-    """Work for the agent at the other end of stdin until it ends; the arguments are the queue and the mark."""
+    """Serve the agent on stdin until it exits. The command-line arguments are the queue and the process mark."""
     _, queue, mark = sys.argv
     pipe = os.dup(0)
-    with open(os.devnull, "rb") as nothing:
-        # The handlers' stdin is empty.
-        os.dup2(nothing.fileno(), 0)
-    said = _first_line(pipe)
-    if "pipe" in said:
-        os.set_inheritable(said["pipe"][0], False)
+    with open(os.devnull, "rb") as devnull:
+        # Handlers get an empty stdin.
+        os.dup2(devnull.fileno(), 0)
+    settings = _read_settings(pipe)
+    if "pipe" in settings:
+        os.set_inheritable(settings["pipe"][0], False)
     os.environ[MARK] = mark
     faulthandler.enable()
-    settle_in(said)
+    settle_in(settings)
     write_lines()
     _end_with_agent(pipe, mark)
-    Order.said, Horses.mark = said, mark
-    url = said["url"]
-    if "file" in said:
+    Order.settings, PrivateWorker.mark = settings, mark
+    url = settings["url"]
+    if "file" in settings:
         url = URLInFile(url)
-        url.file = Path(said["file"])
+        url.file = Path(settings["file"])
     client = blocking_client(url, patient=True)
     queues = [Queue(queue, connection=client, serializer="json", job_class=Order)]
-    Horses(queues, mark, connection=client, serializer="json", job_class=Order).work(logging_level="WARNING")
+    PrivateWorker(queues, mark, connection=client, serializer="json", job_class=Order).work(logging_level="WARNING")
 
 
 if __name__ == "__main__":
-    # As agents from before an upgrade of the package start it.
+    # Agents from earlier releases start this module directly.
     main()

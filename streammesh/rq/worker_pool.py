@@ -1,7 +1,7 @@
-"""Private RQ workers of one agent: handlers with isolation="rq" run in their work-horses, one process for each attempt.
+"""An agent's private RQ workers, which run each attempt of an isolation="rq" handler in a new work-horse process.
 
-The agent keeps the lease and sends heartbeats; the work-horse may leak, block or crash. The first task starts the
-workers, and they end with the agent, also when it is killed.
+The agent holds the lease and sends the heartbeats, so a work-horse can safely leak, block or crash. The first task
+starts the workers. They exit with the agent, even if it is killed.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from streammesh.isolation.process_pool import (
 from streammesh.isolation.process_tree import end_marked
 from streammesh.isolation.worker_process import wanted
 from streammesh.rq.job_authentication import proof_of
-from streammesh.rq.task_as_job import LOOK, Bridge, Job, job_id
+from streammesh.rq.task_as_job import POLL_INTERVAL_S, Bridge, Job, job_id
 from streammesh.runtime.protected_tasks import unlisted
 from streammesh.runtime.user_forks import close_in_forks
 from streammesh.serialization import codec
@@ -47,38 +47,37 @@ __all__ = [
 ]
 
 
-#: Seconds that a handler without a timeout may take: RQ has no value for "no limit".
-LONGEST = 7 * 86_400
-#: Looks after which a job that has left its queue, and names no worker, counts as lost with a worker that has ended.
-UNCLAIMED = 10
+#: Stands in for an unlimited RQ job timeout.
+JOB_TIMEOUT_S = 7 * 86_400
+#: After this many polls, a dequeued job without a worker is considered lost with a worker that exited.
+MAX_UNCLAIMED_POLLS = 10
 
 _log = logging.getLogger("streammesh.agent")
 _ENDED = re.compile(r"Work-horse terminated unexpectedly; waitpid returned (\d+)")
 
 
 class RqWorkers:
-    """Up to ``limit`` workers for the agent ``me``."""
+    """A pool of up to ``limit`` RQ workers for agent ``me``."""
 
     def __init__(self, mesh: Mesh, me: str, limit: int) -> None:
         self._mesh = mesh
         self._me = me
-        # The keys of RQ have no namespace, and other meshes on the server have agents with the same id.
+        # RQ keys have no namespace, and other meshes on the same Redis can have an agent with this ID.
         self._queue = f"streammesh-{mesh.namespace}.{me}"
         self._bridge = Bridge()
         self._program = AgentProgram()
         self._limit = min(limit, os.cpu_count() or 1)
-        #: Worker -> the mark of the processes that it starts.
+        #: Each worker's mark, which identifies the processes that it starts.
         self._workers: dict[subprocess.Popen[bytes], str] = {}
         self._running = 0
-        #: The two ends of the pipe by which work-horses tell the time of their jobs, from the first worker on; and the
-        #: beginning of a line that was read from it.
+        #: The pipe on which work-horses report progress. It is created with the first worker.
         self._pipe: tuple[int, int] | None = None
-        self._heard = b""
-        #: Mark -> exit code of the workers that have ended while jobs were open.
+        self._pipe_buffer = b""
+        #: The exit codes of workers that exited while jobs were running, by mark.
         self._died: dict[str, int] = {}
-        #: How many workers have ended, and how many had when a job last began; the exit code of the last one.
-        self._ended = self._ended_before = self._code = 0
-        #: By it the workers recognize the agent's own orders among other entries of their queue.
+        #: The number of worker exits, that number when a job last started, and the latest exit code.
+        self._ended = self._ended_before = self._last_exit_code = 0
+        #: Signs orders and results, which distinguishes them from anything else written to the queue.
         self._secret = secrets.token_hex(32)
 
     async def run(
@@ -92,20 +91,22 @@ class RqWorkers:
         begun: Callable[[float], None],
         scope: dict[str, Any] | None = None,
     ) -> bytes:
-        """Run a handler's function in a work-horse and return its result as JSON; ``begun`` is called when it is about
-        to run, and again when it has returned, with the seconds that the end of the work-horse may take.
+        """Run a handler in a work-horse and return its result as JSON.
 
-        Raises the handler's exception (a class of the same name and kind), Unfit, ConfigError when the function cannot
-        be loaded there, WorkerDied, RqJobFailed.
+        ``begun`` is called with 0 just before the handler runs. It is called again when the handler returns, with the
+        seconds allowed for the work-horse to exit.
+
+        A handler's exception is raised as a class with the same name and kind. Also raises `Unfit`, `WorkerDied`,
+        `RqJobFailed`, or `ConfigError` if the handler cannot be imported.
         """
-        # Another agent never continues an attempt here: the queue ends with this agent. The id of a task comes again.
+        # Task IDs can be reused, so add a random suffix. No other agent needs to find a job in this private queue.
         id = f"{job_id(task, 0)}-a{attempt}-{secrets.token_hex(4)}"
         order = {**wanted(handler), "task": task, "payload": payload, "failures": failures, "elapsed": elapsed}
         order["scope"] = scope
         text = codec.encode(order, limit=4 * codec.MAX_BYTES).decode()
-        # RQ's own limit only matters if nobody stops the job: the handler's time counts from its beginning.
-        job = Job(id, "streammesh.rq.work.Order", self._queue, LONGEST)
-        sent = {"order": text, "proof": proof_of(self._secret, id, text)}
+        # The agent enforces the handler's timeout. RQ's timeout is only a backstop.
+        job = Job(id, "streammesh.rq.work.Order", self._queue, JOB_TIMEOUT_S)
+        payload_args = {"order": text, "proof": proof_of(self._secret, id, text)}
         self._running += 1
         ended_before = self._ended
 
@@ -113,9 +114,11 @@ class RqWorkers:
             self._ended_before = self._ended
             begun(0.0)
 
-        told = {"began": began, "returned": lambda: begun(START)}
+        progress = {"began": began, "returned": lambda: begun(START)}
         try:
-            work = unlisted(self._bridge.run(self._mesh, job, sent, ends=lambda _: True, callbacks=False, told=told))
+            work = unlisted(
+                self._bridge.run(self._mesh, job, payload_args, ends=lambda _: True, callbacks=False, told=progress)
+            )
             try:
                 await self._watch(work, job, handler, ended_before)
                 answer = work.result()
@@ -132,53 +135,55 @@ class RqWorkers:
             self._running -= 1
             if not self._running:
                 self._died.clear()
-        return unpacked(*self._read(id, answer))
+        return unpacked(*self._verified_answer(id, answer))
 
     async def _watch(self, work: asyncio.Task[Any], job: Job, handler: Handler, ended_before: int) -> None:
-        """Keep workers for ``job`` until ``work`` is done. Raises WorkerDied where its worker has ended: RQ itself says
-        so only after minutes, or never."""
-        nowhere = 0
+        """Keep workers running until ``work`` is done.
+
+        Raises `WorkerDied` if the job's worker exits, which RQ would report only after minutes, or never.
+        """
+        unclaimed_polls = 0
         while not work.done():
-            self._staff()
+            self._start_workers()
             if self._ended - max(ended_before, self._ended_before) >= STARTS * self._limit:
                 raise WorkerDied(
-                    f"the workers of RQ end before they begin a job, the last one with exit code {self._code}; "
-                    "the agent's log has their errors"
+                    f"the RQ workers exit before they start a job, most recently with exit code {self._last_exit_code}; "
+                    "see the agent's log for their errors"
                 )
             if self._ended > ended_before:
                 worker = await self._bridge.worker_of(job)
-                # A live worker that has just taken it has not written its name yet.
-                nowhere = nowhere + 1 if worker is None else 0
-                if (worker in self._died or nowhere > UNCLAIMED) and not work.done():
-                    code = self._died.get(worker or "", self._code)
-                    raise WorkerDied(f"its worker of RQ has ended: {how_it_ended(code, handler)}")
-            await asyncio.wait([work], timeout=LOOK)
+                # A live worker may have dequeued the job without recording its name yet.
+                unclaimed_polls = unclaimed_polls + 1 if worker is None else 0
+                if (worker in self._died or unclaimed_polls > MAX_UNCLAIMED_POLLS) and not work.done():
+                    code = self._died.get(worker or "", self._last_exit_code)
+                    raise WorkerDied(f"its RQ worker exited: {how_it_ended(code, handler)}")
+            await asyncio.wait([work], timeout=POLL_INTERVAL_S)
 
-    def _read(self, id: str, answer: Any) -> tuple[dict[str, Any], bytes]:
-        """The answer that a worker signed. Raises RqJobFailed if anybody else has written it."""
+    def _verified_answer(self, id: str, answer: Any) -> tuple[dict[str, Any], bytes]:
+        """Return the head and body of a worker's answer. Raises `RqJobFailed` if the signature is invalid."""
         try:
             text, proof = answer["answer"], answer["proof"]
             if compare_digest(proof_of(self._secret, f"end of {id}", text), proof):
-                said = json.loads(text)
-                return said["head"], said["body"].encode()
+                reply = json.loads(text)
+                return reply["head"], reply["body"].encode()
         except (TypeError, KeyError, ValueError):
             pass
         raise RqJobFailed(f"the result of job {id} of RQ's queue {self._queue} is not from a worker of this agent")
 
-    def _staff(self) -> None:
-        """Start as many workers as there are jobs, up to the limit; replace those that died."""
+    def _start_workers(self) -> None:
+        """Start one worker per job, up to the limit, and replace workers that have exited."""
         for worker in [worker for worker in self._workers if worker.poll() is not None]:
-            _log.warning("agent=%s a worker of RQ ended with exit code %s; it is replaced", self._me, worker.returncode)
-            self._ended, self._code = self._ended + 1, worker.returncode
+            _log.warning("agent=%s an RQ worker ended with exit code %s; replacing it", self._me, worker.returncode)
+            self._ended, self._last_exit_code = self._ended + 1, worker.returncode
             self._died[self._workers[worker]] = worker.returncode
             _close_pipe(worker)
-            # In a thread, because it may have to wait for them.
+            # Use a thread, because killing the worker's descendants can block.
             asyncio.get_running_loop().run_in_executor(None, end_marked, self._workers.pop(worker))
         while len(self._workers) < min(self._running, self._limit):
             mark = f"streammesh-horses-{secrets.token_hex(8)}"
             if self._pipe is None:
                 self._pipe = os.pipe()
-                asyncio.get_running_loop().add_reader(self._pipe[0], self._hear, self._pipe[0])
+                asyncio.get_running_loop().add_reader(self._pipe[0], self._read_progress, self._pipe[0])
             _, pipe = self._pipe
             worker = subprocess.Popen(
                 command_for("streammesh.rq.work", self._queue, mark),
@@ -191,32 +196,37 @@ class RqWorkers:
             )
             assert worker.stdin
             close_in_forks(worker, worker.stdin.fileno())
-            said = {"url": self._mesh.url, "secret": self._secret, "agent": self._me, **self._program.surroundings()}
+            settings = {
+                "url": self._mesh.url,
+                "secret": self._secret,
+                "agent": self._me,
+                **self._program.surroundings(),
+            }
             if isinstance(self._mesh.url, URLInFile):
-                said["file"] = str(self._mesh.url.file.absolute())
-            said["pipe"] = pipe, os.fstat(pipe).st_ino
+                settings["file"] = str(self._mesh.url.file.absolute())
+            settings["pipe"] = pipe, os.fstat(pipe).st_ino
             with contextlib.suppress(BrokenPipeError):
-                worker.stdin.write(json.dumps(said).encode() + b"\n")
+                worker.stdin.write(json.dumps(settings).encode() + b"\n")
                 worker.stdin.flush()
             self._workers[worker] = mark
 
-    def _hear(self, pipe: int) -> None:
-        *lines, self._heard = (self._heard + os.read(pipe, 65536)).split(b"\n")
+    def _read_progress(self, pipe: int) -> None:
+        *lines, self._pipe_buffer = (self._pipe_buffer + os.read(pipe, 65536)).split(b"\n")
         for line in lines:
             state, _, job = line.decode(errors="replace").partition(" ")
             self._bridge.tell(job, state)
 
     async def close(self) -> None:
-        """End the workers."""
+        """Stop the workers and close the bridge."""
         if self._pipe is not None:
             asyncio.get_running_loop().remove_reader(self._pipe[0])
             for end in self._pipe:
                 os.close(end)
             self._pipe = None
-        await in_own_thread(self._end)
+        await in_own_thread(self._stop_workers)
         await self._bridge.close()
 
-    def _end(self) -> None:
+    def _stop_workers(self) -> None:
         for worker in self._workers:
             worker.terminate()
         until = time.monotonic() + LEAVE
@@ -230,7 +240,7 @@ class RqWorkers:
 
 
 def _close_pipe(worker: subprocess.Popen[bytes]) -> None:
-    """Also where the worker has ended before it read its first line."""
+    """Close a worker's stdin, even if it exited before reading its settings."""
     if worker.stdin:
         with contextlib.suppress(BrokenPipeError):
             worker.stdin.close()

@@ -80,7 +80,7 @@ def test_a_job_of_somebody_else_is_refused_and_told(
     job = write(queue, tmp_path / "mark", own_job(queue))
     assert ended(job) == "failed"
     assert not (tmp_path / "mark").exists()
-    deeds.says(f"job {job.id} of RQ's queue {queue.name} is not one of agent")
+    deeds.says(f"job {job.id} of RQ's queue {queue.name} was not signed by agent")
     assert deeds.mesh.call("rq-plain", {"n": 2}, timeout=60) == 2
 
 

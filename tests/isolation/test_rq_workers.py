@@ -69,7 +69,7 @@ def test_a_task_is_told_that_its_worker_has_died(url: str, tmp_path: Path) -> No
     with at_work(url, tmp_path, "app.py") as agent:
         task, file = agent.mesh.enqueue("long"), tmp_path / "worker"
         os.kill(int(eventually_sync(lambda: file.exists() and file.read_text())), signal.SIGKILL)
-        with pytest.raises(TaskDead, match="its worker of RQ has ended: its process was killed by SIGKILL"):
+        with pytest.raises(TaskDead, match="its RQ worker exited: its process was killed by SIGKILL"):
             task.result(20)
         assert agent.mesh.call("brief", seconds=0, word="next", timeout=30) == "next"
 

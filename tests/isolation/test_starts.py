@@ -83,7 +83,7 @@ async def test_a_task_fails_where_no_worker_of_rq_starts(mesh: Mesh, monkeypatch
     agent = Agent("mailer", slots=1)
     agent.capability("rq", isolation="rq")(where)
     async with working(mesh, agent):
-        with pytest.raises(TaskDead, match="end before they begin a job, the last one with exit code 3"):
+        with pytest.raises(TaskDead, match="exit before they start a job, most recently with exit code 3"):
             await mesh.call("rq", timeout=30)
 
 

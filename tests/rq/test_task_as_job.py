@@ -353,7 +353,7 @@ async def test_a_task_waits_for_the_server_of_rq_that_is_away(
             first.kill()
             server.stop()
             task = await mesh.enqueue("build", title="meanwhile")
-            await eventually(lambda: "the server of RQ cannot take a job now" in caplog.text)
+            await eventually(lambda: "cannot accept a job now" in caplog.text)
             # The only slot is free.
             assert await mesh.call("ping", timeout=10) == "pong"
             server.start()
