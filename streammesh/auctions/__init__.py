@@ -1,1 +1,1 @@
-"""Work for the best bidder: `bid` `record` `auctions`."""
+"""Auctions, which assign a task to the agent with the best bid."""

@@ -1,12 +1,9 @@
-"""Auctions: work goes to the agent that bids best, and is confirmed by it before it counts as taken.
+"""Opening, bidding in, advancing and reading auctions.
 
-    auction = await mesh.auction("summarize", text="…", score={"eta": 1, "quality": 2})
-    print(await auction.result(timeout=30))
+Bidding closes when every invited agent has answered, or after ``window`` seconds. The best bidder reserves a slot and
+confirms the award, and the work runs there as a task. If that agent declines or dies, the next best bidder is asked.
 
-The auction is a record in the server that any agent can move on: its opener may die. It closes as soon as all agents
-that were asked have answered, at the latest after ``window``. The best bidder confirms, with a slot reserved, or the
-next best is asked; the work then runs as a task in that slot, and moves to the next best when its agent dies. Every
-decision is made in one atomic script.
+Each decision is one atomic script that any agent can run, so an auction survives a crash of the client that opened it.
 """
 
 from __future__ import annotations
@@ -49,7 +46,7 @@ _log = logger("streammesh.auctions")
 
 
 class Auction:
-    """A handle on one auction by its id, also after a restart; ``created`` is False when there was one of that id."""
+    """A handle to an auction, identified by its ID. ``created`` is False if the auction already existed."""
 
     __slots__ = ("_auctions", "created", "id")
 
@@ -59,24 +56,26 @@ class Auction:
         self.created = created
 
     async def result(self, timeout: float | timedelta | None = None) -> Any:
-        """Wait until the work is done and return its result.
+        """Wait for the auctioned task to finish and return its result.
 
-        Raises NoBids, AuctionFailed, AuctionCancelled, AuctionExpired, AuctionNotFound, or ResultTimeout after
-        ``timeout`` s.
+        Raises `NoBids`, `AuctionFailed`, `AuctionCancelled`, `AuctionExpired` or `AuctionNotFound`. Raises
+        `ResultTimeout` after ``timeout`` seconds.
         """
         return await self._auctions.result(self.id, timeout)
 
     async def record(self) -> AuctionRecord:
-        """The auction with its bids. Raises AuctionNotFound."""
+        """Return the auction's record, including its bids. Raises `AuctionNotFound`."""
         return await self._auctions.record(self.id)
 
     async def audit(self) -> list[dict[str, str]]:
-        """The events of the auction, oldest first: each with its type and time."""
+        """Return the auction's events, oldest first. Each event has a type and a time."""
         return await self._auctions.audit(self.id)
 
     async def cancel(self, *, by: str = "client") -> str:
-        """Cancel: 'ok' at once while nobody works on it, 'running <agent>' when that was asked to stop, 'closed
-        <state>'.
+        """Cancel the auction.
+
+        Returns 'ok' if no agent had started the task, 'running <agent>' if that agent was asked to stop, or
+        'closed <state>' if the auction had already ended.
         """
         return await self._auctions.cancel(self.id, by=by)
 
@@ -87,7 +86,7 @@ class Auction:
 class Auctions:
     """The auctions of one mesh."""
 
-    #: The keywords of `open`.
+    #: The keyword arguments of `open`.
     options = OPTIONS
 
     def __init__(self, store: Store, keys: Keys, replies: Replies, tasks: Tasks, registry: Registry) -> None:
@@ -101,20 +100,20 @@ class Auctions:
     def _prefix(self, id: str) -> list[str]:
         return [self._keys.prefix(self._keys.shard_of(id))]
 
-    # -- for clients
+    # -- Client operations
 
     async def eligible(self, capability: str, bidders: Iterable[str] | None = None) -> list[str]:
-        """The ids of the agents that may bid now: ready, offering the capability, and (if given) among ``bidders``.
+        """Return the IDs of the ready agents that offer the capability.
 
-        Accepts ids and names. Raises UnknownAgent for one that no live agent has, or whose agent
-        does not offer the capability.
+        ``bidders`` restricts the result to these IDs or names. Raises `UnknownAgent` if one of them does not match an
+        eligible agent.
         """
-        able = [one for one in await self._registry.agents() if _able(one, capability)]
+        candidates = [agent for agent in await self._registry.agents() if _is_eligible(agent, capability)]
         if bidders is None:
-            return sorted(one.id for one in able)
+            return sorted(agent.id for agent in candidates)
         chosen: set[str] = set()
         for wanted in several(bidders, "bidders"):
-            found = {one.id for one in able if wanted in (one.id, one.name)}
+            found = {agent.id for agent in candidates if wanted in (agent.id, agent.name)}
             if not found:
                 raise UnknownAgent(f"no live agent with the id or name {wanted!r} offers {capability!r}")
             chosen |= found
@@ -134,17 +133,21 @@ class Auctions:
         id: str | None = None,
         deadline: float | None = None,
     ) -> Auction:
-        """Open an auction among those who are eligible now; atomic, and with an ``id`` safe to repeat.
+        """Open an auction among the currently eligible agents. The call is atomic, and safe to repeat with an ``id``.
 
-        ``bidders`` are ids or names (all that offer the capability), ``window`` the seconds for bids, ``confirm`` those
-        for a winner to confirm. ``score`` weighs eta, cost, quality, free and history, or is a function of the bids
-        that gives a number for each; below ``min_score`` nobody wins. With nobody to win the task goes to the
-        capability's ``queue``, or with "none" the result raises NoBids. ``deadline`` is seconds until the work expires.
-        Raises PayloadConflict for a known id with another capability or payload, UnknownAgent, ConfigError.
+        - ``bidders``: agent IDs or names. The default is every agent that offers the capability.
+        - ``window``: seconds to wait for bids.
+        - ``confirm``: seconds that a winner has to confirm.
+        - ``score``: weights for eta, cost, quality, free and history, or a function that returns a score for each bid.
+        - ``min_score``: the lowest score that can win.
+        - ``fallback``: if no bid wins, "queue" enqueues the task normally and "none" makes the result raise `NoBids`.
+        - ``deadline``: seconds until the task expires.
+
+        Raises `UnknownAgent`, `ConfigError`, or `PayloadConflict` if the ID exists with another capability or payload.
         """
         id = check_id(id, "auction id") if id is not None else new_id()
         if len(id) > LONGEST_ID:
-            raise ConfigError(f"auction id {id!r} is not usable: it has {len(id)} characters, {LONGEST_ID} are allowed")
+            raise ConfigError(f"auction id {id!r} is too long: it has {len(id)} characters; the limit is {LONGEST_ID}")
         terms = terms_of(
             capability,
             payload,
@@ -155,29 +158,29 @@ class Auctions:
             fallback=fallback,
             deadline=deadline,
         )
-        line = lineage.get()
-        if line is not None:
-            terms |= {"correlation": line.correlation, "causation": line.causation, "traceparent": line.trace}
-        hear: Callable[[Answer], None] | None = None
+        parent = lineage.get()
+        if parent is not None:
+            terms |= {"correlation": parent.correlation, "causation": parent.causation, "traceparent": parent.trace}
+        on_reply: Callable[[Answer], None] | None = None
         if callable(score):
             terms["scorer"] = self._replies.client
-            hear = self._scorer(id, score)
-            self._replies.watch(f"auction {id}", hear)
+            on_reply = self._scorer(id, score)
+            self._replies.watch(f"auction {id}", on_reply)
         flat = [item for pair in terms.items() for item in pair]
-        word: str = await self._store.run(
+        status: str = await self._store.run(
             "auction_open", self._prefix(id), [id, len(terms), *flat, *await self.eligible(capability, bidders)]
         )
-        if word != "ok" and hear is not None:
-            self._replies.unwatch(f"auction {id}", hear)
-        if word.startswith("conflict"):
+        if status != "ok" and on_reply is not None:
+            self._replies.unwatch(f"auction {id}", on_reply)
+        if status.startswith("conflict"):
             raise PayloadConflict(
-                f"auction {id} is there already ({word.partition(' ')[2]}) with another capability or payload; use "
-                "another id"
+                f"auction {id} already exists ({status.partition(' ')[2]}) with a different capability or payload; "
+                "use another id"
             )
-        return Auction(self, id, word == "ok")
+        return Auction(self, id, status == "ok")
 
     async def result(self, id: str, timeout: float | timedelta | None = None) -> Any:
-        """See `Auction.result`. Meanwhile this client moves the auction on, as any agent does."""
+        """Wait for the result, advancing the auction in the meantime. See `Auction.result`."""
         driver = behind(self._drive(id))
         try:
             return await self._tasks.results.result(f"auction {known_id(id, 'auction id')}", timeout)
@@ -187,45 +190,45 @@ class Auctions:
     async def _drive(self, id: str) -> None:
         while True:
             try:
-                left = await self.tend(id)
+                wait_s = await self.tend(id)
             except MeshError:
-                left = 1.0
-            if left is None:
+                wait_s = 1.0
+            if wait_s is None:
                 return
-            await asyncio.sleep(left + 0.002)
+            await asyncio.sleep(wait_s + 0.002)
 
     async def record(self, id: str) -> AuctionRecord:
-        """The auction with its bids, best first. Raises AuctionNotFound."""
+        """Return the auction's record with its bids, best first. Raises `AuctionNotFound`."""
         key = self._keys.auction(known_id(id, "auction id"))
         flat, bids = await self._store.commands([("HGETALL", key), ("HGETALL", self._keys.bids(id))])
         if not flat:
             raise AuctionNotFound(
-                f"there is no auction {id}: never opened in this mesh, or ended longer ago than its retention", id=id
+                f"there is no auction {id}: it was never opened in this mesh, or its record has expired", id=id
             )
         if isinstance(flat, Exception):
             raise AuctionError(
-                f"the auction {id} cannot be read: {key} holds something else; look at it, and DEL it", id=id
+                f"auction {id} cannot be read: {key} has the wrong type; inspect the key and DEL it", id=id
             )
         fields = fields_of(flat)
         scores = codec.decode(fields["scores"]) if "scores" in fields else {}
-        answers = [bidder_of(agent, codec.decode(said), scores) for agent, said in fields_of(bids).items()]
-        place = {agent: at for at, agent in enumerate(fields.get("ranking", "").split())}
-        answers.sort(key=lambda one: (place.get(one.agent, len(place)), one.kind, one.agent))
+        answers = [bidder_of(agent, codec.decode(encoded), scores) for agent, encoded in fields_of(bids).items()]
+        ranks = {agent: rank for rank, agent in enumerate(fields.get("ranking", "").split())}
+        answers.sort(key=lambda answer: (ranks.get(answer.agent, len(ranks)), answer.kind, answer.agent))
         return AuctionRecord(id, fields, tuple(answers))
 
     async def audit(self, id: str) -> list[dict[str, str]]:
-        """The events of the auction, oldest first."""
+        """Return the auction's events, oldest first."""
         entries = await self._store.command("XRANGE", self._keys.auction_audit(known_id(id, "auction id")), "-", "+")
         return [fields for _, fields in entries_of(entries)]
 
     async def cancel(self, id: str, *, by: str = "client") -> str:
-        """See `Auction.cancel`; 'missing' for one that is not known."""
-        word = str(await self._store.run("auction_cancel", self._prefix(id), [known_id(id, "auction id"), by]))
-        # The agent that runs the work is notified as for any task.
-        return (await self._tasks.cancel([f"{id}/work"], by=by))[0] if word.startswith("running ") else word
+        """Cancel an auction like `Auction.cancel`. Returns 'missing' for an unknown ID."""
+        status = str(await self._store.run("auction_cancel", self._prefix(id), [known_id(id, "auction id"), by]))
+        # Ordinary task cancellation notifies the agent that is running the work.
+        return (await self._tasks.cancel([f"{id}/work"], by=by))[0] if status.startswith("running ") else status
 
     async def unfinished(self, limit: int = 1000) -> list[AuctionRecord]:
-        """Auctions that have not ended, oldest first, without their bids."""
+        """Return the auctions that have not ended, oldest first and without their bids."""
         found: list[tuple[float, AuctionRecord]] = []
         for shard in range(self._keys.shards):
             prefix = self._keys.prefix(shard)
@@ -233,81 +236,82 @@ class Auctions:
             flat, replies = await self._store.each(index, ("HGETALL", f"{prefix}auction:*"))
             for (id, at), (fields,) in zip(fields_of(flat).items(), replies, strict=True):
                 if fields:
-                    said = {"state": "unreadable"} if isinstance(fields, Exception) else fields_of(fields)
-                    found.append((number(at), AuctionRecord(id, said)))
-        return [record for _, record in sorted(found, key=lambda one: one[0])[:limit]]
+                    decoded = {"state": "unreadable"} if isinstance(fields, Exception) else fields_of(fields)
+                    found.append((number(at), AuctionRecord(id, decoded)))
+        return [record for _, record in sorted(found, key=lambda item: item[0])[:limit]]
 
-    # -- the initiator's own scores
+    # -- Custom scorers
 
     def _scorer(self, id: str, score: Scorer) -> Callable[[Answer], None]:
-        def hear(answer: Answer) -> None:
+        def on_reply(answer: Answer) -> None:
             if answer.state == "nudge deciding":
                 task = behind(self._score(id, score))
                 self._scoring.add(task)
                 task.add_done_callback(self._scoring.discard)
             else:
-                self._replies.unwatch(f"auction {id}", hear)
+                self._replies.unwatch(f"auction {id}", on_reply)
 
-        return hear
+        return on_reply
 
     async def _score(self, id: str, score: Scorer) -> None:
-        """Rank the bids; when this fails, the default weights decide after the time of a confirmation."""
+        """Rank the bids with a custom scorer. If it fails, the default weights apply after the ``confirm`` timeout."""
         try:
             record = await self.record(id)
-            bids = [one for one in record.bids if one.kind == "bid"]
-            scores = await on_loop(_asked, score, await self._with_history(record, bids))
+            bids = [answer for answer in record.bids if answer.kind == "bid"]
+            scores = await on_loop(_call_scorer, score, await self._with_history(record, bids))
             if len(scores) != len(bids):
-                raise InvalidPayload(f"the scorer gave {len(scores)} scores for {len(bids)} bids")
-            flat = [item for one, said in zip(bids, scores, strict=True) for item in (one.agent, repr(float(said)))]
-            word = await self._store.run("auction_score_bids", self._prefix(id), [id, *flat])
-            if word == "invalid":
-                raise InvalidPayload(f"the scorer gave something that is no number: {list(scores)}")
+                raise InvalidPayload(f"the scorer returned {len(scores)} scores for {len(bids)} bids")
+            flat = [item for bid, value in zip(bids, scores, strict=True) for item in (bid.agent, repr(float(value)))]
+            status = await self._store.run("auction_score_bids", self._prefix(id), [id, *flat])
+            if status == "invalid":
+                raise InvalidPayload(f"the scorer returned a score that is not a valid number: {list(scores)}")
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as error:
             cause = error.error if isinstance(error, Raised) else None
             _log.warning(
-                "auction %s: the scorer failed, the default weights decide: %s", id, error, exc_info=exc_info(cause)
+                "auction %s: the scorer failed; using the default weights: %s", id, error, exc_info=exc_info(cause)
             )
 
     async def _with_history(self, record: AuctionRecord, bids: Sequence[BidderAnswer]) -> list[BidderAnswer]:
         key = f"{self._prefix(record.id)[0]}history:{record.capability}"
-        clock, *said = await self._store.commands(
-            [("TIME",), *(("HGET", key, one.agent.rpartition(".")[0]) for one in bids)]
+        clock, *histories = await self._store.commands(
+            [("TIME",), *(("HGET", key, bid.agent.rpartition(".")[0]) for bid in bids)]
         )
         found = []
-        for one, text in zip(bids, said, strict=True):
-            good, works, at = (float(word) for word in (text or "0 0 0").split())
-            # As in the scripts: a result counts half as much an hour later.
-            weight = 0.5 ** (max(0.0, int(clock[0]) - at / 1000) / 3600)
-            found.append(replace(one, history=(good * weight + 1) / (works * weight + 1)))
+        for bid, text in zip(bids, histories, strict=True):
+            successes, total, updated_ms = (float(part) for part in (text or "0 0 0").split())
+            # Past results have a half-life of bid hour, matching the Lua scripts.
+            weight = 0.5 ** (max(0.0, int(clock[0]) - updated_ms / 1000) / 3600)
+            found.append(replace(bid, history=(successes * weight + 1) / (total * weight + 1)))
         return found
 
-    # -- for agents
+    # -- Agent operations
 
     async def bid(self, id: str, bidder: str, answer: Bid | Refusal, free: int) -> tuple[str, float | None]:
-        """Answer a call as ``bidder`` with ``free`` slots: ('ok' | 'late' | 'foreign' | 'invalid' | 'missing', seconds
-        until the auction should be looked at, or None)."""
+        """Submit a bid or refusal for an agent with ``free`` slots.
+
+        Returns the status (ok, late, foreign, invalid or missing) and the seconds until `tend` is due, or None.
+        """
         args: list[Any] = [id, bidder]
         if isinstance(answer, Bid):
             args += ("bid", _number(answer.eta), _number(answer.cost), _number(answer.quality), free, "")
         else:
             args += ("refusal", "", "", "", free, reason_text(answer.reason).encode()[:500].decode(errors="ignore"))
-        word, wait = await self._store.run("auction_bid", self._prefix(id), args)
-        return str(word), _seconds(wait)
+        status, wait = await self._store.run("auction_bid", self._prefix(id), args)
+        return str(status), _seconds(wait)
 
     async def confirm(self, id: str, agent: str, award: int, *, reserved: bool) -> list[Any]:
-        """Confirm or decline an award; returns the reply of `auction_confirm`."""
-        verb = "confirm" if reserved else "decline"
-        return list(await self._store.run("auction_confirm", self._prefix(id), [id, agent, award, verb]))
+        """Confirm or decline an award, and return the reply of `auction_confirm`."""
+        action = "confirm" if reserved else "decline"
+        return list(await self._store.run("auction_confirm", self._prefix(id), [id, agent, award, action]))
 
     async def tend(self, id: str, dead: Iterable[str] = ()) -> float | None:
-        """Move an auction to its next step if that is due;
-        seconds until it should be looked at again, None for never."""
+        """Advance an auction if its next step is due. Return the seconds until the next check, or None if done."""
         return _seconds(await self._store.run("auction_tend", self._prefix(id), [id, *dead]))
 
     async def tend_all(self, dead: Iterable[str]) -> float | None:
-        """Note in every unfinished auction that these agents died; seconds until the next should be looked at."""
+        """Report dead agents to every unfinished auction. Return the seconds until the next check, or None."""
         waits = [
             _seconds(await self._store.run("auction_tend", [self._keys.prefix(shard)], ["", *dead]))
             for shard in range(self._keys.shards)
@@ -315,16 +319,16 @@ class Auctions:
         return min((wait for wait in waits if wait is not None), default=None)
 
 
-async def _asked(score: Scorer, bids: Sequence[BidderAnswer]) -> Sequence[float]:
-    given = score(bids)
-    scores: object = await given if inspect.isawaitable(given) else given
+async def _call_scorer(score: Scorer, bids: Sequence[BidderAnswer]) -> Sequence[float]:
+    returned = score(bids)
+    scores: object = await returned if inspect.isawaitable(returned) else returned
     if not isinstance(scores, Iterable) or isinstance(scores, Mapping):
-        raise TypeError(f"it gets the list of all bids, and gave a {type(scores).__name__}; return a score for each")
+        raise TypeError(f"the scorer returned a {type(scores).__name__}; return a list with one score for each bid")
     return list(scores)
 
 
-def _able(one: AgentInfo, capability: str) -> bool:
-    return one.state == "ready" and capability in one.capabilities
+def _is_eligible(agent: AgentInfo, capability: str) -> bool:
+    return agent.state == "ready" and capability in agent.capabilities
 
 
 def _number(value: float | None) -> str:

@@ -1,4 +1,4 @@
-"""The parts of an auction: the call, a bid, a refusal, and the answer with its score."""
+"""Calls for bids, bids and refusals, and validation of an auction's options."""
 
 from __future__ import annotations
 
@@ -12,20 +12,23 @@ from streammesh.serialization import codec
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import number, one_of, seconds
 
-#: The terms of a score, with the weight of each unless the initiator gives another.
+#: The default weight of each scoring term.
 WEIGHTS: Mapping[str, float] = {"eta": 1.0, "cost": 1.0, "quality": 1.0, "history": 1.0}
-#: The terms that weights may name.
+#: The terms that can be weighted.
 TERMS = frozenset(("eta", "cost", "quality", "free", "history"))
-#: The options of an auction, besides its payload.
+#: The keyword arguments that configure an auction and are not part of its payload.
 OPTIONS = ("bidders", "window", "confirm", "score", "min_score", "fallback", "id", "deadline")
-#: The longest id: the id of the work is made of it, and a run's path may come before.
+#: The maximum length of an auction ID. It leaves room for a run's path prefix and the task ID's suffix.
 LONGEST_ID = 120
 
 
 @dataclass(frozen=True, slots=True)
 class CallForBids:
-    """A call for bids, as a bidder gets it. ``closes`` and ``deadline`` are ms since 1970 by the server's clock;
-    ``free`` is how many slots the bidder has free now, ``bidder`` the agent that is asked."""
+    """The invitation that a bidder receives.
+
+    ``closes`` and ``deadline`` are Unix times in milliseconds on the Redis clock. ``bidder`` is the invited agent, and
+    ``free`` is its current number of free slots.
+    """
 
     auction: str
     capability: str
@@ -39,8 +42,9 @@ class CallForBids:
 
 @dataclass(frozen=True, slots=True)
 class Bid:
-    """An offer: ``eta`` in seconds, ``cost`` and ``quality`` in the mesh's own units; numbers from 0, None for not
-    said.
+    """An offer to run a task.
+
+    ``eta`` is in seconds. ``cost`` and ``quality`` use units of your choice. Each is a non-negative number or None.
     """
 
     eta: float | None = None
@@ -55,14 +59,14 @@ class Bid:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """No offer; ``reason`` is for people (up to 500 bytes)."""
+    """A refusal to bid. ``reason`` is a human-readable explanation of up to 500 bytes."""
 
     reason: str = "refused"
 
 
 @dataclass(frozen=True, slots=True)
 class BidderAnswer:
-    """The answer of one bidder: ``kind`` is bid, refusal or dead; ``score`` is None where it was not ranked."""
+    """One bidder's answer. ``kind`` is bid, refusal or dead. ``score`` is None if the answer was not ranked."""
 
     agent: str
     kind: str
@@ -71,7 +75,7 @@ class BidderAnswer:
     quality: float | None = None
     free: int = 0
     reason: str = ""
-    #: The share of the work it had won that went well, 0 to 1 (1: no failure is known); only for scorers.
+    #: The success rate of the tasks that this agent won, from 0 to 1 (no known failures). Set only for custom scorers.
     history: float = 1.0
     score: float | None = None
 
@@ -90,7 +94,10 @@ def terms_of(
     fallback: str,
     deadline: float | None,
 ) -> dict[str, Any]:
-    """The checked arguments of `auction_open`. Seconds become ms. Raises ConfigError, InvalidPayload."""
+    """Validate the options and return the arguments of `auction_open`, with durations in milliseconds.
+
+    Raises `ConfigError` or `InvalidPayload`. Workflows can catch these errors, so rewording them can break replay.
+    """
     capability = check_name(capability, "capability")
     window, confirm = (
         seconds(value, name, least=0.001, most=10**8) for name, value in (("window", window), ("confirm", confirm))

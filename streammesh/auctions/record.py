@@ -1,4 +1,4 @@
-"""The record of an auction, as read from the server."""
+"""The stored record of an auction."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Any
 from streammesh.auctions.bid import BidderAnswer
 from streammesh.serialization import codec
 
-#: States in which an auction is over.
+#: The final states of an auction.
 ENDED = frozenset(("done", "failed", "cancelled", "expired", "no_bids", "all_refused"))
 
 
 @dataclass(frozen=True, slots=True)
 class AuctionRecord:
-    """An auction as the server has it. ``fields`` holds every field as text, ``bids`` the answers, best first."""
+    """An auction as stored in Redis. ``fields`` holds the raw hash fields, and ``bids`` the answers, best first."""
 
     id: str
     fields: Mapping[str, str]
@@ -23,61 +23,63 @@ class AuctionRecord:
 
     @property
     def state(self) -> str:
-        """open, deciding, awarded, working, queued; or at its end done, failed, cancelled, expired, no_bids,
-        all_refused.
+        """The current state.
+
+        An active auction is open, deciding, awarded, working or queued. The final states are done, failed, cancelled,
+        expired, no_bids and all_refused.
         """
         return self.fields.get("state", "")
 
     @property
     def ended(self) -> bool:
-        """Whether its state is final."""
+        """Whether the auction is in a final state."""
         return self.state in ENDED
 
     @property
     def capability(self) -> str:
-        """The capability that the work needs."""
+        """The capability of the auctioned task."""
         return self.fields.get("capability", "")
 
     @property
     def winner(self) -> str:
-        """The agent to which it was awarded last; '' when the work went to the capability's queue."""
+        """The agent that received the latest award, or '' if the task went to the capability's queue."""
         return self.fields.get("winner", "")
 
     @property
     def reason(self) -> str:
-        """Why nobody took it, where nobody did: no_bids, all_refused, no_acceptable_bid, nobody_confirmed, deadline."""
+        """Why no bid won, if none did: no_bids, all_refused, no_acceptable_bid, nobody_confirmed or deadline."""
         return self.fields.get("reason", "")
 
     @property
     def bidders(self) -> tuple[str, ...]:
-        """The agents that were asked."""
+        """The agents that were invited to bid."""
         return tuple(self.fields.get("bidders", "").split())
 
     @property
     def result(self) -> Any:
-        """The result of the work; None while there is none."""
+        """The task's result, or None if there is no result yet."""
         return codec.decode(self.fields["result"], what="result") if "result" in self.fields else None
 
     @property
     def error(self) -> str:
-        """Why the work was not done; '' where it was, or is not over."""
+        """The error message, or '' if the auction succeeded or has not ended."""
         return self.fields.get("error", "")
 
     @property
     def task(self) -> str:
-        """The id of the task that does the work, once it is confirmed or queued."""
+        """The task ID. The task exists once it has been confirmed or queued."""
         return f"{self.id}/work"
 
 
-def bidder_of(agent: str, said: Mapping[str, Any], scores: Mapping[str, float]) -> BidderAnswer:
-    """The answer ``said`` of ``agent`` as it is in the server."""
+def bidder_of(agent: str, answer: Mapping[str, Any], scores: Mapping[str, float]) -> BidderAnswer:
+    """Build a `BidderAnswer` from an agent's stored answer."""
     return BidderAnswer(
         agent,
-        said["kind"],
-        said.get("eta"),
-        said.get("cost"),
-        said.get("quality"),
-        int(said.get("free", 0)),
-        said.get("reason", ""),
+        answer["kind"],
+        answer.get("eta"),
+        answer.get("cost"),
+        answer.get("quality"),
+        int(answer.get("free", 0)),
+        answer.get("reason", ""),
         score=scores.get(agent),
     )

@@ -1,1 +1,1 @@
-"""Gossip as a pure state machine: `state` is what one participant knows, `protocol` what two of them exchange."""
+"""The gossip protocol, implemented as a state machine without I/O."""

@@ -1,1 +1,1 @@
-"""Messages to one agent or all (`message`, `messages`), and topics for subscribers (`topics`)."""
+"""Direct messages, broadcasts, requests and topics."""

@@ -1,4 +1,4 @@
-"""A message with its sender, its flow and its hops; and its CloudEvents form."""
+"""The message that a handler receives, and its CloudEvents representation."""
 
 from __future__ import annotations
 
@@ -14,18 +14,23 @@ if TYPE_CHECKING:
     from streammesh.wire.lineage import Lineage
 from streammesh.wire.reserved_entry_fields import ENTRY_FIELDS
 
-#: A handler returns this to say that another agent answers.
+#: Returned by a handler to indicate that another agent will answer.
 FORWARDED = object()
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A message as its handler gets it.
+    """A message received by a handler or subscriber.
 
-    ``source`` is the agent or client that sent it, stamped by its runtime; ``deadline`` ms since 1970 or None;
-    ``correlation`` the flow that it belongs to, ``causation`` the task or message that caused it ('' for the first),
-    ``hops`` how many tasks and messages came before it in a row, ``path`` the agents that had it before; ``to`` the
-    agent whose handler has it; ``at`` is ISO-8601 by the server's clock. ``mesh`` is the agent's own client.
+    - ``source``: the sending agent or client, as set by its runtime.
+    - ``to``: the agent that is handling the message.
+    - ``at``: the time of sending, in ISO 8601 format on the Redis clock.
+    - ``deadline``: a Unix time in milliseconds, or None.
+    - ``correlation``: the ID of the flow that the message belongs to.
+    - ``causation``: the task or message that caused this message, or '' at the start of a flow.
+    - ``hops``: the number of tasks and messages in the chain before this message.
+    - ``path``: the agents that handled it earlier.
+    - ``mesh``: the receiving agent's client.
     """
 
     id: str
@@ -42,19 +47,19 @@ class Message:
     traceparent: str = ""
     to: str = ""
     mesh: Any = field(default=None, repr=False, compare=False)
-    #: The client or agent that waits for the answer, and the id of its request; '' when nobody does.
+    #: The client or agent that is waiting for the answer ('' if none is), and its request ID.
     reply_to: str = field(default="", repr=False)
     request: str = field(default="", repr=False)
-    #: The entry of a topic's stream, and how often it was given to a member of the group, this time included.
+    #: The entry ID in the topic's stream, and the number of deliveries to the group, including this one.
     entry: str = field(default="", repr=False)
     delivery: int = 1
-    #: Tells the subscription that the message is done; and the lineage that the message passes on.
+    #: The subscription's acknowledgement callback, and the lineage that work caused by this message inherits.
     settle: Callable[[str], Awaitable[None]] | None = field(default=None, repr=False, compare=False)
     line: Lineage | None = field(default=None, repr=False, compare=False)
 
     @staticmethod
     def of(fields: Mapping[str, str], line: Lineage, mesh: Any = None, entry: str = "") -> Message:
-        """The message in an entry with these fields. Raises InvalidPayload."""
+        """Build a message from the fields of a stream entry. Raises `InvalidPayload`."""
         path = tuple(name for name in fields.get("via", "").split())
         return Message(
             id=fields.get("id", ""),
@@ -77,10 +82,11 @@ class Message:
         )
 
     async def forward(self, to: str) -> Any:
-        """Hand this message on to another live agent (id or name), which answers in this one's place.
+        """Forward this message to another live agent, given by ID or name, which answers instead.
 
-        ``return await message.forward("other")`` in its handler. Raises UnknownAgent, HopLimit, BudgetExceeded, or
-        Cycle when that agent has had it before: then this handler still has to answer it.
+        Use it in a handler as ``return await message.forward("other")``. Raises `UnknownAgent`, `HopLimit`,
+        `BudgetExceeded`, or `Cycle` if that agent has already had the message. After an error, the current handler is
+        still responsible for the answer.
         """
         if self.mesh is None:
             raise ConfigError("only the handler of a message can forward it")
@@ -88,19 +94,17 @@ class Message:
         return FORWARDED
 
     async def done(self, failed: str = "") -> None:
-        """Acknowledge a message of a group now, before the loop goes on;
-        with ``failed``, the reason, it becomes a dead letter.
+        """Acknowledge a consumer group's message now, without waiting for the next iteration.
 
-        Only for messages of `Mesh.subscribe`; raises ConfigError for others. Safe to repeat.
+        Pass a reason as ``failed`` to make the message a dead letter. The call is safe to repeat. Raises `ConfigError`
+        if the message did not come from `Mesh.subscribe`.
         """
         if self.settle is None:
-            raise ConfigError("only messages of a subscription are acknowledged by hand")
+            raise ConfigError("only messages from a subscription can be acknowledged with done()")
         await self.settle(failed)
 
     def cloudevent(self) -> dict[str, Any]:
-        """This message as a CloudEvents 1.0 event in its structured JSON form (media type
-        application/cloudevents+json).
-        """
+        """Return this message as a structured CloudEvents 1.0 event (``application/cloudevents+json``)."""
         event: dict[str, Any] = {
             "specversion": "1.0",
             "id": self.id or self.entry,

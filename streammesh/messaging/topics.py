@@ -1,9 +1,9 @@
-"""Topics: messages for all subscribers, kept for a while in a stream of their own, even if nobody reads them.
+"""Publish/subscribe topics. Each topic is a stream that retains about `TOPIC_LENGTH` messages, read or not.
 
-Publishing is one durable write, whose outcome no subscriber can change. A subscriber without a group sees every
-message, by a cursor of its own. The members of a group share them: each message goes to one member, stays pending
-until that member goes on to the next, and moves to another member when it was not renewed for a lease. About
-`TOPIC_LENGTH` messages of each topic are kept. A reader that falls further behind always gets a BroadcastGap.
+Publishing is one durable write that does not depend on subscribers. A subscriber without a group reads every message
+with its own cursor. A consumer group delivers each message to one member. The message stays pending until that member
+moves to the next one, and is reassigned if its lease expires. A reader that misses trimmed messages always gets a
+`BroadcastGap`.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from streammesh.wire.option_checks import seconds, whole
 from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import check_entry, truncated
 
-#: About how many messages of a topic are kept.
+#: The approximate number of messages retained per topic.
 TOPIC_LENGTH = 10_000
-#: Deliveries of one message after which it is a dead letter: so many members died, or gave up, with it.
-DELIVERIES = 3
-#: How long, in seconds, a subscriber without a group still counts after it was last seen.
-COUNTS = 30.0
+#: A message becomes a dead letter after this many unacknowledged deliveries.
+MAX_DELIVERIES = 3
+#: How long a subscriber without a group counts as present after its last renewal.
+SUBSCRIBER_TTL_S = 30.0
 
 _log = logger("streammesh.topics")
 
@@ -53,12 +53,12 @@ class Topics:
         self.messages = messages
 
     async def names(self) -> list[str]:
-        """The topics that were ever published on."""
+        """Return the names of all topics that have been published to."""
         known = list_of(await self.store.look("HKEYS", self.keys.topics))
         return sorted(name for name in known if name != "*" and " " not in name)
 
     async def publish(self, topic: str, payload: Any, *, require_subscriber: bool = False, id: str = "") -> str:
-        """Publish on ``topic``; returns the message's id. Atomic, safe to repeat; errors as in `Messages.publish`."""
+        """Publish to a topic and return the message ID. Atomic and safe to repeat. Raises like `Messages.publish`."""
         mode = "require" if require_subscriber else ""
         extra = ("id", id) if id else ()
         topic = check_name(topic, "topic")
@@ -66,28 +66,32 @@ class Topics:
         return await self.messages.publish(where, topic, payload, kept=TOPIC_LENGTH, mode=mode, extra=extra)
 
     async def open(self, topic: str, group: str, who: str, start: str) -> tuple[str, str, str]:
-        """'ok' or 'gap'; the cursor to begin at; the number of the last message before it, or the first entry kept."""
-        word, cursor, before = await self.store.run(
-            "topic_open", [self.keys.prefix()], [topic, group, who, start, int(COUNTS * 1000)]
+        """Register a subscriber and return (status, starting cursor, position).
+
+        If the status is 'ok', the position is the number of the last message before the cursor. If it is 'gap', the
+        position is the oldest retained entry.
+        """
+        status, cursor, before = await self.store.run(
+            "topic_open", [self.keys.prefix()], [topic, group, who, start, int(SUBSCRIBER_TTL_S * 1000)]
         )
-        return word, cursor, before
+        return status, cursor, before
 
     async def take(
         self, topic: str, group: str, who: str, count: int, lease: float, held: list[str]
     ) -> tuple[list[str], str, int, str, list[tuple[str, int, list[str]]]]:
-        """Renew the messages that ``who`` holds, and claim up to ``count`` more. The script describes the reply."""
+        """Renew the messages that ``who`` holds and claim up to ``count`` more. `topic_take` documents the reply."""
         lost, newest, missed, first, items = await self.store.run(
-            "topic_take", [self.keys.prefix()], [topic, group, who, count, int(lease * 1000), DELIVERIES, *held]
+            "topic_take", [self.keys.prefix()], [topic, group, who, count, int(lease * 1000), MAX_DELIVERIES, *held]
         )
-        return lost, newest, int(missed), first, [(entry, int(times), flat) for entry, times, flat in items]
+        return lost, newest, int(missed), first, [(entry, int(deliveries), flat) for entry, deliveries, flat in items]
 
     async def done(self, topic: str, group: str, who: str, entry: str, why: str = "") -> bool:
-        """Acknowledge a message, or with ``why`` make it a dead letter. False when another member has it now."""
+        """Acknowledge a message, or dead-letter it with reason ``why``. Return False if another member now holds it."""
         args = [topic, group, who, entry, "dead" if why else "replied", truncated(why)]
         return bool(await self.store.run("topic_done", [self.keys.prefix()], args) == "ok")
 
     async def leave(self, topic: str, group: str, who: str) -> bool:
-        """End a subscription; other members may take over its pending messages at once. False when some are left."""
+        """Unsubscribe and release pending messages to other members. Return False if some could not be released."""
         return bool(await self.store.run("topic_leave", [self.keys.prefix()], [topic, group, who]) == "ok")
 
     def subscribe(
@@ -102,31 +106,33 @@ class Topics:
         who: str = "",
         by_hand: bool = False,
     ) -> Subscription:
-        """A subscription, not yet begun. ``who`` names the member; ``by_hand``: only ``message.done()`` acknowledges.
-        Raises ConfigError.
+        """Create a subscription, which starts when you enter it with ``async with``.
+
+        ``who`` names the subscriber. With ``by_hand``, only ``message.done()`` acknowledges a message. Raises
+        `ConfigError` for invalid options.
         """
         topic, group = check_name(topic, "topic"), None if group is None else check_name(group, "group")
         if start not in ("tail", "head") and not start.replace("-", "", 1).isdecimal():
-            raise ConfigError(
-                f"start={start!r} is not usable: expected 'tail', 'head', or an entry's id such as message.entry"
-            )
+            raise ConfigError(f"invalid start={start!r}: expected 'tail', 'head', or an entry ID such as message.entry")
         lease, prefetch = seconds(lease, "lease"), whole(prefetch, "prefetch")
         if not 0.1 <= lease < 86_400 or not 1 <= prefetch <= 1000:
             raise ConfigError(
-                f"lease={lease!r}, prefetch={prefetch!r} are not usable: expected 0.1 s to a day, and 1 to 1000"
+                f"invalid lease={lease!r} or prefetch={prefetch!r}: lease must be at least 0.1 s and less than a day, "
+                "and prefetch must be from 1 to 1000"
             )
         who = who or f"{self.messages.source}.{secrets.token_hex(3)}"
         return Subscription(self, topic, group or "", start, lease, prefetch, mesh, who, by_hand)
 
 
 class Subscription:
-    """Messages of one topic, as an async iterator: ``async with mesh.subscribe("news") as messages: async for message
-    in messages: …``.
+    """An async iterator over a topic's messages. Use it from one asyncio task at a time.
 
-    An error in the loop's body ends the loop, and leaves a message of a group to another member. Everything that the
-    body sends or enqueues belongs to the message's flow. Iterating raises BroadcastGap where messages were dropped
-    unread; iterate again to go on after the gap. For one task at a time. ``cursor`` is the entry of the last message,
-    for ``start=`` of a later subscription.
+    Enter it with ``async with mesh.subscribe("news") as messages``, then use ``async for message in messages``.
+    Anything that the loop body sends or enqueues joins the message's flow. If the body raises, a consumer group's
+    message is released to another member.
+
+    Iteration raises `BroadcastGap` if messages were trimmed before they were read. Iterate again to continue after the
+    gap. ``cursor`` is the entry ID of the last message. Pass it as ``start=`` to resume in a later subscription.
     """
 
     def __init__(
@@ -143,10 +149,10 @@ class Subscription:
     ) -> None:
         self.topic = topic
         self.group = group
-        #: The name of this subscriber: its consumer in the group.
+        #: The subscriber's name, which is also its consumer name in the group.
         self.who = who
         self.cursor = start
-        #: How many messages another member took over while they were handled here: they were handled twice.
+        #: The number of messages that were handled twice because another member took them over during handling.
         self.lost = 0
         self._topics = topics
         self._store = topics.store
@@ -160,75 +166,77 @@ class Subscription:
         self._current: Message | None = None
         self._stopping = asyncio.Event()
         self._link: Link
-        self._keeper: asyncio.Task[None] | None = None
+        self._renewer: asyncio.Task[None] | None = None
         self._outer: Lineage | None = None
 
     async def __aenter__(self) -> Self:
-        if self._keeper is not None:
-            raise ConfigError("this subscription was begun before; subscribe anew")
+        if self._renewer is not None:
+            raise ConfigError("this subscription was already started; call subscribe() again for a new one")
         self._outer = lineage.get()
-        word, cursor, before = await self._topics.open(self.topic, self.group, self.who, self.cursor)
-        self._at = self.cursor = cursor
-        if word == "gap":
+        status, cursor, before = await self._topics.open(self.topic, self.group, self.who, self.cursor)
+        self._read_cursor = self.cursor = cursor
+        if status == "gap":
             self._ready.append(self._gap(None, before))
         else:
             self._number = int(before)
         self._tail = Tail(self._store, "topic", {self._topics.keys.topic(self.topic): cursor})
-        self._keeper = behind(self._keep())
+        self._renewer = behind(self._renew_loop())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Finish the message in flight, or after an error leave it to another member; then end the subscription."""
+        """Acknowledge the current message, or release it if the block raised, and then unsubscribe."""
         lineage.set(self._outer)
         self.stop()
         try:
             if kind is None:
                 await self._finish()
         except MeshError as failure:
-            _log.warning("subscriber=%s has not acknowledged its last message: %s", self.who, failure)
+            _log.warning("subscriber=%s could not acknowledge its last message: %s", self.who, failure)
         finally:
             await in_full(self._leave())
 
     async def _leave(self) -> None:
-        assert self._keeper is not None
-        self._keeper.cancel()
+        assert self._renewer is not None
+        self._renewer.cancel()
         try:
-            # By then the lease has given back what it holds.
+            # Waiting longer is pointless, because lease expiry releases the messages anyway.
             async with asyncio.timeout(max(5.0, self._lease)):
-                await asyncio.wait([self._keeper])
+                await asyncio.wait([self._renewer])
                 if not await self._topics.leave(self.topic, self.group, self.who):
                     _log.warning(
-                        "subscriber=%s left messages of %s that only its lease gives back", self.who, self.topic
+                        "subscriber=%s left pending messages in %s; they are released when its lease expires",
+                        self.who,
+                        self.topic,
                     )
         except (MeshError, TimeoutError) as failure:
-            _log.warning("subscriber=%s left %s without goodbye: %s", self.who, self.topic, error_text(failure))
+            _log.warning("subscriber=%s could not unsubscribe from %s: %s", self.who, self.topic, error_text(failure))
         finally:
             await self._store.drop(self._tail.link)
 
     def stop(self) -> None:
-        """End the iteration after the message that is being handled. Returns at once."""
+        """Stop iterating after the current message. This method does not wait."""
         self._stopping.set()
 
     def __aiter__(self) -> AsyncIterator[Message]:
         return self
 
     async def __anext__(self) -> Message:
-        if self._keeper is None:
-            raise ConfigError("the subscription has not begun; use `async with mesh.subscribe(…) as messages`")
+        if self._renewer is None:
+            raise ConfigError("the subscription has not started; use `async with mesh.subscribe(...) as messages`")
         await self._finish()
         lineage.set(self._outer)
         while not self._stopping.is_set():
             if self._ready:
-                one = self._ready.popleft()
-                if isinstance(one, BroadcastGap):
-                    raise one
-                self.cursor = one.entry
+                item = self._ready.popleft()
+                if isinstance(item, BroadcastGap):
+                    raise item
+                self.cursor = item.entry
                 if not self._by_hand:
-                    self._current = one
-                    lineage.set(one.line)
-                return one
+                    self._current = item
+                    lineage.set(item.line)
+                return item
             await (self._take() if self.group else self._read())
         raise StopAsyncIteration
 
@@ -237,59 +245,55 @@ class Subscription:
         if current is not None:
             await self._done(current.entry)
 
-    async def _done(self, entry: str, why: str = "") -> None:
+    async def _done(self, entry: str, failure: str = "") -> None:
         if not self.group or entry not in self._held:
             return
-        if not await self._topics.done(self.topic, self.group, self.who, entry, why):
+        if not await self._topics.done(self.topic, self.group, self.who, entry, failure):
             self.lost += 1
             _log.warning(
-                "subscriber=%s handled %s of %s for longer than its lease, and another one has it",
+                "subscriber=%s lost its lease on message %s of %s to another member",
                 self.who,
                 entry,
                 self.topic,
             )
         self._held.pop(entry, None)
 
-    # -- by group
-
     async def _take(self) -> None:
+        """Claim the next messages as a member of a consumer group."""
         held = list(self._held)
         _, newest, missed, first, items = await self._topics.take(
             self.topic, self.group, self.who, self._prefetch, self._lease, held
         )
         if missed:
             self._ready.append(self._gap(missed, first))
-        for entry, times, flat in items:
+        for entry, deliveries, flat in items:
             self._held[entry] = None
             try:
-                self._ready.append(self._message(entry, flat, times))
+                self._ready.append(self._message(entry, flat, deliveries))
             except InvalidPayload as error:
                 await self._done(entry, str(error))
         if not items:
             await self._wait(newest, min(BLOCK, self._lease / 3))
 
-    # -- by cursor
-
     async def _read(self) -> None:
-        got = await self._wait(self._at, BLOCK)
-        # It may have stepped back.
-        (self._at,) = self._tail.cursors.values()
-        for _, entry, flat in got:
+        """Read the next messages by cursor, without a consumer group."""
+        entries = await self._wait(self._read_cursor, BLOCK)
+        # The tail may have rewound its cursor.
+        (self._read_cursor,) = self._tail.cursors.values()
+        for _, entry, flat in entries:
             fields = dict(zip(flat[::2], flat[1::2], strict=True))
             number = int(fields.get("number") or -1)
             if number > self._number + 1 and self._number >= 0:
                 self._ready.append(self._gap(number - self._number - 1, entry))
             self._number = number if number >= 0 else self._number
-            self._at = entry
+            self._read_cursor = entry
             try:
                 self._ready.append(self._message(entry, flat))
             except InvalidPayload as error:
                 _log.error("subscriber=%s cannot read %s of %s: %s", self.who, entry, self.topic, error)
 
-    # -- both
-
     async def _wait(self, after: str, seconds: float) -> list[tuple[str, str, list[str]]]:
-        """The messages after an entry that come within so many seconds, or until stopped."""
+        """Wait up to ``seconds`` for entries newer than ``after``. Return early if the subscription is stopped."""
         self._tail.cursors = {self._topics.keys.topic(self.topic): after}
         read = behind(self._tail.next(100, seconds))
         stopped = behind(self._stopping.wait())
@@ -299,8 +303,8 @@ class Subscription:
                 return []
             return read.result()
         finally:
-            for one in (read, stopped):
-                one.cancel()
+            for task in (read, stopped):
+                task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.wait({read, stopped})
 
@@ -308,12 +312,12 @@ class Subscription:
         fields = dict(zip(flat[::2], flat[1::2], strict=True))
         fields.pop("number", None)
         check_entry(fields)
-        # An event stays true when it is late: its deadline, if any, is not passed on.
+        # A late event is still valid, so subscribers do not inherit its deadline.
         line = Lineage.of(fields, fields.get("id") or entry, self._topics.messages.source)._replace(deadline=None)
         message = Message.of(fields, line, self._mesh, entry)
 
-        async def settle(why: str = "") -> None:
-            await self._done(entry, why)
+        async def settle(failure: str = "") -> None:
+            await self._done(entry, failure)
 
         return replace(
             message,
@@ -325,18 +329,18 @@ class Subscription:
         )
 
     def _gap(self, lost: int | None, first: str) -> BroadcastGap:
-        many = f"{lost} messages" if lost is not None else "messages"
+        subject = f"{lost} messages" if lost is not None else "messages"
         return BroadcastGap(
-            f"{many} of topic {self.topic} were dropped before {self.group or self.who} read them: about "
-            f"{TOPIC_LENGTH} are kept, the first one is {first}",
+            f"{subject} of topic {self.topic} were dropped before {self.group or self.who} read them; about "
+            f"{TOPIC_LENGTH} messages are retained, and the oldest is {first}",
             first=first,
             lost=lost,
         )
 
-    async def _keep(self) -> None:
-        """Renew the messages that are held, and this subscriber's own presence, while the subscription lasts."""
+    async def _renew_loop(self) -> None:
+        """Periodically renew the leases on held messages, or the presence of a subscriber without a group."""
         while True:
-            await asyncio.sleep(self._lease / 3 if self.group else COUNTS / 3)
+            await asyncio.sleep(self._lease / 3 if self.group else SUBSCRIBER_TTL_S / 3)
             try:
                 if not self.group:
                     await self._topics.open(self.topic, "", self.who, "")

@@ -1,1 +1,1 @@
-"""Which agent gets a request or a directed task: `strategies` `circuit_breaker` `peer_stats` `router`."""
+"""Selection of the agent that receives a request or a directed task."""

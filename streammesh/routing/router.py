@@ -1,9 +1,7 @@
-"""Chooses the agent for a request or a directed task, and another when that one cannot:
-strategies, breakers, safe retries.
+"""Routing of requests and directed tasks, with strategies, circuit breakers and safe retries.
 
-The choice is made from memory; only before NoCapableAgent is raised, the agents are read again, in one round trip. A
-request goes to another agent when the first one surely did nothing (it was gone, it refused, it did not understand),
-and after a death only when the caller says that it may run twice.
+The router chooses from the cached roster, and refreshes it once before raising `NoCapableAgent`. A request moves to
+another agent only if the first certainly did not run it. After a crash, only idempotent requests are retried.
 """
 
 from __future__ import annotations
@@ -38,19 +36,19 @@ from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import seconds_left, switch, whole
 from streammesh.wire.text_checks import check_text
 
-_WHY = {
-    "none_registered": "none offers it",
-    "all_paused": "it is paused; `streammesh caps resume` ends that",
-    "all_draining": "those who offer it are starting or draining",
-    "all_suspect": "those who offer it have missed their beats",
-    "all_full": "those who offer it are busy in every slot",
-    "all_open": "those who offer it did not answer lately and are left in peace for some seconds",
-    "all_tried": "those who offer it were all tried",
+_REASON_TEXTS = {
+    "none_registered": "no agent offers it",
+    "all_paused": "the capability is paused; resume it with `streammesh caps resume`",
+    "all_draining": "all matching agents are starting or draining",
+    "all_suspect": "all matching agents have missed heartbeats",
+    "all_full": "no matching agent has a free slot",
+    "all_open": "all matching agents recently failed to answer, and their circuit breakers are open",
+    "all_tried": "all matching agents have been tried",
 }
 
 
 class Router:
-    """The choice of one client among the agents of ``roster``."""
+    """Chooses among the agents in a roster on behalf of one client."""
 
     def __init__(self, roster: Roster, messages: Messages, edges: PeerStats) -> None:
         self._roster = roster
@@ -58,12 +56,12 @@ class Router:
         self._edges = edges
         self._turns = count()
 
-    # -- choosing
-
     async def for_task(self, capability: str, strategy: str, affinity: str | None) -> str:
-        """The id of the agent that gets a task. Raises NoCapableAgent."""
-        offers = f"no live agent can be given tasks of {capability!r}"
-        return Chosen((await self._choose(lambda peer: capability in peer.capabilities, offers, strategy, affinity)).id)
+        """Return the ID of the agent that should receive a task. Raises `NoCapableAgent`."""
+        failure = f"no live agent can accept {capability!r} tasks"
+        return Chosen(
+            (await self._choose(lambda peer: capability in peer.capabilities, failure, strategy, affinity)).id
+        )
 
     async def find(
         self,
@@ -73,31 +71,31 @@ class Router:
         version: int | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> list[AgentInfo]:
-        """The agents that offer ``capability`` (in that ``version``, with at least that ``metadata``):
-        first those with free slots, the least busy first, then the others.
+        """Return the agents that offer a capability. Agents with free slots come first, ordered by load.
 
-        Raises NoCapableAgent with the ``reason`` none_registered, all_paused (as ``paused`` says), all_draining,
-        all_suspect or all_full, when none of them can begin a task now.
+        ``version`` must match, and ``metadata`` must be a subset of the capability's metadata. If no agent can start a
+        task now, raises `NoCapableAgent` with the ``reason`` none_registered, all_draining, all_suspect, all_full, or
+        all_paused (if ``paused`` is True).
         """
 
-        def fitting(known: list[AgentInfo]) -> list[AgentInfo]:
+        def matching(known: list[AgentInfo]) -> list[AgentInfo]:
             return [peer for peer in known if peer.skill(capability).fits(version, metadata)]
 
         offering = self._roster.known(capability) if self._roster.followers else await self._roster.peers(capability)
-        offering = fitting(offering)
-        able = [peer for peer in offering if peer.willing and not peer.full]
-        if not able or paused:
-            offering = fitting(await self._roster.peers(capability, fresh=True))
-            able = [peer for peer in offering if peer.willing and not peer.full]
-        if not able or paused:
-            what = f"nobody can begin tasks of {_described(capability, version, metadata)} now"
-            raise _nobody(what, why_none(offering, paused=paused))
+        offering = matching(offering)
+        available = [peer for peer in offering if peer.willing and not peer.full]
+        if not available or paused:
+            offering = matching(await self._roster.peers(capability, fresh=True))
+            available = [peer for peer in offering if peer.willing and not peer.full]
+        if not available or paused:
+            failure = f"no agent can start a task of {_described(capability, version, metadata)} now"
+            raise _no_capable_agent(failure, why_none(offering, paused=paused))
         return sorted(offering, key=lambda peer: (not peer.willing, peer.full, peer.load, peer.id))
 
     async def _choose(
         self,
         offers: Callable[[AgentInfo], bool],
-        what: str,
+        failure: str,
         strategy: str,
         affinity: str | None,
         tried: Collection[str] = (),
@@ -106,37 +104,35 @@ class Router:
             strategy, affinity = "affinity", check_text(affinity, "affinity")
         if strategy not in STRATEGIES[1:] or (strategy == "affinity" and affinity is None):
             raise ConfigError(
-                f"strategy={strategy!r} is not usable: expected one of {', '.join(STRATEGIES)}; affinity needs "
-                "affinity=KEY, and a request cannot pull"
+                f"invalid strategy={strategy!r}: expected one of {', '.join(STRATEGIES)}; 'affinity' requires "
+                "affinity=KEY, and requests cannot use 'pull'"
             )
         offering: list[AgentInfo] = []
         for fresh in (True,) if strategy == "least-loaded" else (False, True):
             offering = [peer for peer in await self._roster.peers(fresh=fresh) if offers(peer)]
             now = time.monotonic()
-            able = [
+            available = [
                 peer
                 for peer in offering
                 if peer.willing and peer.id not in tried and self._edges.breaker(peer.id).allows(now)
             ]
-            if able:
-                return self._drawn(able, strategy, affinity or "")
-        left = [peer for peer in offering if peer.id not in tried]
-        why = why_none(offering) if not any(peer.willing for peer in left) else "all_open"
-        raise _nobody(what, "all_tried" if offering and not left else why)
+            if available:
+                return self._apply_strategy(available, strategy, affinity or "")
+        untried = [peer for peer in offering if peer.id not in tried]
+        reason = why_none(offering) if not any(peer.willing for peer in untried) else "all_open"
+        raise _no_capable_agent(failure, "all_tried" if offering and not untried else reason)
 
-    def _drawn(self, able: list[AgentInfo], strategy: str, key: str) -> AgentInfo:
+    def _apply_strategy(self, available: list[AgentInfo], strategy: str, key: str) -> AgentInfo:
         match strategy:
             case "affinity":
-                return affine(able, key)
+                return affine(available, key)
             case "least-loaded":
-                return least_loaded(able)
+                return least_loaded(available)
             case "round-robin":
-                return able[next(self._turns) % len(able)]
+                return available[next(self._turns) % len(available)]
             case _:
-                # Prefer agents with a free slot: in the inbox of a full one the task waits.
-                return two_choices([peer for peer in able if not peer.full] or able)
-
-    # -- requests
+                # Prefer agents with a free slot, because a task waits in the inbox of a full agent.
+                return two_choices([peer for peer in available if not peer.full] or available)
 
     async def request(
         self,
@@ -152,16 +148,16 @@ class Router:
         version: int | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> Any:
-        """Ask one agent that understands ``type``, and up to ``retries`` others after it; see `Mesh.request`."""
+        """Send a request to an agent that handles ``type``, trying up to ``retries`` others. See `Mesh.request`."""
         timeout = seconds_left(timeout, "timeout", least=0.001, error=InvalidPayload)
         retries, type, idempotent = whole(retries, "retries"), check_type(type), switch(idempotent, "idempotent")
-        ends = asyncio.get_running_loop().time() + timeout
+        deadline = asyncio.get_running_loop().time() + timeout
         if capability is None and (version is not None or metadata):
-            raise ConfigError("version= and metadata= are those of a capability: name it with capability=")
-        nobody = f"no live agent can be asked {type!r}"
+            raise ConfigError("version= and metadata= filter a capability, so they require capability=")
+        failure = f"no live agent can answer {type!r}"
         if capability is not None:
             capability = check_name(capability, "capability")
-            nobody += f" among those that offer {_described(capability, version, metadata)}"
+            failure += f" among those that offer {_described(capability, version, metadata)}"
 
         def offers(peer: AgentInfo) -> bool:
             if type not in peer.types:
@@ -174,19 +170,19 @@ class Router:
         error: MeshError | None = None
         while True:
             try:
-                to = (await self._choose(offers, nobody, strategy, affinity, tried)).id
+                to = (await self._choose(offers, failure, strategy, affinity, tried)).id
             except NoCapableAgent:
                 if error is not None:
                     raise error from None
                 raise
-            left = ends - asyncio.get_running_loop().time()
-            if error is not None and left <= 0:
+            remaining_s = deadline - asyncio.get_running_loop().time()
+            if error is not None and remaining_s <= 0:
                 raise error
             try:
-                return await self._ask(to, type, payload, max(left, 0.001))
-            except (UnknownAgent, NotUnderstood, Refused, Backpressure) as none:
-                # That agent surely did nothing.
-                error = none
+                return await self._ask(to, type, payload, max(remaining_s, 0.001))
+            except (UnknownAgent, NotUnderstood, Refused, Backpressure) as rejection:
+                # The agent did not run the request, so a retry is safe.
+                error = rejection
             except AgentDied as died:
                 if not idempotent:
                     raise
@@ -214,10 +210,10 @@ class Router:
 
 
 def _described(capability: str, version: int | None, metadata: Mapping[str, str] | None) -> str:
-    said = [f"version {version}"] if version is not None else []
-    said += [f"{name}={value}" for name, value in (metadata or {}).items()]
-    return f"{capability!r} ({', '.join(said)})" if said else repr(capability)
+    details = [f"version {version}"] if version is not None else []
+    details += [f"{name}={value}" for name, value in (metadata or {}).items()]
+    return f"{capability!r} ({', '.join(details)})" if details else repr(capability)
 
 
-def _nobody(what: str, reason: str) -> NoCapableAgent:
-    return NoCapableAgent(f"{what}: {_WHY[reason]} ({reason}); see `streammesh agents ls`", reason=reason)
+def _no_capable_agent(failure: str, reason: str) -> NoCapableAgent:
+    return NoCapableAgent(f"{failure}: {_REASON_TEXTS[reason]} ({reason}); see `streammesh agents ls`", reason=reason)

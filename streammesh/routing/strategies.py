@@ -1,8 +1,7 @@
-"""The strategies that choose one of several agents, for directed requests and tasks: plain functions of their loads.
+"""Load-balancing strategies for requests and directed tasks. Callers pass only agents that accept work.
 
-The caller passes only agents that are willing. Loads come from memory and are up to some seconds old: that is why
-two-choices is the default, and least-loaded needs loads that were read for this choice. With old ones it sends
-everybody to the same agent, which is worse than a random choice.
+Cached loads can be several seconds old, so two-choices is the default. Least-loaded needs fresh loads. With stale
+loads, it sends every caller to the same agent, which is worse than a random choice.
 """
 
 from __future__ import annotations
@@ -12,12 +11,12 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Protocol, TypeVar
 
-#: The names of the strategies; `pull` chooses nobody: any agent with room takes the task from the queue.
+#: `pull` selects no agent. The task stays in the queue until an agent with a free slot claims it.
 STRATEGIES = ("pull", "two-choices", "round-robin", "affinity", "least-loaded")
 
 
 class Choosable(Protocol):
-    """The facts that a strategy needs of a candidate: its id, and the share of its slots in use."""
+    """A candidate agent. ``load`` is the fraction of its slots in use."""
 
     @property
     def id(self) -> str: ...
@@ -26,21 +25,23 @@ class Choosable(Protocol):
     def load(self) -> float: ...
 
 
-_Any = TypeVar("_Any", bound=Choosable)
+_Candidate = TypeVar("_Candidate", bound=Choosable)
 
 
-def two_choices(candidates: Sequence[_Any], rng: random.Random | None = None) -> _Any:
-    """The less loaded of two candidates drawn at random; a single candidate is returned as it is."""
-    drawn = (rng or random).sample(candidates, min(2, len(candidates)))
-    return min(drawn, key=lambda one: one.load)
+def two_choices(candidates: Sequence[_Candidate], rng: random.Random | None = None) -> _Candidate:
+    """Return the less loaded of two random candidates, or the only candidate."""
+    sampled = (rng or random).sample(candidates, min(2, len(candidates)))
+    return min(sampled, key=lambda agent: agent.load)
 
 
-def least_loaded(candidates: Sequence[_Any]) -> _Any:
-    """The least loaded of all, by id where loads are equal. Only for loads read for this very choice."""
-    return min(candidates, key=lambda one: (one.load, one.id))
+def least_loaded(candidates: Sequence[_Candidate]) -> _Candidate:
+    """Return the least loaded candidate, breaking ties by ID. The loads must be fresh."""
+    return min(candidates, key=lambda agent: (agent.load, agent.id))
 
 
-def affine(candidates: Sequence[_Any], key: str) -> _Any:
-    """The same agent for the same ``key`` as long as it is there:
-    rendezvous hashing, so that an agent that leaves moves only its own keys."""
-    return max(candidates, key=lambda one: (blake2b(f"{key} {one.id}".encode(), digest_size=8).digest(), one.id))
+def affine(candidates: Sequence[_Candidate], key: str) -> _Candidate:
+    """Choose by rendezvous hashing, so that a key keeps its agent for as long as the set of agents allows.
+
+    When an agent leaves, only its own keys move.
+    """
+    return max(candidates, key=lambda agent: (blake2b(f"{key} {agent.id}".encode(), digest_size=8).digest(), agent.id))

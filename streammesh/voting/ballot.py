@@ -1,4 +1,4 @@
-"""The ballot that a voter gets, and its answer."""
+"""The ballot that a voter receives, and the encoding of its choice."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ from streammesh.serialization import codec
 
 @dataclass(frozen=True, slots=True)
 class Veto:
-    """A ballot that excludes one option, where the vote was opened with ``veto=True``."""
+    """A voter's choice that excludes one option. The vote must have been opened with ``veto=True``."""
 
     option: str
 
 
 @dataclass(frozen=True, slots=True)
 class Ballot:
-    """The question to a voter.
-    Answer one of ``options``, a list of them (approval, ranked), a Veto, or None to abstain."""
+    """The question that a voter receives.
+
+    Return one of ``options``, a list of options (for approval and ranked votes), a `Veto`, or None to abstain.
+    """
 
     vote: str
     question: str
@@ -35,29 +37,29 @@ class Ballot:
 
 
 def ballot_words(choice: Any, options: Sequence[str]) -> str:
-    """A voter's choice as the words of a ballot; 'invalid …' when it is not a valid one."""
+    """Encode a choice in the stored format that `tally` describes. An invalid choice gives 'invalid <reason>'."""
     if choice is None:
         return "abstain"
     if isinstance(choice, Veto):
         option = _plain(choice.option)
         return f"veto {options.index(option) + 1}" if option in options else f"invalid no option {option!r:.60}"
     choice = _plain(choice)
-    several = choice if isinstance(choice, list | tuple) else [choice]
-    unknown = [one for one in several if one not in options]
-    if unknown or not several:
+    choices = choice if isinstance(choice, list | tuple) else [choice]
+    unknown = [option for option in choices if option not in options]
+    if unknown or not choices:
         return f"invalid no option {unknown[0]!r:.60}" if unknown else "invalid no option"
-    return " ".join(str(options.index(one) + 1) for one in several)
+    return " ".join(str(options.index(option) + 1) for option in choices)
 
 
 def _plain(choice: Any) -> Any:
-    """The choice as it goes through JSON: a member of an Enum is its value."""
+    """Round-trip a choice through JSON, which turns an Enum member into its value."""
     with suppress(PayloadError):
         return codec.decode(codec.encode(choice))
     return choice
 
 
 def ballot_json(choice: Any) -> bytes:
-    """The same as JSON, for people who read the audit."""
+    """Encode a choice as JSON for the audit log."""
     try:
         return codec.encode({"veto": choice.option} if isinstance(choice, Veto) else choice, what="ballot", limit=4096)
     except PayloadError:

@@ -9,12 +9,15 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The decision of a vote. Sums of weights: ``support`` of the winner (or of the leading option), ``basis`` by
-    which it is measured, ``cast``, ``electorate``, ``margin`` over the next option; numbers of agents: ``voters``,
-    ``ballots`` (abstentions too).
+    """The result of a closed vote.
 
-    ``outcome`` is decided, tie, no_quorum, no_majority or cancelled; ``tally`` option ->
-    support, None where it was excluded.
+    ``outcome`` is decided, tie, no_quorum, no_majority or cancelled. ``tally`` maps each option to its support, or to
+    None if the option was excluded.
+
+    These fields are sums of weights: ``support`` (for the winner or leading option), ``basis`` (the total that support
+    is measured against), ``cast``, ``electorate`` and ``margin`` (the lead over the runner-up).
+
+    ``voters`` and ``ballots`` count agents. ``ballots`` includes abstentions.
     """
 
     id: str
@@ -43,19 +46,19 @@ class Decision:
 
     @property
     def turnout(self) -> float:
-        """Share of the voters that voted, 0 to 1; abstaining is voting."""
+        """The fraction of voters that cast a ballot, from 0 to 1. Abstentions count as ballots."""
         return self.ballots / self.voters
 
     @property
     def confidence(self) -> float:
-        """Support by basis, 0 to 1: how far the voters agreed, not how likely they are right."""
+        """``support / basis``, from 0 to 1. This measures agreement, not the probability of being right."""
         return self.support / self.basis if self.basis else 0.0
 
     @staticmethod
-    def of(said: Mapping[str, Any], options: Sequence[str]) -> Decision:
-        """The decision in the result of a closed vote."""
-        rest = {
-            name: said[name]
+    def of(result: Mapping[str, Any], options: Sequence[str]) -> Decision:
+        """Build a decision from the stored result of a closed vote."""
+        scalars = {
+            name: result[name]
             for name in (
                 "id",
                 "outcome",
@@ -74,9 +77,9 @@ class Decision:
             )
         }
         return Decision(
-            **rest,
-            tally=dict(zip(options, said["tally"], strict=True)),
-            silent=tuple(said["silent"]),
-            dead=tuple(said["dead"]),
-            invalid=dict(said["invalid"]),
+            **scalars,
+            tally=dict(zip(options, result["tally"], strict=True)),
+            silent=tuple(result["silent"]),
+            dead=tuple(result["dead"]),
+            invalid=dict(result["invalid"]),
         )

@@ -1,6 +1,6 @@
-"""A vote before it is opened: its question, options and rules.
+"""Validation of a vote's question, options and rules, without I/O.
 
-Nothing here talks to a server. A motion that cannot lead to a decision is refused when it is made.
+Workflows can catch the errors raised here and pass their text to a step. Rewording them can break replay.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import known_only, number, one_of, seconds, several, switch, whole
 from streammesh.wire.text_checks import check_text, is_text, plain
 
-#: Method -> its threshold: (numerator, denominator, whether more than that is needed).
+#: The threshold of each method, as (numerator, denominator, whether it must be exceeded).
 METHODS: dict[str, tuple[int, int, bool]] = {
     "plurality": (0, 1, False),
     "majority": (1, 2, True),
@@ -28,10 +28,10 @@ METHODS: dict[str, tuple[int, int, bool]] = {
     "ranked": (1, 2, True),
 }
 TIES = ("no_decision", "priority", "hash", "runoff", "status_quo:<option>", "chair:<agent>")
-#: The most options, voters and weight of one voter: sums stay whole numbers in every interpreter.
-MOST_OPTIONS, MOST_VOTERS, MOST_WEIGHT = 100, 1000, 10**9
+#: These limits keep sums of weights exact in Lua, which uses floating-point numbers.
+MAX_OPTIONS, MAX_VOTERS, MAX_WEIGHT = 100, 1000, 10**9
 
-#: The voters: None (all agents that declare the topic), a capability, agents (ids or names), or agents with weights.
+#: None (all agents that vote on the topic), a capability, agent IDs or names, or a mapping of agents to weights.
 Voters = str | Sequence[str] | Mapping[str, int] | None
 
 
@@ -53,8 +53,9 @@ class VoteOptions(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class Motion:
-    """A question put to the vote, with its rules; checked. ``deadline`` in seconds, ``quorum`` in voters (None: more
-    than half).
+    """A validated question with its voting rules.
+
+    ``deadline`` is in seconds. ``quorum`` is a number of voters, or None for more than half of them.
     """
 
     question: str
@@ -72,7 +73,7 @@ class Motion:
     about: str
     veto: bool
     change: str
-    #: Agent -> options that it may not choose (such as its own).
+    #: The options that each agent may not choose, such as its own proposal.
     barred: Mapping[str, Sequence[str]]
 
     @staticmethod
@@ -93,7 +94,7 @@ class Motion:
         barred: Mapping[str, Sequence[str]] | None = None,
         **unknown: object,
     ) -> Motion:
-        """Check a motion. Raises InvalidVote."""
+        """Validate the arguments and build a motion. Raises `InvalidVote`."""
         known_only(
             unknown, {*VoteOptions.__annotations__, "voters", "id"} - unknown.keys(), "a vote", error=InvalidVote
         )
@@ -118,9 +119,7 @@ class Motion:
         )
 
     def fields(self, id: str, electorate: Mapping[str, int], *, weighted: bool = False) -> dict[str, str | bytes | int]:
-        """The fields of its hash, as the script takes them. Raises InvalidVote where electorate and rules do not
-        fit.
-        """
+        """Return the hash fields for `vote_open`. Raises `InvalidVote` if the rules conflict with the electorate."""
         if self.method == "weighted" and not weighted:
             raise InvalidVote("method='weighted' needs weights: voters={'ann': 3, 'bob': 1}")
         quorum = len(electorate) // 2 + 1 if self.quorum is None else self.quorum
@@ -130,7 +129,9 @@ class Motion:
             )
         numbers = range(1, len(self.options) + 1)
         lots = sorted(numbers, key=lambda n: sha256(f"{id}\0{self.options[n - 1]}".encode()).digest())
-        barred = [f"{agent} {self.options.index(one) + 1}" for agent, out in self.barred.items() for one in out]
+        barred = [
+            f"{agent} {self.options.index(option) + 1}" for agent, options in self.barred.items() for option in options
+        ]
         return {
             **({"barred": " ".join(barred)} if barred else {}),
             "question": self.question,
@@ -157,10 +158,10 @@ class Motion:
         }
 
     def _chair(self, electorate: Mapping[str, int]) -> str:
-        """The agent that decides a tie; '' for another rule."""
+        """Return the agent that breaks ties, or '' if the tie rule has no chair."""
         if self.tie != "chair":
             return ""
-        chair = next((one for one in electorate if self.about in (one, one.rpartition(".")[0])), "")
+        chair = next((agent for agent in electorate if self.about in (agent, agent.rpartition(".")[0])), "")
         if not chair:
             raise InvalidVote(
                 f"tie='chair:{self.about}': the chair must be one of the voters: {', '.join(sorted(electorate))}"
@@ -168,7 +169,7 @@ class Motion:
         return chair
 
     def _paper(self, id: str) -> bytes:
-        """The ballot paper, as the voters get it."""
+        """Encode the ballot that is sent to the voters."""
         paper = {
             "vote": id,
             "question": self.question,
@@ -180,27 +181,27 @@ class Motion:
         return codec.encode_record(paper, "vote")
 
     def _spec(self, barred: Sequence[str]) -> str:
-        """A digest of the question, its payload and its rules: another vote cannot have the same id."""
+        """Hash the question, payload and rules, to detect a different vote that reuses the ID."""
         rules = [self.question, *self.options, self.method, self.need, self.of, self.basis, self.tie, self.about]
-        about = [] if self.payload is None else [codec.digest(codec.encode(self.payload, sort=True))]
-        return sha256(codec.encode([*rules, self.veto, self.topic, *barred, *about])).hexdigest()[:16]
+        payload_digest = [] if self.payload is None else [codec.digest(codec.encode(self.payload, sort=True))]
+        return sha256(codec.encode([*rules, self.veto, self.topic, *barred, *payload_digest])).hexdigest()[:16]
 
 
 def _options(question: str, options: Iterable[str]) -> tuple[str, ...]:
-    """The checked options of a question."""
+    """Validate the question and its options, and return the options."""
     listed = () if isinstance(options, str) else tuple(several(options, "options", error=InvalidVote))
     if not is_text(question) or not question.strip():
         raise InvalidVote(f"question={question!r:.80} is not usable: expected a text")
-    if not 2 <= len(listed) <= MOST_OPTIONS or not all(is_text(one) and one for one in listed):
-        raise InvalidVote(f"options={options!r:.120} are not usable: expected a list of 2 to {MOST_OPTIONS} texts")
-    twice = sorted({one for one in listed if listed.count(one) > 1})
-    if twice:
-        raise InvalidVote(f"the option {twice[0]!r:.80} is there twice; each ballot could mean either")
+    if not 2 <= len(listed) <= MAX_OPTIONS or not all(is_text(option) and option for option in listed):
+        raise InvalidVote(f"options={options!r:.120} are not usable: expected a list of 2 to {MAX_OPTIONS} texts")
+    duplicates = sorted({option for option in listed if listed.count(option) > 1})
+    if duplicates:
+        raise InvalidVote(f"the option {duplicates[0]!r:.80} is there twice; each ballot could mean either")
     return listed
 
 
 def _threshold(method: str, threshold: float | None) -> tuple[int, int, bool]:
-    """(numerator, denominator, whether more than that is needed)."""
+    """Return (numerator, denominator, whether the threshold must be exceeded)."""
     if threshold is None:
         return METHODS[method]
     if method != "supermajority":
@@ -212,9 +213,9 @@ def _threshold(method: str, threshold: float | None) -> tuple[int, int, bool]:
 
 
 def _tie(tie: str, options: Sequence[str]) -> tuple[str, str]:
-    """(rule, the option or agent that it is about)."""
+    """Split a tie rule into its kind and the option or agent that it names."""
     kind, _, about = check_text(tie, "tie").partition(":")
-    if kind not in {one.partition(":")[0] for one in TIES} or (kind in ("status_quo", "chair")) != bool(about):
+    if kind not in {rule.partition(":")[0] for rule in TIES} or (kind in ("status_quo", "chair")) != bool(about):
         raise InvalidVote(f"tie={tie!r} is not known; expected one of {', '.join(TIES)}")
     if kind == "status_quo" and about not in options:
         raise InvalidVote(f"tie={tie!r:.80}: the status quo must be one of the options")
@@ -222,7 +223,7 @@ def _tie(tie: str, options: Sequence[str]) -> tuple[str, str]:
 
 
 def _barred(barred: Mapping[str, Sequence[str]] | None, listed: Sequence[str]) -> dict[str, Sequence[str]]:
-    """Agent -> the options that it may not choose."""
+    """Validate the options that each agent may not choose."""
     if barred is not None and not isinstance(barred, Mapping):
         raise InvalidVote(
             f"barred={barred!r:.80} is not usable: expected {{agent id: [options that it may not choose]}}"
@@ -240,16 +241,16 @@ def _seconds(name: str, value: object) -> float:
 
 
 def roll(electorate: Mapping[str, int]) -> str:
-    """'agent weight agent weight …', in the order in which they are given."""
+    """Encode the electorate as 'agent weight agent weight ...', preserving its order."""
     return " ".join(f"{agent} {weight}" for agent, weight in electorate.items())
 
 
 def weighed(electorate: Mapping[str, int]) -> dict[str, int]:
-    """Check weights: whole numbers from 0, not all 0. Raises InvalidVote."""
-    if not 1 <= len(electorate) <= MOST_VOTERS:
-        raise InvalidVote(f"{len(electorate)} voters are not usable: expected 1 to {MOST_VOTERS}")
+    """Check that the weights are non-negative integers and not all zero. Raises `InvalidVote`."""
+    if not 1 <= len(electorate) <= MAX_VOTERS:
+        raise InvalidVote(f"{len(electorate)} voters are not usable: expected 1 to {MAX_VOTERS}")
     for agent, weight in electorate.items():
-        if type(weight) is not int or not 0 <= weight <= MOST_WEIGHT:
+        if type(weight) is not int or not 0 <= weight <= MAX_WEIGHT:
             raise InvalidVote(
                 f"the weight {weight!r} of {agent} is not usable: expected a whole number from 0 (3 and 2 rather than "
                 "1.5 and 1)"

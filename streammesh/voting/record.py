@@ -1,4 +1,4 @@
-"""The record of a vote, and its recount from the audit."""
+"""The stored record of a vote, and recounting from its audit log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from streammesh.wire.times import iso
 
 @dataclass(frozen=True, slots=True)
 class VoteRecord:
-    """A vote as it is in the server: its hash, the ballots in words, and the audit, oldest first."""
+    """A vote as stored in Redis: its hash fields, the encoded ballots and the audit log (oldest entry first)."""
 
     id: str
     fields: Mapping[str, str]
@@ -22,34 +22,34 @@ class VoteRecord:
 
     @property
     def state(self) -> str:
-        """open or closed."""
+        """The state, either open or closed."""
         return self.fields["state"]
 
     @property
     def method(self) -> str:
-        """As in `Mesh.vote`; `collect` for a collection of answers."""
+        """The voting method (see `Mesh.vote`), or `collect` for a `Mesh.collect` request."""
         return self.fields["method"]
 
     @property
     def options(self) -> tuple[str, ...]:
-        """The options, in their order."""
+        """The options in their original order."""
         return tuple(self.fields[f"option.{n}"] for n in range(1, int(self.fields["options"]) + 1))
 
     @property
     def electorate(self) -> tuple[tuple[str, int], ...]:
-        """The voters, each with its weight."""
-        words = self.fields["electorate"].split()
-        return tuple((agent, int(weight)) for agent, weight in zip(words[::2], words[1::2], strict=True))
+        """The (agent, weight) pair of each voter."""
+        parts = self.fields["electorate"].split()
+        return tuple((agent, int(weight)) for agent, weight in zip(parts[::2], parts[1::2], strict=True))
 
     @property
     def decision(self) -> Decision | None:
-        """None while it is open, and for a collection of answers."""
+        """The decision, or None if the vote is still open or is a `Mesh.collect` request."""
         if "result" not in self.fields or self.method == "collect":
             return None
         return Decision.of(codec.decode(self.fields["result"], what="decision"), self.options)
 
     def shown(self, words: str) -> str:
-        """A ballot for people: options by their text."""
+        """Format an encoded ballot for display, replacing option numbers with their text."""
         kind, _, rest = words.partition(" ")
         if kind == "veto":
             return f"veto {self.options[int(rest) - 1]}"
@@ -58,7 +58,7 @@ class VoteRecord:
 
 @dataclass(frozen=True, slots=True)
 class Recount:
-    """A vote counted again from its audit, ballot by ballot, and what the record says."""
+    """The result of recounting a vote from its audit log. ``record`` is the stored decision."""
 
     outcome: str
     winner: str | None
@@ -67,7 +67,7 @@ class Recount:
 
     @property
     def agrees(self) -> bool:
-        """Whether the recount comes to the recorded outcome."""
+        """Whether the recount matches the stored outcome, winner and support."""
         return (self.outcome, self.winner, self.support) == (
             self.record.outcome,
             self.record.winner,
@@ -75,7 +75,8 @@ class Recount:
         )
 
 
-def _recounted(record: VoteRecord, said: Decision) -> Recount:
+def recount_from_audit(record: VoteRecord, decision: Decision) -> Recount:
+    """Replay the audit log and count the ballots again."""
     rules = tally.Rules.of_fields(
         {**record.fields, "round": "1", "eligible": " ".join(map(str, range(1, len(record.options) + 1)))}
     )
@@ -88,17 +89,17 @@ def _recounted(record: VoteRecord, said: Decision) -> Recount:
             case "dead":
                 ballots[entry["agent"]] = "dead"
             case "runoff":
-                ballots = {agent: words for agent, words in ballots.items() if words == "dead"}
+                ballots = {agent: ballot for agent, ballot in ballots.items() if ballot == "dead"}
                 rules = tally.Rules.of_fields({**record.fields, "round": "2", "eligible": entry["eligible"]})
             case "close":
                 cancelled = entry["outcome"] == "cancelled"
     electorate = record.electorate
     standing = tally.stand(rules, electorate, ballots)
-    # Only the time is taken from the record: whether the vote was closed after its deadline.
-    late = said.at >= iso(int(record.fields["deadline"]))
+    # The stored decision supplies only the closing time, which shows whether the deadline had passed.
+    late = decision.at >= iso(int(record.fields["deadline"]))
     verdict = tally.judge(rules, electorate, ballots, final=late)
     if cancelled:
         verdict = tally.Verdict("cancelled", 0, "")
     outcome, winner = (verdict.outcome, verdict.winner) if verdict else ("open", 0)
     support = standing.support.get(winner, 0) if winner else standing.best
-    return Recount(outcome, record.options[winner - 1] if winner else None, support, said)
+    return Recount(outcome, record.options[winner - 1] if winner else None, support, decision)

@@ -1,4 +1,7 @@
-"""A question to many agents: their answers are gathered until there are enough."""
+"""Scatter-gather requests, which ask many agents and wait for enough answers.
+
+Workflows can catch the errors raised here and pass their text to a step. Rewording them can break replay.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from streammesh.wire.option_checks import known_only, whole
 
 
 class CollectOptions(TypedDict, total=False):
-    """The options of `Mesh.collect` and `Run.collect`: when it ends."""
+    """The options of `Mesh.collect` and `Run.collect` that decide when collection ends."""
 
     expected: int | None
     at_least: int
@@ -25,7 +28,7 @@ class CollectOptions(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class Collection:
-    """A collection of answers before it is opened, checked. ``timeout`` and ``stall`` in seconds."""
+    """A validated scatter-gather request. ``timeout`` and ``stall`` are in seconds."""
 
     type: str
     payload: Any
@@ -45,7 +48,7 @@ class Collection:
         stall: float | None = None,
         **unknown: object,
     ) -> Collection:
-        """Check a collection. Raises InvalidVote."""
+        """Validate the arguments and build a request. Raises `InvalidVote`."""
         known_only(
             unknown, {*CollectOptions.__annotations__, "to", "id"} - unknown.keys(), "a collection", error=InvalidVote
         )
@@ -60,7 +63,7 @@ class Collection:
         return Collection(check_id(type, "message type"), payload, expected, at_least, float(timeout), stall)
 
     def fields(self, asked: Mapping[str, int]) -> dict[str, str | bytes | int]:
-        """The fields of its hash. Raises InvalidVote when more answers are needed than agents are asked."""
+        """Return the hash fields for `vote_open`. Raises `InvalidVote` if ``at_least`` exceeds the agents asked."""
         if not self.at_least <= len(asked):
             raise InvalidVote(f"at_least={self.at_least} answers are needed, and {len(asked)} agents are there to ask")
         return {
@@ -82,10 +85,12 @@ class Collection:
 
 @dataclass(frozen=True, slots=True)
 class Collected:
-    """The collected answers:
-    (agent, answer) in the order in which the agents were asked, and the agents that did not answer.
+    """The result of `Mesh.collect` or `Run.collect`.
 
-    ``reason``: all, expected, stall, deadline. ``refused``: agent -> why.
+    ``responses`` holds (agent, answer) pairs in the order in which the agents were asked. ``silent`` and ``dead`` list
+    the agents that did not answer, and ``refused`` maps each agent that refused to its reason.
+
+    ``reason`` says why collection ended: all, expected, stall or deadline.
     """
 
     id: str
@@ -96,30 +101,33 @@ class Collected:
     reason: str
 
     @staticmethod
-    def of(said: Mapping[str, Any]) -> tuple[str, Collected]:
-        """The outcome and the answers, from the result of a closed collection."""
-        answers = tuple((agent, answer) for agent, answer in said["answers"])
-        refused = dict(said["invalid"])
-        return said["outcome"], Collected(
-            said["id"], answers, tuple(said["silent"]), refused, tuple(said["dead"]), said["reason"]
+    def of(result: Mapping[str, Any]) -> tuple[str, Collected]:
+        """Return the outcome and the answers from the stored result of a closed collection."""
+        answers = tuple((agent, answer) for agent, answer in result["answers"])
+        refused = dict(result["invalid"])
+        return result["outcome"], Collected(
+            result["id"], answers, tuple(result["silent"]), refused, tuple(result["dead"]), result["reason"]
         )
 
 
-def collected(said: Mapping[str, Any], at_least: int) -> Collected:
-    """The collected answers. Raises TooFewAnswers."""
-    outcome, got = Collected.of(said)
+def collected(result: Mapping[str, Any], at_least: int) -> Collected:
+    """Return the answers in a stored result, or raise `TooFewAnswers`."""
+    outcome, answers = Collected.of(result)
     if outcome == "decided":
-        return got
+        return answers
     missing = "; ".join(
-        f"{name}: {', '.join(who)}"
-        for name, who in (("silent", got.silent), ("refused", got.refused), ("dead", got.dead))
-        if who
+        f"{name}: {', '.join(agents)}"
+        for name, agents in (("silent", answers.silent), ("refused", answers.refused), ("dead", answers.dead))
+        if agents
     )
-    why = (
-        f"it was {got.reason}"
+    reason = (
+        f"it was {answers.reason}"
         if outcome == "cancelled"
-        else f"{len(got.responses)} of at least {at_least} answers came"
+        else f"{len(answers.responses)} of at least {at_least} answers came"
     )
     raise TooFewAnswers(
-        f"collection {got.id}: {why} ({missing})", silent=got.silent, refused=dict(got.refused), dead=got.dead
+        f"collection {answers.id}: {reason} ({missing})",
+        silent=answers.silent,
+        refused=dict(answers.refused),
+        dead=answers.dead,
     )

@@ -1,7 +1,7 @@
-"""Counts ballots: the arithmetic of every method, pure. The scripts do the same in Lua; each proves the other.
+"""Ballot counting for every voting method. Recounts use it as an independent check of the Lua implementation.
 
-A ballot is words: numbers of options (from 1) in the voter's order, ``abstain``, ``veto <option>``, ``invalid <why>``,
-``dead``. Weights are whole numbers. Support, basis and margin are sums of weights; the quorum counts voters.
+An encoded ballot is a list of option numbers (from 1) in order of preference, ``abstain``, ``veto <option>``,
+``invalid <reason>`` or ``dead``. Support, basis and margin are sums of integer weights. The quorum counts voters.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """How a vote is decided.
-    ``need``/``of`` is the threshold, ``strict`` asks for more than that; ``lots`` is an order drawn by hash.
+    """The rules that decide a vote.
 
-    ``eligible`` are the options of the present round; ``status_quo`` is an option's number or 0, ``chair`` a voter or
-    ''.
+    The threshold is ``need / of``, and must be exceeded if ``strict`` is set. ``lots`` is a hash-based tie-break order.
+    ``eligible`` lists the options in the current round. ``status_quo`` is an option number or 0. ``chair`` is a voter
+    or ''.
     """
 
     method: str
@@ -37,7 +37,7 @@ class Rules:
 
     @staticmethod
     def of_fields(fields: Mapping[str, str]) -> Rules:
-        """The rules in the hash of a vote."""
+        """Read the rules from a vote's hash fields."""
         return Rules(
             method=fields["method"],
             options=int(fields["options"]),
@@ -57,17 +57,17 @@ class Rules:
         )
 
     def reached(self, support: int, basis: int) -> bool:
-        """Whether the threshold is reached."""
+        """Return whether the support meets the threshold."""
         return support * self.of > self.need * basis if self.strict else support * self.of >= self.need * basis
 
-    def on_the_line(self, support: int, basis: int) -> bool:
-        """Whether the support is exactly at a strict threshold: only there can a majority be tied."""
+    def at_threshold(self, support: int, basis: int) -> bool:
+        """Return whether the support equals a strict threshold, the only point at which a majority vote can tie."""
         return self.strict and support * self.of == self.need * basis
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """The present count of a vote. ``support`` leaves out the excluded options."""
+    """The current count of a vote. ``support`` omits excluded options."""
 
     support: Mapping[int, int]
     leaders: tuple[int, ...]
@@ -87,8 +87,7 @@ class Standing:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of a count; ``outcome`` 'runoff' means that a second round follows.
-    ``winner`` is an option's number or 0."""
+    """The result of a count. ``winner`` is an option number or 0. The outcome 'runoff' starts a second round."""
 
     outcome: str
     winner: int
@@ -96,24 +95,26 @@ class Verdict:
 
 
 def stand(rules: Rules, electorate: Sequence[tuple[str, int]], ballots: Mapping[str, str]) -> Standing:
-    """Count ``ballots`` (agent -> words) of ``electorate`` (agent, weight)."""
-    said = [(agent, weight, ballots.get(agent)) for agent, weight in electorate]
+    """Count the encoded ``ballots`` of an electorate of (agent, weight) pairs."""
+    rows = [(agent, weight, ballots.get(agent)) for agent, weight in electorate]
     valid = [
-        (weight, words) for _, weight, words in said if words and words != "dead" and not words.startswith("invalid ")
+        (weight, ballot)
+        for _, weight, ballot in rows
+        if ballot and ballot != "dead" and not ballot.startswith("invalid ")
     ]
-    chosen = [(weight, words) for weight, words in valid if words != "abstain"]
-    vetoed = frozenset(int(words[5:]) for _, words in chosen if words.startswith("veto "))
-    lists = [(weight, _numbers(words)) for weight, words in chosen if not words.startswith("veto ")]
-    left = [option for option in rules.eligible if option not in vetoed]
+    chosen = [(weight, ballot) for weight, ballot in valid if ballot != "abstain"]
+    vetoed = frozenset(int(ballot[5:]) for _, ballot in chosen if ballot.startswith("veto "))
+    preferences = [(weight, _numbers(ballot)) for weight, ballot in chosen if not ballot.startswith("veto ")]
+    remaining = [option for option in rules.eligible if option not in vetoed]
     rounds = 1
     while True:
-        support = _support(left, lists, every=rules.method == "approval")
+        support = _support(remaining, preferences, every=rules.method == "approval")
         order = sorted(support.values(), reverse=True)
         best = order[0] if order else 0
-        if rules.method != "ranked" or len(left) <= 2 or best * 2 > sum(order):
+        if rules.method != "ranked" or len(remaining) <= 2 or best * 2 > sum(order):
             break
         least = min(order)
-        left.remove(max((option for option in left if support[option] == least), key=rules.lots.index))
+        remaining.remove(max((option for option in remaining if support[option] == least), key=rules.lots.index))
         rounds += 1
     cast_weight = sum(weight for weight, _ in chosen)
     total = sum(weight for _, weight in electorate)
@@ -128,78 +129,86 @@ def stand(rules: Rules, electorate: Sequence[tuple[str, int]], ballots: Mapping[
         cast_weight=cast_weight,
         weight=total,
         vetoed=vetoed,
-        outstanding=tuple(agent for agent, _, words in said if not words),
-        outstanding_weight=sum(weight for _, weight, words in said if not words),
-        dead=tuple(agent for agent, _, words in said if words == "dead"),
-        invalid={agent: words[8:] for agent, _, words in said if words and words.startswith("invalid ")},
+        outstanding=tuple(agent for agent, _, ballot in rows if not ballot),
+        outstanding_weight=sum(weight for _, weight, ballot in rows if not ballot),
+        dead=tuple(agent for agent, _, ballot in rows if ballot == "dead"),
+        invalid={agent: ballot[8:] for agent, _, ballot in rows if ballot and ballot.startswith("invalid ")},
     )
 
 
 def judge(
     rules: Rules, electorate: Sequence[tuple[str, int]], ballots: Mapping[str, str], *, final: bool = False
 ) -> Verdict | None:
-    """The verdict of a vote, None while it is open; ``final``: no more ballots are waited for."""
-    now = stand(rules, electorate, ballots)
-    waiting = len(now.outstanding)
-    if now.cast + waiting < rules.quorum:
+    """Return the verdict, or None if the vote is still open. With ``final``, do not wait for more ballots."""
+    standing = stand(rules, electorate, ballots)
+    waiting = len(standing.outstanding)
+    if standing.cast + waiting < rules.quorum:
         return Verdict("no_quorum", 0, "unreachable")
     if final or not waiting:
-        return _last_word(rules, now, ballots, "deadline" if waiting else "all")
-    if now.cast < rules.quorum or rules.change == "last":
+        return _final_verdict(rules, standing, ballots, "deadline" if waiting else "all")
+    if standing.cast < rules.quorum or rules.change == "last":
         return None
-    open_weight = now.outstanding_weight
-    most = now.weight if rules.basis == "electorate" else now.cast_weight + open_weight
-    if len(now.leaders) == 1 and not rules.veto:
+    open_weight = standing.outstanding_weight
+    max_basis = standing.weight if rules.basis == "electorate" else standing.cast_weight + open_weight
+    if len(standing.leaders) == 1 and not rules.veto:
         if rules.method == "ranked":
-            safe = now.rounds == 1 and now.best * 2 > now.cast_weight + open_weight
+            safe = standing.rounds == 1 and standing.best * 2 > standing.cast_weight + open_weight
         else:
-            safe = now.best - now.second > open_weight
-        if safe and rules.reached(now.best, most):
-            return Verdict("decided", now.leaders[0], "early")
-    highest = now.best + open_weight
-    if rules.method != "ranked" and not rules.reached(highest, most) and not rules.on_the_line(highest, most):
+            safe = standing.best - standing.second > open_weight
+        if safe and rules.reached(standing.best, max_basis):
+            return Verdict("decided", standing.leaders[0], "early")
+    highest = standing.best + open_weight
+    if (
+        rules.method != "ranked"
+        and not rules.reached(highest, max_basis)
+        and not rules.at_threshold(highest, max_basis)
+    ):
         return Verdict("no_majority", 0, "impossible")
     return None
 
 
-def _last_word(rules: Rules, now: Standing, ballots: Mapping[str, str], how: str) -> Verdict:
-    if now.cast < rules.quorum:
+def _final_verdict(rules: Rules, standing: Standing, ballots: Mapping[str, str], reason: str) -> Verdict:
+    if standing.cast < rules.quorum:
         return Verdict("no_quorum", 0, "deadline")
-    if not now.leaders:
-        return Verdict("no_majority", 0, "vetoed" if now.vetoed else "no support")
-    reached = rules.reached(now.best, now.basis)
-    if len(now.leaders) == 1:
-        return Verdict("decided", now.leaders[0], how) if reached else Verdict("no_majority", 0, "threshold")
-    if not reached and not rules.on_the_line(now.best, now.basis):
+    if not standing.leaders:
+        return Verdict("no_majority", 0, "vetoed" if standing.vetoed else "no support")
+    reached = rules.reached(standing.best, standing.basis)
+    if len(standing.leaders) == 1:
+        return Verdict("decided", standing.leaders[0], reason) if reached else Verdict("no_majority", 0, "threshold")
+    if not reached and not rules.at_threshold(standing.best, standing.basis):
         return Verdict("no_majority", 0, "threshold")
     if rules.tie == "runoff" and rules.round == 1:
-        return Verdict("runoff", 0, how)
-    winner = _break(rules, now, ballots)
-    return Verdict("decided", winner, f"tie {rules.tie}") if winner else Verdict("tie", 0, how)
+        return Verdict("runoff", 0, reason)
+    winner = _break_tie(rules, standing, ballots)
+    return Verdict("decided", winner, f"tie {rules.tie}") if winner else Verdict("tie", 0, reason)
 
 
-def _break(rules: Rules, now: Standing, ballots: Mapping[str, str]) -> int:
+def _break_tie(rules: Rules, standing: Standing, ballots: Mapping[str, str]) -> int:
     match rules.tie:
         case "priority":
-            return now.leaders[0]
+            return standing.leaders[0]
         case "status_quo":
-            return 0 if rules.status_quo in now.vetoed else rules.status_quo
+            return 0 if rules.status_quo in standing.vetoed else rules.status_quo
         case "hash":
-            return min(now.leaders, key=rules.lots.index)
+            return min(standing.leaders, key=rules.lots.index)
         case "chair":
-            words = ballots.get(rules.chair, "")
-            named = [option for option in _numbers(words) if option in now.leaders] if words[:1].isdigit() else []
+            ballot = ballots.get(rules.chair, "")
+            named = (
+                [option for option in _numbers(ballot) if option in standing.leaders] if ballot[:1].isdigit() else []
+            )
             return named[0] if named and (len(named) == 1 or rules.method != "approval") else 0
     return 0
 
 
-def _support(left: Sequence[int], lists: Sequence[tuple[int, tuple[int, ...]]], *, every: bool) -> dict[int, int]:
-    support = dict.fromkeys(left, 0)
-    for weight, places in lists:
+def _support(
+    remaining: Sequence[int], preferences: Sequence[tuple[int, tuple[int, ...]]], *, every: bool
+) -> dict[int, int]:
+    support = dict.fromkeys(remaining, 0)
+    for weight, places in preferences:
         for option in [option for option in places if option in support][: None if every else 1]:
             support[option] += weight
     return support
 
 
-def _numbers(words: str) -> tuple[int, ...]:
-    return tuple(int(word) for word in words.split() if word.isdigit())
+def _numbers(text: str) -> tuple[int, ...]:
+    return tuple(int(token) for token in text.split() if token.isdigit())

@@ -1,9 +1,9 @@
-"""Votes, and collections of answers;
-to open, answer or close one is a single script, which any client or agent may call.
+"""Opening, casting, closing and reading votes and scatter-gather requests.
 
-A vote has a fixed electorate, a quorum and a deadline, and ends in one decision that is written once. The opener may
-die: any agent closes it when its time has come, and the ballot that decides it closes it at once. It is a quorum vote
-with a record, not a consensus protocol: agreement comes from the one server, which puts the ballots in an order.
+A vote has a fixed electorate, a quorum and a deadline, and its decision is written once. The deciding ballot closes it
+immediately. Any agent can close it at the deadline, so it survives a crash of the client that opened it.
+
+This is not a consensus protocol. Each change is one script, and Redis puts the ballots in order.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from streammesh.store.store import Store
 from streammesh.voting.ballot import ballot_json, ballot_words
 from streammesh.voting.decision import Decision
 from streammesh.voting.motion import Motion, VoteOptions, Voters, weighed
-from streammesh.voting.record import Recount, VoteRecord, _recounted
+from streammesh.voting.record import Recount, VoteRecord, recount_from_audit
 from streammesh.voting.scatter_gather import Collected, Collection, collected
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage
@@ -32,8 +32,11 @@ from streammesh.wire.option_checks import several
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The reply to a ballot: 'ok' or 'invalid' (kept, not counted);
-    the vote's state, and seconds until it is looked at again."""
+    """The reply to a ballot.
+
+    ``word`` is 'ok', or 'invalid' for a ballot that was recorded but not counted. ``state`` is the state of the vote.
+    ``left`` is the number of seconds until the vote should be checked again.
+    """
 
     word: str
     state: str
@@ -49,7 +52,7 @@ class Votes:
         self._replies = replies
         self._registry = registry
 
-    # -- opening
+    # -- Opening
 
     async def vote(
         self,
@@ -60,159 +63,157 @@ class Votes:
         id: str | None = None,
         **rules: Unpack[VoteOptions],
     ) -> Decision:
-        """Open a vote and wait for its decision; see `Mesh.vote`."""
+        """Open a vote and wait for its decision. See `Mesh.vote`."""
         motion = Motion.make(question, options, **rules)
         electorate = await self.electorate(voters, topic=motion.topic)
         id = check_id(id, "vote id") if id is not None else new_id()
-        said = await self._result(id, motion.fields(id, electorate, weighted=isinstance(voters, Mapping)))
-        return Decision.of(said, motion.options)
+        result = await self._result(id, motion.fields(id, electorate, weighted=isinstance(voters, Mapping)))
+        return Decision.of(result, motion.options)
 
     async def open(
         self, motion: Motion, electorate: Mapping[str, int], *, id: str | None = None, weighted: bool = False
     ) -> str:
-        """Open a vote and return its id at once; with a known ``id`` and the same motion no second one is opened.
+        """Open a vote and return its ID without waiting. Repeating the call with the same ID and motion is safe.
 
-        Atomic: the voters are asked in the script that opens it. Raises InvalidVote, VoteConflict.
+        The vote is opened and its ballots are sent atomically. Raises `InvalidVote` or `VoteConflict`.
         """
         id = check_id(id, "vote id") if id is not None else new_id()
         await self._open(id, motion.fields(id, electorate, weighted=weighted))
         return id
 
     async def _open(self, id: str, fields: Mapping[str, str | bytes | int]) -> tuple[str, float]:
-        """Open a vote, or find it there;
-        its result as JSON ('' while it is open), and the seconds until that should come."""
-        line = lineage.get()
-        about = {
+        """Open or find a vote. Return its JSON result ('' while open) and the seconds to wait before polling."""
+        parent = lineage.get()
+        context = {
             "source": f"client-{self._replies.client}",
             "waiters": self._replies.client,
-            "correlation": line.correlation if line else id,
-            "causation": line.causation if line else "",
+            "correlation": parent.correlation if parent else id,
+            "causation": parent.causation if parent else "",
         }
-        if line is not None:
-            about["traceparent"] = line.trace
-        flat = [item for pair in {**fields, **about}.items() for item in pair]
-        word, state, text = await self._store.run("vote_open", [self._prefix(id)], [id, *flat])
-        if word == "conflict":
-            raise VoteConflict(
-                f"there is another vote {id} ({state}), on another question or by other rules; use another id"
-            )
-        return str(text), int(fields["lasts"]) / 1000 if word == "ok" else 0.0
+        if parent is not None:
+            context["traceparent"] = parent.trace
+        flat = [item for pair in {**fields, **context}.items() for item in pair]
+        status, state, text = await self._store.run("vote_open", [self._prefix(id)], [id, *flat])
+        if status == "conflict":
+            raise VoteConflict(f"vote {id} already exists ({state}) with a different question or rules; use another id")
+        return str(text), int(fields["lasts"]) / 1000 if status == "ok" else 0.0
 
     async def electorate(self, voters: Voters, *, topic: str = "", type: str = "") -> dict[str, int]:
-        """The voters, as agent -> weight, by the registry as it is now.
+        """Resolve ``voters`` against the current registry and return each agent's weight.
 
-        Raises NoVoters, UnknownAgent, InvalidVote (an agent twice, weights that are not valid).
+        Raises `NoVoters`, `UnknownAgent`, or `InvalidVote` for a duplicate agent or an invalid weight.
         """
         if voters is None or isinstance(voters, str):
-            able = {
-                one.id: 1
-                for one in sorted(await self._registry.agents(), key=lambda one: one.id)
-                if one.state == "ready"
-                and (voters in one.capabilities if voters else topic in one.topics or type in one.types)
+            eligible = {
+                info.id: 1
+                for info in sorted(await self._registry.agents(), key=lambda info: info.id)
+                if info.state == "ready"
+                and (voters in info.capabilities if voters else topic in info.topics or type in info.types)
             }
-            if not able:
-                what = (
+            if not eligible:
+                requirement = (
                     f"offers capability {voters!r}"
                     if voters
                     else f"votes on topic {topic!r}"
                     if topic
                     else f"has a handler for {type!r}"
                 )
-                raise NoVoters(f"no live agent {what}; see `streammesh agents ls`")
-            return weighed(able)
+                raise NoVoters(f"no live agent {requirement}; see `streammesh agents ls`")
+            return weighed(eligible)
         option = "to" if type else "voters"
         named = tuple(several(voters, option, error=InvalidVote))
         chosen = (
             voters
             if isinstance(voters, Mapping)
-            else dict.fromkeys((check_id(one, f"agent in {option}") for one in named), 1)
+            else dict.fromkeys((check_id(name, f"agent in {option}") for name in named), 1)
         )
         if len(chosen) < len(named):
-            raise InvalidVote("an agent is there twice; each votes once (give it a weight instead)")
+            raise InvalidVote("an agent is listed twice; list it once and give it a weight instead")
         found: dict[str, int] = {}
         for who, weight in chosen.items():
             agent = (await self._registry.resolve(who)).id
             if agent in found:
-                raise InvalidVote(f"{who} is {agent}, which is there already; each votes once")
+                raise InvalidVote(f"{who} resolves to {agent}, which is already listed; list each agent once")
             found[agent] = weight
         return weighed(found)
 
     async def decision(self, id: str) -> Decision:
-        """Wait for the decision of a vote. Raises VoteNotFound."""
-        said = await self._result(id)
-        return Decision.of(said, (await self.record(id)).options)
+        """Wait for the decision of a vote. Raises `VoteNotFound`."""
+        result = await self._result(id)
+        return Decision.of(result, (await self.record(id)).options)
 
     async def _result(self, id: str, fields: Mapping[str, str | bytes | int] | None = None) -> dict[str, Any]:
-        """Open it with ``fields``, if given, and wait until it is closed; it is closed from here when its time has
-        come.
-        """
+        """Wait for a vote's result, closing the vote when it is due. If ``fields`` is given, open the vote first."""
         name = f"vote {id}"
         future = self._replies.expect(name)
         try:
-            text, left = await self._open(id, fields) if fields is not None else ("", 0.0)
+            text, remaining_s = await self._open(id, fields) if fields is not None else ("", 0.0)
             while not text:
-                if left > 0:
-                    # A millisecond late rather than early: the server's clock has the last word.
-                    await asyncio.wait((future,), timeout=left + 0.001)
+                if remaining_s > 0:
+                    # Wait an extra millisecond so that the deadline has also passed on the Redis clock.
+                    await asyncio.wait((future,), timeout=remaining_s + 0.001)
                     if future.done():
                         text = future.result().value or ""
                         future = future if text else self._replies.expect(name)
                 if not text:
-                    text, left = await self._look(id)
-            said: dict[str, Any] = codec.decode_record(text, "decision")
-            return said
+                    text, remaining_s = await self._poll(id)
+            result: dict[str, Any] = codec.decode_record(text, "decision")
+            return result
         finally:
             self._replies.forget(name, future)
 
-    async def _look(self, id: str) -> tuple[str, float]:
-        # First put this client on the list of waiters: the vote may be closed between the two calls.
+    async def _poll(self, id: str) -> tuple[str, float]:
+        # Register as a waiter first, because the vote may close between the two calls.
         await self._store.run("task_wait", [self._prefix(id)], [self._replies.client, f"vote {id}"])
-        state, text, left = await self.close(id, by=f"client-{self._replies.client}")
+        state, text, remaining_s = await self.close(id, by=f"client-{self._replies.client}")
         if state == "missing":
             raise _missing(id)
-        return text, left
+        return text, remaining_s
 
-    # -- ballots, closing
+    # -- Casting ballots and closing
 
     async def cast(
         self, id: str, agent: str, ballot: str, said: bytes = b"null", *, round: str = "", refused: bool = True
     ) -> Receipt:
-        """Cast a ballot in words for ``agent``. Raises VoteNotFound, and BallotRefused unless ``refused=False``. Safe
-        to repeat.
+        """Cast an encoded ballot for ``agent``. The call is safe to repeat.
+
+        Raises `VoteNotFound`. A rejected ballot raises `BallotRefused` unless ``refused`` is False.
         """
-        word, state, left = await self._store.run("vote_cast", [self._prefix(id)], [id, agent, round, ballot, said])
-        if word == "missing":
+        status, state, remaining_ms = await self._store.run(
+            "vote_cast", [self._prefix(id)], [id, agent, round, ballot, said]
+        )
+        if status == "missing":
             raise _missing(id)
-        if refused and word not in ("ok", "invalid"):
-            why = {
+        if refused and status not in ("ok", "invalid"):
+            reasons = {
                 "foreign": f"{agent} is not in its electorate",
-                "duplicate": f"{agent} has voted already",
+                "duplicate": f"{agent} has already voted",
                 "closed": f"it is {state}",
             }
-            raise BallotRefused(f"vote {id} did not take the ballot: {why.get(word, word)}", word=word)
-        return Receipt(word, state, float(left) / 1000)
+            raise BallotRefused(f"vote {id} rejected the ballot: {reasons.get(status, status)}", word=status)
+        return Receipt(status, state, float(remaining_ms) / 1000)
 
     async def choose(self, id: str, agent: str, choice: Any) -> Receipt:
-        """Cast a ballot for ``agent``: an option, a list of them, a Veto, or None to abstain. Raises InvalidVote,
-        BallotRefused.
+        """Cast a ballot for ``agent``. ``choice`` is an option, a list of options, a `Veto`, or None to abstain.
+
+        Raises `InvalidVote` or `BallotRefused`.
         """
         options = (await self.record(id)).options
-        words = ballot_words(choice, options)
-        if words.startswith("invalid "):
-            raise InvalidVote(f"vote {id} has {words[8:]}; expected one of {', '.join(map(repr, options))}")
-        return await self.cast(id, agent, words, ballot_json(choice))
+        ballot = ballot_words(choice, options)
+        if ballot.startswith("invalid "):
+            raise InvalidVote(f"vote {id} has {ballot[8:]}; expected one of {', '.join(map(repr, options))}")
+        return await self.cast(id, agent, ballot, ballot_json(choice))
 
     async def close(self, id: str, *, by: str) -> tuple[str, str, float]:
-        """Close a vote if its time has come: its state ('missing'), its result as JSON ('' while open),
-        seconds left.
+        """Close a vote if it is due.
+
+        Returns its state (or 'missing'), its JSON result ('' while open) and the seconds remaining.
         """
-        state, result, left = await self._store.run("vote_close", [self._prefix(id)], [id, by, ""])
-        return str(state), str(result), float(left) / 1000
+        state, result, remaining_ms = await self._store.run("vote_close", [self._prefix(id)], [id, by, ""])
+        return str(state), str(result), float(remaining_ms) / 1000
 
     async def cancel(self, id: str, *, by: str = "client") -> str:
-        """Close an open vote as cancelled; returns its state, which is another one if it was closed before. Raises
-        VoteNotFound.
-        """
+        """Cancel a vote and return its state. A vote that is already closed is unchanged. Raises `VoteNotFound`."""
         state, _, _ = await self._store.run("vote_close", [self._prefix(id)], [id, by, "1"])
         if state == "missing":
             raise _missing(id)
@@ -221,10 +222,10 @@ class Votes:
     def _prefix(self, id: str) -> str:
         return self._keys.prefix(self._keys.shard_of(known_id(id, "vote id")))
 
-    # -- reading
+    # -- Reading
 
     async def record(self, id: str) -> VoteRecord:
-        """The complete record of a vote. Raises VoteNotFound."""
+        """Return the complete record of a vote. Raises `VoteNotFound`."""
         key = self._keys.vote(known_id(id, "vote id"))
         head, ballots, audit = await self._store.commands(
             [("HGETALL", key), ("HGETALL", self._keys.ballots(id)), ("XRANGE", self._keys.vote_audit(id), "-", "+")]
@@ -232,13 +233,11 @@ class Votes:
         if not head:
             raise _missing(id)
         if isinstance(head, Exception):
-            raise VoteError(f"the vote {id} cannot be read: {key} holds something else; look at it, and DEL it")
+            raise VoteError(f"vote {id} cannot be read: {key} has the wrong type; inspect the key and DEL it")
         return VoteRecord(id, fields_of(head), fields_of(ballots), tuple(fields for _, fields in entries_of(audit)))
 
     async def listed(self, limit: int = 50) -> list[tuple[str, dict[str, str]]]:
-        """The newest votes and collections that are kept, each with its fields, in the order of their opening, newest
-        first.
-        """
+        """Return the ID and fields of the most recently opened votes and collections, newest first."""
         found: list[tuple[str, dict[str, str]]] = []
         for shard in range(self._keys.shards):
             index = ("ZRANGE", self._keys.votes(shard), -limit, -1)
@@ -248,21 +247,20 @@ class Votes:
                 for id, (flat,) in zip(ids, heads, strict=True)
                 if flat
             ]
-        return sorted(found, key=lambda one: one[1].get("opened_at", ""), reverse=True)[:limit]
+        return sorted(found, key=lambda item: item[1].get("opened_at", ""), reverse=True)[:limit]
 
     async def recount(self, id: str) -> Recount:
-        """Count a closed vote again, from its audit and by other code than the first time. Raises VoteNotFound,
-        VoteError.
+        """Recount a closed vote from its audit log, independently of the script that decided it.
+
+        Raises `VoteNotFound`, or `VoteError` for an open vote or a collection.
         """
         record = await self.record(id)
         if record.decision is None:
-            raise VoteError(
-                f"{id} is {'a collection of answers' if record.method == 'collect' else 'still open'}; there is "
-                "nothing to count again"
-            )
-        return _recounted(record, record.decision)
+            kind = "a collection of answers" if record.method == "collect" else "still open"
+            raise VoteError(f"{id} is {kind}; only a closed vote can be recounted")
+        return recount_from_audit(record, record.decision)
 
-    # -- collecting
+    # -- Scatter-gather
 
     async def collect(
         self,
@@ -277,14 +275,14 @@ class Votes:
         stall: float | None = None,
         **unknown: object,
     ) -> Collected:
-        """Ask many agents and gather their answers; see `Mesh.collect`."""
-        gathering = Collection.make(
+        """Ask many agents and gather their answers. See `Mesh.collect`."""
+        collection = Collection.make(
             type, payload, expected=expected, at_least=at_least, timeout=timeout, stall=stall, **unknown
         )
-        asked = await self.electorate(to, type=gathering.type)
+        asked = await self.electorate(to, type=collection.type)
         id = check_id(id, "collection id") if id is not None else new_id()
-        return collected(await self._result(id, gathering.fields(asked)), gathering.at_least)
+        return collected(await self._result(id, collection.fields(asked)), collection.at_least)
 
 
 def _missing(id: str) -> VoteNotFound:
-    return VoteNotFound(f"there is no vote {id}: never opened in this mesh, or closed more than a day ago")
+    return VoteNotFound(f"there is no vote {id}: it was never opened in this mesh, or it closed more than a day ago")

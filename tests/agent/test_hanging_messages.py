@@ -79,8 +79,8 @@ async def test_an_agent_that_hears_nothing_says_so(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Nobody waits for an answer to what is only sent: its handler may take as long as it wants, and is named."""
-    monkeypatch.setattr(message_executor, "FULL", 0.05)
-    monkeypatch.setattr(message_handlers, "LONG", 0.05)
+    monkeypatch.setattr(message_executor, "SATURATION_CHECK_S", 0.05)
+    monkeypatch.setattr(message_handlers, "SLOW_HANDLER_WARNING_S", 0.05)
     hanging = Hanging("thread")
 
     async def faults() -> list[str]:
@@ -89,10 +89,8 @@ async def test_an_agent_that_hears_nothing_says_so(
     async with working(mesh, hanging.agent):
         try:
             await asyncio.gather(*(mesh.send("hanging", "ask") for _ in range(MAIL_SLOTS)))
-            await eventually(
-                lambda: "hears no messages: all 64 slots for them are taken, by handlers of ask" in caplog.text
-            )
-            assert "of type ask has been handled for" in caplog.text
+            await eventually(lambda: "all 64 message slots are occupied by handlers of ask" in caplog.text)
+            assert "of type ask is still being handled" in caplog.text
             (said,) = await eventually(faults)
             assert "hears none: all slots for them are taken, by handlers of ask" in said
         finally:

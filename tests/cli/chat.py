@@ -6,7 +6,7 @@ from streammesh import Agent, Message
 from streammesh.agent.collaboration import gossip
 
 # A test need not wait for what takes seconds in a mesh.
-gossip.INTERVAL = float(os.environ.get("CHAT_INTERVAL", "0.1"))
+gossip.GOSSIP_INTERVAL_S = float(os.environ.get("CHAT_INTERVAL", "0.1"))
 
 north = Agent("north", lease=2.0, grace=2.0, gossip=True)
 south = Agent("south", lease=2.0, grace=2.0, gossip=True)

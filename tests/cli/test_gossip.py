@@ -115,9 +115,9 @@ def test_what_is_not_there_is_exit_4_and_what_may_not_be_is_2(chat: Cli) -> None
     assert "nobody tells anything under 'nobodys'" in nothing.err
     own = chat("gossip", "set", "mesh.card", "{}", "--agent", "north")
     assert (own.code, own.out) == (2, "")
-    assert "'mesh.card' is the mesh's own" in own.err
+    assert "'mesh.card' is reserved" in own.err
     assert chat("gossip", "set", "a b", "1", "--agent", "north").code == 2
-    assert "say less" in chat("gossip", "set", "large", "x" * 9000, "--agent", "north").err
+    assert "would exceed" in chat("gossip", "set", "large", "x" * 9000, "--agent", "north").err
 
 
 def test_where_gossip_is_off_it_is_said_how_to_turn_it_on(cli: Cli, spawn: Spawner) -> None:

@@ -65,7 +65,7 @@ def test_by_hand(cli: Cli) -> None:
     assert cli("vote", "close", "v").code == 5
     assert cli.ok("vote", "cast", "v", "tea", "--as", "ann.1").out == "open\n"
     again = cli("vote", "cast", "v", "milk", "--as", "ann.1")
-    assert (again.code, "voted already" in again.err) == (6, True)
+    assert (again.code, "already voted" in again.err) == (6, True)
     foreign = cli("vote", "cast", "v", "milk", "--as", "eve.3")
     assert (foreign.code, "not in its electorate" in foreign.err) == (6, True)
     assert cli("vote", "cast", "v", "--as", "bob.2").code == 2

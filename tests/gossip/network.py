@@ -176,7 +176,7 @@ def settled(n: int, seed: int, *, loss: float = 0.0, **options: Any) -> Network:
     for node in network.nodes.values():
         for frame in items:
             node.receive(frame)
-        node._news.clear()
+        node._recent_changes.clear()
     assert network.converged()
     network.loss = loss
     return network

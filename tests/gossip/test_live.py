@@ -25,8 +25,8 @@ def worker(name: str) -> Agent:
 
 @pytest.mark.full
 async def test_ten_agents_converge(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossip, "INTERVAL", 0.1)
-    agents = [worker(f"w{n}") for n in range(gossip.ENOUGH)]
+    monkeypatch.setattr(gossip, "GOSSIP_INTERVAL_S", 0.1)
+    agents = [worker(f"w{n}") for n in range(gossip.MIN_AGENTS_FOR_GOSSIP)]
 
     async def work(agent: Agent) -> None:
         async with Mesh.connect(url, namespace=namespace, patience=None) as own:

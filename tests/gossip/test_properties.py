@@ -150,7 +150,7 @@ def test_what_does_not_fit_is_refused() -> None:
 def test_what_one_may_say_has_a_limit() -> None:
     node = Gossip("a.1", 1, frame=4096)
     node.set("a", "x" * 1000)
-    with pytest.raises(PayloadTooLarge, match="say less"):
+    with pytest.raises(PayloadTooLarge, match="would exceed"):
         node.set("b", "x" * 1000)
     with pytest.raises(InvalidPayload):
         node.set("b", object())

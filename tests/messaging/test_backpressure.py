@@ -32,7 +32,7 @@ async def test_a_sender_is_told_when_the_mail_of_an_agent_is_full(mesh: Mesh, se
     mesh.boundaries.mail = 3
     for _ in range(3):
         await mesh.send(id, "note")
-    with pytest.raises(Backpressure, match=rf"3 messages wait for {id}") as error:
+    with pytest.raises(Backpressure, match=rf"3 messages are waiting for {id}") as error:
         await mesh.send("slow", "note")
     assert (error.value.length, 0.1 <= error.value.retry_after <= 30) == (3, True)
     with pytest.raises(Backpressure):

@@ -139,7 +139,7 @@ async def test_it_did_not_answer_in_time(mesh: Mesh, serve: Serve) -> None:
     agent = gossip([])
     agent.grace = 0.05
     await serve(agent)
-    with pytest.raises(RequestTimeout, match="whether it acted is unknown"):
+    with pytest.raises(RequestTimeout, match="may or may not have run"):
         await mesh.request("ponder", timeout=0.1)
 
 
@@ -194,8 +194,8 @@ async def test_it_died_with_the_request_open(mesh: Mesh, serve: Serve, victim: P
 async def test_nobody_sends_or_hears_what_is_the_meshs_own(mesh: Mesh, type: str) -> None:
     agent = Agent("listener")
     for call in (mesh.messages.publish("agent x.1", type, None), mesh.broadcast(type), mesh.request(type)):
-        with pytest.raises(InvalidName, match="sent by the mesh alone"):
+        with pytest.raises(InvalidName, match="is reserved"):
             await call
-    with pytest.raises(InvalidName, match="sent by the mesh alone"):
+    with pytest.raises(InvalidName, match="is reserved"):
         agent.on(type)
     await mesh.publish(type, {"a": "topic may have that name"})

@@ -150,8 +150,8 @@ async def test_a_member_that_is_silent_for_a_lease_is_replaced(mesh: Mesh) -> No
         waiting = asyncio.ensure_future(anext(messages))
         done, _ = await asyncio.wait([waiting], timeout=1.0)
         assert not done, "it is renewed while its body runs"
-        assert silent._keeper is not None
-        silent._keeper.cancel()
+        assert silent._renewer is not None
+        silent._renewer.cancel()
         message = await asyncio.wait_for(waiting, 5)
         assert (message.id, message.delivery) == (sent, 2)
         await held.done()
@@ -241,7 +241,7 @@ async def test_a_message_that_was_trimmed_while_somebody_held_it_is_told_of(
 
 
 async def test_publishing_to_nobody_is_refused_where_somebody_is_required(mesh: Mesh) -> None:
-    with pytest.raises(NoCapableAgent, match="nobody subscribes to topic news") as refused:
+    with pytest.raises(NoCapableAgent, match="topic news has no subscribers") as refused:
         await mesh.publish("news", require_subscriber=True)
     assert refused.value.reason == "no_subscriber"
     assert await mesh.store.command("EXISTS", mesh.keys.topic("news")) == 0

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.anyio
 
 @pytest.fixture(autouse=True)
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossip, "INTERVAL", 0.05)
+    monkeypatch.setattr(gossip, "GOSSIP_INTERVAL_S", 0.05)
 
 
 @pytest.fixture(params=["memory", "real"])
@@ -68,9 +68,9 @@ async def test_what_one_tells_all_know(mesh: Mesh) -> None:
         await eventually(lambda: all(other.get("mood", one.state.me) is None for other in others))
         await eventually(lambda: all(len(each.cards()) == 4 for each in told))
         assert others[0].cards()[one.state.me]["name"] == "w0"
-        with pytest.raises(InvalidName, match="begin with"):
+        with pytest.raises(InvalidName, match="is reserved"):
             one.set("mesh.card", {})
-        with pytest.raises(PayloadTooLarge, match="say less"):
+        with pytest.raises(PayloadTooLarge, match="would exceed"):
             one.set("large", "x" * 9000)
 
         async def converged() -> bool:

@@ -1,1 +1,1 @@
-"""An agent among others: `builtin_messages` `voter` `bidder` `gossip` `feed_reader`."""
+"""An agent's side of voting, auctions, gossip and broadcasts."""

@@ -1,7 +1,7 @@
-"""How an agent takes part in auctions: it answers calls, reserves a slot for an award, and fires due auctions.
+"""An agent's side of auctions: bidding, confirming awards and advancing auctions that are due.
 
-An agent that declares no function for a capability bids by load, that is by its free slots. A reserved slot is taken
-from the claim loops before the award is confirmed, so that two confirmed awards never get the same slot.
+Without a bid function for a capability, the agent bids on its free slots alone. It reserves a slot before it confirms
+an award, so two awards never get the same slot.
 """
 
 from __future__ import annotations
@@ -30,8 +30,7 @@ _log = logging.getLogger("streammesh.agent")
 
 
 class Bidder:
-    """The bidder of the agent ``me``; ``functions`` are its bidding functions, by capability. Tasks that it wins are
-    held by ``tasks``, and begun by ``start``."""
+    """Bids for agent ``me`` using ``functions``, by capability. Won tasks are passed to ``tasks`` and ``start``."""
 
     def __init__(
         self,
@@ -48,7 +47,7 @@ class Bidder:
         self._mesh = mesh
         self._me = me
         self._functions = functions
-        self._lanes = lanes
+        self._streams = lanes
         self._tasks = tasks
         self._slots = tasks.slots
         self._start = start
@@ -57,38 +56,38 @@ class Bidder:
         self._threads = threads
 
     def listeners(self) -> dict[str, Callable[..., Any]]:
-        """Message type -> its handler."""
+        """Return the handler for each auction message type."""
         return {"auction.call": self.call, "auction.award": self.award, "auction.reject": self.reject}
 
-    # -- messages
+    # -- Message handlers
 
     async def call(self, message: Message) -> None:
-        """A call for bids: answer it before it closes."""
-        said = message.payload
-        left = max(0.0, (said["closes"] - self._clock.now()) / 1000)
-        # Each agent that was asked checks that the auction closes, in case its initiator dies.
-        self._wakeup.within(left)
-        id = said["auction"]
+        """Answer a call for bids before it closes."""
+        invitation = message.payload
+        remaining_s = max(0.0, (invitation["closes"] - self._clock.now()) / 1000)
+        # Every bidder schedules the close, in case the client that opened the auction crashes.
+        self._wakeup.within(remaining_s)
+        id = invitation["auction"]
         try:
-            async with asyncio.timeout(left + 1.0):
-                answer = await self._answer(said)
+            async with asyncio.timeout(remaining_s + 1.0):
+                answer = await self._answer(invitation)
         except TimeoutError:
-            _log.warning("agent=%s auction=%s its bid was not ready in time", self._me, id)
+            _log.warning("agent=%s auction=%s the bid function did not return before bidding closed", self._me, id)
             return
-        word, wait = await self._mesh.auctions.bid(id, self._me, answer, self._free())
-        if word == "invalid":
-            _log.warning("agent=%s auction=%s its bid %s was refused as invalid", self._me, id, answer)
-            word, wait = await self._mesh.auctions.bid(id, self._me, Refusal("invalid bid"), self._free())
+        status, wait = await self._mesh.auctions.bid(id, self._me, answer, self._free())
+        if status == "invalid":
+            _log.warning("agent=%s auction=%s bid %s was rejected as invalid", self._me, id, answer)
+            status, wait = await self._mesh.auctions.bid(id, self._me, Refusal("invalid bid"), self._free())
         if wait is not None:
             self._wakeup.within(wait)
 
-    async def _answer(self, said: Mapping[str, Any]) -> Bid | Refusal:
-        capability = said["capability"]
+    async def _answer(self, invitation: Mapping[str, Any]) -> Bid | Refusal:
+        capability = invitation["capability"]
         if self._slots.draining:
             return Refusal("draining")
-        if capability in self._lanes.closed:
+        if capability in self._streams.closed:
             return Refusal("withdrawn")
-        if capability in self._lanes.paused:
+        if capability in self._streams.paused:
             return Refusal("paused")
         free = self._free()
         if free <= 0:
@@ -96,22 +95,22 @@ class Bidder:
         function = self._functions.get(capability)
         if function is None:
             return Bid()
-        asked = CallForBids(
-            said["auction"],
+        call = CallForBids(
+            invitation["auction"],
             capability,
-            said["payload"],
-            said["closes"],
-            said["deadline"],
+            invitation["payload"],
+            invitation["closes"],
+            invitation["deadline"],
             free,
             self._slots.count,
             self._me,
         )
         try:
-            answer = await in_own_task(self._threads.call(function, asked))
+            answer = await in_own_task(self._threads.call(function, call))
         except Raised as raised:
             text = error_text(raised.error)
             _log.error(
-                "agent=%s the function that bids for %s failed: %s",
+                "agent=%s the bid function for %s failed: %s",
                 self._me,
                 capability,
                 text,
@@ -121,40 +120,40 @@ class Bidder:
         if isinstance(answer, Bid):
             try:
                 return Bid(
-                    *(None if said is None else float(said) for said in (answer.eta, answer.cost, answer.quality))
+                    *(None if value is None else float(value) for value in (answer.eta, answer.cost, answer.quality))
                 )
             except BaseException as error:
-                return Refusal(f"failed: its bid has something that is no number: {error_text(error)}")
+                return Refusal(f"failed: the bid contains a value that is not a number: {error_text(error)}")
         if not isinstance(answer, Refusal):
             return Refusal(f"failed: expected a Bid or a Refusal, got {type(answer).__name__}")
         return answer
 
     async def award(self, message: Message) -> None:
-        """An award: reserve a slot and confirm, or decline at once so that the next best bidder gets it."""
+        """Reserve a slot and confirm an award, or decline immediately so that the next best bidder gets it."""
         id, award = message.payload["auction"], int(message.payload["award"])
         self._wakeup.within(message.payload["confirm"] / 1000)
         reserved = not self._slots.draining and await self._slots.take()
-        begun = False
+        started = False
         try:
-            word, *rest = await self._mesh.auctions.confirm(id, self._me, award, reserved=reserved)
-            if word == "ok":
-                begun = self._begin(id, *rest)
+            status, *rest = await self._mesh.auctions.confirm(id, self._me, award, reserved=reserved)
+            if status == "ok":
+                started = self._begin(id, *rest)
             elif reserved:
-                _log.info("agent=%s auction=%s the award is no longer its own", self._me, id)
+                _log.info("agent=%s auction=%s the award was withdrawn before it was confirmed", self._me, id)
         finally:
-            if reserved and not begun:
+            if reserved and not started:
                 self._slots.release()
 
     async def reject(self, message: Message) -> None:
-        """Another bid won, or none did. No slot was reserved for it."""
+        """Ignore a lost auction. No slot was reserved, so there is nothing to release."""
 
-    # -- slots
+    # -- Slots
 
     def _free(self) -> int:
         return max(0, self._slots.open)
 
     def _begin(self, id: str, entry: str, task: str, attempt: int, failures: int, flat: list[str]) -> bool:
-        """Run the task in the reserved slot; False when it runs already (the award came twice)."""
+        """Start the task in the reserved slot. Return False if a duplicate award has already started it."""
         keys = self._mesh.keys
         shard = keys.shard_of(id)
         stream = keys.inbox(self._me, shard)
@@ -166,21 +165,21 @@ class Bidder:
         self._start(held.decode(self._me))
         return True
 
-    # -- for the mesh
+    # -- Maintenance
 
     async def tend(self, id: str) -> None:
-        """An auction is due: move it one step on, and wake up for its next step."""
+        """Advance an auction that is due, and schedule a wakeup for its next step."""
         wait = await self._mesh.auctions.tend(id)
         if wait is not None:
             self._wakeup.within(wait)
 
     async def notify_deaths(self, dead: Iterable[str]) -> None:
-        """Agents died: auctions stop waiting for them."""
+        """Stop auctions from waiting for agents that have died."""
         try:
             wait = await self._mesh.auctions.tend_all(dead)
         except MeshError as error:
-            # The auctions' timers will do it, later.
-            _log.warning("agent=%s could not tell the auctions of the dead: %s", self._me, error)
+            # The auctions still advance when their timers fire.
+            _log.warning("agent=%s could not remove dead agents from open auctions: %s", self._me, error)
             return
         if wait is not None:
             self._wakeup.within(wait)

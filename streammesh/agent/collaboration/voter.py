@@ -1,7 +1,6 @@
-"""How an agent takes part in votes and collections: it casts a ballot, or gives an answer.
+"""An agent's side of votes and scatter-gather requests.
 
-The message stays in the agent's inbox until its ballot is cast: if the agent dies before, the script that clears its
-inbox notifies the vote.
+A request stays in the inbox until its ballot is cast. If the agent dies first, inbox cleanup notifies the vote.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ _log = logging.getLogger("streammesh.agent")
 
 
 class Voter:
-    """The voter of the agent ``me``. ``voters`` is topic -> its function; ``own`` answer collections."""
+    """Votes for agent ``me``. ``voters`` maps topics to functions, and the handlers in ``own`` answer collections."""
 
     def __init__(
         self,
@@ -39,21 +38,21 @@ class Voter:
         self._mesh = mesh
         self._me = me
         self._voters = voters
-        self._own = own
+        self._handlers = own
         self._threads = threads
         self._wakeup = wakeup
 
     def listeners(self) -> dict[str, Callable[..., Any]]:
-        """Message type -> its handler."""
+        """Return the handlers for vote and collection messages."""
         return {"vote.open": self.vote, "collect.ask": self.collect}
 
     async def vote(self, message: Message) -> None:
-        """A vote was opened: cast a ballot."""
+        """Call the topic's voter function and cast its ballot."""
         topic = message.headers.get("topic", "")
         voter = self._voters.get(topic)
         if voter is None:
             known = ", ".join(sorted(self._voters)) or "none"
-            await self._cast(message, f"invalid no voter for topic {topic} (there is: {known})", b"null")
+            await self._cast(message, f"invalid no voter for topic {topic} (known topics: {known})", b"null")
             return
         paper = message.payload
         ballot = Ballot(
@@ -70,18 +69,20 @@ class Voter:
         try:
             choice = await in_own_task(self._threads.call(voter, ballot))
         except Raised as raised:
-            words, said = f"invalid {self._failed(raised, 'could not vote in', ballot.vote)}", b"null"
+            encoded, choice_json = f"invalid {self._failed(raised, 'could not vote in', ballot.vote)}", b"null"
         else:
             try:
-                words, said = ballot_words(choice, paper["options"]), ballot_json(choice)
+                encoded, choice_json = ballot_words(choice, paper["options"]), ballot_json(choice)
             except BaseException as error:
-                # The choice is the voter's object: the comparison with the options, and its encoding, may run the
-                # voter's code.
-                words, said = f"invalid {self._failed(Raised(error), 'could not vote in', ballot.vote)}", b"null"
-        await self._cast(message, words, said)
+                # Comparing or encoding the choice can run user code, which may raise anything.
+                encoded, choice_json = (
+                    f"invalid {self._failed(Raised(error), 'could not vote in', ballot.vote)}",
+                    b"null",
+                )
+        await self._cast(message, encoded, choice_json)
 
     async def collect(self, message: Message) -> None:
-        """Answers are collected: give the one of the handler for that type of message."""
+        """Answer a collection by calling the handler for its message type."""
         fields = {
             "type": message.headers.get("topic", ""),
             "payload": codec.encode(message.payload).decode(),
@@ -91,24 +92,24 @@ class Voter:
             "vote": message.headers.get("vote", ""),
         }
         try:
-            word, _, said = (await self._own.hear(fields)).partition(" ")
+            status, _, text = (await self._handlers.hear(fields)).partition(" ")
         except Exception as error:
-            word, said = "failed", self._failed(error, "could not answer collection", fields["vote"])
-        await self._cast(message, f"answer {said}" if word == "replied" else f"invalid {said}", b"null")
+            status, text = "failed", self._failed(error, "could not answer collection", fields["vote"])
+        await self._cast(message, f"answer {text}" if status == "replied" else f"invalid {text}", b"null")
 
-    async def _cast(self, message: Message, words: str, said: bytes) -> None:
+    async def _cast(self, message: Message, encoded: str, choice_json: bytes) -> None:
         vote, round = message.headers.get("vote", ""), message.headers.get("round", "")
         try:
-            receipt = await self._mesh.votes.cast(vote, self._me, words, said, round=round, refused=False)
+            receipt = await self._mesh.votes.cast(vote, self._me, encoded, choice_json, round=round, refused=False)
         except VoteNotFound:
-            _log.warning("agent=%s vote %s is gone, nobody wants the ballot", self._me, vote)
+            _log.warning("agent=%s vote %s no longer exists; discarding the ballot", self._me, vote)
             return
         if receipt.state == "open":
             self._wakeup.within(receipt.left)
 
-    def _failed(self, error: BaseException, what: str, id: str) -> str:
-        """Log the error; returns its text."""
+    def _failed(self, error: BaseException, action: str, id: str) -> str:
+        """Log the error and return its text."""
         cause = error.error if isinstance(error, Raised) else error
         text = error_text(cause)
-        _log.error("agent=%s %s %s: %s", self._me, what, id, text, exc_info=exc_info(cause))
+        _log.error("agent=%s %s %s: %s", self._me, action, id, text, exc_info=exc_info(cause))
         return text

@@ -1,1 +1,1 @@
-"""Handles requests, broadcasts and topic messages."""
+"""Handling of the messages, requests and broadcasts that an agent receives."""

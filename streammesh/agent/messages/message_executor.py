@@ -1,11 +1,10 @@
-"""Handles messages: from the entry, or the broadcast, to the answer.
+"""Execution and settlement of claimed messages.
 
-Messages have slots of their own, so that an agent whose slots for tasks are all taken still answers a request, casts a
-ballot or bids. A message stays pending until its handler has run; when that raises, it is a dead letter of `inbox`.
+Messages have separate slots, so an agent that is busy with tasks can still answer, vote and bid. A message stays
+pending until its handler finishes. If the handler raises, the message becomes a dead letter under `inbox`.
 
-Where a sender waits for the answer (a request, a vote, a collection), the handler has until one second after the
-sender's deadline, and is stopped then. A thread cannot be stopped: it is left behind, and its slot is free all the
-same, up to a limit.
+When a sender is waiting for an answer, the handler is stopped one second after the sender's deadline. A thread cannot
+be stopped, so it is abandoned and its slot is freed, up to `MAX_ABANDONED_THREADS`.
 """
 
 from __future__ import annotations
@@ -29,17 +28,16 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, exc_info, reason_text
 from streammesh.wire.times import milliseconds
 
-#: Seconds after which the log names the types of messages that take all slots.
-FULL = 5.0
-#: Besides requests: types whose senders wait until the deadline.
+#: How long all message slots must be busy before an error is logged.
+SATURATION_CHECK_S = 5.0
+#: Message types other than requests whose senders wait until the deadline.
 _AWAITED = frozenset(("vote.open", "collect.ask"))
 
 _log = logging.getLogger("streammesh.agent")
 
 
 class MessageExecutor:
-    """Runs the ``handlers`` of the agent ``me`` for claimed messages, and settles them by ``settler``. They come by
-    mail, and with the tasks where somebody adds one to the inbox by hand."""
+    """Runs and settles messages from the agent's mail stream, and any that were added directly to its task inbox."""
 
     def __init__(
         self, me: str, handlers: MessageHandlers, threads: MessageThreads, settler: Settler, clock: ServerClock
@@ -51,24 +49,23 @@ class MessageExecutor:
         self._slots = settler.slots
         self._clock = clock
         self._loop = asyncio.get_running_loop()
-        self._looking: asyncio.TimerHandle | None = None
-        #: While no message can be handled: the types of those that take all slots.
+        self._saturation_timer: asyncio.TimerHandle | None = None
+        #: The message types that occupy the slots while all slots are busy, otherwise ''.
         self.deaf = ""
 
     def start(self, held: Claim) -> None:
-        """Begin to handle a message."""
+        """Start handling a message."""
         self._slots.begin(held, self._message(held), partial(self._give_up, held))
 
     def start_alone(self, held: Claim) -> None:
-        """The same, for slots that only messages use: when all are taken for some seconds, the agent is deaf, and logs
-        that."""
+        """Start handling a message in a dedicated message slot, and watch for saturation of those slots."""
         self.start(held)
-        if self._slots.open <= 0 and self._looking is None:
-            self._looking = self._loop.call_later(FULL, self._look)
+        if self._slots.open <= 0 and self._saturation_timer is None:
+            self._saturation_timer = self._loop.call_later(SATURATION_CHECK_S, self._check_saturation)
 
-    def _look(self) -> None:
-        """Some seconds ago all slots were taken: log it if they still are, and check again until one is free."""
-        self._looking = None
+    def _check_saturation(self) -> None:
+        """Log an error if all slots are still busy, and keep checking until one is free."""
+        self._saturation_timer = None
         before, self.deaf = self.deaf, ""
         if self._slots.open > 0 or self._slots.draining:
             return
@@ -76,95 +73,95 @@ class MessageExecutor:
         self.deaf = ", ".join(kind for kind, _ in types.most_common(5)) or "?"
         if not before:
             _log.error(
-                "agent=%s hears no messages: all %d slots for them are taken, by handlers of %s; give what they wait "
-                "for a timeout",
+                "agent=%s cannot receive messages: all %d message slots are occupied by handlers of %s; "
+                "add a timeout to whatever they are waiting for",
                 self._me,
                 self._slots.count,
                 self.deaf,
             )
-        self._looking = self._loop.call_later(FULL, self._look)
+        self._saturation_timer = self._loop.call_later(SATURATION_CHECK_S, self._check_saturation)
 
     def close(self) -> None:
-        """Stop checking."""
-        if self._looking is not None:
-            self._looking.cancel()
+        """Cancel the saturation check."""
+        if self._saturation_timer is not None:
+            self._saturation_timer.cancel()
 
-    def _stopping(self, held: Claim) -> asyncio.TimerHandle | None:
-        """Stops the handler when nobody waits for the answer any more."""
+    def _schedule_deadline(self, held: Claim) -> asyncio.TimerHandle | None:
+        """Schedule the handler to be stopped once the sender is no longer waiting."""
         fields = held.fields
         if "deadline" not in fields or not (fields.get("reply_to") or fields.get("type") in _AWAITED):
             return None
         try:
-            left = (milliseconds(fields["deadline"]) - self._clock.now()) / 1000
+            remaining_s = (milliseconds(fields["deadline"]) - self._clock.now()) / 1000
         except InvalidPayload:
             return None
-        # The handler may notice its deadline itself, and end in order.
-        return self._loop.call_later(max(left, 0.0) + UNWINDS, self._slots.stop, held, StopReason.DEADLINE)
+        # Give the handler time to notice the deadline and exit cleanly.
+        return self._loop.call_later(max(remaining_s, 0.0) + UNWINDS, self._slots.stop, held, StopReason.DEADLINE)
 
     def _give_up(self, held: Claim) -> None:
-        """The code of a message was asked to stop and goes on: it takes a slot until it ends."""
+        """Abandon a handler that ignored cancellation. It occupies a slot until it exits."""
         if held.stopping == StopReason.DEADLINE:
             self._settler.settle(held, self._expired(held))
         else:
-            # It stays pending, and moves on with the mail when the agent has left.
+            # The message stays pending and is handled with the rest of the mail after this agent leaves.
             self._settler.forget(held)
 
     def _expired(self, held: Claim) -> Ack:
         kind = kind_of(held.fields)
         _log.warning(
-            "agent=%s message %s of type %s was not handled while somebody waited for it: its handler is stopped",
+            "agent=%s message %s of type %s passed its deadline; stopping its handler",
             self._me,
             held.fields.get("id"),
             kind,
         )
-        said = f"expired the handler of {kind} took longer than was waited for"
-        return Ack(_asked(held.fields), held.fields.get("reply_to", ""), said)
+        reply = f"expired the handler of {kind} did not finish before the deadline"
+        return Ack(_reply_id(held.fields), held.fields.get("reply_to", ""), reply)
 
-    def _left(self, held: Claim) -> bool:
-        """Whether a message that was stopped keeps its slot until its thread ends."""
+    def _keeps_slot(self, held: Claim) -> bool:
+        """Return whether a stopped message keeps its slot until its thread exits."""
         return (held.stopping != StopReason.DEADLINE or not self._threads.spare) and self._slots.give_up(held)
 
     async def _message(self, held: Claim) -> None:
-        verdict: Ack | None = None
-        stopping = self._stopping(held)
+        ack: Ack | None = None
+        deadline_timer = self._schedule_deadline(held)
         try:
-            verdict = await self._verdict(held)
+            ack = await self._outcome(held)
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as error:
-            # An unexpected error: somebody waits for the answer to this message.
+            # Settle even after an unexpected error, because a sender may be waiting.
             text = error_text(error)
             _log.error(
                 "agent=%s message %s failed: %s", self._me, held.fields.get("id"), text, exc_info=exc_info(error)
             )
             client = held.fields.get("reply_to", "")
-            verdict = Ack(
-                _asked(held.fields),
+            ack = Ack(
+                _reply_id(held.fields),
                 client or held.fields.get("payload", ""),
                 f"{'failed' if client else 'dead'} {text}",
             )
         finally:
-            if stopping is not None:
-                stopping.cancel()
-            if not self._slots.ended(held) and verdict is not None:
-                self._settler.settle(held, verdict)
+            if deadline_timer is not None:
+                deadline_timer.cancel()
+            if not self._slots.ended(held) and ack is not None:
+                self._settler.settle(held, ack)
 
-    async def _verdict(self, held: Claim) -> Ack | None:
+    async def _outcome(self, held: Claim) -> Ack | None:
         fields = held.fields
         client = fields.get("reply_to", "")
-        id = _asked(fields)
+        id = _reply_id(fields)
         cause: Exception
         try:
-            said = await self._handlers.hear(fields, request=bool(client), left=partial(self._left, held))
+            reply = await self._handlers.hear(fields, request=bool(client), left=partial(self._keeps_slot, held))
             if held.stopping:
-                # It has swallowed its cancellation, and may have done half of its work.
+                # The handler swallowed its cancellation, so its work may be incomplete.
                 raise asyncio.CancelledError
-            return Ack(id, client, said)
+            return Ack(id, client, reply)
         except asyncio.CancelledError as error:
             if held.stopping == StopReason.DEADLINE:
                 return None if held.over else self._expired(held)
             if held.stopping:
-                # It stays pending with this agent, and moves on with the mail when the agent has left.
+                # The message stays pending and is handled with the rest of the mail after this agent leaves.
                 if not held.over:
                     self._settler.forget(held)
                 return None
@@ -173,21 +170,21 @@ class MessageExecutor:
             cause = Raised(error)
         except Exception as error:
             cause = error
-        word = single_error(cause.error) if isinstance(cause, Raised) else cause
-        if isinstance(word, Refuse) and client:
+        underlying = single_error(cause.error) if isinstance(cause, Raised) else cause
+        if isinstance(underlying, Refuse) and client:
             try:
-                declined = {"reason": reason_text(word.reason), "retry_after": word.retry_after}
+                declined = {"reason": reason_text(underlying.reason), "retry_after": underlying.retry_after}
                 return Ack(id, client, f"refused {codec.encode(declined, what='refusal').decode()}")
             except PayloadError as error:
                 cause = Raised(error)
         text = self._handlers.failed(fields, cause) if not held.over else ""
-        if client and isinstance(word, BoundaryError):
-            return Ack(id, client, f"boundary {type(word).__name__} {word}")
+        if client and isinstance(underlying, BoundaryError):
+            return Ack(id, client, f"boundary {type(underlying).__name__} {underlying}")
         if client:
             return Ack(id, client, f"failed {text}")
         return Ack(id, fields.get("payload", ""), f"dead {text}")
 
 
-def _asked(fields: Mapping[str, str]) -> str:
-    """The id of a message as its answer names it."""
+def _reply_id(fields: Mapping[str, str]) -> str:
+    """Return the message, correlation and request IDs that identify a reply."""
     return " ".join((fields.get("id", ""), fields.get("correlation", ""), fields.get("request", ""))).rstrip()

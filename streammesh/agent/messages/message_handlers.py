@@ -1,4 +1,4 @@
-"""The handlers of an agent's messages, however a message comes: by mail, as a broadcast, or as a question to many."""
+"""Dispatch of direct messages, broadcasts and scatter-gather requests to their handlers."""
 
 from __future__ import annotations
 
@@ -21,14 +21,13 @@ from streammesh.wire.lineage import Lineage, lineage
 from streammesh.wire.text_checks import check_entry
 from streammesh.wire.times import milliseconds
 
-#: Seconds after which the log names a handler that still runs.
-LONG = 60.0
+SLOW_HANDLER_WARNING_S = 60.0
 
 _log = logging.getLogger("streammesh.agent")
 
 
 class MessageHandlers:
-    """Message type -> handler, of the agent ``me``; plain functions are called in ``threads``."""
+    """An agent's handlers by message type. Synchronous handlers run in ``threads``."""
 
     def __init__(
         self,
@@ -48,30 +47,30 @@ class MessageHandlers:
         return type in self._listeners
 
     def failed(self, fields: Mapping[str, str], error: Exception, what: str = "message") -> str:
-        """Log that a message could not be handled; returns why. ``error`` is the exception that `hear` raised."""
+        """Log an exception raised by `hear`, and return its text."""
         cause = error.error if isinstance(error, Raised) else error
         text = error_text(cause)
-        said = (self._me, what, fields.get("id"), fields.get("type"), text)
+        log_args = (self._me, what, fields.get("id"), fields.get("type"), text)
         if isinstance(error, PayloadError):
-            # The sender wrote an unreadable message: this agent's code is not the cause.
-            _log.warning("agent=%s %s %s of type %s cannot be read: %s", *said)
+            # Only a warning, because the fault lies with the sender.
+            _log.warning("agent=%s %s %s of type %s cannot be read: %s", *log_args)
         else:
             trace = None if isinstance(cause, BoundaryError) else exc_info(cause)
-            _log.error("agent=%s %s %s of type %s failed: %s", *said, exc_info=trace)
+            _log.error("agent=%s %s %s of type %s failed: %s", *log_args, exc_info=trace)
         return text
 
     async def hear(
         self, fields: Mapping[str, str], *, request: bool = False, left: Callable[[], bool] | None = None
     ) -> str:
-        """Run the handler of a message; returns the word and the answer of a request.
+        """Run a message's handler and return the reply as '<status> <body>'.
 
-        Raises Raised with the handler's exception, PayloadError for a message that cannot be read. ``left`` as in
+        Raises `Raised` if the handler fails, and `PayloadError` if the message is malformed. ``left`` is passed to
         `in_thread`.
         """
         kind = fields.get("type", "")
         deadline = fields.get("deadline")
         if request and deadline and self._clock.now() >= milliseconds(deadline):
-            return "expired the deadline passed before the agent could look"
+            return "expired the deadline passed before the agent read the request"
         listener = self._listeners.get(kind)
         if listener is None:
             known = ", ".join(sorted(name for name in self._listeners if not name.startswith(RESERVED))) or "none"
@@ -79,32 +78,32 @@ class MessageHandlers:
         check_entry(fields)
         line = Lineage.of(fields, fields.get("id", ""), self._me)
         message = Message.of(fields, line, self._mesh)
-        # Messages other than requests pass on everything but their deadline: an event is still true when it is late.
+        # Only requests propagate their deadline, because a late event is still valid.
         lineage.set(line if request else line._replace(deadline=None))
-        late = asyncio.get_running_loop().call_later(LONG, self._tell, fields)
+        warning_timer = asyncio.get_running_loop().call_later(SLOW_HANDLER_WARNING_S, self._warn_slow, fields)
         try:
-            said: str = await self._threads.call(listener, message, left=left, finish=partial(_said, listener))
-            return said
+            reply: str = await self._threads.call(listener, message, left=left, finish=partial(_encode_reply, listener))
+            return reply
         finally:
-            late.cancel()
+            warning_timer.cancel()
 
-    def _tell(self, fields: Mapping[str, str]) -> None:
+    def _warn_slow(self, fields: Mapping[str, str]) -> None:
         _log.warning(
-            "agent=%s message %s of type %s has been handled for %.0f s, and still is",
+            "agent=%s message %s of type %s is still being handled after %.0f s",
             self._me,
             fields.get("id"),
             kind_of(fields),
-            LONG,
+            SLOW_HANDLER_WARNING_S,
         )
 
 
 def kind_of(fields: Mapping[str, str]) -> str:
-    """The type of a message, with the topic of a vote or collection."""
+    """Return a message's type, followed by the topic if it is a vote or collection."""
     return f"{fields.get('type', '')} {fields.get('topic', '')}".rstrip()
 
 
-def _said(listener: Callable[..., Any], answer: Any) -> str:
-    """The word and the answer of a request, as they are sent."""
+def _encode_reply(listener: Callable[..., Any], answer: Any) -> str:
+    """Encode a handler's return value as '<status> <body>'."""
     if answer is FORWARDED:
         return "forwarded to another agent"
     return f"replied {written(listener, answer, 'answer').decode()}"

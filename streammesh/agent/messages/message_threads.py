@@ -1,4 +1,4 @@
-"""The threads in which an agent's plain functions answer messages, vote and bid."""
+"""The thread pool for synchronous message handlers, voters and bid functions."""
 
 from __future__ import annotations
 
@@ -10,21 +10,19 @@ from typing import Any
 
 from streammesh.runtime.guarded_call import call_function
 
-#: Messages that one agent handles at once, whatever its tasks do.
+#: The number of messages that an agent handles concurrently, independent of its task slots.
 MAIL_SLOTS = 64
-#: Threads that may go on after their messages were given up, before they take slots.
-LEFT = 192
+#: Beyond this number, abandoned threads keep occupying their slots.
+MAX_ABANDONED_THREADS = 192
 
 
 class MessageThreads:
-    """The message threads of the agent ``me``. A thread cannot be stopped: one that nobody waits for any more is left
-    behind."""
+    """Runs message functions in threads. A thread cannot be stopped, so a cancelled call's thread is abandoned."""
 
     def __init__(self, me: str) -> None:
-        self._threads = ThreadPoolExecutor(MAIL_SLOTS + LEFT, thread_name_prefix=f"{me} messages")
-        #: Calls whose threads are running, and those of them that were given up.
-        self._at_work: set[object] = set()
-        self._given_up: set[object] = set()
+        self._threads = ThreadPoolExecutor(MAIL_SLOTS + MAX_ABANDONED_THREADS, thread_name_prefix=f"{me} messages")
+        self._running: set[object] = set()
+        self._abandoned: set[object] = set()
 
     async def call(
         self,
@@ -33,32 +31,30 @@ class MessageThreads:
         left: Callable[[], bool] | None = None,
         finish: Callable[[Any], Any] = lambda answer: answer,
     ) -> Any:
-        """Call a user's function for a message, as `call_function` does: an ``async def`` on the loop,
-        any other here.
-        """
+        """Call a user's function with `call_function`: coroutines on the event loop, other functions in this pool."""
         if inspect.iscoroutinefunction(function):
             return await call_function(function, *args, finish=finish)
-        me = object()
+        token = object()
 
         def work() -> Any:
-            self._at_work.add(me)
+            self._running.add(token)
             try:
                 return function(*args)
             finally:
-                self._at_work.discard(me)
+                self._running.discard(token)
 
         try:
             return await call_function(work, threads=self._threads, left=left, finish=finish)
         except asyncio.CancelledError:
-            self._given_up.add(me)
+            self._abandoned.add(token)
             raise
 
     @property
     def spare(self) -> bool:
-        """Whether one more thread may be left behind without taking a slot."""
-        self._given_up &= self._at_work
-        return len(self._given_up) < LEFT
+        """Whether another thread can be abandoned without occupying a slot."""
+        self._abandoned &= self._running
+        return len(self._abandoned) < MAX_ABANDONED_THREADS
 
     def close(self) -> None:
-        """Close the threads; calls that still run end with the process."""
+        """Shut down the pool without waiting. Running calls end when the process exits."""
         self._threads.shutdown(wait=False, cancel_futures=True)
