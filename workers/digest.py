@@ -196,9 +196,9 @@ async def proposed(run: Run, text: str, title: str) -> list[dict[str, Any]]:
 def distinct(proposals: list[dict[str, Any]]) -> dict[str, list[str]]:
     """Return the distinct summaries by method. Among duplicates, the most thorough method wins."""
     found: dict[str, list[str]] = {}
-    for one in sorted(proposals, key=lambda proposal: list(METHODS).index(proposal["method"])):
-        if one["sentences"] not in found.values():
-            found[one["method"]] = one["sentences"]
+    for proposal in sorted(proposals, key=lambda proposal: list(METHODS).index(proposal["method"])):
+        if proposal["sentences"] not in found.values():
+            found[proposal["method"]] = proposal["sentences"]
     return found
 
 

@@ -46,7 +46,7 @@ class PeerStats:
         return self._edge(peer).breaker
 
     async def watch(self, peer: str, request: Awaitable[_T]) -> _T:
-        """Await a request and record its outcome. Handler errors, crashes and timeouts are failures, unlike refusals."""
+        """Await a request and record its outcome. Errors, crashes and timeouts count as failures. Refusals do not."""
         started = time.monotonic()
         try:
             answer = await request

@@ -147,8 +147,8 @@ class RqWorkers:
             self._start_workers()
             if self._ended - max(ended_before, self._ended_before) >= STARTS * self._limit:
                 raise WorkerDied(
-                    f"the RQ workers exit before they start a job, most recently with exit code {self._last_exit_code}; "
-                    "see the agent's log for their errors"
+                    f"the RQ workers exit before they start a job, most recently with exit code "
+                    f"{self._last_exit_code}; see the agent's log for their errors"
                 )
             if self._ended > ended_before:
                 worker = await self._bridge.worker_of(job)

@@ -378,7 +378,7 @@ async def test_watchers_of_the_members(mesh: Mesh, serve: Serve, mode: str, capl
     joined = await serve(other)
     await eventually(lambda: joined in seen, timeout=20)
     failures = [
-        one.getMessage() for one in caplog.records if "watches the members" in one.msg and joined in one.getMessage()
+        one.getMessage() for one in caplog.records if "membership watcher" in one.msg and joined in one.getMessage()
     ]
     for way, said in EXPECTED.items():
         assert any(said.search(line) for line in failures), way

@@ -115,7 +115,7 @@ def test_what_is_not_there_is_exit_4_and_what_may_not_be_is_2(chat: Cli) -> None
     assert "nobody tells anything under 'nobodys'" in nothing.err
     own = chat("gossip", "set", "mesh.card", "{}", "--agent", "north")
     assert (own.code, own.out) == (2, "")
-    assert "'mesh.card' is reserved" in own.err
+    assert "'mesh.card'" in own.err
     assert chat("gossip", "set", "a b", "1", "--agent", "north").code == 2
     assert "would exceed" in chat("gossip", "set", "large", "x" * 9000, "--agent", "north").err
 

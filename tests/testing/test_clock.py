@@ -218,7 +218,7 @@ async def test_a_schedule_of_every_second_is_named_before_a_test_takes_hours(
     monkeypatch.setattr(clock, "MAX_ADVANCE_STEPS", 3)
     await serve(sleeper())
     await mesh.schedule("tick", every=1, task="echo", input={"word": "tick"})
-    with pytest.raises(RuntimeError, match=r"due 3 times, at last 'schedule tick', and 23:59:5.* jump\("):
+    with pytest.raises(RuntimeError, match=r"3 due times, at 'schedule tick', with 23:59:5.* jump\("):
         await mesh_clock.advance(days=1)
     await mesh_clock.advance(seconds=2)
 

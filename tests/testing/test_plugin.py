@@ -269,7 +269,7 @@ async def test_it_says_what_is_left_when_it_never_ends(mesh: Mesh) -> None:
         raise Retry(60)
 
     await mesh.enqueue("roll")
-    with pytest.raises(TimeoutError, match=r"not idle after 0\.3 s: .+; does a handler"):
+    with pytest.raises(TimeoutError, match=r"not idle after 0\.3 s: .+; check for a handler"):
         await run_until_idle(mesh, agent, timeout=0.3)
 
 

@@ -144,7 +144,7 @@ def test_a_document_without_prose_is_a_record_without_words(tmp_path: Path, name
     [
         ("gone.txt", None, "cannot read gone.txt: No such file"),
         ("image.txt", b"\x89PNG\0\0", "binary"),
-        ("odd.txt", b"\xff\xfea\0b", "not text in utf-16"),
+        ("odd.txt", b"\xff\xfea\0b", "not valid utf-16"),
         ("two.py", b"print 'hi'\n", "cannot be parsed|can parse"),
         ("big.txt", b"x" * 1_000_001, "larger than 1,000,000 bytes"),
         ("../out.txt", None, "leads out of"),
