@@ -1,4 +1,4 @@
-"""Resolves the names in annotations, one annotation at a time, so that a missing name affects no other annotation."""
+"""Resolves annotations one at a time, so that an undefined name does not affect the others."""
 
 from __future__ import annotations
 
@@ -14,40 +14,40 @@ from typing import Any, cast
 
 
 def resolved(annotation: Any, function: Any) -> Any:
-    """An annotation of a function or class, with its names looked up where that was defined.
-    Raises NameError and the like."""
+    """Resolve an annotation in the scope that defined its function or class. May raise NameError or any other error."""
     scope = getattr(function, "__globals__", None)
     if scope is None:
         scope = vars(sys.modules[function.__module__]) if function.__module__ in sys.modules else {}
     if (module := sys.modules.get(getattr(annotation, "__forward_module__", None) or "")) is not None:
-        # A TypedDict has the annotations of its bases as its own, and each says where it was written.
+        # A TypedDict copies the annotations of its bases, and each records its original module.
         scope = vars(module)
-    text, nested = getattr(annotation, "__forward_arg__", annotation), _nested_in(function)
+    text, nested = getattr(annotation, "__forward_arg__", annotation), _nested_classes(function)
     try:
-        return _looked_up(text, scope, nested)
+        return _evaluate(text, scope, nested)
     except Exception:
-        here = _locals_around(getattr(function, "__qualname__", ""), scope)
-        return _looked_up(text, scope, None if here is None else {**here, **nested})
+        local_names = _enclosing_locals(getattr(function, "__qualname__", ""), scope)
+        return _evaluate(text, scope, None if local_names is None else {**local_names, **nested})
 
 
-def _nested_in(kind: Any) -> dict[str, type]:
-    """The classes in the body of a class: there they hide those of its module."""
-    return {name: one for name, one in vars(kind).items() if isinstance(one, type)} if isinstance(kind, type) else {}
+def _nested_classes(kind: Any) -> dict[str, type]:
+    """Return the classes defined in a class body, where they shadow the module's names."""
+    return (
+        {name: value for name, value in vars(kind).items() if isinstance(value, type)} if isinstance(kind, type) else {}
+    )
 
 
-def _looked_up(annotation: Any, scope: dict[str, Any], here: dict[str, Any] | None) -> Any:
+def _evaluate(annotation: Any, scope: dict[str, Any], local_names: dict[str, Any] | None) -> Any:
     body = {"__annotations__": {"it": annotation}}
-    # Python takes these two in a class alone.
+    # Final and ClassVar are only valid on a class.
     of_a_field = isinstance(annotation, str) and annotation.partition("[")[0].endswith(("Final", "ClassVar"))
     holder = type("Holder", (), body) if of_a_field else types.SimpleNamespace(**body)
-    # All who write Optional["Status"] share one object. Without local names, `typing` takes what it has last meant:
-    # that is the last resort, for an alias of another module.
-    return typing.get_type_hints(holder, scope, here, include_extras=True)["it"]
+    # Every Optional["Status"] is one shared object, and without local names `typing` reuses its last resolution. That
+    # is the last resort for an alias from another module.
+    return typing.get_type_hints(holder, scope, local_names, include_extras=True)["it"]
 
 
-def _locals_around(name: str, scope: dict[str, Any]) -> Mapping[str, Any] | None:
-    """The local names of the function in which ``name`` was defined, while it still runs:
-    for a class in a test, for example."""
+def _enclosing_locals(name: str, scope: dict[str, Any]) -> Mapping[str, Any] | None:
+    """Return the locals of the function that defined ``name``, such as a test, if it is still running."""
     outer, found, _ = name.rpartition(".<locals>.")
     frame = sys._getframe(1) if found else None
     while frame is not None:
@@ -58,24 +58,24 @@ def _locals_around(name: str, scope: dict[str, Any]) -> Mapping[str, Any] | None
 
 
 def with_self(annotation: Any, owner: type) -> Any:
-    """An annotation of a method with the class ``owner`` in place of `Self`."""
+    """Replace `Self` with ``owner`` in the annotation of a method."""
     if annotation is typing.Self:
         return owner
     inner = typing.get_args(annotation)
-    turned = tuple(with_self(one, owner) for one in inner)
-    if all(one is other for one, other in zip(turned, inner, strict=True)):
+    replaced = tuple(with_self(arg, owner) for arg in inner)
+    if all(arg is other for arg, other in zip(replaced, inner, strict=True)):
         return annotation
     origin: Any = typing.get_origin(annotation)
-    return reduce(or_, turned) if origin in (typing.Union, types.UnionType) else origin[turned]
+    return reduce(or_, replaced) if origin in (typing.Union, types.UnionType) else origin[replaced]
 
 
 def is_typed_dict(kind: Any) -> bool:
-    """Whether it is a TypedDict: that of `typing`, or of typing_extensions, which is another one before Python 3.13."""
+    """Return whether ``kind`` is a TypedDict. typing_extensions has its own implementation before Python 3.13."""
     return typing.is_typeddict(kind) or type(kind).__name__ == "_TypedDictMeta"
 
 
 def lacks_a_name(annotation: Any) -> bool:
-    """Whether it is a ``type`` alias or a type parameter, which Python evaluates late, with a name that is missing."""
+    """Return whether a lazily evaluated ``type`` alias or type parameter refers to an undefined name."""
     lazy = typing.get_origin(annotation) or annotation
     if not isinstance(lazy, type):
         try:
@@ -87,25 +87,25 @@ def lacks_a_name(annotation: Any) -> bool:
 
 
 def members(annotation: Any, levels: int = 10) -> list[Any]:
-    """The types that an annotation allows, behind unions, `Annotated`, `NewType` and some ``levels`` of aliases."""
+    """Return the types that an annotation allows, unwrapping unions, `Annotated`, `NewType` and aliases."""
     origin, inner = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is typing.Annotated:
         inner = inner[:1]
     elif origin not in (typing.Union, types.UnionType):
         named = origin is None and not isinstance(annotation, type) and not lacks_a_name(annotation)
-        behind = getattr(annotation, "__supertype__", None) or getattr(annotation, "__value__", None) if named else None
-        inner = () if behind is None else (behind,)
-    return [one for arg in inner for one in members(arg, levels - 1)] if inner and levels else [annotation]
+        target = getattr(annotation, "__supertype__", None) or getattr(annotation, "__value__", None) if named else None
+        inner = () if target is None else (target,)
+    return [member for arg in inner for member in members(arg, levels - 1)] if inner and levels else [annotation]
 
 
 def hints_of(kind: Any) -> tuple[dict[str, Any], list[str]]:
-    """Name -> annotation, of a class and its bases; and the annotations that could not be resolved."""
+    """Return the annotations of a class and its bases by name, and a list of those that cannot be resolved."""
     with suppress(Exception):
         return typing.get_type_hints(kind, include_extras=True) | _of_other_scopes(kind), []
     hints: dict[str, Any] = {}
     unresolved = []
     for base in reversed(kind.__mro__):
-        for name, written in _written_on(base).items():
+        for name, written in _own_annotations(base).items():
             try:
                 hints[name] = resolved(written, base)
             except Exception:
@@ -117,18 +117,20 @@ def hints_of(kind: Any) -> tuple[dict[str, Any], list[str]]:
 
 
 def _of_other_scopes(kind: Any) -> dict[str, Any]:
-    """The annotations for which `typing` would prefer a class of the same name in the module of ``kind``: to a nested
-    one, and to one in the module of the base of a TypedDict."""
-    fields = {name: (base, one) for base in reversed(kind.__mro__) for name, one in _written_on(base).items()}
+    """Resolve the annotations that `typing` would wrongly look up in the module of ``kind``.
+
+    These refer to a nested class, or to a name in the module of a TypedDict's base.
+    """
+    fields = {name: (base, hint) for base in reversed(kind.__mro__) for name, hint in _own_annotations(base).items()}
     found = {}
     for name, (base, written) in fields.items():
-        if _nested_in(base) or getattr(written, "__forward_module__", None):
+        if _nested_classes(base) or getattr(written, "__forward_module__", None):
             with suppress(Exception):
                 found[name] = resolved(written, base)
     return found
 
 
-def _written_on(base: type) -> Mapping[str, Any]:
+def _own_annotations(base: type) -> Mapping[str, Any]:
     if sys.version_info >= (3, 14):
         import annotationlib
 
@@ -137,15 +139,17 @@ def _written_on(base: type) -> Mapping[str, Any]:
 
 
 def name_of(annotation: Any) -> str:
-    """The text of an annotation, for people."""
+    """Format an annotation for messages."""
     if isinstance(annotation, type) and not typing.get_args(annotation):
         return annotation.__name__
     return repr(annotation).replace("typing.", "")
 
 
 def variables_of(kind: Any, args: tuple[Any, ...], declares: Callable[[Any], bool]) -> dict[Any, Any]:
-    """The types for which the generic class ``kind`` is used, as type variables of that base which declares a field:
-    ``declares`` says whether a class has the field."""
+    """Map the type variables of the base class that declares a field to their types in ``kind[args]``.
+
+    ``declares`` returns whether a class has the field.
+    """
     given = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
     for base in vars(kind).get("__orig_bases__", kind.__bases__):
         origin = typing.get_origin(base) or base
@@ -155,14 +159,12 @@ def variables_of(kind: Any, args: tuple[Any, ...], declares: Callable[[Any], boo
 
 
 def with_types(annotation: Any, given: Mapping[Any, Any]) -> Any:
-    """An annotation in a generic class, with the types for which the class is used."""
+    """Substitute the ``given`` types for the type variables in an annotation."""
     if not given:
         return annotation
     if isinstance(annotation, typing.TypeVar):
         return given.get(annotation, Any)
-    open = getattr(annotation, "__parameters__", ())
-    return (
-        annotation[tuple(given.get(one, Any) for one in open)]
-        if open and not isinstance(annotation, type)
-        else annotation
-    )
+    parameters = getattr(annotation, "__parameters__", ())
+    if parameters and not isinstance(annotation, type):
+        return annotation[tuple(given.get(parameter, Any) for parameter in parameters)]
+    return annotation

@@ -1,8 +1,7 @@
-"""Values in and out as JSON, with limits: the one codec of the project, and the only module that imports orjson.
+"""JSON encoding and decoding with size and depth limits. No other module imports orjson.
 
-`encode` takes every Python value that has exactly one form in JSON, and refuses all others with an error that says
-where they are. `decode` may get anything that somebody typed into ``redis-cli``: every bad text is one typed error
-that names the flaw, raised before a handler sees it.
+`encode` accepts values that have exactly one JSON form, and its errors name the path of any other value. `decode`
+accepts untrusted input, such as text typed into ``redis-cli``, and raises a typed error before a handler sees it.
 """
 
 from __future__ import annotations
@@ -34,28 +33,27 @@ from streammesh.serialization.pydantic_models import ARRAYS, check_secret, holds
 from streammesh.wire.error_text import message_of
 from streammesh.wire.text_checks import is_text
 
-#: The most bytes a payload, result or message may have.
+#: Maximum size of a payload, result or message.
 MAX_BYTES = 1024 * 1024
-#: The most bytes of a chunk that a task or run gives out while it is at work.
+#: Maximum size of a chunk that a task or run streams.
 CHUNK_BYTES = 64 * 1024
-#: The most levels of brackets.
+#: Maximum nesting of arrays and objects.
 MAX_DEPTH = 64
-#: How much more a record that carries such a value may have: bytes, and levels.
+#: Extra bytes and extra nesting levels allowed for a record that wraps a value.
 WRAPPING, DEEPER = 4096, 4
-#: The most bytes of a record when it is read: it may hold the answers of many agents.
+#: Maximum size of a record when it is read. A record may hold the replies of many agents.
 MAX_RECORD = 64 * 1024 * 1024
 
 _STRING = re.compile(rb'"(?:[^"\\]|\\.)*"', re.DOTALL)
-_ONE_KIND = bytes.maketrans(b"{}", b"[]")
-_NO_BRACKET = bytes(set(range(256)) - set(b"[]{}"))
+_BRACES_TO_BRACKETS = bytes.maketrans(b"{}", b"[]")
+_NON_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
 
-# Dataclasses pass through to `_written`: orjson leaves out fields that begin with an underscore,
-# and writes attributes that are no fields. Times pass through too, because orjson rounds an offset to minutes;
-# and subclasses, because it does not know the order of an OrderedDict.
-_AS_GIVEN = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_SUBCLASS
-_SORTED = _AS_GIVEN | orjson.OPT_SORT_KEYS
+# These types bypass orjson's own conversion. It omits dataclass fields that start with an underscore, includes
+# attributes that are not fields, rounds UTC offsets to minutes, and ignores the order of an OrderedDict.
+_PASSTHROUGH = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_SUBCLASS
+_SORTED = _PASSTHROUGH | orjson.OPT_SORT_KEYS
 _INFINITE = (float("inf"), float("-inf"))
-#: Each item of these types takes at least one byte: a value that is far too large is refused before it is copied.
+#: Each item of these types takes at least one byte, so `len` can reject an oversized value before it is copied.
 _SIZED = frozenset((str, list, tuple))
 
 
@@ -64,22 +62,26 @@ def encode(
 ) -> bytes:
     """Encode ``value`` as UTF-8 JSON.
 
-    Besides the types of JSON it takes: dataclasses and pydantic models (objects), tuples and named tuples
-    (arrays), sets (arrays in the order of their items), datetime, date, time (ISO 8601), timedelta (seconds),
-    UUID, Decimal and paths (strings), the values of enums; as keys strings, whole numbers, UUIDs, dates and enums
-    of these. ``sort`` orders the keys, so that equal payloads are equal bytes. Raises InvalidPayload when the
-    value has no form in JSON (NaN and infinities included) or is too deep, PayloadTooLarge when it has more than
-    ``limit`` bytes; both say where.
+    Besides the JSON types, this accepts:
+
+    - dataclasses and Pydantic models, as objects
+    - tuples, named tuples and sets (sorted), as arrays
+    - datetime, date and time (ISO 8601), UUID, Decimal and paths, as strings
+    - timedelta as seconds, and enum members as their values
+
+    Keys may be strings, integers, UUIDs, dates, or enums of these. With ``sort``, equal payloads give equal bytes.
+
+    Raises InvalidPayload if the value has no JSON form (including NaN and Infinity) or is nested too deeply. Raises
+    PayloadTooLarge if the result exceeds ``limit`` bytes.
     """
     if type(value) in _SIZED and len(value) > limit:
         raise _too_large(what, f"more than {len(value)}", limit)
     try:
-        text = orjson.dumps(value, _written, _SORTED if sort else _AS_GIVEN)
+        text = orjson.dumps(value, _convert, _SORTED if sort else _PASSTHROUGH)
     except (orjson.JSONEncodeError, RecursionError):
-        # A key that is no string, or a value without a form in JSON:
-        # `_plain` goes through it piece by piece, and finds the place.
+        # The slow path converts non-string keys, or finds the path of the value that cannot be encoded.
         try:
-            plain = _plain(value, what, "")
+            plain = _to_json_types(value, what, "")
             text = orjson.dumps(plain, option=orjson.OPT_SORT_KEYS if sort else 0)
         except (orjson.JSONEncodeError, RecursionError):
             raise InvalidPayload(f"the {what} is not JSON: it is nested too deep, or holds itself") from None
@@ -88,15 +90,15 @@ def encode(
     # Each level has two brackets.
     if len(text) > 2 * depth:
         _check_depth(text, what, depth)
-    # orjson writes NaN and infinities as null: only a text with a null can hold one, and few texts have a null.
+    # orjson writes NaN and Infinity as null, so only output that contains null needs this check.
     if b"null" in text and _has_nan(value, text):
-        _plain(value, what, "")
-        raise _no_number(what, "")
+        _to_json_types(value, what, "")
+        raise _nan_error(what, "")
     return text
 
 
 def is_json(value: object) -> bool:
-    """Whether `encode` takes it."""
+    """Return whether `encode` accepts ``value``."""
     try:
         encode(value)
     except (InvalidPayload, PayloadTooLarge):
@@ -105,7 +107,7 @@ def is_json(value: object) -> bool:
 
 
 def encode_record(value: Any, what: str = "journal record") -> bytes:
-    """As `encode`, for a record that carries a value: every accepted value fits, together with the fields around it."""
+    """Encode a record that wraps a value. The limits leave room for the record's own fields."""
     return encode(value, limit=MAX_BYTES + WRAPPING, depth=MAX_DEPTH + DEEPER, what=what)
 
 
@@ -113,10 +115,10 @@ def _too_large(what: str, size: str, limit: int) -> PayloadTooLarge:
     return PayloadTooLarge(f"the {what} has {size} bytes, {limit} are allowed; store it elsewhere and pass a reference")
 
 
-# -- types that JSON does not have, but that have a form in it
+# -- conversion of non-JSON types
 
 
-#: Below this number of seconds, some 272 years, a float is exact to the microsecond.
+#: Below this many seconds (about 272 years), a float is exact to the microsecond.
 _EXACT_SECONDS = 2.0**33
 
 
@@ -127,30 +129,30 @@ def _fields_of(kind: Any) -> tuple[str, ...] | None:
 
 @cache
 def _runs_own_code(kind: Any) -> bool:
-    """Whether a dataclass may change its fields when it is built. Python compiles its own methods from a string."""
+    """Return whether constructing a dataclass may modify its fields. Generated methods have the file name <string>."""
     codes = (getattr(getattr(kind, name), "__code__", None) for name in ("__init__", "__setattr__"))
     if hasattr(kind, "__post_init__") or any(code and code.co_filename != "<string>" for code in codes):
         return True
-    # A descriptor or a property may convert what is set; those of slots do not.
-    behind = (type(getattr_static(kind, field.name, None)) for field in dataclasses.fields(kind))
-    return any(hasattr(one, "__set__") and one is not MemberDescriptorType for one in behind)
+    # A descriptor or property may convert the assigned value. Slot descriptors do not.
+    descriptors = (type(getattr_static(kind, field.name, None)) for field in dataclasses.fields(kind))
+    return any(hasattr(descriptor, "__set__") and descriptor is not MemberDescriptorType for descriptor in descriptors)
 
 
-def _written(value: Any) -> Any:
-    """``value`` converted one step towards JSON. Raises TypeError, which says what to use instead."""
+def _convert(value: Any) -> Any:
+    """Convert ``value`` one step towards JSON, or raise a TypeError that suggests an alternative."""
     kind: Any = type(value)
     if issubclass(kind, (dict, list, str, int)):
-        return _as_its_base(value)
-    # A model or dataclass of pydantic; this needs no import of pydantic.
+        return _to_base_type(value)
+    # Detect Pydantic models and dataclasses without importing Pydantic.
     serializer = getattr(kind, "__pydantic_serializer__", None)
     if serializer is not None:
         check_secret(value)
-        way = way_to_write(value) if hasattr(kind, "__pydantic_validator__") else {"by_alias": True}
-        written = serializer.to_python(value, mode="json", **way)
-        return _sets_ordered(written, _as_python(value, way)) if _may_hold_sets(kind) else written
+        options = way_to_write(value) if hasattr(kind, "__pydantic_validator__") else {"by_alias": True}
+        written = serializer.to_python(value, mode="json", **options)
+        return _sort_sets(written, _as_python(value, options)) if _may_hold_sets(kind) else written
     names = _fields_of(kind)
     if names is not None:
-        return _of_dataclass(value, names)
+        return _dataclass_to_dict(value, names)
     match value:
         case datetime() | time() if value.fold and value.utcoffset() is None:
             raise TypeError(
@@ -160,7 +162,7 @@ def _written(value: Any) -> Any:
         case time() if value.tzinfo is not None and value.utcoffset() is None:
             raise TypeError("its zone has an offset only on a given day, so its text would lose it; use a datetime")
         case datetime() | date() | time():
-            return _moment(value)
+            return _isoformat(value)
         case Decimal():
             if not value.is_finite():
                 raise TypeError(f"{value} has no JSON; use null or a string")
@@ -176,7 +178,7 @@ def _written(value: Any) -> Any:
             if kind is not timedelta and timedelta(seconds=seconds) != value:
                 raise TypeError("it is finer than a microsecond; round it, as by value.round('us')")
             if value.microseconds and abs(seconds) >= _EXACT_SECONDS:
-                # Beyond 272 years a float is not exact to the microsecond: the span is written as text, like a Decimal.
+                # A float would lose microseconds here, so write a decimal string.
                 whole, rest = divmod(abs(value) // timedelta(microseconds=1), 10**6)
                 return f"{'-' if seconds < 0 else ''}{whole}.{rest:06}"
             return int(seconds) if seconds.is_integer() else seconds
@@ -185,7 +187,7 @@ def _written(value: Any) -> Any:
         case bytes() | bytearray() | memoryview():
             raise TypeError("use text, such as base64.b64encode(…).decode()")
     if isinstance(value, Integral):
-        # Such as those of numpy.
+        # For example, NumPy integers.
         return operator.index(value)
     if kind.__module__ == "numpy" and kind.__name__ in ("bool", "bool_"):
         return bool(value)
@@ -196,46 +198,55 @@ def _written(value: Any) -> Any:
     raise TypeError("use str, int, float, bool, None, list, dict, or a dataclass of such")
 
 
-def _of_dataclass(value: Any, names: tuple[str, ...]) -> dict[str, Any]:
+def _dataclass_to_dict(value: Any, names: tuple[str, ...]) -> dict[str, Any]:
     kind: Any = type(value)
     if _runs_own_code(kind):
-        _check_stays(value)
+        _check_rebuilds_unchanged(value)
     try:
         return {name: getattr(value, name) for name in names}
     except AttributeError:
-        # A field with init=False that nobody has set: the class on the other side may do that.
+        # Skip init=False fields that were never set. The receiving class may set them.
         fields = dataclasses.fields(value)
-        return {one.name: getattr(value, one.name) for one in fields if one.init or hasattr(value, one.name)}
+        return {field.name: getattr(value, field.name) for field in fields if field.init or hasattr(value, field.name)}
 
 
-def _as_its_base(value: Any) -> Any:
-    """An object of a subclass of dict, list, str or int, as it shows itself; where its methods raise, as it is stored.
-    Raises TypeError for a dict that stores more than it shows."""
+def _to_base_type(value: Any) -> Any:
+    """Convert an instance of a dict, list, str or int subclass to its base type.
+
+    Uses the subclass's methods, and falls back to the underlying storage if they raise. Raises TypeError for a
+    multi-value dict.
+    """
     if isinstance(value, dict):
         stored = dict(OrderedDict.items(value) if isinstance(value, OrderedDict) else dict.items(value))
         try:
-            shown = dict(value.items())
+            visible = dict(value.items())
         except Exception:
             return stored
-        # The forms of Flask and Django keep a list for each key, and show one of its items.
-        if any(type(one) is list and len(one) > 1 and type(shown.get(key)) is not list for key, one in stored.items()):
+        # Flask and Django form data stores a list per key, but items() returns only one element of each.
+        if any(
+            type(item) is list and len(item) > 1 and type(visible.get(key)) is not list for key, item in stored.items()
+        ):
             raise TypeError("it has several values for a key; pass dict(value.lists()), or the values that are meant")
-        # A dataclass may be a dict as well; the outputs of some models have a key for each field that is not None.
-        names = (name for name in _fields_of(cast(Any, type(value))) or () if name not in shown)
+        # A dataclass may also be a dict. Some ML model outputs have a key for each field that is not None.
+        names = (name for name in _fields_of(cast(Any, type(value))) or () if name not in visible)
         fields = {name: getattr(value, name, None) for name in names}
-        return shown | {name: one for name, one in fields.items() if not shown or not (one is None or name[0] == "_")}
+        return visible | {
+            name: item for name, item in fields.items() if not visible or not (item is None or name[0] == "_")
+        }
     if isinstance(value, list):
         try:
-            # Django's list of errors keeps them elsewhere.
+            # Iterate, because Django's ErrorList stores its items outside the list.
             return [*value]
         except Exception:
             return list.copy(value)
     return str.__str__(value) if isinstance(value, str) else int.__int__(value)
 
 
-def _moment(value: Any) -> str:
-    """The ISO 8601 text of a datetime, date or time. A class of a library may have finer moments, or one that is none,
-    such as NaT: it raises TypeError, because the text would mean another moment, or nothing."""
+def _isoformat(value: Any) -> str:
+    """Return the ISO 8601 form of a datetime, date or time.
+
+    Raises TypeError for a subclass value that would not round-trip, such as one with nanoseconds or pandas' NaT.
+    """
     text: str = value.isoformat()
     kind: Any = datetime if isinstance(value, datetime) else date if isinstance(value, date) else time
     if type(value) is not kind:
@@ -250,29 +261,29 @@ def _moment(value: Any) -> str:
     return text
 
 
-def _does_end(value: Any) -> bool:
-    """Whether it does something at its end, or a part of it: its copy would do that, too."""
+def _has_finalizer(value: Any) -> bool:
+    """Return whether ``value`` or anything in it defines ``__del__``, which would also run for a copy."""
     parts = value if isinstance(value, dict | list | tuple | set) else getattr(value, "__dict__", {})
-    return hasattr(type(value), "__del__") or any(map(_does_end, parts.values() if isinstance(parts, dict) else parts))
+    return hasattr(type(value), "__del__") or any(
+        map(_has_finalizer, parts.values() if isinstance(parts, dict) else parts)
+    )
 
 
-def _check_stays(value: Any) -> None:
-    """Raise TypeError for a dataclass that arrives changed:
-    its ``__post_init__`` runs again where it is built again.
-    """
+def _check_rebuilds_unchanged(value: Any) -> None:
+    """Raise TypeError if rebuilding a dataclass changes it, because its ``__post_init__`` runs a second time."""
     fields = [field.name for field in dataclasses.fields(value) if field.init]
     try:
-        if _does_end(value):
+        if _has_finalizer(value):
             return
-        again = type(value)(**deepcopy({name: getattr(value, name) for name in fields}))
-        changed = [name for name in fields if getattr(again, name) != getattr(value, name)]
+        rebuilt = type(value)(**deepcopy({name: getattr(value, name) for name in fields}))
+        changed = [name for name in fields if getattr(rebuilt, name) != getattr(value, name)]
     except Exception:
-        # It needs more than its fields, or cannot be compared: who builds it says so.
+        # It needs more than its fields or cannot be compared. The receiver reports any error.
         return
     by_identity: Any = object.__eq__
     code = "__post_init__" if hasattr(value, "__post_init__") else "constructor"
     for name in changed:
-        if type(getattr(again, name)).__eq__ is not by_identity:
+        if type(getattr(rebuilt, name)).__eq__ is not by_identity:
             raise TypeError(
                 f"its {code} changes {name!r} once more where {type(value).__name__} is built again; compute that "
                 "in a property, or in a field with init=False"
@@ -280,50 +291,49 @@ def _check_stays(value: Any) -> None:
 
 
 def _ordered(values: Collection[Any]) -> list[Any]:
-    """The items of a set, sorted by value, or else by their JSON:
-    the order of a set differs from process to process."""
+    """Sort set items by value, or else by their JSON, because set order differs between processes."""
     kinds = set(map(type, values))
     if kinds <= {int, float} or kinds == {str}:
         return sorted(values)
-    return sorted(values, key=lambda item: orjson.dumps(item, _written, _SORTED))
+    return sorted(values, key=lambda item: orjson.dumps(item, _convert, _SORTED))
 
 
 @cache
 def _may_hold_sets(kind: Any) -> bool:
-    """Whether a model of pydantic's may hold a set, which pydantic writes in the order of this process."""
+    """Return whether a Pydantic model may contain a set, which Pydantic would write in arbitrary order."""
     schema = str(getattr(kind, "__pydantic_core_schema__", ""))
-    named = any(f"'type': '{word}'" in schema for word in ("set", "frozenset", "any"))
+    named = any(f"'type': '{name}'" in schema for name in ("set", "frozenset", "any"))
     return named or "'extra_fields_behavior': 'allow'" in schema
 
 
-def _as_python(model: Any, way: Mapping[str, bool]) -> Any:
-    """A model as dicts and lists, with its sets."""
+def _as_python(model: Any, options: Mapping[str, bool]) -> Any:
+    """Dump a model to dicts and lists, keeping its sets."""
     try:
-        return model.__pydantic_serializer__.to_python(model, warnings=False, **way)
+        return model.__pydantic_serializer__.to_python(model, warnings=False, **options)
     except TypeError:
-        # A set of models, of which pydantic would make a set of dicts.
+        # Pydantic cannot turn a set of models into a set of dicts.
         return model.root if getattr(model, "__pydantic_root_model__", False) else vars(model)
 
 
-def _sets_ordered(written: Any, value: Any) -> Any:
-    """``written``, which pydantic made of ``value``, with every set in order."""
+def _sort_sets(written: Any, value: Any) -> Any:
+    """Sort the arrays in ``written``, Pydantic's dump of ``value``, that came from sets."""
     if hasattr(type(value), "__pydantic_serializer__"):
         value = _as_python(value, {})
     elif dataclasses.is_dataclass(value) and not isinstance(value, type):
-        value = {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}
+        value = {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     if isinstance(written, dict) and isinstance(value, dict) and len(written) == len(value):
         pairs = zip(written.items(), value.values(), strict=True)
-        return {name: _sets_ordered(one, inner) for (name, one), inner in pairs}
+        return {name: _sort_sets(item, original) for (name, item), original in pairs}
     if isinstance(written, list):
         if isinstance(value, set | frozenset):
             return _ordered(written)
         if isinstance(value, list | tuple) and len(written) == len(value):
-            return [_sets_ordered(one, inner) for one, inner in zip(written, value, strict=True)]
+            return [_sort_sets(item, original) for item, original in zip(written, value, strict=True)]
     return written
 
 
 def key_of(key: Any) -> str | None:
-    """The JSON form of a dict's key; None where it has none."""
+    """Return the JSON form of a dict key, or None if it has none."""
     if isinstance(key, Enum):
         return key_of(key.value)
     if isinstance(key, str):
@@ -332,70 +342,73 @@ def key_of(key: Any) -> str | None:
         return int.__repr__(key)
     if isinstance(key, date | time):
         with suppress(TypeError):
-            return _moment(key)
+            return _isoformat(key)
     return str(key) if isinstance(key, UUID | PurePath) else None
 
 
-def _plain(value: Any, what: str, place: str) -> Any:
-    """``value`` in the types of JSON.
-    Raises InvalidPayload, which names the place without a form in JSON; ``place`` is such as `lines[3].price`."""
+def _to_json_types(value: Any, what: str, place: str) -> Any:
+    """Convert ``value`` to JSON types, or raise InvalidPayload. ``place`` is its path, such as `lines[3].price`."""
     if value is None or value is True or value is False:
         return value
     if isinstance(value, Enum):
-        return _plain(value.value, what, place)
+        return _to_json_types(value.value, what, place)
     if isinstance(value, str):
         if not is_text(value):
-            raise _no_json(what, place, value, "UTF-8 cannot carry it; use value.encode('utf-8', 'replace').decode()")
+            raise _not_json_error(
+                what, place, value, "UTF-8 cannot carry it; use value.encode('utf-8', 'replace').decode()"
+            )
         return value
     if isinstance(value, int):
         if not -(2**63) <= value < 2**64:
-            raise _no_json(what, place, value, "Integer exceeds 64-bit range; use a string")
+            raise _not_json_error(what, place, value, "Integer exceeds 64-bit range; use a string")
         return value
     if isinstance(value, float):
         if value != value or value in _INFINITE:
-            raise _no_number(what, place)
+            raise _nan_error(what, place)
         return value
     if type(value) is dict:
         plain: dict[str, Any] = {}
         for key, item in value.items():
             name = key_of(key)
             if name is None or not is_text(name):
-                raise _no_json(what, place, value, f"its key {key!r:.80} is no text; use strings as keys")
+                raise _not_json_error(what, place, value, f"its key {key!r:.80} is no text; use strings as keys")
             if name in plain:
-                raise _no_json(what, place, value, f"two of its keys are {name[:80]!r} in JSON")
-            plain[name] = _plain(item, what, f"{place}.{name[:40]}" if place else name[:40])
+                raise _not_json_error(what, place, value, f"two of its keys are {name[:80]!r} in JSON")
+            plain[name] = _to_json_types(item, what, f"{place}.{name[:40]}" if place else name[:40])
         return plain
     if type(value) is list:
-        return [_plain(item, what, f"{place}[{number}]") for number, item in enumerate(value)]
+        return [_to_json_types(item, what, f"{place}[{number}]") for number, item in enumerate(value)]
     if isinstance(value, set | frozenset):
-        # The items of a set have no index: an error names the place of the set.
-        return _ordered([_plain(item, what, place) for item in value])
+        # Set items have no index, so errors name the path of the set.
+        return _ordered([_to_json_types(item, what, place) for item in value])
     try:
-        inner = _written(value)
+        inner = _convert(value)
     except RecursionError:
         raise
     except Exception as error:
-        raise _no_json(what, place, value, message_of(error).partition("\n")[0] or type(error).__name__) from None
-    return _plain(inner, what, place)
+        raise _not_json_error(
+            what, place, value, message_of(error).partition("\n")[0] or type(error).__name__
+        ) from None
+    return _to_json_types(inner, what, place)
 
 
-def _no_number(what: str, place: str) -> InvalidPayload:
+def _nan_error(what: str, place: str) -> InvalidPayload:
     at = f" at {place}" if place else ""
     return InvalidPayload(f"the {what} holds NaN or an infinity, which JSON has not{at}; use null or a string")
 
 
-def _no_json(what: str, place: str, value: Any, why: str) -> InvalidPayload:
-    return InvalidPayload(f"the {what} is not JSON: {place or 'it'} is of type {type(value).__name__}: {why}")
+def _not_json_error(what: str, place: str, value: Any, reason: str) -> InvalidPayload:
+    return InvalidPayload(f"the {what} is not JSON: {place or 'it'} is of type {type(value).__name__}: {reason}")
 
 
 def _has_nan(value: Any, text: bytes) -> bool:
-    """Whether a null in ``text`` is a NaN or an infinity in ``value``."""
+    """Return whether a null in ``text`` stands for NaN or Infinity in ``value``."""
     try:
-        # Fast, because all in C. If both are equal, there is no NaN: NaN equals nothing, and None equals no number.
+        # Fast path: if the round trip is equal, no number was replaced by null.
         if orjson.loads(text) == value:
             return False
     except Exception:
-        # The compared objects may be the user's, and their `==` may raise.
+        # A user-defined `==` may raise.
         pass
     pending = [value]
     while pending:
@@ -410,24 +423,24 @@ def _has_nan(value: Any, text: bytes) -> bool:
         elif isinstance(item, Enum):
             pending.append(item.value)
         elif item is not None and not isinstance(item, str | int | UUID):
-            # A field of a pydantic model may be of a type that pydantic alone can write, such as a URL.
+            # A model field may have a type that only Pydantic can serialize, such as a URL.
             with suppress(TypeError):
-                pending.append(_written(item))
+                pending.append(_convert(item))
             if hasattr(type(item), "__pydantic_serializer__"):
-                # pydantic may already have written a NaN as null: look at the original fields too.
+                # Pydantic may already have turned NaN into null, so check the original fields too.
                 pending += (vars(item), getattr(item, "__pydantic_extra__", None))
                 with suppress(Exception):
-                    # And at what its own serializers make of them, such as the list of an array.
+                    # Also check the output of custom serializers, such as an array converted to a list.
                     if holds_no_number(item.__pydantic_serializer__.to_python(item, warnings=False)):
                         return True
     return False
 
 
 def decode(text: str | bytes, *, limit: int = MAX_BYTES, depth: int = MAX_DEPTH, what: str = "payload") -> Any:
-    """Decode JSON ``text`` under the limits of this module.
+    """Decode JSON ``text``.
 
-    Raises InvalidPayload (not UTF-8, not JSON, NaN, a duplicate key, too deep, an integer beyond 64 bits) or
-    PayloadTooLarge.
+    Raises InvalidPayload for invalid UTF-8 or JSON, NaN, duplicate keys, excessive nesting and integers beyond 64 bits.
+    Raises PayloadTooLarge if the text exceeds ``limit`` bytes.
     """
     if isinstance(text, str):
         try:
@@ -442,27 +455,27 @@ def decode(text: str | bytes, *, limit: int = MAX_BYTES, depth: int = MAX_DEPTH,
         value = orjson.loads(text)
     except orjson.JSONDecodeError as error:
         raise InvalidPayload(f"the {what} is not JSON: {error}") from None
-    # A text that this module wrote is the same when it is written again. Any other text is checked closely:
-    # orjson keeps the last of two equal keys and turns huge integers into floats, both without an error.
+    # orjson silently keeps the last duplicate key and turns huge integers into floats. Text that re-encodes to the same
+    # bytes has neither problem, so only other text needs the slow check.
     if type(value) in (dict, list, float) and orjson.dumps(value) != text:
-        _inspect(text, what)
+        _check_strictly(text, what)
     return value
 
 
 def decode_own(text: bytes) -> Any:
-    """As `decode`, for a text that `encode` has just made: nothing needs a check."""
+    """Decode trusted output of `encode` without any checks."""
     return orjson.loads(text)
 
 
 def decode_record(text: str | bytes, what: str = "journal record") -> Any:
-    """As decode, for a record that carries values."""
+    """Decode a record that wraps values, with the higher limits for records."""
     return decode(text, limit=MAX_RECORD, depth=MAX_DEPTH + DEEPER, what=what)
 
 
 def decode_object(
     text: str | bytes, *, limit: int = MAX_BYTES, depth: int = MAX_DEPTH, what: str = "payload"
 ) -> dict[str, Any]:
-    """As decode, and the text must be a JSON object; blank text is an empty one."""
+    """Decode text that must be a JSON object. Blank text gives an empty dict."""
     if not text or text.isspace():
         return {}
     value = decode(text, limit=limit, depth=depth, what=what)
@@ -472,7 +485,7 @@ def decode_object(
 
 
 def pretty(value: Any) -> str:
-    """Indented JSON for people."""
+    """Format ``value`` as indented JSON for display."""
     return orjson.dumps(value, option=orjson.OPT_INDENT_2).decode()
 
 
@@ -487,24 +500,24 @@ def _check_depth(text: bytes, what: str, limit: int) -> None:
 
 
 def _depth(text: bytes, limit: int) -> int:
-    """The deepest bracket level outside strings, up to one past the limit; runs only on texts with many brackets.
+    """Return the deepest bracket nesting outside strings, counting to at most one past ``limit``.
 
-    Each round removes every `[]`, in C, and with it the innermost level.
+    Each pass removes every `[]`, and with it the innermost level, without a Python loop over the text.
     """
     bare = b"".join(text.split(b'"')[::2]) if b"\\" not in text else _STRING.sub(b"", text)
-    brackets = bare.translate(_ONE_KIND, _NO_BRACKET)
+    brackets = bare.translate(_BRACES_TO_BRACKETS, _NON_BRACKETS)
     levels = 0
     while brackets and levels <= limit:
         fewer = brackets.replace(b"[]", b"")
         if len(fewer) == len(brackets):
-            # Not balanced, so not JSON: each bracket that is left open counts as a level.
+            # Unbalanced brackets are invalid JSON. Count each unclosed bracket as a level.
             return levels + brackets.count(b"[")
         brackets = fewer
         levels += 1
     return levels
 
 
-def _inspect(text: bytes, what: str) -> None:
+def _check_strictly(text: bytes, what: str) -> None:
     def pairs(items: list[tuple[str, Any]]) -> None:
         seen: set[str] = set()
         for key, _ in items:
@@ -516,24 +529,24 @@ def _inspect(text: bytes, what: str) -> None:
         if len(digits) > 20 or not -(2**63) <= int(digits) < 2**64:
             raise InvalidPayload(f"the {what} holds an integer beyond 64 bits; pass it as a string")
 
-    def constant(word: str) -> NoReturn:
-        raise InvalidPayload(f"the {what} holds {word}, which JSON has not")
+    def constant(name: str) -> NoReturn:
+        raise InvalidPayload(f"the {what} holds {name}, which JSON has not")
 
     json.loads(text, object_pairs_hook=pairs, parse_int=integer, parse_constant=constant)
 
 
 def same(text: str | bytes, other: str | bytes) -> bool:
-    """Whether two texts are the same JSON, but for the order of keys."""
+    """Return whether two texts are the same JSON, ignoring key order."""
     return encode(decode(text), sort=True) == encode(decode(other), sort=True)
 
 
 def digest(text: bytes) -> str:
-    """The digest that identifies a payload: 16 hex digits."""
+    """Return the 16 hex digits that identify a payload."""
     return sha256(text).hexdigest()[:16]
 
 
 def fields_of(payload: Any) -> dict[str, Any]:
-    """A payload as a dict. Raises InvalidPayload for anything that is not a mapping."""
+    """Return a payload as a dict. Raises InvalidPayload if it is not a mapping."""
     if isinstance(payload, dict):
         return payload
     if isinstance(payload, Mapping):
@@ -542,7 +555,7 @@ def fields_of(payload: Any) -> dict[str, Any]:
 
 
 def either(payload: Mapping[str, Any] | None, fields: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The payload, given whole or as keyword arguments. Raises InvalidPayload when both are given."""
+    """Return ``payload`` or the keyword ``fields``, whichever was given. Raises InvalidPayload if both were."""
     if payload is None:
         return fields
     if fields:

@@ -1,7 +1,6 @@
-"""The JSON Schema of an annotation, for programs that ask people for such a value; and the check of a value against it.
+"""Generates JSON Schema from annotations for question forms, and validates values against it.
 
-A schema may allow more than its annotation, such as a text that a validator of a model refuses: the value is built from
-the annotation in the end, and that decides.
+A schema may be looser than its annotation, because it omits custom validators. Deserialization has the final say.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ _TYPES: dict[str, tuple[tuple[type, ...], str]] = {
 
 
 def schema_of(annotation: Any) -> dict[str, Any]:
-    """The schema of an annotation that `shape_of` can build; {} allows every value."""
+    """Return the schema of an annotation that `shape_of` supports. {} allows any value."""
     named: dict[str, Any] = {}
     schema = _schema(annotation, named, ())
     return {**schema, "$defs": named} if named else schema
@@ -58,7 +57,7 @@ def schema_of(annotation: Any) -> dict[str, Any]:
 
 def _schema(annotation: Any, named: dict[str, Any], inside: tuple[Any, ...]) -> dict[str, Any]:
     kind, args = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
-    if is_pydantic(kind) or (kind is typing.Annotated and any(is_pydantic(type(one)) for one in args[1:])):
+    if is_pydantic(kind) or (kind is typing.Annotated and any(is_pydantic(type(arg)) for arg in args[1:])):
         schema = schema_by_pydantic(annotation)
         named.update(schema.pop("$defs", {}))
         return schema
@@ -67,22 +66,20 @@ def _schema(annotation: Any, named: dict[str, Any], inside: tuple[Any, ...]) -> 
     if kind is typing.Literal:
         return {"enum": codec.decode(codec.encode(args))}
     if kind in (typing.Union, types.UnionType):
-        return {"anyOf": [_schema(one, named, inside) for one in args]}
+        return {"anyOf": [_schema(arg, named, inside) for arg in args]}
     if kind is None:
         return {"type": "null"}
     if kind in (list, abc.Sequence) and args:
         return {"type": "array", "items": _schema(args[0], named, inside)}
-    # A class that contains itself: the value is checked when it is built.
+    # A recursive class is validated later, when the value is deserialized.
     if not isinstance(kind, type) or kind in inside:
         return {}
     if issubclass(kind, Flag):
-        # Any of its members may be combined.
-        whole = reduce(or_, (one.value for one in kind.__members__.values()), 0)
-        return (
-            {"enum": [one for one in range(whole + 1) if one | whole == whole]}
-            if 0 <= whole < 256
-            else _PLAIN[int].copy()
-        )
+        # Flags may be combined.
+        mask = reduce(or_, (member.value for member in kind.__members__.values()), 0)
+        if 0 <= mask < 256:
+            return {"enum": [bits for bits in range(mask + 1) if bits | mask == mask]}
+        return _PLAIN[int].copy()
     if issubclass(kind, Enum):
         return {"enum": codec.decode(codec.encode(list(kind)))}
     if dataclasses.is_dataclass(kind):
@@ -118,57 +115,57 @@ def _default(field: dataclasses.Field[Any]) -> dict[str, Any]:
     return {"default": codec.decode(text)} if len(text) <= 200 else {}
 
 
-def check_value(value: Any, schema: Mapping[str, Any], whole: Mapping[str, Any] | None = None) -> None:
-    """Check JSON against a schema: types, fields, items and listed values. Raises Misfit, which says where.
+def check_value(value: Any, schema: Mapping[str, Any], root: Mapping[str, Any] | None = None) -> None:
+    """Validate the types, fields, items and enums of a JSON value. Raises Misfit with the path of the error.
 
-    ``whole`` is the schema that holds the named parts of this one.
+    ``root`` is the top-level schema, which holds `$defs`.
     """
-    whole = whole if whole is not None else schema
+    root = root if root is not None else schema
     if "$ref" in schema:
-        check_value(value, whole.get("$defs", {}).get(schema["$ref"].rpartition("/")[2], {}), whole)
+        check_value(value, root.get("$defs", {}).get(schema["$ref"].rpartition("/")[2], {}), root)
     if "anyOf" in schema:
-        _any_of(value, schema["anyOf"], whole)
+        _check_any_of(value, schema["anyOf"], root)
     listed = [schema["const"]] if "const" in schema else schema.get("enum")
-    # Compared as JSON, where true is not 1.
+    # Compare as JSON, because True == 1 in Python.
     if listed is not None and codec.encode(value) not in map(codec.encode, listed):
-        raise Misfit(f"expected one of {', '.join(codec.encode(one).decode() for one in listed)}")
-    # Of several types, which a schema may list, one is the right one: the value is checked when it is built.
-    kinds, words = _TYPES.get(str(schema.get("type")), ((), ""))
+        raise Misfit(f"expected one of {', '.join(codec.encode(choice).decode() for choice in listed)}")
+    # A list of types is not checked here. Deserialization checks it.
+    kinds, label = _TYPES.get(str(schema.get("type")), ((), ""))
     if kinds and type(value) not in kinds:
-        got = next((words for kinds, words in _TYPES.values() if type(value) in kinds), type(value).__name__)
-        raise Misfit(f"expected {words}, got {got}")
+        got = next((label for kinds, label in _TYPES.values() if type(value) in kinds), type(value).__name__)
+        raise Misfit(f"expected {label}, got {got}")
     if isinstance(value, dict):
-        _fields(value, schema, whole)
+        _check_fields(value, schema, root)
     if isinstance(value, list) and "items" in schema:
         for number, item in enumerate(value):
-            _within(f"[{number}]", item, schema["items"], whole)
+            _check_at(f"[{number}]", item, schema["items"], root)
 
 
-def _any_of(value: Any, schemas: list[Mapping[str, Any]], whole: Mapping[str, Any]) -> None:
-    misfits = []
-    for one in schemas:
+def _check_any_of(value: Any, schemas: list[Mapping[str, Any]], root: Mapping[str, Any]) -> None:
+    errors = []
+    for schema in schemas:
         try:
-            return check_value(value, one, whole)
-        except Misfit as misfit:
-            misfits.append(str(misfit))
-    raise Misfit("; or ".join(misfits))
+            return check_value(value, schema, root)
+        except Misfit as error:
+            errors.append(str(error))
+    raise Misfit("; or ".join(errors))
 
 
-def _fields(value: dict[str, Any], schema: Mapping[str, Any], whole: Mapping[str, Any]) -> None:
+def _check_fields(value: dict[str, Any], schema: Mapping[str, Any], root: Mapping[str, Any]) -> None:
     known = schema.get("properties", {})
-    takes = ", ".join(name if name in schema.get("required", ()) else f"{name}?" for name in known)
+    accepted = ", ".join(name if name in schema.get("required", ()) else f"{name}?" for name in known)
     for name in schema.get("required", ()):
         if name not in value:
-            raise Misfit(f"the field {name} is missing; expected {takes}")
-    for name, one in value.items():
+            raise Misfit(f"the field {name} is missing; expected {accepted}")
+    for name, item in value.items():
         if name in known:
-            _within(f".{name}", one, known[name], whole)
+            _check_at(f".{name}", item, known[name], root)
         elif schema.get("additionalProperties") is False:
-            raise Misfit(f"there is no field {name:.40}; expected {takes}")
+            raise Misfit(f"there is no field {name:.40}; expected {accepted}")
 
 
-def _within(place: str, value: Any, schema: Any, whole: Mapping[str, Any]) -> None:
+def _check_at(place: str, value: Any, schema: Any, root: Mapping[str, Any]) -> None:
     try:
-        check_value(value, schema, whole)
-    except Misfit as misfit:
-        raise misfit.within(place) from None
+        check_value(value, schema, root)
+    except Misfit as error:
+        raise error.within(place) from None

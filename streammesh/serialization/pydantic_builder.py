@@ -1,4 +1,4 @@
-"""Builds values whose types pydantic defines, from JSON."""
+"""Deserializes the types that Pydantic defines."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from streammesh.serialization.pydantic_models import holds_no_number, is_table
 from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.wire.error_text import error_text, message_of
 
-#: How such checks look in the text of a core schema.
-_LAPSING = {"'now_op': 'future'": "FutureDatetime or FutureDate", "PathType.validate_new": "NewPath"}
+#: Validators whose result changes over time, keyed by their marker in the repr of a core schema.
+_TIME_DEPENDENT = {"'now_op': 'future'": "FutureDatetime or FutureDate", "PathType.validate_new": "NewPath"}
 _SERIALIZERS = ("PlainSerializer", "WrapSerializer", "EncodedStr")
-#: A text of which pydantic makes a float that is NaN or an infinity.
-_NO_NUMBER = re.compile(rb'"\s*[+-]?(?:nan|inf|infinity|[0-9._]+e\+?[0-9]{3,})\s*"', re.IGNORECASE)
+#: A JSON string that Pydantic would parse as NaN or Infinity.
+_NAN_STRING = re.compile(rb'"\s*[+-]?(?:nan|inf|infinity|[0-9._]+e\+?[0-9]{3,})\s*"', re.IGNORECASE)
 
 
 def is_pydantic(kind: Any) -> bool:
-    """Whether pydantic itself defines how a class, or a marker in an Annotated, is built; without importing it."""
+    """Return whether Pydantic handles a class or `Annotated` marker, without importing Pydantic."""
     if hasattr(kind, "__get_pydantic_core_schema__") or "__pydantic_validator__" in getattr(kind, "__dict__", ()):
         return True
     return kind.__module__.partition(".")[0] in ("pydantic", "annotated_types")
 
 
 def is_bare_model(kind: Any) -> bool:
-    """Whether it is pydantic's BaseModel itself, which stands for any model."""
+    """Return whether ``kind`` is BaseModel itself rather than a subclass."""
     return getattr(kind, "__module__", "") == "pydantic.main" and getattr(kind, "__name__", "") == "BaseModel"
 
 
 def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
-    """The function that builds values of ``annotation`` from JSON. Raises Unbuildable."""
+    """Return a function that deserializes ``annotation`` with Pydantic. Raises Unbuildable."""
     if is_bare_model(annotation):
         raise Unbuildable("BaseModel does not say which model it is; name your own subclass")
     try:
@@ -47,7 +47,7 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
         ) from None
     try:
         adapter: TypeAdapter[Any] = TypeAdapter(annotation)
-        # Without this, a name that pydantic could not resolve yet would fail at the first task.
+        # Report an unresolved name now rather than at the first task.
         adapter.rebuild(raise_errors=True)
     except Exception as error:
         raise Unbuildable(
@@ -60,7 +60,7 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
             "use a model without table=True there"
         )
 
-    validator = adapter if isinstance(annotation, type) and is_pydantic(annotation) else _with_later_fields(adapter)
+    validator = adapter if isinstance(annotation, type) and is_pydantic(annotation) else _with_non_init_fields(adapter)
 
     def build(value: Any) -> Any:
         text = codec.encode_record(value)
@@ -70,107 +70,110 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
             else:
                 built = validator.validate_json(text, by_alias=True, by_name=True)
         except ValidationError as error:
-            raise _of_pydantic(error.errors(include_url=False, include_context=False, include_input=False)) from None
+            raise _to_misfit(error.errors(include_url=False, include_context=False, include_input=False)) from None
         except InvalidPayload:
             raise
         except BaseException as error:
-            # A validator of the model raised an error that pydantic does not turn into a validation error.
+            # Pydantic lets some exceptions from validators propagate unchanged.
             raise Misfit(error_text(error), error) from None
-        if _NO_NUMBER.search(text) and _made_no_number(adapter, built):
+        if _NAN_STRING.search(text) and _parsed_nan(adapter, built):
             raise Misfit("a text in it stands for NaN or an infinity, which no float may be; use null")
         return built
 
     return build
 
 
-def _with_later_fields(adapter: Any) -> Any:
-    """The validator of an adapter, which also sets the fields with ``init=False`` of plain dataclasses: pydantic leaves
-    them at their defaults."""
+def _with_non_init_fields(adapter: Any) -> Any:
+    """Return a validator that also sets the ``init=False`` fields of plain dataclasses, which Pydantic ignores."""
     from pydantic_core import SchemaValidator, core_schema
 
-    def taken(field: Any) -> Any:
+    def as_init_field(field: Any) -> Any:
         inner = field["schema"]["schema"] if field["schema"]["type"] == "default" else field["schema"]
-        # `note: str = field(init=False, default=None)`, as people write it.
+        # Nullable, to allow `note: str = field(init=False, default=None)`.
         inner = core_schema.with_default_schema(core_schema.nullable_schema(inner), default=MISSING)
         return field | {"init": True, "kw_only": True, "schema": inner}
 
-    def whole(schema: Any) -> Any:
+    def rewrite(schema: Any) -> Any:
         if type(schema) in (list, tuple):
-            return type(schema)(map(whole, schema))
+            return type(schema)(map(rewrite, schema))
         kind: Any = schema.get("cls") if type(schema) is dict else None
         if type(schema) is not dict or (isinstance(kind, type) and is_pydantic(kind)):
             return schema
-        made = {key: one if key == "default" else whole(one) for key, one in schema.items()}
-        args = made["schema"] if schema.get("type") == "dataclass" else {}
-        if args.get("type") != "dataclass-args" or all(one.init for one in fields(kind)):
-            return made
-        if any(one.get("init_only") for one in args["fields"]):
-            # Its `__post_init__` needs values that only pydantic has.
-            return made
+        result = {key: item if key == "default" else rewrite(item) for key, item in schema.items()}
+        args = result["schema"] if schema.get("type") == "dataclass" else {}
+        if args.get("type") != "dataclass-args" or all(item.init for item in fields(kind)):
+            return result
+        if any(item.get("init_only") for item in args["fields"]):
+            # Its `__post_init__` needs InitVar values that only Pydantic has.
+            return result
         args["collect_init_only"] = False
         changed.append(kind)
-        # pydantic knows nothing of those without a default.
-        more = {name: hint for name, hint in _later_hints(kind) if all(one["name"] != name for one in args["fields"])}
+        # Pydantic's schema omits init=False fields that have no default.
+        more = {
+            name: hint for name, hint in _non_init_hints(kind) if all(item["name"] != name for item in args["fields"])
+        }
         for name, hint in more.items():
             built = core_schema.no_info_plain_validator_function(partial(_built, hint))
             args["fields"].append(core_schema.dataclass_field(name, built, init=False))
-        args["fields"] = [one if one.get("init", True) else taken(one) for one in args["fields"]]
-        made["fields"] = [*dict.fromkeys([*made["fields"], *more])]
-        # After it, not around it: there pydantic would read Python's values, and not JSON.
-        finish, ref = partial(_finish, kind), made.pop("ref", None)
-        return core_schema.no_info_after_validator_function(finish, made | {"post_init": False}, ref=ref)
+        args["fields"] = [item if item.get("init", True) else as_init_field(item) for item in args["fields"]]
+        result["fields"] = [*dict.fromkeys([*result["fields"], *more])]
+        # Use an after validator, because a wrap validator would switch Pydantic from JSON mode to Python mode.
+        finish, ref = partial(_finish, kind), result.pop("ref", None)
+        return core_schema.no_info_after_validator_function(finish, result | {"post_init": False}, ref=ref)
 
     changed: list[type] = []
-    schema = whole(adapter.core_schema)
+    schema = rewrite(adapter.core_schema)
     return SchemaValidator(schema) if changed else adapter
 
 
-def _later_hints(kind: Any) -> list[tuple[str, Any]]:
-    """The fields with ``init=False`` and their types, as far as these are known and have no type variables."""
+def _non_init_hints(kind: Any) -> list[tuple[str, Any]]:
+    """Return the names and types of ``init=False`` fields, skipping unresolved and generic ones."""
     hints = hints_of(kind)[0]
-    named = [(one.name, hints[one.name]) for one in fields(kind) if not one.init and one.name in hints]
-    return [(name, one) for name, one in named if type(one) is not TypeVar and not getattr(one, "__parameters__", ())]
+    named = [(field.name, hints[field.name]) for field in fields(kind) if not field.init and field.name in hints]
+    return [
+        (name, hint) for name, hint in named if type(hint) is not TypeVar and not getattr(hint, "__parameters__", ())
+    ]
 
 
 def _built(annotation: Any, value: Any) -> Any:
     try:
         return _builder(annotation)(value)
     except (Misfit, Unbuildable) as error:
-        # Only this class lets pydantic try the next type of a union.
+        # Pydantic tries the next union member only after a ValueError.
         raise ValueError(str(error)) from None
 
 
 _builder = lru_cache(256)(by_pydantic)
 
 
-def _finish(kind: Any, made: Any) -> Any:
-    """Call ``__post_init__`` with the defaults of the fields with ``init=False``; then set those that were given."""
-    later = [one for one in fields(kind) if not one.init]
-    given = {one.name: getattr(made, one.name, MISSING) for one in later}
-    for one in later:
-        default = one.default if one.default_factory is MISSING else one.default_factory()
+def _finish(kind: Any, instance: Any) -> Any:
+    """Call ``__post_init__`` with the ``init=False`` fields at their defaults, then restore the given values."""
+    non_init = [field for field in fields(kind) if not field.init]
+    given = {field.name: getattr(instance, field.name, MISSING) for field in non_init}
+    for field in non_init:
+        default = field.default if field.default_factory is MISSING else field.default_factory()
         if default is not MISSING:
-            object.__setattr__(made, one.name, default)
+            object.__setattr__(instance, field.name, default)
         else:
             with suppress(AttributeError):
-                object.__delattr__(made, one.name)
-    if hasattr(made, "__post_init__"):
-        made.__post_init__()
+                object.__delattr__(instance, field.name)
+    if hasattr(instance, "__post_init__"):
+        instance.__post_init__()
     for name, value in given.items():
         if value is not MISSING:
-            object.__setattr__(made, name, value)
-    return made
+            object.__setattr__(instance, name, value)
+    return instance
 
 
 def _table_in(schema: Any) -> Any:
-    """A table of SQLModel in a core schema of pydantic; None where there is none."""
+    """Return the first SQLModel table in a Pydantic core schema, or None."""
     if type(schema) is dict:
         return schema["cls"] if is_table(schema.get("cls")) else _table_in([*schema.values()])
     return next(filter(None, map(_table_in, schema)), None) if type(schema) in (list, tuple) else None
 
 
-def _made_no_number(adapter: Any, built: Any) -> bool:
-    """Whether pydantic has made NaN or an infinity of a text, unless the model itself writes them as texts."""
+def _parsed_nan(adapter: Any, built: Any) -> bool:
+    """Return whether Pydantic parsed a string as NaN or Infinity, unless the model writes them as strings."""
     if "'ser_json_inf_nan': 'strings'" not in str(adapter.core_schema):
         with suppress(Exception):
             return holds_no_number(adapter.dump_python(built, exclude_unset=True, warnings=False))
@@ -178,7 +181,7 @@ def _made_no_number(adapter: Any, built: Any) -> bool:
 
 
 def serialized(annotation: Any, value: Any) -> Any:
-    """``value`` as pydantic writes it for ``annotation``; as it is where pydantic cannot, or would hide a NaN."""
+    """Dump ``value`` with Pydantic. Return it unchanged if that fails or would hide a NaN."""
     with suppress(Exception):
         write = partial(_adapter(annotation).dump_python, value, by_alias=True, warnings="error")
         return value if holds_no_number(write()) else write(mode="json")
@@ -193,7 +196,7 @@ def _adapter(annotation: Any) -> Any:
 
 
 def schema_by_pydantic(annotation: Any) -> dict[str, Any]:
-    """The JSON Schema of an annotation that `by_pydantic` can build; {} where pydantic has none for it."""
+    """Return Pydantic's JSON Schema for an annotation, or {} if it has none."""
     from pydantic import TypeAdapter
     from pydantic.json_schema import GenerateJsonSchema
 
@@ -209,25 +212,25 @@ def schema_by_pydantic(annotation: Any) -> dict[str, Any]:
 
 
 def has_serializer(annotation: Any) -> bool:
-    """Whether it is an Annotated that says how its value is written, which only a model around it heeds."""
-    return any(type(one).__name__ in _SERIALIZERS for one in getattr(annotation, "__metadata__", ()))
+    """Return whether an `Annotated` type has a custom serializer, which only applies inside a model."""
+    return any(type(marker).__name__ in _SERIALIZERS for marker in getattr(annotation, "__metadata__", ()))
 
 
 def lapsing_check(annotation: Any) -> str:
-    """The check of pydantic in an annotation that a value passes today and fails later, in words; '' for none."""
+    """Return the name of a validator in ``annotation`` that can pass now and fail later, or ''."""
     from pydantic import TypeAdapter
 
     with suppress(Exception):
         schema = str(TypeAdapter(annotation).core_schema)
-        return next((said for mark, said in _LAPSING.items() if mark in schema), "")
+        return next((name for mark, name in _TIME_DEPENDENT.items() if mark in schema), "")
     return ""
 
 
-def _of_pydantic(errors: list[Any]) -> Misfit:
+def _to_misfit(errors: list[Any]) -> Misfit:
     texts = []
-    for one in errors[:3]:
-        place = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in one["loc"])
-        texts.append((place, str(one["msg"])))
+    for error in errors[:3]:
+        place = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in error["loc"])
+        texts.append((place, str(error["msg"])))
     if len(errors) == 1:
         return Misfit(texts[0][1]).within(texts[0][0])
     listed = "; ".join(f"{place.removeprefix('.')}: {text}" if place else text for place, text in texts)

@@ -1,8 +1,7 @@
-"""How a pydantic model is written so that the same model can be built again. This module does not import pydantic.
+"""Round-trip checks for Pydantic models and dataclasses. This module does not import Pydantic.
 
-By default pydantic writes for people: a secret as asterisks, a model in a field of its base class without its
-own fields, fields with `exclude=True` not at all, and some values in a form that it cannot read. So the written
-text is read back, and compared.
+Pydantic's default output is lossy. It masks secrets, drops subclass fields and `exclude=True` fields, and writes some
+values in a form that it cannot parse. Each model is therefore serialized, parsed again and compared.
 """
 
 from __future__ import annotations
@@ -30,33 +29,33 @@ from weakref import WeakSet
 from streammesh.wire.error_text import error_text
 from streammesh.wire.printable import logger
 
-#: Options of the model's serializer, best first: the defaults;
-#: without computed fields, and `Json` as text; by the names of fields.
-_WAYS: tuple[Mapping[str, bool], ...] = (
+#: Serializer options in order of preference: the defaults; without computed fields and with `Json` as a string; and the
+#: same with field names instead of aliases.
+_SERIALIZER_OPTIONS: tuple[Mapping[str, bool], ...] = (
     {"by_alias": True},
     {"by_alias": True, "round_trip": True},
     {"by_alias": False, "round_trip": True},
 )
 ARRAYS = (list, tuple, deque)
-_SEVERAL = (*ARRAYS, set, frozenset)
+_ARRAYS_AND_SETS = (*ARRAYS, set, frozenset)
 _COLLECTIONS = (dict, *ARRAYS)
 _SCALARS = frozenset((str, int, float, bool, type(None)))
-#: Items of a collection that tell whether it holds models.
-_LOOKED_AT = 5
-#: The files of the `==` of models and of dataclasses.
-_COMPARING = (os.path.join("pydantic", "main.py"), "<string>")
+#: How many items of a collection `holds_classes` examines.
+_SAMPLED_ITEMS = 5
+#: The files that define the default `==` of models and dataclasses.
+_DEFAULT_EQ_FILES = (os.path.join("pydantic", "main.py"), "<string>")
 _JSON = (str, int, dict, list, float, bool, type(None))
 _EMPTY = (None, MISSING, list, dict, set, tuple, frozenset, deque)
-#: In the text of an annotation: a value of any type, or a type variable.
+#: Matches Any, object or a type variable in the repr of an annotation.
 _ANYTHING = re.compile(r"\b(Any|object)\b|~")
-_told: WeakSet[type] = WeakSet()
+_warned: WeakSet[type] = WeakSet()
 _log = logger("streammesh")
 _LOST_KEY = "a dict in it has a key that JSON would lose, or two that are one there; use strings as keys"
-_AS_SHOWN = "or pass .model_dump(mode='json') if what pydantic shows of it is enough"
+_MODEL_DUMP_HINT = "or pass .model_dump(mode='json') if what pydantic shows of it is enough"
 
 
 def check_secret(value: Any) -> None:
-    """Raise TypeError for a bare secret: it would arrive as asterisks."""
+    """Raise TypeError for a secret outside a model, which would be serialized as asterisks."""
     if hasattr(type(value), "get_secret_value"):
         raise TypeError(
             "it would arrive as asterisks; pass a reference to the secret, or .get_secret_value() if it may stand in "
@@ -65,33 +64,35 @@ def check_secret(value: Any) -> None:
 
 
 def is_table(kind: Any) -> bool:
-    """Whether it is a table of SQLModel: pydantic gives it raw JSON, and only its own `model_validate` builds it."""
+    """Return whether ``kind`` is a SQLModel table, which only its own `model_validate` validates."""
     return isinstance(kind, type) and getattr(kind, "model_config", {}).get("table") is True
 
 
 def as_shown(value: Any) -> Any:
-    """``value`` with each model as pydantic shows it, where that has all of its fields, though it may not be read again
-    as the same. Raises TypeError where a part would be lost."""
+    """Replace each model in ``value`` with its Pydantic dump, even if the dump would not round-trip.
+
+    Raises TypeError if data would be lost.
+    """
     if hasattr(type(value), "__pydantic_validator__"):
         write = partial(type(value).__pydantic_serializer__.to_python, value, warnings=False)
         if holds_no_number(shown := write(by_alias=False)) or _loses(value, shown):
             raise TypeError("a part of it would be lost")
         return write(mode="json", by_alias=True)
     if is_dataclass(value) and not isinstance(value, type) and not hasattr(value, "__post_init__"):
-        return {one.name: as_shown(getattr(value, one.name)) for one in dataclass_fields(value)}
+        return {field.name: as_shown(getattr(value, field.name)) for field in dataclass_fields(value)}
     if type(value) is dict:
-        return {key: as_shown(one) for key, one in value.items()}
-    return [as_shown(one) for one in value] if type(value) in (list, tuple) else value
+        return {key: as_shown(item) for key, item in value.items()}
+    return [as_shown(item) for item in value] if type(value) in (list, tuple) else value
 
 
 def _loses(value: Any, shown: Any) -> bool:
-    """Whether ``value`` holds a secret, an iterator, a NaN, or a field or key that is not in ``shown``."""
+    """Return whether ``value`` holds a secret, an iterator, a NaN, or a field or key missing from ``shown``."""
     if getattr(type(value), "__pydantic_root_model__", False):
         return _loses(value.root, shown)
     if (names := fields_of(type(value))) is not None:
         value = {name: getattr(value, name, None) for name in names} | (getattr(value, "model_extra", None) or {})
     if isinstance(value, dict) and isinstance(shown, dict):
-        return _loses_a_key(value) or any(key not in shown or _loses(one, shown[key]) for key, one in value.items())
+        return _loses_a_key(value) or any(key not in shown or _loses(item, shown[key]) for key, item in value.items())
     if isinstance(value, ARRAYS) and isinstance(shown, ARRAYS):
         return any(map(_loses, value, shown))
     no_number = isinstance(value, Decimal) and not value.is_finite()
@@ -99,68 +100,68 @@ def _loses(value: Any, shown: Any) -> bool:
 
 
 def way_to_write(value: Any) -> Mapping[str, bool]:
-    """The options of the serializer with which a model, or a dataclass of pydantic, is read back unchanged.
+    """Return the serializer options with which a Pydantic model or dataclass round-trips unchanged.
 
-    Raises TypeError, which names the field and the cure, where there are no such options.
+    If there are none, raises a TypeError that names the field and the fix.
     """
     kind: Any = type(value)
     lost = ""
-    for way in _WAYS:
+    for options in _SERIALIZER_OPTIONS:
         try:
-            text = kind.__pydantic_serializer__.to_json(value, warnings=False, **way)
+            text = kind.__pydantic_serializer__.to_json(value, warnings=False, **options)
             if is_table(kind):
-                again = kind.model_validate(json.loads(text))
+                rebuilt = kind.model_validate(json.loads(text))
             else:
-                again = kind.__pydantic_validator__.validate_json(text, by_alias=True, by_name=True)
+                rebuilt = kind.__pydantic_validator__.validate_json(text, by_alias=True, by_name=True)
         except Exception as error:
-            lost = lost or f"it could not be read again ({_why(error)}); mend the model, {_AS_SHOWN}"
+            lost = lost or f"it could not be read again ({_error_summary(error)}); mend the model, {_MODEL_DUMP_HINT}"
             continue
-        # A field may be an array of numpy, whose comparison has no truth value; an own `==` may look at ids alone.
+        # Comparing NumPy fields raises. A custom `==` is not trusted, because it may compare only IDs.
         with suppress(Exception):
             if (
-                kind.__eq__.__code__.co_filename.endswith(_COMPARING)
-                and value == again
-                and not _loses_a_zone(value, again)
+                kind.__eq__.__code__.co_filename.endswith(_DEFAULT_EQ_FILES)
+                and value == rebuilt
+                and not _loses_a_zone(value, rebuilt)
             ):
-                # The usual case; pydantic compares the types, too.
-                return _chosen(kind, way, lost)
-        changed = _changed(value, again, "")
+                # The common case. Pydantic's `==` also compares types.
+                return _chosen(kind, options, lost)
+        changed = _describe_change(value, rebuilt, "")
         if not changed:
-            return _chosen(kind, way, lost)
+            return _chosen(kind, options, lost)
         lost = changed
     if holds_no_number(kind.__pydantic_serializer__.to_python(value, mode="json", warnings=False)):
-        # The caller itself refuses a NaN or an infinity, and says where it is.
-        return _WAYS[0]
+        # The caller rejects NaN and Infinity with a better message.
+        return _SERIALIZER_OPTIONS[0]
     raise TypeError(lost)
 
 
-def _chosen(kind: Any, way: Mapping[str, bool], why: str) -> Mapping[str, bool]:
-    """``way``; the log says once where it leaves out computed fields, since an earlier way has failed so."""
-    if way.get("round_trip") and kind not in _told:
-        _told.add(kind)
+def _chosen(kind: Any, options: Mapping[str, bool], reason: str) -> Mapping[str, bool]:
+    """Return ``options``, and warn once per class if they omit computed fields."""
+    if options.get("round_trip") and kind not in _warned:
+        _warned.add(kind)
         if "'computed-field'" in str(getattr(kind, "__pydantic_core_schema__", "")):
-            _log.warning("%s is written without its computed fields, since with them %s", kind.__name__, why)
-    return way
+            _log.warning("%s is serialized without its computed fields, because with them %s", kind.__name__, reason)
+    return options
 
 
-def _loses_a_zone(value: Any, again: Any) -> bool:
-    """Whether a time of day has lost a zone such as Europe/Berlin: it is equal all the same."""
+def _loses_a_zone(value: Any, rebuilt: Any) -> bool:
+    """Return whether a `time` lost a zone such as Europe/Berlin, which `==` does not detect."""
     if isinstance(value, time):
-        return isinstance(again, time) and value.tzinfo is not None and again.tzinfo is None
+        return isinstance(rebuilt, time) and value.tzinfo is not None and rebuilt.tzinfo is None
     if isinstance(value, dict):
-        return any(map(_loses_a_zone, value.values(), again.values()))
+        return any(map(_loses_a_zone, value.values(), rebuilt.values()))
     if isinstance(value, ARRAYS):
-        return any(map(_loses_a_zone, value, again))
+        return any(map(_loses_a_zone, value, rebuilt))
     return any(
-        _loses_a_zone(getattr(value, name), getattr(again, name)) for name in _with_times(cast(Any, type(value)))
+        _loses_a_zone(getattr(value, name), getattr(rebuilt, name)) for name in _time_fields(cast(Any, type(value)))
     )
 
 
 @cache
-def _with_times(kind: Any) -> tuple[str, ...]:
-    """The fields of a model or dataclass that may hold a time of day."""
+def _time_fields(kind: Any) -> tuple[str, ...]:
+    """Return the fields of a model or dataclass that may contain a `time`."""
     found = (fields_of(kind) or {}) if _may_hold_a_time(kind) else {}
-    return tuple(name for name, one in found.items() if _may_hold_a_time(getattr(one, "annotation", Any)))
+    return tuple(name for name, field in found.items() if _may_hold_a_time(getattr(field, "annotation", Any)))
 
 
 def _may_hold_a_time(annotation: Any) -> bool:
@@ -170,31 +171,33 @@ def _may_hold_a_time(annotation: Any) -> bool:
     return not plain or any(map(_may_hold_a_time, get_args(annotation)))
 
 
-def as_another(value: Any, again: Any, values: bool = False, unsure: frozenset[type] = frozenset()) -> str:
-    """How ``again``, which was built from the JSON of ``value``, is of another class, in words; '' where it is not.
-    JSON does not say which of two classes with the same fields it was, or which subclass. With ``values`` also how
-    it is another value of the same class. Classes without fields count where they are among ``unsure``."""
-    kind, other = type(value), type(again)
+def as_another(value: Any, rebuilt: Any, values: bool = False, unsure: frozenset[type] = frozenset()) -> str:
+    """Describe how the class of ``rebuilt``, deserialized from ``value``, differs. Return '' if it does not.
+
+    JSON does not distinguish subclasses, or classes with the same fields. With ``values``, changed values of the same
+    class are reported too. Classes without fields are compared only if they are in ``unsure``.
+    """
+    kind, other = type(value), type(rebuilt)
     among = tuple(unsure)
-    if isinstance(value, among) and isinstance(again, among) and (said := _as_another_value(value, again)):
-        return said
+    if isinstance(value, among) and isinstance(rebuilt, among) and (problem := _as_another_value(value, rebuilt)):
+        return problem
     fields = fields_of(kind)
     if fields is not None:
         if fields_of(other) is None or (hasattr(kind, "__pydantic_validator__") and _origin(other) is _origin(kind)):
-            # `way_to_write` has looked into a model.
+            # `way_to_write` has already checked the contents of a model.
             return ""
         if other is kind:
-            pairs = ((getattr(value, name, None), getattr(again, name, None)) for name in fields)
-            return next((said for one, new in pairs if (said := as_another(one, new, values, unsure))), "")
+            pairs = ((getattr(value, name, None), getattr(rebuilt, name, None)) for name in fields)
+            return next((problem for old, new in pairs if (problem := as_another(old, new, values, unsure))), "")
         return (
             f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give each "
             "class of a union a field that no other has, such as kind: Literal[…]"
         )
-    if isinstance(value, dict) and isinstance(again, dict) and len(value) == len(again):
-        return next(filter(None, map(as_another, value.values(), again.values(), repeat(values), repeat(unsure))), "")
-    if isinstance(value, ARRAYS) and isinstance(again, ARRAYS):
-        return next(filter(None, map(as_another, value, again, repeat(values), repeat(unsure))), "")
-    if values and kind is other and not same(value, again):
+    if isinstance(value, dict) and isinstance(rebuilt, dict) and len(value) == len(rebuilt):
+        return next(filter(None, map(as_another, value.values(), rebuilt.values(), repeat(values), repeat(unsure))), "")
+    if isinstance(value, ARRAYS) and isinstance(rebuilt, ARRAYS):
+        return next(filter(None, map(as_another, value, rebuilt, repeat(values), repeat(unsure))), "")
+    if values and kind is other and not same(value, rebuilt):
         return (
             f"a {kind.__name__} would arrive changed: the serializer of an Annotated is used in a pydantic model "
             "alone; put the field into one"
@@ -202,17 +205,17 @@ def as_another(value: Any, again: Any, values: bool = False, unsure: frozenset[t
     return ""
 
 
-def _as_another_value(value: Any, again: Any) -> str:
-    """The same for a class without fields. Texts that are equal, as members of two StrEnums, pass."""
-    kind, other = type(value), type(again)
+def _as_another_value(value: Any, rebuilt: Any) -> str:
+    """Do the same as `as_another` for classes without fields. Equal strings, as from two StrEnums, pass."""
+    kind, other = type(value), type(rebuilt)
     if issubclass(kind, other) or issubclass(other, kind):
-        if kind is other and not isinstance(value, Enum) and _is_changed(value, again):
+        if kind is other and not isinstance(value, Enum) and _is_changed(value, rebuilt):
             return (
                 f"a {kind.__name__} would arrive changed: its constructor runs again there, with its JSON alone; "
                 "convert in a classmethod, and use a dataclass for more than one value"
             )
         return ""
-    if isinstance(value, str) and value == again:
+    if isinstance(value, str) and value == rebuilt:
         return ""
     return (
         f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give the "
@@ -220,24 +223,26 @@ def _as_another_value(value: Any, again: Any) -> str:
     )
 
 
-def _is_changed(value: Any, again: Any) -> bool:
-    """Whether the constructor of a named tuple, or of a subclass of a number or text, has made another value."""
+def _is_changed(value: Any, rebuilt: Any) -> bool:
+    """Return whether the constructor of a named tuple, or of a number or string subclass, changed the value."""
     with suppress(Exception):
         if isinstance(value, tuple):
-            # Not by ``again``: items without an annotation arrive as JSON.
+            # Do not compare with ``rebuilt``, whose unannotated items are plain JSON.
             return not all(map(same, value, type(value)(*value)))
         if isinstance(value, int | float | str):
-            kept = getattr(again, "__dict__", {}).items()
-            return value != again or not all(same(getattr(value, name), one) for name, one in kept)
+            kept = getattr(rebuilt, "__dict__", {}).items()
+            return value != rebuilt or not all(same(getattr(value, name), item) for name, item in kept)
     return False
 
 
 def makes_defaults(value: Any) -> bool:
-    """Whether there is a model or dataclass in ``value`` whose own code may give it other values each time it is built:
-    by a default that is made anew, and is more than an empty collection, or by ``__post_init__`` or a validator."""
+    """Return whether ``value`` contains a model or dataclass that may get different values each time it is built.
+
+    The causes are ``__post_init__``, validators, and default factories other than empty collections.
+    """
     fields = fields_of(type(value))
     if fields is None:
-        items = value.values() if isinstance(value, dict) else value if isinstance(value, _SEVERAL) else ()
+        items = value.values() if isinstance(value, dict) else value if isinstance(value, _ARRAYS_AND_SETS) else ()
         return any(map(makes_defaults, items))
     kind = type(value)
     if hasattr(kind, "__post_init__") or getattr(kind, "__pydantic_post_init__", None):
@@ -251,23 +256,23 @@ def makes_defaults(value: Any) -> bool:
 
 
 def has_factory(field: Any) -> bool:
-    """Whether a field has a default that is made anew, and is more than an empty collection."""
+    """Return whether a field has a default factory other than an empty collection."""
     return getattr(field, "default_factory", None) not in _EMPTY
 
 
 def without_defaults(value: Any) -> Any:
-    """``value`` with a dict in place of each model and dataclass, which has no field that is as its default."""
+    """Replace each model and dataclass in ``value`` with a dict of the fields that differ from their defaults."""
     fields = fields_of(type(value))
     if fields is not None:
         found = ((name, field, getattr(value, name, None)) for name, field in fields.items())
-        return {name: without_defaults(one) for name, field, one in found if not is_default(field, one)}
+        return {name: without_defaults(item) for name, field, item in found if not is_default(field, item)}
     if isinstance(value, dict):
-        return {key: without_defaults(one) for key, one in value.items()}
-    return [without_defaults(one) for one in value] if isinstance(value, ARRAYS) else value
+        return {key: without_defaults(item) for key, item in value.items()}
+    return [without_defaults(item) for item in value] if isinstance(value, ARRAYS) else value
 
 
 def is_default(field: Any, value: Any) -> bool:
-    """Whether a field of a model or dataclass has its default."""
+    """Return whether ``value`` equals the default of a model or dataclass field."""
     if hasattr(field, "get_default"):
         return bool(not field.is_required() and field.get_default(call_default_factory=True) == value)
     if field.default_factory is not MISSING:
@@ -276,22 +281,22 @@ def is_default(field: Any, value: Any) -> bool:
 
 
 def holds_classes(value: Any, levels: int = 3) -> bool:
-    """Whether a value is a model or dataclass, or, to judge by the first items of a few ``levels``, holds some."""
+    """Return whether ``value`` is or contains a model or dataclass, sampling the first items of a few ``levels``."""
     if not isinstance(value, _COLLECTIONS):
         return fields_of(type(value)) is not None
-    for item in islice(value.values() if isinstance(value, dict) else value, _LOOKED_AT if levels else 0):
+    for item in islice(value.values() if isinstance(value, dict) else value, _SAMPLED_ITEMS if levels else 0):
         if type(item) not in _SCALARS and holds_classes(item, levels - 1):
             return True
     return False
 
 
 def _origin(kind: Any) -> Any:
-    """``Page`` for ``Page[Item]``."""
+    """Return ``Page`` for ``Page[Item]``."""
     return (getattr(kind, "__pydantic_generic_metadata__", None) or {}).get("origin") or kind
 
 
-def _why(error: Any) -> str:
-    """The place and kind of pydantic's error. Not its whole text, which shows the value."""
+def _error_summary(error: Any) -> str:
+    """Return the location and message of a Pydantic error. The full text would reveal the value."""
     try:
         first = error.errors(include_url=False, include_context=False, include_input=False)[0]
         return f"{'.'.join(map(str, first['loc'])) or 'all of it'}: {first['msg']}"
@@ -300,141 +305,151 @@ def _why(error: Any) -> str:
 
 
 def holds_no_number(written: Any) -> bool:
-    """Whether there is NaN or an infinity in what pydantic wrote."""
+    """Return whether a Pydantic dump contains NaN or Infinity."""
     if isinstance(written, (*_COLLECTIONS, set, frozenset)):
         return any(map(holds_no_number, written.values() if isinstance(written, dict) else written))
     return isinstance(written, float) and not isfinite(written)
 
 
-def _changed(value: Any, again: Any, place: str) -> str:
-    """How ``again``, which was read back, differs from ``value``, in words; '' where it is the same."""
+def _describe_change(value: Any, rebuilt: Any, place: str) -> str:
+    """Describe how ``rebuilt`` differs from ``value``. Return '' if they are equal."""
     kind: Any = type(value)
     names = fields_of(kind)
     if names is not None:
-        if type(again) is not kind:
-            other = type(again).__name__
-            return f"{place or 'it'} would arrive as {other}; annotate its field with {kind.__name__}, {_AS_SHOWN}"
+        if type(rebuilt) is not kind:
+            other = type(rebuilt).__name__
+            return (
+                f"{place or 'it'} would arrive as {other}; annotate its field with {kind.__name__}, {_MODEL_DUMP_HINT}"
+            )
         for name, field in names.items():
-            one, inner = getattr(value, name, None), f"{place}.{name}".lstrip(".")
-            changed = _changed(one, getattr(again, name, None), inner)
+            item, inner = getattr(value, name, None), f"{place}.{name}".lstrip(".")
+            changed = _describe_change(item, getattr(rebuilt, name, None), inner)
             if not changed:
                 continue
             if getattr(field, "exclude", None):
-                return f"{inner} has exclude=True and would be lost; take that away, {_AS_SHOWN}"
-            if name not in getattr(value, "__pydantic_fields_set__", names) and _is_harmless(one):
-                # pydantic does not validate defaults: this one arrives as the type of its field.
+                return f"{inner} has exclude=True and would be lost; take that away, {_MODEL_DUMP_HINT}"
+            if name not in getattr(value, "__pydantic_fields_set__", names) and _is_harmless(item):
+                # Pydantic does not validate defaults, so this one is converted to the field's type on arrival.
                 continue
-            said = str(getattr(field, "annotation", None) or getattr(field, "type", ""))
-            # The annotation of an array has an Any for its shape.
-            if not _ANYTHING.search(said) or hasattr(getattr(again, name, None), "tolist"):
+            annotation = str(getattr(field, "annotation", None) or getattr(field, "type", ""))
+            # An array annotation contains Any for its shape.
+            if not _ANYTHING.search(annotation) or hasattr(getattr(rebuilt, name, None), "tolist"):
                 return changed
-            _check_whole(one)
-        more, others = getattr(value, "__pydantic_extra__", None), getattr(again, "__pydantic_extra__", None)
+            _check_lossless(item)
+        more, others = getattr(value, "__pydantic_extra__", None), getattr(rebuilt, "__pydantic_extra__", None)
         if (more or {}).keys() != (others or {}).keys():
-            return f"{place or 'it'} would have other fields; mend the model, {_AS_SHOWN}"
-        _check_whole(more)
+            return f"{place or 'it'} would have other fields; mend the model, {_MODEL_DUMP_HINT}"
+        _check_lossless(more)
         return ""
-    if isinstance(value, dict) and isinstance(again, dict) and len(value) == len(again):
-        if _loses_a_key(value) and value.keys() != again.keys():
+    if isinstance(value, dict) and isinstance(rebuilt, dict) and len(value) == len(rebuilt):
+        if _loses_a_key(value) and value.keys() != rebuilt.keys():
             raise TypeError(_LOST_KEY)
-        pairs = zip(value, value.values(), again.values(), strict=True)
-        return next((said for key, one, other in pairs if (said := _changed(one, other, f"{place}.{key!s:.40}"))), "")
-    if isinstance(value, ARRAYS) and isinstance(again, ARRAYS) and len(value) == len(again):
-        items = enumerate(zip(value, again, strict=True))
-        return next((said for n, (one, other) in items if (said := _changed(one, other, f"{place}[{n}]"))), "")
-    _check_lasts(value, place)
-    if isinstance(value, time) and _loses_a_zone(value, again):
+        pairs = zip(value, value.values(), rebuilt.values(), strict=True)
+        return next(
+            (
+                problem
+                for key, item, other in pairs
+                if (problem := _describe_change(item, other, f"{place}.{key!s:.40}"))
+            ),
+            "",
+        )
+    if isinstance(value, ARRAYS) and isinstance(rebuilt, ARRAYS) and len(value) == len(rebuilt):
+        items = enumerate(zip(value, rebuilt, strict=True))
+        return next(
+            (problem for n, (item, other) in items if (problem := _describe_change(item, other, f"{place}[{n}]"))), ""
+        )
+    _check_not_iterator(value, place)
+    if isinstance(value, time) and _loses_a_zone(value, rebuilt):
         _check_scalar(value, place)
-    if same(value, again):
+    if same(value, rebuilt):
         return ""
     if hasattr(kind, "get_secret_value"):
         return (
             f"{place} would arrive as asterisks; pass a reference to the secret, or, if it may stand in the server, "
             "give the field a @field_serializer that returns .get_secret_value()"
         )
-    return f"{place or 'it'} would arrive changed; mend how the model writes it, {_AS_SHOWN}"
+    return f"{place or 'it'} would arrive changed; mend how the model writes it, {_MODEL_DUMP_HINT}"
 
 
 def _is_harmless(default: Any) -> bool:
     return isinstance(default, str | int | float | Enum | PurePath) or (type(default) in _EMPTY and not default)
 
 
-def _check_lasts(value: Any, place: str) -> None:
-    """Raise TypeError for an iterator, which pydantic makes of a field that is an Iterable: it gives its items once."""
+def _check_not_iterator(value: Any, place: str) -> None:
+    """Raise TypeError for an iterator, which can be consumed only once. Pydantic makes one for an Iterable field."""
     if isinstance(value, Iterator):
         raise TypeError(f"{place or 'it'} is an iterator, and would arrive empty; annotate it with list[…]")
 
 
 def _check_scalar(value: Any, place: str) -> None:
-    """Raise TypeError for a value that the codec refuses outside of a model, and that pydantic writes as a text."""
+    """Raise TypeError for a value that Pydantic writes as a string but the codec rejects outside a model."""
     if isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None:
         raise TypeError(f"the zone of {place} has an offset only on a given day, and would be lost; use a datetime")
     if isinstance(value, Decimal) and not value.is_finite():
         raise TypeError(f"{place} is {value}, which has no JSON; use null or a string")
 
 
-def _check_whole(value: Any) -> None:
-    """Raise TypeError where a part of ``value`` is not written completely.
-    A field of type Any gets JSON back, as everywhere without an annotation."""
+def _check_lossless(value: Any) -> None:
+    """Raise TypeError if serializing ``value``, the content of an Any field, loses data."""
     if hasattr(type(value), "__pydantic_validator__"):
         way_to_write(value)
     elif isinstance(value, dict):
         if _loses_a_key(value):
             raise TypeError(_LOST_KEY)
-        _check_whole([*value.values()])
+        _check_lossless([*value.values()])
     elif isinstance(value, (*ARRAYS, set, frozenset)):
-        for one in value:
-            _check_whole(one)
+        for item in value:
+            _check_lossless(item)
     else:
         check_secret(value)
         _check_scalar(value, "a part of it")
 
 
 def _loses_a_key(value: dict[Any, Any]) -> bool:
-    """Whether pydantic would write two keys as one text, as 1 and "1", or a key that is NaN as "None"."""
+    """Return whether Pydantic would merge two keys, such as 1 and "1", or write a NaN key as "None"."""
     others = [key for key in value if not isinstance(key, str)]
     return holds_no_number(others) or any(str(key) in value for key in others)
 
 
 def fields_of(kind: Any) -> Mapping[str, Any] | None:
-    """The fields of a model or dataclass, by name."""
+    """Return the fields of a model or dataclass by name, or None for any other class."""
     if kind in _JSON:
-        # Most values; to ask a class for what it does not have is slow.
+        # Fast path, because looking up a missing class attribute is slow.
         return None
     found = getattr(kind, "__pydantic_fields__", getattr(kind, "__dataclass_fields__", None))
     return found if isinstance(found, Mapping) else None
 
 
 def _comparable(value: Any) -> Any:
-    """In the hour in which clocks change, a time is equal to none of another zone (PEP 495): here it is."""
+    """Convert datetimes to UTC. During a DST change, they never equal a datetime in another zone (PEP 495)."""
     if isinstance(value, set | frozenset):
         return frozenset(map(_comparable, value))
     return value.astimezone(UTC) if isinstance(value, datetime) and value.tzinfo is not None else value
 
 
-def same(value: Any, again: Any) -> bool:
-    """Whether two values are equal; those that cannot be compared are, where their types are."""
+def same(value: Any, rebuilt: Any) -> bool:
+    """Return whether two values are equal. Values that cannot be compared count as equal if their types match."""
     try:
-        if value is again or value == again or _comparable(value) == _comparable(again):
+        if value is rebuilt or value == rebuilt or _comparable(value) == _comparable(rebuilt):
             return True
     except Exception:
-        # Such as a numpy array, which has no truth value.
-        return type(value) is type(again) and _same_items(value, again)
+        # For example, the comparison of NumPy arrays has no truth value.
+        return type(value) is type(rebuilt) and _same_items(value, rebuilt)
     # Some classes do not define `==`.
     by_identity: Any = object.__eq__
-    return type(value) is type(again) and type(value).__eq__ is by_identity
+    return type(value) is type(rebuilt) and type(value).__eq__ is by_identity
 
 
-def _same_items(value: Any, again: Any) -> bool:
-    """Whether two arrays are equal, but for rounding, as by a validator that normalizes; True for other objects."""
+def _same_items(value: Any, rebuilt: Any) -> bool:
+    """Return whether two arrays are equal up to rounding, which a validator may cause. True for other objects."""
     with suppress(Exception):
         if hasattr(value, "tolist"):
             numpy = sys.modules["numpy"]
-            one, other = numpy.asarray(value), numpy.asarray(again)
-            floats = one.dtype.kind in "fc" and other.dtype.kind in "fc" and one.shape == other.shape
-            if floats and numpy.allclose(one, other, rtol=16 * numpy.finfo(one.dtype).eps, atol=0, equal_nan=True):
+            array, other = numpy.asarray(value), numpy.asarray(rebuilt)
+            floats = array.dtype.kind in "fc" and other.dtype.kind in "fc" and array.shape == other.shape
+            if floats and numpy.allclose(array, other, rtol=16 * numpy.finfo(array.dtype).eps, atol=0, equal_nan=True):
                 return True
-            # Their own lists know of a mask; as a text, NaN is equal to NaN.
-            items, others = value.tolist(), again.tolist()
+            # tolist() respects masks, and comparing reprs makes NaN equal to NaN.
+            items, others = value.tolist(), rebuilt.tolist()
             return bool(items == others) or repr(items) == repr(others)
     return True

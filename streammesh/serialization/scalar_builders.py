@@ -1,4 +1,4 @@
-"""Builds the values that JSON has as one string or number: times, ids, decimals, and the keys of objects."""
+"""Deserializers for values that JSON stores as one string or number: times, UUIDs, decimals and object keys."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ def _got(value: Any) -> str:
 
 
 def expected(what: str, value: Any) -> Misfit:
-    """The error for a ``value`` that is not ``what`` was expected."""
-    # Not the value itself: the text of an error goes into logs.
+    """Return the error for a ``value`` that is not the expected ``what``."""
+    # Name only the type, because error messages are logged.
     return Misfit(f"expected {what}, got {_got(value)}")
 
 
 def exactly(kinds: tuple[type, ...], what: str, value: Any) -> Any:
-    """``value``, where it has one of these types. Raises Misfit."""
+    """Return ``value`` if its type is exactly one of ``kinds``, or raise Misfit."""
     if type(value) not in kinds:
         raise expected(what, value)
     return value
 
 
 def of_text(kind: str, parse: Callable[[str], Any], value: Any) -> Any:
-    """``parse(value)`` of a string. Raises Misfit, which names the ``kind``."""
+    """Parse a string, or raise a Misfit that names ``kind``."""
     if type(value) is not str:
         raise expected(f"a string for {kind}", value)
     try:
@@ -54,7 +54,7 @@ def of_text(kind: str, parse: Callable[[str], Any], value: Any) -> Any:
 
 def _decimal(value: Any) -> Decimal:
     try:
-        # For a float, the digits that JSON shows.
+        # str() gives a float the digits that it had in JSON.
         found = Decimal(str(value)) if type(value) in (str, int, float) else None
     except InvalidOperation:
         found = None
@@ -67,7 +67,7 @@ def _decimal(value: Any) -> Decimal:
 
 def _timedelta(value: Any) -> timedelta:
     if isinstance(value, str) and _EXACT_SECONDS.fullmatch(value):
-        # The text of a span beyond 272 years, where a float is not exact to the microsecond.
+        # Durations over 272 years are strings, because a float would lose microseconds.
         try:
             return timedelta(microseconds=int(value.replace(".", "")))
         except OverflowError:
@@ -91,7 +91,7 @@ SIMPLE: Mapping[Any, Callable[[Any], Any]] = {
 
 
 def whole_key(name: str) -> int:
-    """The whole number that a key stands for. Raises Misfit."""
+    """Parse an object key as an integer, or raise Misfit."""
     try:
         number = int(name)
     except ValueError:
@@ -102,7 +102,7 @@ def whole_key(name: str) -> int:
 
 
 def member_key(kind: type[Enum], members: Mapping[str | None, Enum], name: str) -> Enum:
-    """The member of an enum that a key stands for. Raises Misfit."""
+    """Return the enum member for an object key, or raise Misfit."""
     if name not in members:
         raise expected(f"one of {', '.join(map(str, members))} as key for {kind.__name__}", name)
     return members[name]

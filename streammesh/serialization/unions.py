@@ -1,5 +1,4 @@
-"""Unions that need more than trying their types in turn: those with a text, those that hold themselves, and those with
-a class that could never arrive."""
+"""Special cases of unions: those that include `str`, recursive ones, and those with indistinguishable classes."""
 
 from __future__ import annotations
 
@@ -22,25 +21,27 @@ from streammesh.serialization.value_errors import Misfit
 
 Build = Callable[[Any], Any]
 
-#: The most characters of a misfit: it names those of all classes, and so would double as well.
-LONGEST = 600
-#: While the outermost union is built: (union, id of a part) -> the part, what was built of it, or why it does not fit.
-_known: ContextVar[dict[tuple[Any, int], tuple[Any, Any, str]] | None] = ContextVar("streammesh_unions", default=None)
+#: A union's error includes the errors of all members, so its length would double at each level.
+_MAX_ERROR_CHARS = 600
+#: Cache for the outermost union being built: (builder, id(value)) -> (value, result, error message).
+_cache: ContextVar[dict[tuple[Any, int], tuple[Any, Any, str]] | None] = ContextVar("streammesh_unions", default=None)
 
 
 def look_alikes(annotation: Any, seen: set[type] | None = None) -> str:
-    """Words for a union, anywhere in ``annotation``, with a dataclass or model whose JSON always fits an earlier one: a
-    Declined would arrive as Approved, whoever sends it. '' where there is none."""
+    """Describe a union in ``annotation`` with a class whose JSON always matches an earlier member, or return ''.
+
+    For example, in `Approved | Declined` with identical fields, every Declined would be deserialized as Approved.
+    """
     origin, inner, seen = get_origin(annotation), get_args(annotation), set() if seen is None else seen
     if origin is Annotated:
-        # pydantic may be told how to choose.
+        # The metadata may give Pydantic a discriminator.
         return ""
-    if origin in (Union, UnionType) and (said := _first_alike(inner)):
-        return said
+    if origin in (Union, UnionType) and (problem := _first_alike(inner)):
+        return problem
     if isinstance(annotation, type) and is_dataclass(annotation) and not hasattr(annotation, "__pydantic_fields__"):
         inner = () if annotation in seen else tuple(hints_of(annotation)[0].values())
         seen.add(annotation)
-    return next(filter(None, (look_alikes(one, seen) for one in inner)), "")
+    return next(filter(None, (look_alikes(arg, seen) for arg in inner)), "")
 
 
 def _first_alike(kinds: tuple[Any, ...]) -> str:
@@ -57,33 +58,35 @@ def _first_alike(kinds: tuple[Any, ...]) -> str:
 
 
 def _fields(kind: Any) -> dict[str, tuple[bool, Any]] | None:
-    """Name -> whether the field is required, and what it takes. None where code of the class may have a say."""
+    """Map field names to (required, accepted type). Return None if the class has custom validation code."""
     if hasattr(kind, "__post_init__") or getattr(kind, "__pydantic_post_init__", None):
         return None
     if hasattr(kind, "__pydantic_fields__"):
         rules = kind.__pydantic_decorators__
         own = kind.__pydantic_custom_init__ if hasattr(kind, "model_config") else True
-        if own or any(getattr(rules, one.name) for one in fields(rules)) or not kind.__pydantic_complete__:
+        if own or any(getattr(rules, field.name) for field in fields(rules)) or not kind.__pydantic_complete__:
             return None
-        config = {name: one for name, one in kind.model_config.items() if name != "title"}
+        config = {name: field for name, field in kind.model_config.items() if name != "title"}
         return {
-            name: (one.is_required(), (one.annotation, one.metadata, one.alias, one.validation_alias, config))
-            for name, one in kind.__pydantic_fields__.items()
+            name: (field.is_required(), (field.annotation, field.metadata, field.alias, field.validation_alias, config))
+            for name, field in kind.__pydantic_fields__.items()
         }
     hints, unresolved = hints_of(kind)
     if unresolved or not kind.__dataclass_params__.init:
         return None
     return {
-        one.name: (one.init and one.default is MISSING and one.default_factory is MISSING, hints[one.name])
-        for one in fields(kind)
+        field.name: (field.init and field.default is MISSING and field.default_factory is MISSING, hints[field.name])
+        for field in fields(kind)
     }
 
 
 def unless_changed(kind: Any, build: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """``build`` of ``kind``, in a union with `str`: a URL is no Path, a digest no UUID, "007" no Decimal and "1030" no
-    time, though each could be made one."""
+    """Wrap ``build`` for a union with `str`, so that it rejects strings which the conversion would alter.
 
-    def as_it_is(value: Any) -> Any:
+    A URL is not a Path, a digest is not a UUID, "007" is not a Decimal and "1030" is not a time, although each parses.
+    """
+
+    def checked(value: Any) -> Any:
         built = build(value)
         if type(value) is str and isinstance(built, UUID | Decimal | PurePath) and str(built) != value:
             raise Misfit("it would be another text")
@@ -92,57 +95,65 @@ def unless_changed(kind: Any, build: Callable[[Any], Any]) -> Callable[[Any], An
         return built
 
     return (
-        as_it_is
-        if any(one in (UUID, Decimal, Path, PurePath, date, datetime, time) for one in members(kind))
+        checked
+        if any(member in (UUID, Decimal, Path, PurePath, date, datetime, time) for member in members(kind))
         else build
     )
 
 
 def typed_dicts_by_keys(kinds: list[Any], builds: list[Build]) -> list[Build]:
-    """The ``builds`` of the types of a union. A TypedDict takes keys that it does not know, and leaves them JSON: so
-    each but the last one passes where a later one knows all keys of the value, and it does not."""
+    """Wrap a union's ``builds`` so that a TypedDict defers to a later one that declares all keys of the value.
+
+    Without this, the first TypedDict would accept the unknown keys and leave their values as plain JSON.
+    """
     typed = [
-        (at, {*hints_of(kind)[0]}) for at, one in enumerate(kinds) if is_typed_dict(kind := get_origin(one) or one)
+        (index, {*hints_of(kind)[0]})
+        for index, member in enumerate(kinds)
+        if is_typed_dict(kind := get_origin(member) or member)
     ]
 
-    def unless_later(at: int, keys: set[str], value: Any) -> Any:
+    def unless_later(index: int, keys: set[str], value: Any) -> Any:
         if type(value) is dict and not value.keys() <= keys:
-            for other in (builds[later] for later, known in typed if later > at and value.keys() <= known):
+            for other in (builds[later] for later, known in typed if later > index and value.keys() <= known):
                 with suppress(Misfit):
                     return other(value)
-        return builds[at](value)
+        return builds[index](value)
 
-    asking = {at: partial(unless_later, at, keys) for at, keys in typed[:-1]}
-    return [asking.get(at, one) for at, one in enumerate(builds)]
+    deferring = {index: partial(unless_later, index, keys) for index, keys in typed[:-1]}
+    return [deferring.get(index, build) for index, build in enumerate(builds)]
 
 
 def memoized(build: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """``build``, which is called once for each array and object in a value.
+    """Cache ``build`` for each array and object within one value.
 
-    For classes that hold their union again, as the nodes of a tree do. Each class that is tried builds the parts of the
-    value: without a memory the time doubles with each level.
+    In a recursive union, such as the nodes of a tree, each member that is tried builds the children again. Without the
+    cache, the time doubles at each level.
     """
 
     def once(value: Any) -> Any:
         if type(value) not in (dict, list):
             return build(value)
-        known = _known.get()
+        known = _cache.get()
         if known is None:
-            token = _known.set({})
+            token = _cache.set({})
             try:
                 return build(value)
             finally:
-                _known.reset(token)
+                _cache.reset(token)
         key = build, id(value)
         if key not in known:
             try:
                 known[key] = value, build(value), ""
-            except Misfit as misfit:
-                said = str(misfit)
-                known[key] = value, None, said if len(said) <= LONGEST else f"{said[:LONGEST]}…"
-        _, built, why = known[key]
-        if why:
-            raise Misfit(why)
+            except Misfit as error:
+                message = str(error)
+                known[key] = (
+                    value,
+                    None,
+                    message if len(message) <= _MAX_ERROR_CHARS else f"{message[:_MAX_ERROR_CHARS]}…",
+                )
+        _, built, problem = known[key]
+        if problem:
+            raise Misfit(problem)
         return built
 
     return once

@@ -1,19 +1,18 @@
-"""Builds annotated values from JSON; how to build one is decided once for each annotation.
+"""Deserializes JSON into annotated types. Each annotation is compiled once into a `Shape`.
 
-    str int float bool None dict list      must be of that JSON type (a float takes whole numbers, an int takes no 1.0)
-    dataclass, TypedDict                   from an object: each field as its own annotation says
-    NamedTuple, tuple[X, Y], tuple[X, ...] from an array
-    list[X] set[X] frozenset[X] Sequence[X] Iterable[X] dict[K, X] Mapping[K, X]
-    UUID date datetime time Decimal Path   from a string (a Decimal also from a number)
-    timedelta                              from seconds (a number; beyond 272 years also a string)
-    Enum, Literal                          from a value that it has
-    pydantic models, Annotated with pydantic's own   by pydantic, as JSON
-    X | Y                                  the first that fits, in the order in which they are written; null is None
-    Any, object, TypeVar, no annotation    as it is
+    str int float bool None dict list       the same JSON type (float accepts 1, int rejects 1.0)
+    dataclass, TypedDict                    an object, whose fields follow their own annotations
+    NamedTuple, tuple, list, set, Sequence  an array
+    dict[K, X], Mapping[K, X]               an object
+    UUID date datetime time Decimal Path    a string (Decimal also accepts a number)
+    timedelta                               a number of seconds (a string beyond 272 years)
+    Enum, Literal                           one of the listed values
+    Pydantic models and Annotated markers   validated by Pydantic in JSON mode
+    X | Y                                   the first member that matches, in written order
+    Any, object, TypeVar, no annotation     unchanged
 
-Nothing is guessed: "1" is no int. A type without a form in JSON (bytes, an open file, a user's class that
-is no dataclass) raises Unbuildable, so that it is refused when it is declared. A value that does not fit
-raises Misfit, which says where.
+Values are never coerced: "1" is not an int. A type with no JSON form, such as bytes or a plain class, raises
+Unbuildable at declaration. A value that does not match raises Misfit with its path.
 """
 
 from __future__ import annotations
@@ -57,10 +56,16 @@ Build = Callable[[Any], Any]
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How a JSON value becomes one of the annotated type. A value of the type ``right`` already is one;
-    ``plain`` means that values are only checked, not built. ``unresolved`` are the annotations inside it
-    whose names cannot be found, ``pydantic`` those that pydantic builds. ``unsure`` are the classes without
-    fields that may arrive as another value: they share a union with another one, or have a constructor of their own.
+    """The deserializer for one annotation.
+
+    Its attributes besides `build` are:
+
+    - ``right``: values of exactly this type need no conversion.
+    - ``plain``: values are validated but never converted.
+    - ``unresolved``: nested annotations whose names cannot be resolved.
+    - ``pydantic``: nested annotations that Pydantic deserializes.
+    - ``unsure``: classes without fields that may not round-trip, because they share a union with another such class or
+      have a custom constructor.
     """
 
     build: Build
@@ -72,20 +77,20 @@ class Shape:
 
 
 def shape_of(annotation: Any) -> Shape | None:
-    """The shape of an annotation (resolved: no text); None where every value is taken as it is. Raises Unbuildable."""
+    """Return the shape of a resolved annotation, or None if it accepts any value. Raises Unbuildable."""
     try:
-        # The repr is part of the key: unions are equal in any order, and here the order matters.
+        # Unions compare equal in any order, but order matters here, so the repr is part of the key.
         return _cached(repr(annotation), annotation)
     except TypeError:
-        return _Making().shape(annotation)
+        return _ShapeCompiler().shape(annotation)
 
 
 @lru_cache(1024)
 def _cached(_: str, annotation: Any) -> Shape | None:
-    return _Making().shape(annotation)
+    return _ShapeCompiler().shape(annotation)
 
 
-# -- making
+# -- compiling annotations
 
 _SCALARS = (str, int, bool, float)
 _ANYTHING = (Any, object, typing.Never, typing.NoReturn)
@@ -101,13 +106,13 @@ _ARRAYS = (
 _OBJECTS = (dict, abc.Mapping, abc.MutableMapping)
 
 
-class _Making:
-    """Makes one shape. It remembers the classes that it is in, because a class may contain itself."""
+class _ShapeCompiler:
+    """Compiles one annotation. Tracks the enclosing classes, because a class may contain itself."""
 
     def __init__(self) -> None:
-        self._begun: dict[Any, list[Build]] = {}
-        #: How often it has met a class once more.
-        self._again = 0
+        self._cells: dict[Any, list[Build]] = {}
+        #: Number of references to a class or alias that was already seen.
+        self._repeats = 0
         self._inside: list[Any] = []
         self._unresolved: list[str] = []
         self._pydantic: list[Any] = []
@@ -130,7 +135,7 @@ class _Making:
             self._unresolved.append(name_of(annotation))
             return Shape(lambda value: value, plain=True)
         if isinstance(annotation, typing.TypeVar):
-            # For every type, or for those that its declaration allows.
+            # Use the bound or constraints, if there are any.
             limits = annotation.__constraints__
             allowed = annotation.__bound__ or (reduce(or_, limits) if limits else None)
             anything = allowed is None or isinstance(allowed, typing.ForwardRef) or is_bare_model(allowed)
@@ -153,25 +158,25 @@ class _Making:
         alias = getattr(origin or annotation, "__value__", None)
         if alias is not None and not isinstance(annotation, type):
             if is_pydantic(annotation):
-                # Such as its JsonValue.
+                # For example, pydantic.JsonValue.
                 return self._by_pydantic(annotation)
-            # type X = …, of Python 3.12.
-            return self._lazily(annotation, alias[args] if args else alias)
+            # A `type X = ...` alias (Python 3.12).
+            return self._alias(annotation, alias[args] if args else alias)
         if origin in (typing.Union, types.UnionType):
             return self._union(annotation, args)
         if origin is typing.Literal:
             try:
-                return self._one_of(annotation, {codec.encode(one): one for one in args}, None)
+                return self._one_of(annotation, {codec.encode(arg): arg for arg in args}, None)
             except PayloadError:
-                raise self._no(annotation) from None
+                raise self._unsupported(annotation) from None
         return self._class(annotation, origin or annotation, args)
 
-    def _lazily(self, key: Any, annotation: Any) -> Shape:
-        if key in self._begun:
-            self._again += 1
-            cell = self._begun[key]
+    def _alias(self, key: Any, annotation: Any) -> Shape:
+        if key in self._cells:
+            self._repeats += 1
+            cell = self._cells[key]
             return Shape(lambda value: cell[0](value))
-        cell = self._begun[key] = []
+        cell = self._cells[key] = []
         found = self._shape(annotation) or Shape(lambda value: value, plain=True)
         cell.append(found.build)
         return found
@@ -191,11 +196,13 @@ class _Making:
         if kind in _OBJECTS:
             return self._object(args)
         if not isinstance(kind, type):
-            raise self._no(annotation)
+            raise self._unsupported(annotation)
         if is_pydantic(kind):
             return self._by_pydantic(annotation)
         if issubclass(kind, Enum):
-            return self._one_of(kind, {codec.encode(one.value): one for one in kind.__members__.values()}, kind)
+            return self._one_of(
+                kind, {codec.encode(member.value): member for member in kind.__members__.values()}, kind
+            )
         if dataclasses.is_dataclass(kind):
             return self._once(annotation, lambda: self._dataclass(kind, args))
         if is_typed_dict(kind):
@@ -207,29 +214,29 @@ class _Making:
         if simple is not None:
             return Shape(simple)
         if issubclass(kind, (*_SCALARS[:2], float, OrderedDict)):
-            base = next(one for one in (str, int, float, dict) if issubclass(kind, one))
+            base = next(builtin for builtin in (str, int, float, dict) if issubclass(kind, builtin))
             inner = self._class(kind, base, _keys_and_values(kind, args) if base is dict else ())
             assert inner is not None
             self._note_constructor(kind)
-            return Shape(lambda value: _made(kind, inner.build(value)))
-        raise self._no(annotation)
+            return Shape(lambda value: _construct(kind, inner.build(value)))
+        raise self._unsupported(annotation)
 
     def _note_constructor(self, kind: type) -> None:
         own = (vars(base) for base in kind.__mro__ if base.__module__ not in ("builtins", "collections"))
-        if any("_fields" not in one and ("__new__" in one or "__init__" in one) for one in own):
+        if any("_fields" not in namespace and ("__new__" in namespace or "__init__" in namespace) for namespace in own):
             self._unsure.add(kind)
 
     @staticmethod
-    def _no(annotation: Any) -> Unbuildable:
+    def _unsupported(annotation: Any) -> Unbuildable:
         return Unbuildable(f"nothing in JSON stands for {name_of(annotation)}")
 
     def _once(self, key: Any, make: Callable[[], Build]) -> Shape:
-        """The shape of a class that may contain itself: inside, the shape refers to the one that is being made."""
-        if key in self._begun:
-            self._again += 1
-            cell = self._begun[key]
+        """Compile a class once. Recursive references call the builder through a cell that is filled afterwards."""
+        if key in self._cells:
+            self._repeats += 1
+            cell = self._cells[key]
             return Shape(lambda value: cell[0](value))
-        cell = self._begun[key] = []
+        cell = self._cells[key] = []
         self._inside.append(key)
         cell.append(make())
         self._inside.pop()
@@ -241,12 +248,12 @@ class _Making:
         if kind is list and item is None:
             return Shape(check, list, plain=True)
         if kind is list and item is not None and item.plain and item.right in _SCALARS:
-            # All items are checked in C.
+            # Fast path that checks all item types without a Python loop.
             allowed = {float, int} if item.right is float else {item.right}
 
             def scalars(value: Any) -> Any:
                 if not allowed.issuperset(map(type, check(value))):
-                    _each(value, item.build)
+                    _build_items(value, item.build)
                 return value
 
             return Shape(scalars, plain=True)
@@ -254,8 +261,8 @@ class _Making:
 
         def array(value: Any) -> Any:
             items = check(value)
-            items = _each(items, build) if build is not None else items
-            return items if kind is list else _made(kind, items)
+            items = _build_items(items, build) if build is not None else items
+            return items if kind is list else _construct(kind, items)
 
         return Shape(array, plain=kind is list and item is not None and item.plain)
 
@@ -267,7 +274,9 @@ class _Making:
         def pack(value: Any) -> Any:
             if type(value) is not list or len(value) != len(shapes):
                 raise expected(f"an array of {len(shapes)}", value)
-            return tuple(_fit(item, shape, f"[{n}]") for n, (item, shape) in enumerate(zip(value, shapes, strict=True)))
+            return tuple(
+                _build_at(item, shape, f"[{n}]") for n, (item, shape) in enumerate(zip(value, shapes, strict=True))
+            )
 
         return Shape(pack)
 
@@ -280,11 +289,11 @@ class _Making:
 
         def mapping(value: Any) -> Any:
             built = {}
-            for name, one in check(value).items():
+            for name, raw in check(value).items():
                 try:
-                    built[key(name) if key is not None else name] = item.build(one) if item is not None else one
-                except Misfit as misfit:
-                    raise misfit.within(f".{name:.40}") from None
+                    built[key(name) if key is not None else name] = item.build(raw) if item is not None else raw
+                except Misfit as error:
+                    raise error.within(f".{name:.40}") from None
             return built
 
         return Shape(mapping, plain=key is None and item is not None and item.plain)
@@ -293,39 +302,39 @@ class _Making:
         rest = [arg for arg in args if arg is not type(None)]
         optional = len(rest) < len(args)
         if {date, datetime} <= {*rest} and rest.index(datetime) < rest.index(date):
-            # A text without a time is a date, though a datetime could be made of it.
-            one, other = rest.index(datetime), rest.index(date)
-            rest[one], rest[other] = rest[other], rest[one]
+            # Try date first, because datetime would also accept a string without a time.
+            first, second = rest.index(datetime), rest.index(date)
+            rest[first], rest[second] = rest[second], rest[first]
         if rest and all(isinstance(arg, type) and is_pydantic(arg) for arg in rest) and len(rest) > 1:
-            # pydantic knows best which of its models is meant.
+            # Let Pydantic choose between its own models.
             return self._by_pydantic(annotation)
-        before = self._again
+        before = self._repeats
         shapes = [(arg, self._shape(arg)) for arg in rest]
         if any(shape is None for _, shape in shapes):
             return None
-        named = [one for one in members(annotation) if _is_built_without_fields(one)]
+        named = [member for member in members(annotation) if _is_built_without_fields(member)]
         self._unsure.update(named if len(named) > 1 else ())
-        texts = str in members(annotation)
-        builds = [unless_changed(arg, one.build) if texts else one.build for arg, one in shapes if one]
+        has_str = str in members(annotation)
+        builds = [unless_changed(arg, shape.build) if has_str else shape.build for arg, shape in shapes if shape]
         known = [*zip(map(name_of, rest), typed_dicts_by_keys(rest, builds), strict=True)]
-        if texts and str not in rest:
-            # That `str` may have rules, and refuse the text: then it is no text.
-            known += [(name_of(arg), one.build) for arg, one in shapes if one and str not in members(arg)]
+        if has_str and str not in rest:
+            # A constrained `str` may reject the string. Then try the other members without the round-trip check.
+            known += [(name_of(arg), shape.build) for arg, shape in shapes if shape and str not in members(arg)]
 
         def build(value: Any) -> Any:
             if value is None and optional:
                 return None
-            misfits = []
-            for name, one in known:
+            errors = []
+            for name, build_member in known:
                 try:
-                    return one(value)
-                except Misfit as misfit:
+                    return build_member(value)
+                except Misfit as error:
                     if len(known) == 1:
                         raise
-                    misfits.append(f"no {name} ({misfit})")
-            raise Misfit(f"it is {', '.join(misfits)}")
+                    errors.append(f"no {name} ({error})")
+            raise Misfit(f"it is {', '.join(errors)}")
 
-        recursive = len(known) > 1 and self._again > before
+        recursive = len(known) > 1 and self._repeats > before
         return Shape(memoized(build) if recursive else build, plain=all(shape and shape.plain for _, shape in shapes))
 
     @staticmethod
@@ -337,12 +346,12 @@ class _Making:
             if found is not members:
                 return found
             if kind is not None and type(value) is not bool:
-                # Combined flags, and values that an enum does not list but accepts.
+                # Combined flags, and values that the enum accepts through `_missing_`.
                 with suppress(BaseException):
                     return kind(value)
             raise expected(f"one of {shown}", value)
 
-        return Shape(pick, plain=not any(isinstance(one, Enum) for one in members.values()))
+        return Shape(pick, plain=not any(isinstance(member, Enum) for member in members.values()))
 
     # -- classes with fields
 
@@ -351,40 +360,40 @@ class _Making:
         self._unresolved += unresolved
         known: dict[str, Shape | None] = {}
         required: set[str] = set()
-        later: set[str] = set()
+        non_init: set[str] = set()
         for field in kind.__dataclass_fields__.values():
-            what = field._field_type
-            if what is dataclasses._FIELD_CLASSVAR:  # type: ignore[attr-defined]
+            field_type = field._field_type
+            if field_type is dataclasses._FIELD_CLASSVAR:  # type: ignore[attr-defined]
                 continue
             given = variables_of(kind, args, partial(_has_field, field))
             hint = with_types(hints.get(field.name, Any), given)
             known[field.name] = self._field(kind, field.name, hint)
             if field.default is None and (shape := known[field.name]) is not None:
-                # note: str = None, as people write it.
+                # Treat `note: str = None` as optional.
                 known[field.name] = dataclasses.replace(shape, build=partial(_unless_null, shape.build))
             if not field.init:
-                later.add(field.name)
+                non_init.add(field.name)
             elif field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
                 required.add(field.name)
-        takes = ", ".join(name if name in required else f"{name}?" for name in known if name not in later)
+        accepted = ", ".join(name if name in required else f"{name}?" for name in known if name not in non_init)
 
-        looked = tuple((name, shape) for name, shape in known.items() if shape is not None)
+        checked = tuple((name, shape) for name, shape in known.items() if shape is not None)
 
         def build(value: Any) -> Any:
             if type(value) is not dict or not required <= value.keys() <= known.keys():
-                raise _no_object(kind, value, known.keys(), required, takes)
+                raise _object_error(kind, value, known.keys(), required, accepted)
             fields = value.copy()
-            for name, shape in looked:
-                if name in fields and type(one := fields[name]) is not shape.right:
-                    fields[name] = _fit(one, shape, f".{name}")
-            if not later:
-                return _made(kind, **fields)
-            rest = {name: fields.pop(name) for name in later & fields.keys()}
-            made = _made(kind, **fields)
-            for name, one in rest.items():
-                # A field with init=False: no parameter of the constructor, but part of the value that was written.
-                object.__setattr__(made, name, one)
-            return made
+            for name, shape in checked:
+                if name in fields and type(item := fields[name]) is not shape.right:
+                    fields[name] = _build_at(item, shape, f".{name}")
+            if not non_init:
+                return _construct(kind, **fields)
+            rest = {name: fields.pop(name) for name in non_init & fields.keys()}
+            instance = _construct(kind, **fields)
+            for name, item in rest.items():
+                # An init=False field is not a constructor parameter, but it was part of the serialized value.
+                object.__setattr__(instance, name, item)
+            return instance
 
         return build
 
@@ -396,15 +405,15 @@ class _Making:
                 given = variables_of(kind, args, partial(_has_key, name))
                 hints[name] = with_types(hint, given)
         known = {name: self._field(kind, name, hint) for name, hint in hints.items()}
-        # Python itself does not see Required and NotRequired where annotations are text.
-        marks = {name: _mark(hint) for name, hint in hints.items()}
+        # `__required_keys__` ignores Required and NotRequired in string annotations.
+        marks = {name: _requiredness(hint) for name, hint in hints.items()}
         required = {name for name in kind.__required_keys__ if marks.get(name) is not typing.NotRequired}
         required |= {name for name, mark in marks.items() if mark is typing.Required}
 
         def build(value: Any) -> Any:
             if type(value) is not dict or not required <= value.keys():
-                raise _no_object(kind, value, None, required, ", ".join(known))
-            return {name: _fit(one, known.get(name), f".{name:.40}") for name, one in value.items()}
+                raise _object_error(kind, value, None, required, ", ".join(known))
+            return {name: _build_at(item, known.get(name), f".{name:.40}") for name, item in value.items()}
 
         return build
 
@@ -413,14 +422,16 @@ class _Making:
         self._unresolved += unresolved
         given = variables_of(kind, args, lambda base: hasattr(base, "_fields"))
         shapes = [self._field(kind, name, with_types(hints.get(name, Any), given)) for name in kind._fields]
-        least = len(shapes) - len(kind._field_defaults)
+        min_length = len(shapes) - len(kind._field_defaults)
 
         def build(value: Any) -> Any:
-            if type(value) is not list or not least <= len(value) <= len(shapes):
+            if type(value) is not list or not min_length <= len(value) <= len(shapes):
                 raise expected(f"an array of {', '.join(kind._fields)} for {kind.__name__}", value)
             names = kind._fields
-            items = [_fit(one, shape, f".{name}") for one, shape, name in zip(value, shapes, names, strict=False)]
-            return _made(kind, *items)
+            items = [
+                _build_at(item, shape, f".{name}") for item, shape, name in zip(value, shapes, names, strict=False)
+            ]
+            return _construct(kind, *items)
 
         return build
 
@@ -438,37 +449,37 @@ def _unless_null(build: Build, value: Any) -> Any:
     return None if value is None else build(value)
 
 
-def _fit(value: Any, shape: Shape | None, place: str) -> Any:
+def _build_at(value: Any, shape: Shape | None, place: str) -> Any:
     if shape is None or type(value) is shape.right:
         return value
     try:
         return shape.build(value)
-    except Misfit as misfit:
-        raise misfit.within(place) from None
+    except Misfit as error:
+        raise error.within(place) from None
 
 
-def _each(items: list[Any], build: Build) -> list[Any]:
+def _build_items(items: list[Any], build: Build) -> list[Any]:
     built: list[Any] = []
     try:
         for item in items:
             built.append(build(item))
-    except Misfit as misfit:
-        raise misfit.within(f"[{len(built)}]") from None
+    except Misfit as error:
+        raise error.within(f"[{len(built)}]") from None
     return built
 
 
-def _no_object(kind: Any, value: Any, known: abc.Set[str] | None, required: set[str], takes: str) -> Misfit:
+def _object_error(kind: Any, value: Any, known: abc.Set[str] | None, required: set[str], accepted: str) -> Misfit:
     if type(value) is not dict:
         return expected(f"an object for {kind.__name__}", value)
     names = value.keys()
     missing = ", ".join(sorted(required - names))
     unknown = ", ".join(sorted(names - known))[:200] if known is not None and not names <= known else ""
     parts = ([f"misses {missing}"] if missing else []) + ([f"has the unknown {unknown}"] if unknown else [])
-    return Misfit(f"the object for {kind.__name__} {' and '.join(parts)}; it takes {takes}")
+    return Misfit(f"the object for {kind.__name__} {' and '.join(parts)}; it takes {accepted}")
 
 
-def _made(make: Callable[..., Any], *args: Any, **fields: Any) -> Any:
-    """Call a constructor, which may be the user's: any error that it raises means that the value does not fit."""
+def _construct(make: Callable[..., Any], *args: Any, **fields: Any) -> Any:
+    """Call a constructor, which may be user code, and turn any exception into a Misfit."""
     try:
         return make(*args, **fields)
     except BaseException as error:
@@ -476,38 +487,36 @@ def _made(make: Callable[..., Any], *args: Any, **fields: Any) -> Any:
 
 
 def _key(annotation: Any) -> Callable[[str], Any] | None:
-    """The function that turns a key of a JSON object into one of a dict; None where it stays text.
-    Raises Unbuildable."""
+    """Return the converter for dict keys of this type, or None if they stay strings. Raises Unbuildable."""
     if annotation in (str, *_ANYTHING) or isinstance(annotation, typing.TypeVar):
         return None
     if annotation is int:
         return whole_key
     if isinstance(annotation, type) and issubclass(annotation, Enum):
-        by_key = {codec.key_of(one): one for one in annotation}
+        by_key = {codec.key_of(member): member for member in annotation}
         if None not in by_key:
             return partial(member_key, annotation, by_key)
-    if typing.get_origin(annotation) is typing.Literal and all(type(one) is str for one in typing.get_args(annotation)):
-        shape = _Making().shape(annotation)
-        return shape.build if shape is not None else None
-    if annotation in (UUID, date, datetime, time, Path, PurePath):
-        shape = _Making().shape(annotation)
+    is_literal = typing.get_origin(annotation) is typing.Literal
+    is_str_literal = is_literal and all(type(arg) is str for arg in typing.get_args(annotation))
+    if is_str_literal or annotation in (UUID, date, datetime, time, Path, PurePath):
+        shape = _ShapeCompiler().shape(annotation)
         return shape.build if shape is not None else None
     if isinstance(annotation, typing.NewType):
         return _key(annotation.__supertype__)
     if not isinstance(annotation, type) and not lacks_a_name(annotation) and hasattr(annotation, "__value__"):
-        # type X = …, of Python 3.12.
+        # A `type X = ...` alias (Python 3.12).
         return _key(annotation.__value__)
     raise Unbuildable(f"no key of a JSON object stands for {name_of(annotation)}")
 
 
 def _keys_and_values(kind: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The types in ``OrderedDict[K, X]``, also where that is the base of ``kind``; () where nobody says them."""
+    """Return the key and value types of an OrderedDict or a subclass, or () if they are not given."""
     for base in vars(kind).get("__orig_bases__", ()):
         origin = typing.get_origin(base) or base
         if isinstance(origin, type) and issubclass(origin, OrderedDict):
-            open: Any = getattr(kind, "__parameters__", None) or getattr(base, "__parameters__", ())
-            given = dict(zip(open, args, strict=False))
-            return _keys_and_values(origin, tuple(with_types(one, given) for one in typing.get_args(base)))
+            parameters: Any = getattr(kind, "__parameters__", None) or getattr(base, "__parameters__", ())
+            given = dict(zip(parameters, args, strict=False))
+            return _keys_and_values(origin, tuple(with_types(arg, given) for arg in typing.get_args(base)))
     if kind is OrderedDict:
         return args if len(args) == 2 else ()
     return _keys_and_values(next(base for base in kind.__bases__ if issubclass(base, OrderedDict)), args)
@@ -518,25 +527,25 @@ def _is_named_tuple(kind: Any) -> bool:
 
 
 def _is_built_without_fields(kind: Any) -> bool:
-    """Such as an enum, a named tuple, a Path or a URL of pydantic."""
+    """Return whether ``kind`` is a non-JSON class without fields, such as an enum, named tuple, Path or URL."""
     if not isinstance(kind, type) or kind in (*KINDS, tuple, set, frozenset) or kind.__module__ == abc.__name__:
         return False
     return fields_of(kind) is None and not is_typed_dict(kind)
 
 
 def _is_read_only(origin: Any) -> bool:
-    """That of Python 3.13, or of typing_extensions."""
+    """Return whether ``origin`` is ReadOnly, from Python 3.13 or typing_extensions."""
     return getattr(origin, "_name", "") == "ReadOnly"
 
 
-def _mark(hint: Any) -> Any:
-    """Required or NotRequired, where the annotation of a key says so."""
+def _requiredness(hint: Any) -> Any:
+    """Return Required or NotRequired if a TypedDict key is annotated with either."""
     origin = typing.get_origin(hint)
-    return _mark(typing.get_args(hint)[0]) if origin is typing.Annotated or _is_read_only(origin) else origin
+    return _requiredness(typing.get_args(hint)[0]) if origin is typing.Annotated or _is_read_only(origin) else origin
 
 
 def _has_field(field: Any, kind: Any) -> bool:
-    """Whether a dataclass has this very field: those that it inherits are those of its base."""
+    """Return whether a dataclass has this exact field object. Inherited fields are shared with the base."""
     return getattr(kind, "__dataclass_fields__", {}).get(field.name) is field
 
 

@@ -1,22 +1,26 @@
-"""The errors of values and types: one that does not fit its annotation, and one that no JSON can hold."""
+"""Internal errors for values that fail validation and for types that cannot be deserialized."""
 
 from __future__ import annotations
 
 
 class Misfit(Exception):
-    """A value does not fit its annotation; ``place`` is where, such as `lines[3].price`. ``raised`` is the error
-    of the user's constructor or validator that has refused it."""
+    """A value does not match its annotation.
+
+    ``place`` is the path of the value, such as `lines[3].price`. ``raised`` is the exception from the user's
+    constructor or validator, if there was one.
+    """
 
     def __init__(self, text: str, raised: BaseException | None = None) -> None:
         super().__init__(text)
         self.raised = raised
         if raised is not None:
-            # The errors behind it often show the value, and its traceback goes into logs.
+            # Chained exceptions often contain the value, and this traceback is logged. Frozen exceptions reject a plain
+            # assignment.
             BaseException.__setattr__(raised, "__cause__", None)
         self.place = ""
 
     def within(self, place: str) -> Misfit:
-        """The same error, with ``place`` put before its own."""
+        """Prepend ``place`` to the path and return this error."""
         self.place = place + self.place
         return self
 
@@ -26,4 +30,4 @@ class Misfit(Exception):
 
 
 class Unbuildable(Exception):
-    """An annotation names a type that has no form in JSON."""
+    """An annotation names a type that cannot be deserialized from JSON."""

@@ -403,7 +403,7 @@ def test_the_log_names_computed_fields_that_are_left_out(caplog: pytest.LogCaptu
 
     assert (codec.encode(Line(count=2)), caplog.text) == (b'{"count":2,"each":3}', "")
     assert codec.encode(Line(count=0)) == b'{"count":0}'
-    assert "Line is written without its computed fields" in caplog.text
+    assert "Line is serialized without its computed fields" in caplog.text
 
 
 class Open(pydantic.BaseModel):
