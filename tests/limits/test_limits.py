@@ -13,6 +13,7 @@ from streammesh import Agent, Mesh, Run, TaskContext, Throttled
 from streammesh.errors import ConfigError, InvalidName, RunFailed, TaskDead
 from streammesh.inspection import doctor
 from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.limit_explain import explain_line
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.inspection.task_listing import TaskListing
 from streammesh.limits.limit import Limit
@@ -306,3 +307,22 @@ async def test_low_priority_has_its_share_of_an_agent_that_a_limit_keeps_idle(me
     async with at_work(mesh, agent):
         await eventually(lambda: len(started) >= 60)
     assert 3 <= started[:60].count("low") < started[:60].count("high")
+
+
+async def test_explain_names_a_pause_and_the_previous_debounced_task(mesh: Mesh) -> None:
+    await mesh.limits.declare([Limit.make("api", rate=(10, 1))], {"ask": "line api"})
+    await mesh.limits.close("api", 60)
+    first = await mesh.enqueue("ask", debounce=0.001)
+    await eventually(lambda: _fire_and_read(mesh, first.id, "place"))
+    second = await mesh.enqueue("ask", debounce=0.001)
+    assert "api (closed by a task)" in await explain_line(mesh.store, mesh.keys, await first.record(), 0)
+
+    async def names_the_first() -> bool:
+        return f"waits for task {first.id}" in str(await TaskExplainer(mesh.store, mesh.keys).explain(second.id))
+
+    await eventually(names_the_first)
+
+
+async def _fire_and_read(mesh: Mesh, id: str, field: str) -> object:
+    await mesh.timers.fire()
+    return await mesh.store.command("HGET", mesh.keys.task(id), field)
