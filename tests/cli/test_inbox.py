@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import getpass
+import json
 import re
 import signal
+import subprocess
 
 from tests.cli.conftest import Cli, Spawner
 from tests.support.eventually import eventually_sync
@@ -28,7 +30,7 @@ def test_questions_are_listed_shown_and_answered(cli: Cli, spawn: Spawner) -> No
     one = cli.ok("inbox", "ls", "--to", "finance", "--json").json
     assert one == cli.ok("inbox", "show", "r7/ask.0", "--json").json
     assert (one["question"], one["options"], one["run"]) == ("Refund order 7?", ["refund", "refuse"], "r7")
-    assert "inbox answer r7/ask.0 refund|refuse" in cli.ok("inbox", "show", "r7/ask.0").err
+    assert "inbox answer r7/ask.0 refuse\n" in cli.ok("inbox", "show", "r7/ask.0").err
     said = cli.ok("run", "explain", "r7").out
     assert re.match(
         r"parked: waits for an answer of finance since \S+: Refund order 7\? \(streammesh inbox show r", said
@@ -47,6 +49,20 @@ def test_questions_are_listed_shown_and_answered(cli: Cli, spawn: Spawner) -> No
     assert cli.ok("run", "wait", "r7", "--timeout", "10s").json == ["refund", 480, "broken", "no, thanks"]
     kinds = [one["type"] for one in cli.ok("events", "--type", "ask.", "--json").objects]
     assert kinds == ["ask.opened", "ask.answered"] * 3
+
+
+def test_the_commands_that_show_prints_can_be_pasted_into_a_shell(cli: Cli, spawn: Spawner) -> None:
+    options = ["a|b", "it's $HOME", "--later"]
+    spawn("agent", "--app", APP).says(" ready ")
+    for index, option in enumerate(options):
+        id = f"c{index}"
+        cli.ok("run", "start", "choose", f"options:={json.dumps(options)}", "--id", id)
+        asked(cli, f"{id}/ask.0")
+        command = cli.ok("inbox", "show", id).err.splitlines()[1 + index]
+        script = 'streammesh() { printf "%s\\n" "$@"; }; ' + command
+        arguments = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=True).stdout
+        cli.ok(*arguments.splitlines())
+        assert cli.ok("run", "wait", id, "--timeout", "10s").json == option
 
 
 def test_an_answer_counts_that_came_while_no_agent_was_alive(cli: Cli, spawn: Spawner) -> None:
@@ -74,7 +90,7 @@ def test_what_cannot_be_an_answer_is_refused_with_its_exit_code(cli: Cli, spawn:
     asked(cli, "r7/ask.0")
     for words, says in [
         (["perhaps"], "expected one of refund, refuse"),
-        ([], "expected one answer: streammesh inbox answer r7/ask.0 refund|refuse"),
+        ([], "expected one answer:\n  streammesh inbox answer r7/ask.0 refund\n"),
         (["refund", "refuse"], "expected one answer"),
         (["-p", "{"], "answer"),
     ]:

@@ -15,7 +15,7 @@ def test_fork_keeps_what_was_done_and_skip_answers_for_a_step(press: Cli) -> Non
     press.ok("run", "wait", "forked", "--timeout", "10s")
     assert press.ok("run", "fork", "forked", "--from", "basename.0", "--id", "copy").out == "copy\n"
     assert press.ok("run", "wait", "copy", "--timeout", "10s").json == "AB (ink, 1)"
-    assert "had been made before" in press.ok("run", "fork", "forked", "--from", "basename.0", "--id", "copy").err
+    assert "already exists" in press.ok("run", "fork", "forked", "--from", "basename.0", "--id", "copy").err
     assert press.ok("run", "show", "copy", "--json").json["forked_of"] == "forked"
     unknown = press("run", "fork", "forked", "--from", "x.0")
     assert unknown.code == 4
@@ -50,7 +50,7 @@ def test_replay_tries_the_code_of_an_app_against_a_journal(press: Cli) -> None:
     press.ok("run", "start", "dry", "--id", "drying")
     in_state(press, "drying", "parked")
     same = press.ok("run", "replay", "drying", "--app", PRESS, "--prefixes")
-    assert "fits: 2 records, and the code waits" in same.out
+    assert "matches: 2 records, and the code waits" in same.out
     other = press("run", "replay", "drying", "--app", "tests.cli.press:changed")
     assert other.code == 1
     assert "the journal has timer 'timer' at path 'timer.0'" in other.err

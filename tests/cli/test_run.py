@@ -66,7 +66,7 @@ def test_two_starts_with_one_id(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a"]', "--id", "twice")
     again = press.ok("run", "start", "page", 'words:=["a"]', "--id", "twice", "--signal", "approved")
     assert again.out == "twice\n"
-    assert "there is a run of that id, no second one was made" in again.err
+    assert "a run with this ID already exists" in again.err
     assert "the signals were sent to it" in again.err
     assert press.ok("run", "wait", "twice", "--timeout", "10s").json == "A (ink, None)"
     assert press.ok("run", "start", "page", 'words:=["a"]', "--id", "twice", "--json").json == {
@@ -84,10 +84,13 @@ def test_two_starts_with_one_id(press: Cli) -> None:
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["start", "page", "--timeout", "1s"], "--timeout is for --wait"),
+        (["start", "page", "--timeout", "1s"], "--timeout requires --wait"),
+        (["start", "page@x"], "invalid version in 'page@x'"),
+        (["start", "page@0"], "invalid version in 'page@0'"),
+        (["start", "page@2", "--version", "1"], "page@2 conflicts with --version 1"),
         (["start", "Page!"], "workflow 'Page!' is not usable"),
         (["start", "page", "words"], "'words' is no field"),
-        (["start", "page", "--signal", "=1"], "is no signal; expected NAME=JSON"),
+        (["start", "page", "--signal", "=1"], "invalid --signal '=1'; expected NAME=JSON"),
         (["start", "page", "--signal", "approved=yes"], "payload of signal 'approved'"),
         (["start", "page", "--version", "0"], "--version"),
         (["start", "page", "--id", "a b"], "run id 'a b' is not usable"),
@@ -195,7 +198,7 @@ def test_signals_are_kept_and_accepted_once(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a"]', "--id", "signalled")
     assert press.ok("run", "signal", "signalled", "other", "a:=1", "--signal-id", "s1", "-q").err == ""
     twice = press.ok("run", "signal", "signalled", "other", "a:=1", "--signal-id", "s1")
-    assert "had been accepted before" in twice.err
+    assert "was already accepted" in twice.err
     assert press.ok("run", "signal", "signalled", "approved", "--json").json == {
         "id": "signalled",
         "signal": "approved",
@@ -204,7 +207,7 @@ def test_signals_are_kept_and_accepted_once(press: Cli) -> None:
     press.ok("run", "wait", "signalled")
     late = press("run", "signal", "signalled", "approved")
     assert (late.code, late.out) == (6, "")
-    assert "has ended already" in late.err
+    assert "has already finished" in late.err
 
 
 def test_wait_tells_failure_cancellation_and_patience_apart(press: Cli) -> None:
@@ -219,7 +222,7 @@ def test_wait_tells_failure_cancellation_and_patience_apart(press: Cli) -> None:
     in_state(press, "slow", "parked")
     late = press("run", "wait", "slow", "--timeout", "100ms")
     assert (late.code, late.out) == (5, "")
-    assert "no outcome after 0.1 s, parked: waits for its timer" in late.err
+    assert "no result after 0.1 s, parked: waits for its timer" in late.err
     assert "streammesh run wait slow" in late.err
     assert press("run", "wait", "slow", "--timeout", "100ms", "--json").json["state"] == "parked"
     press.ok("run", "terminate", "slow", "--by", "ada")
@@ -237,7 +240,7 @@ def test_cancel_lets_it_clean_up_and_terminate_does_not(press: Cli) -> None:
     for verb in ("cancel", "terminate", "pause", "resume"):
         closed = press("run", verb, "tidy")
         assert (closed.code, closed.out) == (6, "")
-        assert "run tidy has ended already" in closed.err
+        assert "run tidy has already finished" in closed.err
         assert press("run", verb, "tidy", "--json").json["verdict"] == "closed"
     press.ok("run", "start", "dry", "--id", "untidy")
     in_state(press, "untidy", "parked")
@@ -253,7 +256,7 @@ def test_a_filter_means_all_runs_that_match(press: Cli) -> None:
     in_state(press, "other", "parked")
     batch = ["--workflow", "dry", "--header", "batch=0"]
     for arguments in ([], ["many-0", "--all"]):
-        assert "say which to cancel: ids, or a filter" in press("run", "cancel", *arguments).err
+        assert "select the runs to cancel by IDs" in press("run", "cancel", *arguments).err
     unasked = press("run", "pause", *batch)
     assert (unasked.code, unasked.out) == (2, "")
     assert "2 runs are meant; say --yes to pause them" in unasked.err
@@ -268,11 +271,11 @@ def test_a_filter_means_all_runs_that_match(press: Cli) -> None:
     ]
     late = press.ok("run", "cancel", "--workflow", "dry", "--yes", "--json")
     assert sorted(one["id"] for one in late.objects) == ["many-0", "many-1", "many-2"]
-    assert "2 of them are paused or stuck: they stop when they are resumed" in late.err
+    assert "2 of them are paused or stuck and stop only when resumed" in late.err
     assert "2 resumed" in press.ok("run", "resume", "--all", "--yes").err
     for number in range(3):
         in_state(press, f"many-{number}", "cancelled")
-    assert "no runs are meant" in press.ok("run", "resume", "--state", "stuck", "--yes").err
+    assert "no runs match" in press.ok("run", "resume", "--state", "stuck", "--yes").err
     assert press.ok("run", "terminate", "--since", "1h", "--state", "parked", "-w", "page", "-y").lines == ["other"]
 
 
@@ -280,7 +283,7 @@ def test_pause_and_resume(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a"]', "--id", "halted")
     in_state(press, "halted", "parked")
     assert press.ok("run", "pause", "halted", "--by", "ada").out == "halted\n"
-    assert "it was before" in press.ok("run", "pause", "halted").err
+    assert "nothing to pause" in press.ok("run", "pause", "halted").err
     state, word, text = explained(press, "halted")
     assert (state, word) == ("paused", "paused")
     assert re.match(r"paused by ada [\d.]+s ago; streammesh run resume halted", text)
@@ -290,13 +293,13 @@ def test_pause_and_resume(press: Cli) -> None:
     press.ok("run", "wait", "halted", "--timeout", "10s")
     press.ok("run", "start", "dry", "--id", "awake")
     in_state(press, "awake", "parked")
-    assert "there was nothing to resume" in press.ok("run", "resume", "awake").err
+    assert "nothing to resume" in press.ok("run", "resume", "awake").err
     press.ok("run", "terminate", "awake")
 
 
 def test_ls_shows_states_workflows_and_versions(press: Cli) -> None:
     warned = press.ok("run", "start", "page", "words:=[]", "--id", "ls-queued", "--version", "2")
-    assert "no live agent has version 2 of page (there are: absent, book, draft, dry, page)" in warned.err
+    assert "no live agent has version 2 of page (available: absent, book, draft, dry, page)" in warned.err
     assert press.ok("run", "start", "page", "--version", "2", "--id", "ls-quiet", "-q").err == ""
     press.ok("run", "start", "dry", "--id", "ls-parked")
     press.ok("run", "start", "page", 'words:=["a"]', "--id", "ls-done", "--signal", "approved", "--wait")
@@ -309,7 +312,7 @@ def test_ls_shows_states_workflows_and_versions(press: Cli) -> None:
     assert set(press.ok("run", "ls", "-q", "-w", "page@2").lines) == {"ls-queued", "ls-quiet"}
     assert set(press.ok("run", "ls", "-q", "-s", "open").lines) == {"ls-queued", "ls-quiet", "ls-parked"}
     assert press.ok("run", "ls").lines[0].split() == ["RUN", "STATE", "WORKFLOW", "ACTIVATION", "AGENT", "STARTED"]
-    assert "the newest 2; --limit shows more" in press.ok("run", "ls", "--limit", "2").err
+    assert "the newest 2; use --limit" in press.ok("run", "ls", "--limit", "2").err
     state, word, text = explained(press, "ls-queued")
     assert (state, word) == ("queued", "nobody")
     assert "no live agent has version 2 of page (there is version 1 on press.1)" in text
@@ -330,6 +333,14 @@ def test_ls_shows_states_workflows_and_versions(press: Cli) -> None:
     (fault,) = [one for one in judged.json["findings"] if one["subject"] == "nobody"]
     assert fault["text"] == ("2 runs wait for page@2, which no live agent has in version 2 (they have version 1)")
     press.ok("run", "terminate", "ls-queued", "ls-quiet", "ls-parked")
+
+
+def test_start_accepts_a_version_after_the_name(cli: Cli) -> None:
+    cli.ok("run", "start", "page@2", "--id", "second")
+    cli.ok("run", "start", "page@2", "--version", "2", "--id", "both")
+    cli.ok("run", "start", "page@1", "--id", "first")
+    versions = [cli.ok("run", "show", id, "--json").json.get("version", 1) for id in ("second", "both", "first")]
+    assert versions == [2, 2, 1]
 
 
 def test_ls_of_nothing(cli: Cli) -> None:

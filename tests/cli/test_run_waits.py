@@ -68,7 +68,7 @@ def test_the_list_and_the_explanation_say_the_real_waits_first(desk: Cli) -> Non
 
 def test_the_list_says_when_a_run_begins_and_passes_over_a_spoilt_one(desk: Cli) -> None:
     parked(desk, "soon", "--in", "1h")
-    assert "begins " in listed(desk, "soon")
+    assert "starts " in listed(desk, "soon")
     parked(desk, "spoilt")
     desk.redis("HSET", f"{{{desk.namespace}}}:run:spoilt", "waits", "{")
     assert listed(desk, "spoilt").endswith("its waits cannot be read")
@@ -80,7 +80,7 @@ def test_a_misspelt_signal_is_told_when_it_is_sent_and_afterwards(desk: Cli) -> 
     sent = desk.ok("run", "signal", "cork", "sgined")
     assert (sent.out, sent.err) == (
         "cork\n",
-        "run cork waits for paid, signed, and keeps sgined until its workflow asks for it\n",
+        "run cork is waiting for paid, signed; sgined is buffered until the workflow reads it\n",
     )
     assert desk.ok("run", "signal", "cork", "paid").err == ""
     eventually_sync(lambda: "waits for signal signed since" in desk.ok("run", "explain", "cork").out)
@@ -95,7 +95,7 @@ def test_a_signal_that_comes_early_is_unread_until_the_code_asks_for_it(desk: Cl
     desk.ok("run", "start", "steps", "--id", "early", "--signal", "second", "--signal", "second")
     eventually_sync(lambda: "signal first" in listed(desk, "early"))
     assert signals(desk, "early") == {"second": "unread"}
-    assert "run early waits for first" in desk.ok("run", "signal", "early", "second").err
+    assert "run early is waiting for first" in desk.ok("run", "signal", "early", "second").err
     desk.ok("run", "signal", "early", "first")
     eventually_sync(lambda: "signal third" in listed(desk, "early"))
     shown = desk.ok("run", "show", "early", "--json").json["steps"]

@@ -20,3 +20,8 @@ async def refund(run: Run, order: int) -> list[object]:
         return [answer]
     details = await run.ask("How much?", schema=Refund)
     return [answer, details.amount, details.reason, await run.ask("Anything else?", to="sales")]
+
+
+@agent.workflow("choose")
+async def choose(run: Run, options: list[str]) -> str:
+    return await run.ask("Which one?", options=options)

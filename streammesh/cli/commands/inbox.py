@@ -1,8 +1,10 @@
-"""`inbox`: the questions that runs put to people: list them, read one, answer it, or let others do so by a link."""
+"""The `inbox` commands, which list, show and answer the questions that runs ask people."""
 
 from __future__ import annotations
 
 import getpass
+import json
+import shlex
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 
 @click.group("inbox", cls=Noun)
 def inbox_command() -> None:
-    """Questions of runs to people: find them, and answer them."""
+    """List and answer the questions that workflows ask people."""
 
 
 def _json(question: Question) -> dict[str, Any]:
@@ -47,33 +49,33 @@ def _json(question: Question) -> dict[str, Any]:
 
 
 @command(inbox_command, looks=True, name="ls")
-@click.option("--to", metavar="WHO", help="Only questions that are put to this person or team.")
-@limit_option(100, 1_000_000, "At most so many, the oldest.")
+@click.option("--to", metavar="WHO", help="Only questions assigned to this person or team.")
+@limit_option(100, 1_000_000, "Maximum number of questions to list.")
 async def ls(mesh: Mesh, out: Output, to: str | None, limit: int) -> None:
     """List open questions, oldest first."""
     questions = await mesh.inbox.questions(to, limit)
-    if not out.listed(questions, _json, lambda one: one.id):
+    if not out.listed(questions, _json, lambda question: question.id):
         now = await mesh.status.now_ms()
         rows = [
             (
-                one.id,
-                one.to or "-",
-                out.moment(one.since.isoformat(), now),
-                out.moment(one.deadline.isoformat(), now) if one.deadline else "-",
-                one.text.strip().partition("\n")[0],
+                question.id,
+                question.to or "-",
+                out.moment(question.since.isoformat(), now),
+                out.moment(question.deadline.isoformat(), now) if question.deadline else "-",
+                question.text.strip().partition("\n")[0],
             )
-            for one in questions
+            for question in questions
         ]
         empty = "no open questions" + (f" to {to}" if to else "")
         out.table(("ID", "TO", "SINCE", "DEADLINE", "QUESTION"), rows, empty=empty)
     if len(questions) == limit:
-        out.note(f"the oldest {limit}; --limit shows more")
+        out.note(f"showing the oldest {limit}; use --limit for more")
 
 
 @command(inbox_command, looks=True)
 @click.argument("id", metavar="RUN[/PATH]")
 async def show(mesh: Mesh, out: Output, id: str) -> None:
-    """One open question, and the answers that it takes."""
+    """Show an open question and the answers it accepts."""
     question = await mesh.inbox.question(id)
     if out.json:
         out.object(_json(question))
@@ -86,40 +88,51 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
             ("to", question.to),
             ("options", ", ".join(question.options)),
             ("schema", out.value(question.schema) if question.schema else None),
-            ("problem", question.problem and f"the last answer could not be used: {question.problem}"),
+            ("problem", question.problem and f"the last answer was invalid: {question.problem}"),
             ("since", out.moment(question.since.isoformat(), now)),
             ("deadline", out.moment(question.deadline.isoformat(), now) if question.deadline else None),
         ]
     )
-    out.note(f"answer it: streammesh inbox answer {question.id} {_example(question)}")
+    out.note("to answer:")
+    for example in _example_commands(question):
+        out.note(f"  {example}")
 
 
-def _example(question: Question) -> str:
-    """The form of an answer, for people, in one line: its words are those of whoever wrote the workflow."""
+def _example_commands(question: Question) -> list[str]:
+    """Return commands that answer the question, one per option, quoted so that they are safe to paste into a shell."""
     from streammesh.runs.inbox import texts_of
 
+    prefix = f"streammesh inbox answer {shlex.quote(question.id)}"
     if question.options:
-        return clean("|".join(question.options))
-    fields = (question.schema or {}).get("properties", {})
-    kinds = {name: "string" if texts_of(one) else one.get("type") for name, one in fields.items()}
-    shown = " ".join(f"{name}=…" if kind == "string" else f"{name}:=…" for name, kind in kinds.items())
-    return clean(shown) or "ANSWER"
+        return [f"{prefix} {_option_argument(option)}" for option in question.options]
+    fields = [
+        shlex.quote(clean(name)) + ("=…" if texts_of(schema) or schema.get("type") == "string" else ":=…")
+        for name, schema in (question.schema or {}).get("properties", {}).items()
+    ]
+    return [f"{prefix} {' '.join(fields) or 'ANSWER'}"]
+
+
+def _option_argument(option: str) -> str:
+    # An option that looks like a flag, or has characters that the output would replace, only survives as JSON.
+    if option.startswith("-") or not option.isprintable():
+        return f"-p {shlex.quote(json.dumps(option))}"
+    return shlex.quote(option)
 
 
 @command(
     inbox_command,
-    epilog="An answer is one of the options, a text, or the fields of an object. Example: streammesh inbox answer "
+    epilog="An answer is one of the options, free text, or the fields of an object. Example: streammesh inbox answer "
     "refund-7/ask.0 refund --note 'damaged in transit'",
 )
 @click.argument("id", metavar="RUN[/PATH]")
 @click.argument("answer", nargs=-1, metavar="[ANSWER | name=text | name:=json]...")
-@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="The answer as JSON.")
-@click.option("--by", metavar="WHO", help="Who answers (default: your login name); it stands in the journal.")
-@click.option("--note", default="", metavar="TEXT", help="Why; it stands in the journal.")
+@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="Answer as JSON.")
+@click.option("--by", metavar="WHO", help="Name to record in the journal (default: your login name).")
+@click.option("--note", default="", metavar="TEXT", help="Comment to record in the journal.")
 async def answer(
     mesh: Mesh, out: Output, id: str, answer: tuple[str, ...], payload: str | None, by: str | None, note: str
 ) -> None:
-    """Answer a question; its run goes on. The first answer counts."""
+    """Answer a question so that its run continues. The first answer wins."""
     question = await mesh.inbox.question(id)
     by = by or _login()
     await mesh.inbox.answer(question.id, _answer(question, answer, payload), by=by, note=note, via="cli")
@@ -129,59 +142,59 @@ async def answer(
 @command(
     inbox_command,
     looks=True,
-    epilog="It opens this one question in the console, without a login, and takes one answer. Nothing of it is stored: "
-    "another token for the console ends all links.",
+    epilog="The link opens this question in the web console without a login and accepts one answer. Links are not "
+    "stored. To revoke all links, change the console's token.",
 )
 @click.argument("id", metavar="RUN[/PATH]")
-@click.option("--for", "lasts", type=DURATION, default="48h", show_default=True, help="How long the link opens it.")
+@click.option("--for", "lasts", type=DURATION, default="48h", show_default=True, help="How long the link is valid.")
 @click.option(
     "--token-file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     required=True,
-    help="The token of the console: the file that `streammesh web` has, too.",
+    help="Token file that `streammesh web` uses.",
 )
 @click.option(
     "--console",
     default="http://127.0.0.1:8080",
     show_default=True,
     metavar="URL",
-    help="Where that person reaches the console.",
+    help="URL at which the recipient reaches the console.",
 )
-@click.option("--by", metavar="WHO", help="Who answers by it (default: whom the question is put to); for the journal.")
+@click.option("--by", metavar="WHO", help="Name to record in the journal (default: the question's assignee).")
 async def link(mesh: Mesh, out: Output, id: str, lasts: float, token_file: Path, console: str, by: str | None) -> None:
-    """Print a link by which somebody answers one question, and can do nothing else."""
+    """Print a link that lets someone answer one question and nothing else."""
     try:
         from streammesh.web.access import Access, QuestionLink
     except ModuleNotFoundError as error:
         raise Ended(f"links need {error.name}: pip install '/path/to/streammesh[web]'", 2) from None
     if not console.startswith(("http://", "https://")):
-        raise click.UsageError(f"--console {console!r} is no URL; expected for example https://mesh.example.com")
+        raise click.UsageError(f"invalid --console {console!r}; expected a URL such as https://mesh.example.com")
     question = await mesh.inbox.question(id)
     until = int(time.time() + lasts)
     opened = QuestionLink(until, question.asked_ms, by or question.to or "somebody with a link")
     key = Access(token_in(token_file)).question_key(question.id, opened)
-    said = f"{console.rstrip('/')}/answer/{quote(question.id, safe='/~:')}?key={key}"
-    out.object({"id": question.id, "link": said, "until": iso(until * 1000)}) if out.json else out.line(said)
+    url = f"{console.rstrip('/')}/answer/{quote(question.id, safe='/~:')}?key={key}"
+    out.object({"id": question.id, "link": url, "until": iso(until * 1000)}) if out.json else out.line(url)
 
 
 def _login() -> str:
     try:
         return getpass.getuser()
     except (KeyError, OSError):
-        # As in a container whose user has no entry.
-        raise click.UsageError("your login name is unknown here; say who answers: --by WHO") from None
+        # A container's user may have no passwd entry.
+        raise click.UsageError("cannot determine your login name; give a name with --by WHO") from None
 
 
-def _answer(question: Question, words: Sequence[str], payload: str | None) -> Any:
-    """The answer as the question expects it. Raises UsageError."""
+def _answer(question: Question, arguments: Sequence[str], payload: str | None) -> Any:
+    """Convert the command's arguments to the type of answer that the question expects. Raises UsageError."""
     from streammesh.runs.inbox import typed
 
-    if payload is not None and not words:
+    if payload is not None and not arguments:
         return json_of(payload, "answer")
     schema = question.schema or {}
     if "properties" in schema:
-        return payload_of(payload, words)
-    if len(words) != 1 or payload is not None:
-        raise click.UsageError(f"expected one answer: streammesh inbox answer {question.id} {_example(question)}")
-    # Any text answers a free question.
-    return typed(words[0], schema) if schema else words[0]
+        return payload_of(payload, arguments)
+    if len(arguments) != 1 or payload is not None:
+        raise click.UsageError("expected one answer:\n  " + "\n  ".join(_example_commands(question)))
+    # A question without a schema accepts any string.
+    return typed(arguments[0], schema) if schema else arguments[0]

@@ -1,4 +1,4 @@
-"""`run cancel`, `run terminate`, `run pause`, `run resume`: steer runs, by their ids or all that match a filter."""
+"""The `run cancel`, `run terminate`, `run pause` and `run resume` commands, which take IDs or a filter."""
 
 from __future__ import annotations
 
@@ -27,15 +27,18 @@ if TYPE_CHECKING:
 
 run_command = runs
 
-#: Runs acted on side by side.
-PAGE = 100
-MANY = "With a filter it acts on each run by itself. After an interruption, type it again: it does the rest."
+#: Number of runs that are changed concurrently.
+BATCH_SIZE = 100
+FILTER_EPILOG = "With a filter, each run is changed separately. If the command is interrupted, run it again."
 
 
 @dataclass(frozen=True)
-class Act:
-    """An act on runs: its verb, its outcome in words, the states in which a run can be meant by a filter, and the
-    remark on a run that it does not change."""
+class RunAction:
+    """An operation on runs.
+
+    ``verb`` and ``done`` appear in messages, ``states`` are the states that a filter can match, and ``unchanged`` is
+    the notice for a run on which the operation has no effect.
+    """
 
     verb: str
     done: str
@@ -43,41 +46,39 @@ class Act:
     unchanged: str = ""
 
 
-CANCEL = Act("cancel", "asked to stop", ("queued", "running", "parked", "paused", "stuck"))
-TERMINATE = Act("terminate", "terminated", CANCEL.states)
-PAUSE = Act("pause", "paused", ("queued", "running", "parked"), "it was before")
-RESUME = Act("resume", "resumed", ("paused", "stuck"), "there was nothing to resume")
+CANCEL = RunAction("cancel", "asked to stop", ("queued", "running", "parked", "paused", "stuck"))
+TERMINATE = RunAction("terminate", "terminated", CANCEL.states)
+PAUSE = RunAction("pause", "paused", ("queued", "running", "parked"), "nothing to pause")
+RESUME = RunAction("resume", "resumed", ("paused", "stuck"), "nothing to resume")
 
 
-def _acts(act: Act) -> Callable[[Callable[..., Any]], click.Command]:
-    """A command for an act, with the options that say on which runs."""
+def _action_command(action: RunAction) -> Callable[[Callable[..., Any]], click.Command]:
+    """Return a decorator that declares the command for ``action``, with the options that select runs."""
     options = (
         click.argument("ids", metavar="[ID]...", nargs=-1),
-        state_option(act.states),
-        click.option("--workflow", "-w", metavar="NAME", help="All of this workflow; NAME@2 for one version."),
-        click.option(
-            "--header", "headers", multiple=True, metavar="NAME=VALUE", help="All with this header; may be repeated."
-        ),
-        since_option("All that were started in the last so long, or from then on."),
-        click.option("--all", "everything", is_flag=True, help=f"All that are {', '.join(act.states)}."),
-        click.option("--dry-run", is_flag=True, help="Show which, and do nothing."),
-        click.option("--yes", "-y", is_flag=True, help="Do not ask."),
-        click.option("--by", default="cli", metavar="WHO", help="Who asks; `run explain` and `run history` show it."),
+        state_option(action.states),
+        click.option("--workflow", "-w", metavar="NAME", help="Filter by workflow. Use NAME@2 for one version."),
+        click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable."),
+        since_option("Only runs started within this duration or since this time."),
+        click.option("--all", "everything", is_flag=True, help=f"Select all {', '.join(action.states)} runs."),
+        click.option("--dry-run", is_flag=True, help="List the matching runs without changing them."),
+        click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
+        click.option("--by", default="cli", metavar="WHO", help="Name shown by `run explain` and `run history`."),
     )
 
     def declare(function: Callable[..., Any]) -> click.Command:
         for option in reversed(options):
             function = option(function)
-        return command(run_command, epilog=MANY)(function)
+        return command(run_command, epilog=FILTER_EPILOG)(function)
 
     return declare
 
 
-async def _each(
+async def _apply(
     mesh: Mesh,
     out: Output,
-    act: Act,
-    do: Callable[[RunHandle[Any]], Awaitable[str]],
+    action: RunAction,
+    perform: Callable[[RunHandle[Any]], Awaitable[str]],
     *,
     ids: tuple[str, ...],
     everything: bool,
@@ -85,108 +86,114 @@ async def _each(
     yes: bool,
     **filters: Any,
 ) -> None:
-    """Act on the runs ``ids``, or on all that match."""
+    """Apply the action to the runs in ``ids``, or to all runs that match the filters."""
     if bool(ids) == (everything or any(filters.values())):
         raise click.UsageError(
-            f"say which to {act.verb}: ids, or a filter (--state --workflow --header --since), or --all"
+            f"select the runs to {action.verb} by IDs, a filter (--state --workflow --header --since) or --all"
         )
     if ids:
-        await _named(mesh, out, act, do, ids)
+        await _apply_to_ids(mesh, out, action, perform, ids)
         return
-    found = await _matching(mesh, act, **filters)
+    found = await _matching(mesh, action, **filters)
     if dry_run:
         for run in found:
             out.line(run.id)
-        out.note(f"{len(found)} would be {act.done}")
+        out.note(f"{len(found)} would be {action.done}")
     elif not found:
-        out.note("no runs are meant")
+        out.note("no runs match")
     else:
-        confirmed(act.verb, len(found), "runs", yes)
-        await _many(mesh, out, act, do, found)
+        confirmed(action.verb, len(found), "runs", yes)
+        await _apply_to_matches(mesh, out, action, perform, found)
 
 
-async def _named(
-    mesh: Mesh, out: Output, act: Act, do: Callable[[RunHandle[Any]], Awaitable[str]], ids: tuple[str, ...]
+async def _apply_to_ids(
+    mesh: Mesh,
+    out: Output,
+    action: RunAction,
+    perform: Callable[[RunHandle[Any]], Awaitable[str]],
+    ids: tuple[str, ...],
 ) -> None:
-    """One line for each run; RunNotFound at the first that does not exist, Refused when one has ended."""
+    """Print one line per run. Raise RunNotFound at the first unknown ID, and Refused if any run has finished."""
     refused = []
     for id in ids:
-        verdict, _, state = (await do(mesh.run(id))).partition(" ")
+        verdict, _, state = (await perform(mesh.run(id))).partition(" ")
         if out.json:
             out.lines([{"id": id, "verdict": verdict, **({"about": state} if state else {})}])
         if verdict == "closed":
-            refused.append(f"run {id} has ended already" + (f" ({state})" if state else ""))
+            refused.append(f"run {id} has already finished" + (f" ({state})" if state else ""))
         elif not out.json:
             out.line(id)
         if verdict == "unchanged":
-            out.note(f"run {id} is {state}: {act.unchanged}")
+            out.note(f"run {id} is {state}: {action.unchanged}")
     if refused:
         raise Refused("; ".join(refused))
 
 
 async def _matching(
     mesh: Mesh,
-    act: Act,
+    action: RunAction,
     states: tuple[str, ...],
     workflow: str | None,
     headers: tuple[str, ...],
     since: float | datetime | None,
 ) -> list[RunRecord]:
-    """The runs that match, and on which the act can be done."""
+    """Return the runs that match the filters and are in a state that allows the action."""
     from streammesh.inspection.list_filters import states_of
     from streammesh.runs.record import RunState
 
-    wanted = states_of(states or "open", RunState) & set(act.states)
+    wanted = states_of(states or "open", RunState) & set(action.states)
     pages = mesh.runlist.every(wanted, workflow, headers=header_pairs(headers), since=await start_of(mesh, since))
     return [run async for page in pages for run in page]
 
 
-async def _many(
-    mesh: Mesh, out: Output, act: Act, do: Callable[[RunHandle[Any]], Awaitable[str]], found: list[RunRecord]
+async def _apply_to_matches(
+    mesh: Mesh,
+    out: Output,
+    action: RunAction,
+    perform: Callable[[RunHandle[Any]], Awaitable[str]],
+    found: list[RunRecord],
 ) -> None:
-    """A line for each run on which the act was done; those that have ended meanwhile are passed over."""
+    """Print one line per changed run, skipping runs that have finished in the meantime."""
     from streammesh.errors import RunNotFound
 
-    async def word(id: str) -> str:
+    async def verdict_for(id: str) -> str:
         try:
-            return await do(mesh.run(id))
+            return await perform(mesh.run(id))
         except RunNotFound:
             return "missing"
 
     done = halted = 0
-    for start in range(0, len(found), PAGE):
-        some = found[start : start + PAGE]
-        for run, said in zip(some, await asyncio.gather(*(word(run.id) for run in some)), strict=True):
-            if said == "ok":
+    for start in range(0, len(found), BATCH_SIZE):
+        batch = found[start : start + BATCH_SIZE]
+        for run, verdict in zip(batch, await asyncio.gather(*(verdict_for(run.id) for run in batch)), strict=True):
+            if verdict == "ok":
                 done += 1
                 halted += run.state in ("paused", "stuck")
-                out.lines([{"id": run.id, "verdict": said}]) if out.json else out.line(run.id)
-    out.note(f"{done} {act.done}")
-    if act is CANCEL and halted:
-        out.note(
-            f"{halted} of them are paused or stuck: they stop when they are resumed; `run terminate` ends them now"
-        )
+                out.lines([{"id": run.id, "verdict": verdict}]) if out.json else out.line(run.id)
+    out.note(f"{done} {action.done}")
+    if action is CANCEL and halted:
+        out.note(f"{halted} of them are paused or stuck and stop only when resumed; `run terminate` ends them now")
 
 
-@_acts(CANCEL)
-async def cancel(mesh: Mesh, out: Output, by: str, **which: Any) -> None:
-    """Ask runs to stop: their workflows get a CancelledError, and may clean up."""
-    await _each(mesh, out, CANCEL, lambda run: run.cancel(by=by), **which)
+@_action_command(CANCEL)
+async def cancel(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
+    """Cancel runs. The workflow gets CancelledError and can clean up."""
+    await _apply(mesh, out, CANCEL, lambda run: run.cancel(by=by), **selection)
 
 
-@_acts(TERMINATE)
-async def terminate(mesh: Mesh, out: Output, by: str, **which: Any) -> None:
-    """End runs at once: no more of their code runs, not even to clean up."""
-    await _each(mesh, out, TERMINATE, lambda run: run.terminate(by=by), **which)
+@_action_command(TERMINATE)
+async def terminate(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
+    """Terminate runs immediately, without running cleanup code."""
+    await _apply(mesh, out, TERMINATE, lambda run: run.terminate(by=by), **selection)
 
 
-@_acts(PAUSE)
-async def pause(mesh: Mesh, out: Output, by: str, **which: Any) -> None:
-    """Let no agent go on with runs until they are resumed; steps that run are finished and remembered."""
-    await _each(mesh, out, PAUSE, lambda run: run.pause(by=by), **which)
+@_action_command(PAUSE)
+async def pause(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
+    """Pause runs. Steps in progress finish, and their results are recorded."""
+    await _apply(mesh, out, PAUSE, lambda run: run.pause(by=by), **selection)
 
 
-@_acts(RESUME)
-async def resume(mesh: Mesh, out: Output, by: str, **which: Any) -> None:
-    """Go on with paused runs, and try stuck ones again."""
-    await _each(mesh, out, RESUME, lambda run: run.resume(by=by), **which)
+@_action_command(RESUME)
+async def resume(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
+    """Resume paused runs and retry stuck runs."""
+    await _apply(mesh, out, RESUME, lambda run: run.resume(by=by), **selection)

@@ -1,8 +1,9 @@
-"""`run`: durable runs from a shell: start them, see their progress and their waits, signal them, end them."""
+"""The `run` commands that start, list, inspect, signal and wait for workflow runs."""
 
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
@@ -25,13 +26,13 @@ if TYPE_CHECKING:
     from streammesh.wire.option_checks import OnConflict
 
 
-HEADS = ("RUN", "STATE", "WORKFLOW", "ACTIVATION", "AGENT", "STARTED", "")
+COLUMNS = ("RUN", "STATE", "WORKFLOW", "ACTIVATION", "AGENT", "STARTED", "")
 STATES = ("queued", "running", "parked", "paused", "stuck", "succeeded", "failed", "cancelled")
 
 
 @click.group("run", cls=Noun)
 def run_command() -> None:
-    """Runs: workflows that no crash can stop. Start them, look into them, signal them, end them."""
+    """Start, inspect, signal and cancel workflow runs."""
 
 
 @command(
@@ -39,32 +40,28 @@ def run_command() -> None:
     unsafe=False,
     epilog='Example: streammesh run start digest folder=docs --id digest-17 --signal \'approved={"by":"ada"}\' --wait',
 )
-@click.argument("workflow")
+@click.argument("workflow", metavar="WORKFLOW[@VERSION]")
 @fields_argument
-@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="The input, an object; fields are added to it.")
-@click.option("--id", metavar="ID", help="Its id; two starts with one id make one run.")
-@click.option(
-    "--version", type=click.IntRange(1), default=1, metavar="N", help="The version of the workflow (default 1)."
-)
+@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="Workflow input as a JSON object. Fields override it.")
+@click.option("--id", metavar="ID", help="Run ID. Starting the same ID twice creates only one run.")
+@click.option("--version", type=click.IntRange(1), metavar="N", help="Workflow version (default: 1).")
 @click.option(
     "--on-conflict",
     type=click.Choice(["attach", "fail", "replace", "again"]),
     default="attach",
-    help="When there is a run of that id: attach to it (the default), fail (exit 6), end it and begin anew (replace), "
-    "or begin anew only if it has ended (again).",
+    help="What to do if the ID exists: use that run (attach, the default), exit with 6 (fail), terminate and restart "
+    "it (replace), or restart it only if it has finished (again).",
 )
+@click.option("--signal", "signals", multiple=True, metavar="NAME=JSON", help="Signal to send at start. Repeatable.")
+@click.option("--in", "delay", type=DURATION, metavar="DURATION", help="Delay the start, such as 30s, 5m or 2h.")
+@click.option("--deadline", type=UNTIL, metavar="DURATION|ISO", help="Cancel the run if it has not finished by then.")
 @click.option(
-    "--signal", "signals", multiple=True, metavar="NAME=JSON", help="A signal that it finds waiting; may be repeated."
+    "--header", "headers", multiple=True, metavar="NAME=VALUE", help="Header for `run ls --header`. Repeatable."
 )
-@click.option("--in", "delay", type=DURATION, metavar="DURATION", help="Not before so long from now: 30s 5m 2h.")
-@click.option("--deadline", type=UNTIL, metavar="DURATION|ISO", help="Cancelled when it has not ended by then.")
+@click.option("--retention", type=DURATION, metavar="DURATION", help="How long to keep the run after it finishes.")
+@click.option("--wait", "waits", is_flag=True, help="Wait for the run to finish and print its result.")
 @click.option(
-    "--header", "headers", multiple=True, metavar="NAME=VALUE", help="For `run ls --header`; may be repeated."
-)
-@click.option("--retention", type=DURATION, metavar="DURATION", help="Keep it for so long after its end.")
-@click.option("--wait", "waits", is_flag=True, help="Wait for its end and print its result.")
-@click.option(
-    "--timeout", type=DURATION, metavar="DURATION", help="With --wait: at most so long (exit 5; the run goes on)."
+    "--timeout", type=DURATION, metavar="DURATION", help="With --wait: exit with 5 after this long. The run continues."
 )
 async def start(
     mesh: Mesh,
@@ -73,7 +70,7 @@ async def start(
     fields: tuple[str, ...],
     payload: str | None,
     id: str | None,
-    version: int,
+    version: int | None,
     on_conflict: OnConflict,
     signals: tuple[str, ...],
     delay: float | None,
@@ -83,17 +80,18 @@ async def start(
     waits: bool,
     timeout: float | None,
 ) -> int:
-    """Start a run of WORKFLOW; prints its id."""
+    """Start a run of WORKFLOW and print its ID."""
     if timeout is not None and not waits:
-        raise click.UsageError("--timeout is for --wait; add --wait, or leave it out")
-    first = [_signal(one) for one in signals]
+        raise click.UsageError("--timeout requires --wait")
+    workflow, version = _name_and_version(workflow, version)
+    initial_signals = [_parse_signal(argument) for argument in signals]
     handle = await mesh.start(
         workflow,
         payload_of(payload, fields),
         id=id,
         version=version,
         on_conflict=on_conflict,
-        signals=first,
+        signals=initial_signals,
         delay=delay,
         deadline=deadline,
         headers=header_pairs(headers),
@@ -101,13 +99,13 @@ async def start(
     )
     if not handle.created:
         state = (await handle.head()).state
-        out.note(f"already {state}: there is a run of that id, no second one was made")
-        if first:
+        out.note(f"a run with this ID already exists ({state}); no new run was started")
+        if initial_signals:
             out.note("the signals were sent to it")
     else:
-        await _foresee(mesh, out, workflow, version)
+        await _warn_if_no_agent(mesh, out, workflow, version)
     if waits:
-        return await _outcome(mesh, out, handle, timeout)
+        return await _print_outcome(mesh, out, handle, timeout)
     if out.json:
         out.object({"id": handle.id, "created": handle.created})
     else:
@@ -115,18 +113,29 @@ async def start(
     return 0
 
 
-def _signal(said: str) -> tuple[str, Any]:
-    """``NAME=JSON``, or NAME alone for null."""
+def _name_and_version(workflow: str, option: int | None) -> tuple[str, int]:
+    """Split ``NAME@VERSION``, and check that it agrees with the --version option."""
+    name, separator, suffix = workflow.partition("@")
+    if not separator:
+        return workflow, option or 1
+    if not re.fullmatch(r"[1-9][0-9]{0,17}", suffix):
+        raise click.UsageError(f"invalid version in {workflow!r}; expected a positive integer, such as {name}@2")
+    if option not in (None, int(suffix)):
+        raise click.UsageError(f"{workflow} conflicts with --version {option}; give the version only once")
+    return name, int(suffix)
+
+
+def _parse_signal(argument: str) -> tuple[str, Any]:
+    """Parse ``NAME=JSON``. A bare NAME has the payload null."""
     from streammesh.serialization import codec
 
-    name, sign, text = said.partition("=")
+    name, separator, text = argument.partition("=")
     if not name:
-        raise click.UsageError(f"--signal {said!r} is no signal; expected NAME=JSON, such as approved=true")
-    return name, codec.decode(text, what=f"payload of signal {name!r}") if sign else None
+        raise click.UsageError(f"invalid --signal {argument!r}; expected NAME=JSON, such as approved=true")
+    return name, codec.decode(text, what=f"payload of signal {name!r}") if separator else None
 
 
-async def _foresee(mesh: Mesh, out: Output, workflow: str, version: int) -> None:
-    """Warn when no agent can execute it."""
+async def _warn_if_no_agent(mesh: Mesh, out: Output, workflow: str, version: int) -> None:
     from streammesh.inspection.run_listing import offered_by
 
     if out.quiet:
@@ -136,7 +145,7 @@ async def _foresee(mesh: Mesh, out: Output, workflow: str, version: int) -> None
     if wanted not in offered:
         others = ", ".join(sorted(offered)) or "none"
         out.warn(
-            f"no live agent has version {version} of {workflow} (there are: {others}). The run waits until one does."
+            f"no live agent has version {version} of {workflow} (available: {others}). The run waits until one does."
         )
 
 
@@ -144,15 +153,13 @@ async def _foresee(mesh: Mesh, out: Output, workflow: str, version: int) -> None
     run_command,
     looks=True,
     name="ls",
-    epilog="Looks at the last 1,000 runs that were started. All that are queued, running, paused or stuck are found.",
+    epilog="Finds all queued, running, paused and stuck runs. Finds other runs only among the last 1,000 started.",
 )
 @state_option(STATES)
 @click.option("--status", multiple=True, type=click.Choice([*STATES, "open"]), hidden=True, deprecated="Use --state.")
-@click.option("--workflow", "-w", metavar="NAME", help="Only of this workflow; NAME@2 for one version.")
-@click.option(
-    "--header", "headers", multiple=True, metavar="NAME=VALUE", help="Only with this header; may be repeated."
-)
-@since_option("Only those that were started in the last so long, or from then on.")
+@click.option("--workflow", "-w", metavar="NAME", help="Filter by workflow. Use NAME@2 for one version.")
+@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable.")
+@since_option("Only runs started within this duration or since this time.")
 @limit_option()
 async def ls(
     mesh: Mesh,
@@ -181,24 +188,24 @@ async def ls(
     elif listed.runs:
         now = await mesh.status.now_ms()
         out.table(
-            HEADS, [_row(out, head, now) for head in await mesh.runlist.with_waits(listed.runs)], right=["ACTIVATION"]
+            COLUMNS, [_row(out, head, now) for head in await mesh.runlist.with_waits(listed.runs)], right=["ACTIVATION"]
         )
     else:
         out.note("no runs" + (" in that state" if states else "; start one: streammesh run start WORKFLOW"))
     if len(listed.runs) == limit:
-        out.note(f"the newest {limit}; --limit shows more")
+        out.note(f"showing the newest {limit}; use --limit for more")
     elif not listed.complete:
-        out.note(f"of the last {LOOKED_AT:,} that were started; there may be more")
+        out.note(f"searched only the last {LOOKED_AT:,} runs started; there may be more")
 
 
 def _row(out: Output, head: RunRecord, now: int) -> tuple[str, ...]:
     from streammesh.inspection.run_listing import stream_of
 
-    about = head.fields.get("error", "")
+    detail = head.fields.get("error", "")
     if head.state == "paused":
-        about = f"by {head.fields.get('paused', '?')}"
+        detail = f"by {head.fields.get('paused', '?')}"
     elif head.state == "parked":
-        about = f"begins {out.moment(head.fields['begins'], now)}" if "begins" in head.fields else _waits(head, now)
+        detail = f"starts {out.moment(head.fields['begins'], now)}" if "begins" in head.fields else _waits(head, now)
     agent = head.fields.get("agent", "") if head.state != "parked" else ""
     return (
         head.id,
@@ -207,98 +214,96 @@ def _row(out: Output, head: RunRecord, now: int) -> tuple[str, ...]:
         head.fields.get("attempt", "-"),
         agent or "-",
         out.moment(head.fields.get("started_at"), now),
-        about,
+        detail,
     )
 
 
 def _waits(head: RunRecord, now: int) -> str:
-    """The waits of a parked run in one line."""
+    """Summarize in one line what a parked run is waiting for."""
     from streammesh.errors import MeshError
     from streammesh.inspection.run_waits import in_words, waited, waits_of_head
 
     try:
         waits = waits_of_head(head)
     except MeshError:
-        # Somebody has spoiled this one; the others are listed.
+        # One corrupt record must not prevent listing the others.
         return "its waits cannot be read"
     if waits and waits[0].kind == "idle":
-        return f"nothing that could come [{waits[0].name}]"
+        return f"nothing can wake it [{waits[0].name}]"
     return in_words([waited(wait, now) for wait in waits])
 
 
 @command(
     run_command,
     looks=True,
-    epilog="Indented steps belong to a task of the workflow (gather, TaskGroup); TOOK includes the wait for an agent.",
+    epilog="Indented steps belong to a concurrent branch (gather, TaskGroup). TOOK includes time spent in the queue.",
 )
 @click.argument("id")
-@limit_option(1000, 1_000_000, "The newest steps, at most.")
-@click.option(
-    "--depth", type=click.IntRange(0, 20), default=0, show_default=True, help="Also its children, so far down."
-)
+@limit_option(1000, 1_000_000, "Maximum number of steps to show, keeping the newest.")
+@click.option("--depth", type=click.IntRange(0, 20), default=0, show_default=True, help="Levels of child runs to show.")
 async def show(mesh: Mesh, out: Output, id: str, limit: int, depth: int) -> None:
-    """The steps of a run, who did them, and what it and each open step are waiting for."""
+    """Show a run's steps, their agents, and what the run is waiting for."""
     from streammesh.cli.views.run import run_json, show_run
 
     now = await mesh.status.now_ms()
     shown: dict[str, dict[str, Any]] = {}
-    async for seen, cause, whys in _with_children(mesh, id, depth, set()):
+    async for seen, cause, wait_reasons in _with_children(mesh, id, depth, set()):
         if out.json:
-            one = shown[seen.head.id] = run_json(seen, cause, limit, whys)
+            run_object = shown[seen.head.id] = run_json(seen, cause, limit, wait_reasons)
             # Parents come first.
             parent = shown.get(seen.head.fields.get("parent", "")) if seen.head.id != id else None
             if parent is not None:
-                parent.setdefault("children", []).append(one)
+                parent.setdefault("children", []).append(run_object)
         else:
             if seen.head.id != id and not out.quiet:
                 out.line()
-            show_run(out, seen, cause, now, limit, whys)
+            show_run(out, seen, cause, now, limit, wait_reasons)
     if out.json:
         out.object(shown[id])
 
 
-#: The most open tasks for which the cause of their wait is shown.
-_EXPLAINED = 30
+#: Explaining a waiting task costs several queries, so only this many per run are explained.
+_MAX_EXPLAINED_TASKS = 30
 
 
 async def _with_children(
-    mesh: Mesh, id: str, depth: int, met: set[str]
+    mesh: Mesh, id: str, depth: int, visited: set[str]
 ) -> AsyncIterator[tuple[RunSteps, RunCause, dict[str, str]]]:
-    """A run with its cause and the causes of its open tasks, then its children, each followed by its own."""
+    """Yield a run and its descendants depth-first, each with its cause and the reasons its open tasks wait."""
     from streammesh.errors import RunNotFound, TaskNotFound
     from streammesh.inspection.run_explain import RunExplainer
     from streammesh.inspection.run_history import RunHistory
     from streammesh.inspection.task_explain import TaskExplainer
 
-    met.add(id)
+    visited.add(id)
     seen = await RunHistory(mesh.store, mesh.keys).read(id)
-    whys: dict[str, str] = {}
-    for wait in [wait for wait in seen.waits if wait.kind == "call"][:_EXPLAINED]:
+    wait_reasons: dict[str, str] = {}
+    for wait in [wait for wait in seen.waits if wait.kind == "call"][:_MAX_EXPLAINED_TASKS]:
         with contextlib.suppress(TaskNotFound):
-            whys[wait.path] = (await TaskExplainer(mesh.store, mesh.keys).explain(wait.id)).text
-    yield seen, await RunExplainer(mesh.store, mesh.keys).judge(seen), whys
+            wait_reasons[wait.path] = (await TaskExplainer(mesh.store, mesh.keys).explain(wait.id)).text
+    yield seen, await RunExplainer(mesh.store, mesh.keys).judge(seen), wait_reasons
     for step in seen.steps if depth else ():
-        if step.what == "child" and step.id not in met:
-            # One may be gone, after its retention.
+        if step.what == "child" and step.id not in visited:
+            # The child's retention may have expired.
             with contextlib.suppress(RunNotFound):
-                async for one in _with_children(mesh, step.id, depth - 1, met):
-                    yield one
+                async for descendant in _with_children(mesh, step.id, depth - 1, visited):
+                    yield descendant
 
 
 @command(run_command, looks=True)
 @click.argument("ids", metavar="ID...", nargs=-1, required=True)
 async def explain(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
-    """Why a run does not move, or what became of it: one line."""
+    """Explain in one line why a run is waiting or how it finished."""
     from streammesh.cli.views.causes import show_causes
     from streammesh.inspection.run_explain import RunExplainer
 
     await show_causes(out, ids, RunExplainer(mesh.store, mesh.keys).explain)
 
 
-@command(run_command, looks=True, epilog="The same as: redis-cli LRANGE '{mesh}:journal:ID' 0 -1")
+@command(run_command, looks=True, epilog="Raw equivalent: redis-cli LRANGE '{mesh}:journal:ID' 0 -1")
 @click.argument("id")
 async def history(mesh: Mesh, out: Output, id: str) -> None:
-    """The journal of a run, one record a line."""
+    """Print a run's journal, one record per line."""
     from streammesh.cli.views.run import record_row
 
     handle = mesh.run(id)
@@ -315,16 +320,12 @@ async def history(mesh: Mesh, out: Output, id: str) -> None:
 @click.argument("id")
 @click.argument("name")
 @fields_argument
-@click.option(
-    "-p", "--payload", metavar="JSON|@FILE|-", help="The payload, any JSON (an object, where fields are added)."
-)
-@click.option(
-    "--signal-id", default="", metavar="ID", help="The id of this signal: a second one with it changes nothing."
-)
+@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="Payload as JSON. Must be an object if you add fields.")
+@click.option("--signal-id", default="", metavar="ID", help="Idempotency key. A repeat with this ID is ignored.")
 async def signal(
     mesh: Mesh, out: Output, id: str, name: str, fields: tuple[str, ...], payload: str | None, signal_id: str
 ) -> None:
-    """Send a signal to a run; it keeps it until its workflow asks for it."""
+    """Send a signal to a run. It is buffered until the workflow reads it."""
     from streammesh.inspection.run_waits import signals_of
 
     value: Any = None
@@ -333,28 +334,28 @@ async def signal(
     elif payload is not None:
         value = json_of(payload, "payload")
     run = mesh.run(id)
-    # The signal wakes the run, so look before.
+    # Read the awaited names first, because the signal wakes the run.
     names = signals_of(await run.head())
-    word = await run.signal(name, value, id=signal_id)
+    verdict = await run.signal(name, value, id=signal_id)
     if out.json:
-        out.object({"id": id, "signal": name, "verdict": word})
-    if word == "closed":
-        raise Refused(f"run {id} has ended already; nobody would read the signal")
+        out.object({"id": id, "signal": name, "verdict": verdict})
+    if verdict == "closed":
+        raise Refused(f"run {id} has already finished; the signal was not delivered")
     if not out.json:
         out.line(id)
-    if word == "duplicate":
-        out.note(f"a signal with the id {signal_id} had been accepted before; nothing was changed")
+    if verdict == "duplicate":
+        out.note(f"a signal with ID {signal_id} was already accepted; nothing was changed")
     elif names and name not in names:
-        out.note(f"run {id} waits for {', '.join(names)}, and keeps {name} until its workflow asks for it")
+        out.note(f"run {id} is waiting for {', '.join(names)}; {name} is buffered until the workflow reads it")
 
 
 @command(run_command, epilog="Example: streammesh run update cart-17 add item=lamp")
 @click.argument("id")
 @click.argument("name")
 @fields_argument
-@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="Its arguments, an object; fields are added to it.")
-@click.option("--update-id", metavar="ID", help="The id of this update: the same id again is the same update.")
-@click.option("--timeout", type=DURATION, metavar="DURATION", help="Wait at most so long (exit 5; the update goes on).")
+@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="Arguments as a JSON object. Fields override it.")
+@click.option("--update-id", metavar="ID", help="Idempotency key. A repeat with this ID returns the first result.")
+@click.option("--timeout", type=DURATION, metavar="DURATION", help="Exit with 5 after this long. The update continues.")
 async def update(
     mesh: Mesh,
     out: Output,
@@ -365,20 +366,20 @@ async def update(
     update_id: str | None,
     timeout: float | None,
 ) -> None:
-    """Ask a live workflow, and print its answer; exits 1 when it refuses."""
+    """Send an update to a run and print the result. Exit with 1 if rejected."""
     answer = await mesh.run(id).update(name, payload_of(payload, fields), id=update_id, timeout=timeout)
     out.object({"id": id, "update": name, "answer": answer}) if out.json else out.result(answer)
 
 
 @command(run_command)
 @click.argument("id")
-@click.option("--timeout", type=DURATION, metavar="DURATION", help="Wait at most so long (exit 5; the run goes on).")
+@click.option("--timeout", type=DURATION, metavar="DURATION", help="Exit with 5 after this long. The run continues.")
 async def wait(mesh: Mesh, out: Output, id: str, timeout: float | None) -> int:
-    """Wait for the end of a run and print its result; exits 1 when it did not succeed."""
-    return await _outcome(mesh, out, mesh.run(id), timeout)
+    """Wait for a run and print its result. Exit with 1 if it did not succeed."""
+    return await _print_outcome(mesh, out, mesh.run(id), timeout)
 
 
-async def _outcome(mesh: Mesh, out: Output, handle: RunHandle[Any], timeout: float | None) -> int:
+async def _print_outcome(mesh: Mesh, out: Output, handle: RunHandle[Any], timeout: float | None) -> int:
     import asyncio
 
     from streammesh.errors import ResultTimeout, RunCancelled, RunFailed
@@ -389,12 +390,12 @@ async def _outcome(mesh: Mesh, out: Output, handle: RunHandle[Any], timeout: flo
         result = await handle.result(timeout)
     except ResultTimeout:
         cause = await RunExplainer(mesh.store, mesh.keys).explain(id)
-        said = f"no outcome after {timeout:g} s, {cause.state}: {cause.text}"
+        message = f"no result after {timeout:g} s, {cause.state}: {cause.text}"
         if cause.state != "stuck":
-            said += f"; it goes on: streammesh run wait {id}"
+            message += f"; to keep waiting: streammesh run wait {id}"
         if out.json:
-            out.object({"id": id, "state": cause.state, "error": said})
-        raise Ended(f"run {id}: {said}", 5) from None
+            out.object({"id": id, "state": cause.state, "error": message})
+        raise Ended(f"run {id}: {message}", 5) from None
     except (RunFailed, RunCancelled) as error:
         state = "failed" if isinstance(error, RunFailed) else "cancelled"
         if out.json:
@@ -402,7 +403,7 @@ async def _outcome(mesh: Mesh, out: Output, handle: RunHandle[Any], timeout: flo
         out.bad(f"{id} {out.state(state)}: {error}")
         return code_of(error)
     except asyncio.CancelledError:
-        out.note(f"run {id} goes on: streammesh run wait {id}")
+        out.note(f"run {id} continues; to keep waiting: streammesh run wait {id}")
         raise
     out.object({"id": id, "state": "succeeded", "result": result}) if out.json else out.result(result)
     return 0
@@ -410,9 +411,12 @@ async def _outcome(mesh: Mesh, out: Output, handle: RunHandle[Any], timeout: flo
 
 @command(run_command)
 @click.argument("id", metavar="ID")
-@click.option("--after", metavar="CURSOR", default="", help="Go on behind this place, as --json shows it.")
+@click.option("--after", metavar="CURSOR", default="", help="Resume after this cursor, taken from the --json output.")
 async def stream(mesh: Mesh, out: Output, id: str, after: str) -> int:
-    """Show what a run and its steps give out, until it has ended: texts as they come, other values as JSON."""
+    """Stream the chunks that a run and its steps emit until it finishes.
+
+    Strings are printed as they arrive. Other values are printed as JSON.
+    """
     from streammesh.cli.follow import chunks
 
     return await chunks(out, mesh.run(id), after)

@@ -1,4 +1,4 @@
-"""Shows a run: its steps as a tree, its journal as lines, its head for programs."""
+"""Render a run as a step tree, as journal rows or as JSON."""
 
 from __future__ import annotations
 
@@ -19,9 +19,8 @@ if TYPE_CHECKING:
     from streammesh.runs.record import RunRecord
 
 
-HEADS = ("STEP", "WHAT", "STATE", "TOOK", "AGENT", "ATTEMPT", "")
-#: The most characters of a value that is shown as one of many.
-BRIEF = 60
+COLUMNS = ("STEP", "WHAT", "STATE", "TOOK", "AGENT", "ATTEMPT", "")
+MAX_VALUE_CHARS = 60
 _NUMBERS = ("attempt", "version", "committed_at", "generation", "deaths")
 _HIDDEN = (
     "answered",
@@ -39,7 +38,7 @@ _HIDDEN = (
 
 
 def head_json(head: RunRecord) -> dict[str, Any]:
-    """The head for programs: numbers as numbers, JSON decoded, without the fields that only the engine needs."""
+    """Return the run record for JSON output, with decoded values and without the engine's internal fields."""
     value: dict[str, Any] = {"id": head.id, "state": head.state, "workflow": head.workflow}
     for name, text in head.fields.items():
         if name in ("state", "capability", *_HIDDEN) or name.startswith(("open ", "signal ", "update ")):
@@ -54,18 +53,20 @@ def head_json(head: RunRecord) -> dict[str, Any]:
 
 
 def listed_json(head: RunRecord) -> dict[str, Any]:
-    """A run of a list for programs: a parked one with its waits, as `run_json` has them."""
+    """Return one entry of `run ls --json`. A parked run includes its waits, as in `run_json`."""
     waits = {"waits": [wait_json(wait) for wait in waits_of_head(head)]} if head.state == "parked" else {}
     return {**head_json(head), **waits}
 
 
-def run_json(seen: RunSteps, cause: RunCause, limit: int, whys: Mapping[str, str]) -> dict[str, Any]:
-    """The whole run for programs."""
+def run_json(seen: RunSteps, cause: RunCause, limit: int, wait_reasons: Mapping[str, str]) -> dict[str, Any]:
+    """Return the object that `run show --json` prints."""
     steps = [step_json(step) for step in seen.steps[-limit:]]
     return {
         **head_json(seen.head),
         "input": seen.input,
-        "steps": [{**step, "why": whys[step["path"]]} if step.get("path") in whys else step for step in steps],
+        "steps": [
+            {**step, "why": wait_reasons[step["path"]]} if step.get("path") in wait_reasons else step for step in steps
+        ],
         "waits": [wait_json(wait) for wait in seen.waits],
         "cause": cause.word,
         "text": cause.text,
@@ -73,7 +74,7 @@ def run_json(seen: RunSteps, cause: RunCause, limit: int, whys: Mapping[str, str
 
 
 def wait_json(wait: Wait) -> dict[str, Any]:
-    """A wait for programs."""
+    """Return a wait for JSON output."""
     return {
         "kind": wait.kind,
         "name": wait.name,
@@ -85,20 +86,16 @@ def wait_json(wait: Wait) -> dict[str, Any]:
     }
 
 
-def show_run(out: Output, seen: RunSteps, cause: RunCause, now: int, limit: int, whys: Mapping[str, str]) -> None:
-    """The whole run for people: head, steps, and why it does not move. ``whys``: path -> the cause for which an open
-    task waits."""
+def show_run(
+    out: Output, seen: RunSteps, cause: RunCause, now: int, limit: int, wait_reasons: Mapping[str, str]
+) -> None:
+    """Print a run's fields, steps and cause. ``wait_reasons`` maps a step path to the reason its task is waiting."""
     steps = seen.steps[-limit:]
     if out.quiet:
         out.line(seen.head.state)
         return
     head = seen.head.fields
-    said = {name: json.loads(head[name]) for name in ("status", "result") if name in head}
-    shown = (
-        [("status", said["status"]), ("result", said.get("result"))]
-        if "status" in said
-        else [("result", said.get("result"))]
-    )
+    decoded = {name: json.loads(head[name]) for name in ("status", "result") if name in head}
     out.pairs(
         [
             ("run", seen.head.id),
@@ -115,7 +112,7 @@ def show_run(out: Output, seen: RunSteps, cause: RunCause, now: int, limit: int,
             ("forked_of", head.get("forked_of") and f"{head['forked_of']} from {head.get('forked_from', '?')}"),
             ("started_at", out.moment(head.get("started_at"), now)),
             ("finished_at", out.moment(head.get("finished_at"), now)),
-            *((name, out.value(value)) for name, value in shown if value is not None),
+            *((name, out.value(value)) for name, value in decoded.items() if value is not None),
             ("error", head.get("error")),
             ("where", head.get("error_at")),
             ("detail", head.get("error_detail")),
@@ -123,29 +120,29 @@ def show_run(out: Output, seen: RunSteps, cause: RunCause, now: int, limit: int,
     )
     if steps:
         out.line()
-        out.table(HEADS, [_step_row(out, step, now, whys) for step in steps], right=["TOOK", "ATTEMPT"])
+        out.table(COLUMNS, [_step_row(out, step, now, wait_reasons) for step in steps], right=["TOOK", "ATTEMPT"])
     if len(steps) < len(seen.steps):
-        out.note(f"the newest {limit} of {len(seen.steps)} steps; --limit shows more")
+        out.note(f"showing the newest {limit} of {len(seen.steps)} steps; use --limit for more")
     out.line()
     out.line(f"{out.state(cause.state)}: {cause.text}")
 
 
-def _step_row(out: Output, step: Step, now: int, whys: Mapping[str, str]) -> tuple[str, ...]:
+def _step_row(out: Output, step: Step, now: int, wait_reasons: Mapping[str, str]) -> tuple[str, ...]:
     place = "   " * (step.depth - 1) + "└─ " if step.depth else ""
     took = duration(step.seconds) if step.seconds is not None else "-"
-    about = step.error or ("" if step.value is None else _brief(step.value))
+    detail = step.error or ("" if step.value is None else _brief(step.value))
     if step.state in ("queued", "delayed", "running", "waiting", "parked", "begun") and step.began is not None:
-        about = (
+        detail = (
             f"since {duration((now - step.began) / 1000)}" if step.due is None else f"due {out.moment(step.due, now)}"
         )
     if step.by:
-        about = f"{about} by {' via '.join(filter(None, [step.by, step.via]))}" + (
+        detail = f"{detail} by {' via '.join(filter(None, [step.by, step.via]))}" + (
             f": {step.note}" if step.note else ""
         )
-    if step.path in whys:
-        about = f"{about}: {whys[step.path]}"
+    if step.path in wait_reasons:
+        detail = f"{detail}: {wait_reasons[step.path]}"
     if step.what == "child":
-        about = " ".join(filter(None, [f"run {step.id}", about]))
+        detail = " ".join(filter(None, [f"run {step.id}", detail]))
     what = step.what if step.what in (step.name, "cancel") else f"{step.what} {step.name}"
     return (
         place + (step.path or "·"),
@@ -154,12 +151,12 @@ def _step_row(out: Output, step: Step, now: int, whys: Mapping[str, str]) -> tup
         took,
         step.agent or "-",
         str(step.attempt or "-"),
-        about,
+        detail,
     )
 
 
 def step_json(step: Step) -> dict[str, Any]:
-    """A step for programs, without empty fields."""
+    """Return a step for JSON output, omitting empty fields."""
     value = {
         "what": step.what,
         "name": step.name,
@@ -178,53 +175,53 @@ def step_json(step: Step) -> dict[str, Any]:
         "due": step.due and iso(step.due),
         "seconds": step.seconds if step.seconds is None else round(step.seconds, 3),
     }
-    kept = {name: one for name, one in value.items() if one not in ("", 0, None)}
+    kept = {name: field for name, field in value.items() if field not in ("", 0, None)}
     return {**kept, "value": step.value}
 
 
 def record_row(out: Output, record: Mapping[str, Any]) -> tuple[str, str, str]:
-    """A record of the journal in words: its time, its kind, and its subject."""
+    """Return the time, kind and description of a journal record."""
     what = str(record.get("what", "?"))
     match what:
         case "start":
-            about = f"{record['workflow']} version {record['version']} {_brief(record['input'])}"
+            detail = f"{record['workflow']} version {record['version']} {_brief(record['input'])}"
             if "fork" in record:
-                about += f" forked of {record['fork']['of']} from {record['fork']['from']}"
+                detail += f" forked from {record['fork']['of']} at {record['fork']['from']}"
         case "call":
             sent = record["payload"] if "payload" in record else f"{record.get('bytes', '?')} bytes"
-            about = f"{record['name']} at {record['path']} with {_brief(sent)}"
+            detail = f"{record['name']} at {record['path']} with {_brief(sent)}"
         case "timer":
-            about = f"{record['path']} due {out.moment(record['due'])}"
+            detail = f"{record['path']} due {out.moment(record['due'])}"
         case "child":
-            about = f"{record['name']} at {record['path']} as run {record['run']}"
+            detail = f"{record['name']} at {record['path']} as run {record['run']}"
         case "step":
             ended = f"failed: {record['error']}" if "error" in record else f"= {_brief(record.get('result'))}"
-            about = f"{record['name']} at {record['path']} {ended}"
+            detail = f"{record['name']} at {record['path']} {ended}"
         case "ask":
-            about = f"{record['name']} at {record['path']}" + (f" to {record['to']}" if "to" in record else "")
+            detail = f"{record['name']} at {record['path']}" + (f" to {record['to']}" if "to" in record else "")
         case "begin" | "patched":
-            about = f"{record['name']} at {record['path']}"
+            detail = f"{record['name']} at {record['path']}"
         case "done":
-            about = f"{record['of']} = {_brief(record['result'])}" + (f" by {record['by']}" if "by" in record else "")
+            detail = f"{record['of']} = {_brief(record['result'])}" + (f" by {record['by']}" if "by" in record else "")
         case "reissued":
-            about = f"{' '.join(record['paths']) or 'nothing was open'}"
+            detail = f"{' '.join(record['paths']) or 'nothing was open'}"
         case "failed":
-            about = f"{record['of']} {record['state']}: {record['error']}"
+            detail = f"{record['of']} {record['state']}: {record['error']}"
         case "fired":
-            about = str(record["of"])
+            detail = str(record["of"])
         case "signal":
-            about = f"{record['name']} {_brief(record['payload'])}"
+            detail = f"{record['name']} {_brief(record['payload'])}"
         case "cancel":
-            about = f"by {record['by']}"
+            detail = f"by {record['by']}"
         case "end":
-            about = f"{record['state']} " + (
+            detail = f"{record['state']} " + (
                 _brief(record["result"]) if "result" in record else str(record.get("error", ""))
             )
         case _:
-            about = _brief({name: value for name, value in record.items() if name not in ("what", "at")})
-    return out.moment(record.get("at")), what, about
+            detail = _brief({name: value for name, value in record.items() if name not in ("what", "at")})
+    return out.moment(record.get("at")), what, detail
 
 
 def _brief(value: Any) -> str:
     text = json_text(value)
-    return text if len(text) <= BRIEF else text[: BRIEF - 1] + "…"
+    return text if len(text) <= MAX_VALUE_CHARS else text[: MAX_VALUE_CHARS - 1] + "…"

@@ -1,7 +1,7 @@
-"""`run graph`: the flow of a run, drawn from its journal: as a tree, for mermaid and Graphviz, and for programs.
+"""Draw a run's journal as a text tree, a Mermaid flowchart or a Graphviz graph.
 
-An arrow leads from a notification to the commands that the workflow gave then, so that the longest way down shows the
-time that the run took. Steps that nothing follows were waited for together with others.
+An edge leads from an event to the commands that the workflow issued in response, so the longest path accounts for the
+run's duration. A step without successors was awaited together with other steps.
 """
 
 from __future__ import annotations
@@ -32,8 +32,11 @@ _OPEN = "#fff3cd"
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A step under its ``key`` (its path; for a signal or cancellation a made one); ``after`` is the key of the step
-    before it, or ''."""
+    """A step in the graph.
+
+    ``key`` is the step's path, or a generated name for a signal or cancellation. ``after`` is the key of its
+    predecessor, or an empty string.
+    """
 
     key: str
     after: str
@@ -41,56 +44,55 @@ class Node:
 
     @property
     def label(self) -> str:
-        """The label in two parts for two lines: name, and outcome."""
+        """Two lines of text: the step's name and its outcome."""
         step = self.step
         name = step.path or f"{step.what} {step.name}".strip()
-        told = [step.state]
+        details = [step.state]
         if step.seconds is not None:
-            told.append(duration(step.seconds))
+            details.append(duration(step.seconds))
         if step.attempt > 1:
-            told.append(f"{step.attempt} attempts")
+            details.append(f"{step.attempt} attempts")
         if step.agent:
-            told.append(step.agent)
+            details.append(step.agent)
         if step.what == "child":
-            told.append(f"run {step.id}")
+            details.append(f"run {step.id}")
         if step.error:
-            told.append(step.error if len(step.error) < 60 else step.error[:59] + "…")
-        return clean(f"{name}\n{' · '.join(told)}", lines=True)
+            details.append(step.error if len(step.error) < 60 else step.error[:59] + "…")
+        return clean(f"{name}\n{' · '.join(details)}", lines=True)
 
 
 def flow(seen: RunSteps) -> list[Node]:
-    """The steps of a run, each with the one before it, in the order of the journal."""
-    came = [""]
-    given: dict[str, int] = {}
+    """Return the run's steps in journal order, each linked to its predecessor."""
+    events = [""]
+    event_index: dict[str, int] = {}
     for record in seen.records[1:]:
         if is_told(record):
-            came.append(record.get("of") or record.get("path") or f"{record['what']} {len(came)}")
+            events.append(record.get("of") or record.get("path") or f"{record['what']} {len(events)}")
         if record["what"] in COMMANDS:
-            given.setdefault(record["path"], record["after"])
-    outside = iter([key for key in came if key.startswith(("signal ", "cancel "))])
+            event_index.setdefault(record["path"], record["after"])
+    outside = iter([key for key in events if key.startswith(("signal ", "cancel "))])
     nodes = []
     for step in seen.steps:
         if step.path:
-            after = given.get(step.path, 0)
-            nodes.append(Node(step.path, came[after] if after < len(came) else "", step))
+            after = event_index.get(step.path, 0)
+            nodes.append(Node(step.path, events[after] if after < len(events) else "", step))
         elif step.what in ("signal", "cancel"):
             nodes.append(Node(next(outside), "", step))
     return nodes
 
 
 def tree(title: str, nodes: Sequence[Node]) -> Iterator[str]:
-    """Lines of text: the next steps stand under a step, indented where there are several, after ↓ where there is
-    one."""
+    """Yield the lines of a text tree. A single successor follows an arrow, and several successors are indented."""
     below: dict[str, list[Node]] = {}
     for node in nodes:
         below.setdefault(node.after, []).append(node)
 
-    def marked(some: Sequence[Node], indent: str) -> list[tuple[Node, str, str]]:
-        marks = ["↓  "] if len(some) == 1 else ["├─ "] * (len(some) - 1) + ["└─ "]
-        return [(node, indent, mark) for node, mark in zip(some, marks, strict=True)][::-1]
+    def marked(siblings: Sequence[Node], indent: str) -> list[tuple[Node, str, str]]:
+        marks = ["↓  "] if len(siblings) == 1 else ["├─ "] * (len(siblings) - 1) + ["└─ "]
+        return [(node, indent, mark) for node, mark in zip(siblings, marks, strict=True)][::-1]
 
     yield title
-    # No recursion, and no indentation for a single next step: a run may be a thousand steps in a row.
+    # A run can have thousands of sequential steps, so avoid recursion and do not indent a single successor.
     stack = marked(below.get("", []), "") if "" in below else []
     while stack:
         node, indent, mark = stack.pop()
@@ -101,11 +103,11 @@ def tree(title: str, nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def mermaid(title: str, nodes: Sequence[Node]) -> Iterator[str]:
-    """A flowchart for mermaid, for a Markdown block."""
+    """Yield the lines of a Mermaid flowchart."""
 
     def text(label: str) -> str:
-        for sign, code in (("#", "#35;"), ('"', "#quot;"), ("<", "#lt;"), (">", "#gt;")):
-            label = label.replace(sign, code)
+        for character, code in (("#", "#35;"), ('"', "#quot;"), ("<", "#lt;"), (">", "#gt;")):
+            label = label.replace(character, code)
         return label.replace("\n", "<br>")
 
     numbers = {"": "n0", **{node.key: f"n{number}" for number, node in enumerate(nodes, 1)}}
@@ -119,7 +121,7 @@ def mermaid(title: str, nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def dot(title: str, nodes: Sequence[Node]) -> Iterator[str]:
-    """A digraph for Graphviz."""
+    """Yield the lines of a Graphviz digraph."""
 
     def text(label: str) -> str:
         return '"' + label.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n") + '"'
