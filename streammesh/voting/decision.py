@@ -55,10 +55,10 @@ class Decision:
         return self.support / self.basis if self.basis else 0.0
 
     @staticmethod
-    def of(result: Mapping[str, Any], options: Sequence[str]) -> Decision:
+    def of(said: Mapping[str, Any], options: Sequence[str]) -> Decision:
         """Build a decision from the stored result of a closed vote."""
         scalars = {
-            name: result[name]
+            name: said[name]
             for name in (
                 "id",
                 "outcome",
@@ -78,8 +78,8 @@ class Decision:
         }
         return Decision(
             **scalars,
-            tally=dict(zip(options, result["tally"], strict=True)),
-            silent=tuple(result["silent"]),
-            dead=tuple(result["dead"]),
-            invalid=dict(result["invalid"]),
+            tally=dict(zip(options, said["tally"], strict=True)),
+            silent=tuple(said["silent"]),
+            dead=tuple(said["dead"]),
+            invalid=dict(said["invalid"]),
         )

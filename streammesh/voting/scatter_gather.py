@@ -101,12 +101,12 @@ class Collected:
     reason: str
 
     @staticmethod
-    def of(result: Mapping[str, Any]) -> tuple[str, Collected]:
+    def of(said: Mapping[str, Any]) -> tuple[str, Collected]:
         """Return the outcome and the answers from the stored result of a closed collection."""
-        answers = tuple((agent, answer) for agent, answer in result["answers"])
-        refused = dict(result["invalid"])
-        return result["outcome"], Collected(
-            result["id"], answers, tuple(result["silent"]), refused, tuple(result["dead"]), result["reason"]
+        answers = tuple((agent, answer) for agent, answer in said["answers"])
+        refused = dict(said["invalid"])
+        return said["outcome"], Collected(
+            said["id"], answers, tuple(said["silent"]), refused, tuple(said["dead"]), said["reason"]
         )
 
 
