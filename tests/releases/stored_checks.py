@@ -107,7 +107,8 @@ async def finish(url: str, recorded_at: float, first: Callable[[Mesh], Awaitable
 
 async def _runs_have_ended(mesh: Mesh) -> bool:
     heads = [await mesh.run(id).head() for id in RUNS]
-    assert not {head.id: (head.state, head.fields.get("error")) for head in heads if head.state != "succeeded"}
+    unfinished = {head.id: (head.state, head.fields.get("error")) for head in heads if head.state != "succeeded"}
+    assert not unfinished, unfinished
     return True
 
 
