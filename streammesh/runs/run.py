@@ -125,8 +125,13 @@ class Run:
     async def _call(self, capability: str, /, *args: Any, **fields: Any) -> Any:
         capability, values, body, lane, to, extra, sent = self._calls.checked(capability, *args, **fields)
         commands = self._commands
-        if to is not None:
-            name, asked = to, commands.path(f"{capability}.to")
+        asked = commands.path(f"{capability}.to") if to is not None else ""
+        known = commands.cursor.known
+        if to is not None and asked not in known and commands.loop.scope.peek_path(capability) in known:
+            # In layout 1 journals, no step looks up the agent before the call.
+            extra += ("to", to)
+        elif to is not None:
+            name = to
             commands.local(asked, "to", self._resolved, (name,), {}, False, 0)
             to = await commands.outcome(asked)
             # As in `Mesh.enqueue`, a task addressed by name may move to another agent, and one addressed by ID waits.

@@ -223,6 +223,8 @@ class Saga:
                     await self._wait_for_operator(error)
                 else:
                     failures.append(error)
+                    if not self._commands.cursor.start.typed:
+                        break  # A run that began under layout 1 stops at the first failure, and raises it.
         return failures
 
     def _choose(self, compensation: _Compensation) -> Callable[[], Any] | None:
@@ -337,6 +339,8 @@ async def open_saga(
             raise
         saga.undone, saga.cause = True, cause
         failures = await saga.compensate(isinstance(cause, asyncio.CancelledError))
+        if failures and not commands.cursor.start.typed:
+            raise failures[0] from cause
         if failures and isinstance(cause, asyncio.CancelledError | GeneratorExit):
             # Re-raise the same exception, which is how `asyncio.timeout` recognizes its own cancellation.
             group = BaseExceptionGroup(_COMPENSATION_FAILED, failures)

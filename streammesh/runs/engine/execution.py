@@ -91,6 +91,7 @@ class Execution:
         """Replay parsed records. To save memory, results and payloads are removed from them once delivered."""
         notifications = self.cursor.open(records)
         self.loop.number_from(self.cursor.start.seed)
+        self.loop.layout_1_numbers = not self.cursor.start.typed
         self._advance_clock(records[0])
         try:
             if not input_is_utf8:

@@ -102,6 +102,8 @@ class RunLoop(asyncio.AbstractEventLoop):
         self._resting: deque[asyncio.Future[None]] = deque()
         self._numbers = 0
         self.number_from(run)
+        #: Whether hashes are assigned as under layout 1. They decide the order of the sets from `asyncio.wait`.
+        self.layout_1_numbers = False
         self.closed = False
         #: Counts drives, so that the watchdog can see progress.
         self.drives = 0
@@ -269,9 +271,9 @@ class RunLoop(asyncio.AbstractEventLoop):
         if not handle.cancelled():
             self._ready.append(handle)
 
-    def next_number(self) -> int:
-        """Return the next deterministic hash for a task or future."""
-        self._numbers += 1
+    def next_number(self, step: int = 1) -> int:
+        """Advance the deterministic hash for tasks and futures by ``step``, and return it."""
+        self._numbers += step
         return self._numbers
 
     # -- what asyncio needs

@@ -70,7 +70,7 @@ class _NumberedGather(_GatheringFuture):  # type: ignore[misc]
     """The future that `gather` returns, with a deterministic hash like that of RunTask."""
 
     def __init__(self, children: Any, *, loop: RunLoop) -> None:
-        self._number = loop.next_number()
+        self._number = loop.next_number(0 if loop.layout_1_numbers else 1)
         super().__init__(children, loop=loop)
 
     def __hash__(self) -> int:
@@ -141,6 +141,9 @@ async def waited_for(awaitable: Any, timeout: float | None) -> Any:
     if not isinstance(loop, RunLoop):
         return await _original_wait_for(awaitable, timeout)
     if timeout is None or timeout > 0:
+        if timeout and loop.layout_1_numbers:
+            # Python 3.11 created a future here, and a task for a coroutine.
+            loop.next_number(1 if asyncio.isfuture(awaitable) else 2)
         async with asyncio.timeout(timeout):
             return await awaitable
     future = asyncio.ensure_future(awaitable)

@@ -1,0 +1,40 @@
+"""Main finishes the work that each release left in a mesh."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from streammesh import Mesh
+from streammesh.runs.replay import replay_every_prefix
+from tests.cli.conftest import Cli
+from tests.releases.stored_app import make_agent
+from tests.releases.stored_checks import check_lists, finish
+from tests.releases.stored_meshes import HERE, NAMESPACE, restore
+
+RECORDED = sorted(path.stem for path in (HERE / "meshes").glob("*.json"))
+
+
+@pytest.mark.parametrize("name", RECORDED)
+async def test_main_finishes_the_work_of_a_release(name: str, url: str) -> None:
+    recorded_at = restore(name, url)
+    await asyncio.to_thread(Cli(url, NAMESPACE).ok, "migrate", "--yes")
+    async with Mesh.connect(url, namespace=NAMESPACE) as mesh:
+        await check_lists(mesh)
+    await finish(url, recorded_at)
+
+
+def test_layout_1_journals_replay_at_every_prefix() -> None:
+    keys = json.loads((HERE / "meshes" / "02012eb2-1.json").read_text(encoding="utf-8"))["keys"]
+    workflows = make_agent("new").workflows
+    journals = {key.removesuffix(":journal"): one["value"] for key, one in keys.items() if key.endswith(":journal")}
+    assert len(journals) > 20
+    for key, texts in journals.items():
+        large = keys.get(f"{key}:large", {}).get("value", {})
+        records = [json.loads(large.get(str(place), text)) for place, text in enumerate(texts)]
+        name, version = records[0]["workflow"], records[0]["version"]
+        if name != "unserved":
+            workflow = workflows[name if version == 1 else f"{name}@{version}"]
+            assert not replay_every_prefix(workflow, records, id=key.partition(":run:")[2]).remark
