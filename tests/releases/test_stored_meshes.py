@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 
 import pytest
 
-from streammesh import Mesh
+from streammesh import Mesh, Run
 from streammesh.runs.replay import replay_every_prefix
 from tests.cli.conftest import Cli
 from tests.releases.stored_app import make_agent
 from tests.releases.stored_checks import check_lists, finish
 from tests.releases.stored_meshes import HERE, NAMESPACE, restore
+from tests.runs.shapes import Shape
+from tests.runs.world import World
 
 RECORDED = sorted(path.stem for path in (HERE / "meshes").glob("*.json"))
 
@@ -38,3 +41,20 @@ def test_layout_1_journals_replay_at_every_prefix() -> None:
         if name != "unserved":
             workflow = workflows[name if version == 1 else f"{name}@{version}"]
             assert not replay_every_prefix(workflow, records, id=key.partition(":run:")[2]).remark
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the expected order was recorded with Python 3.11")
+def test_asyncio_wait_keeps_its_order_in_a_layout_1_journal() -> None:
+    async def workflow(run: Run) -> list[list[int]]:
+        orders = []
+        for _ in range(3):
+            await asyncio.gather(run.call("echo", v=0))
+            await asyncio.wait_for(run.call("echo", v=0), 600)
+            done, _pending = await asyncio.wait([asyncio.ensure_future(run.call("echo", v=n)) for n in (1, 2, 3, 4)])
+            orders.append([task.result() for task in done])
+        return orders
+
+    world = World(Shape("order", workflow), ordered=True)
+    del world.journal[0]["typed"]
+    # As 02012eb2 computes it.
+    assert world.run() == ("succeeded", [[2, 3, 4, 1], [4, 1, 2, 3], [1, 2, 3, 4]])

@@ -74,7 +74,7 @@ class World:
         self.crash = crash
         self.ordered = ordered
         self.now = BEGAN
-        start = {"what": "start", "workflow": shape.name, "version": 1, "input": {}, "at": self.at()}
+        start = {"what": "start", "workflow": shape.name, "version": 1, "typed": True, "input": {}, "at": self.at()}
         self.journal: list[dict[str, Any]] = [start]
         self.journal += [{"what": "signal", "name": name, "payload": value} for name, value in shape.first]
         #: Open commands: path -> (kind, what the notification will say).
