@@ -70,8 +70,8 @@ def _check_wording(commands: Commands, path: str, name: str, digest: str | None)
         return None
     if digest in commands.cursor.reworded:
         commands.mismatch(
-            f"the journal has the question {name!r} at path {commands.cursor.reworded[digest]!r}, and the code asks another "
-            f"question there and this one at {path!r}"
+            f"the journal has the question {name!r} at path {commands.cursor.reworded[digest]!r}, and the code "
+            f"asks another question there and this one at {path!r}"
         )
     # A fork with a new input, or a replay without the run's ID, may build any text.
     if (

@@ -22,8 +22,8 @@ from streammesh.runs.workflow import Workflow
 from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
 
-#: The id that a run has here where the caller gives none, and no child's name tells it.
-NOBODY = "replayed"
+#: The run ID that is used if neither the caller nor a child's name provides one.
+UNKNOWN_ID = "replayed"
 #: The beginning of a key of `Run.key`, which has the name of the mesh.
 _KEY = re.compile(r"(\{[^{}]+\}:)user:")
 
@@ -92,11 +92,11 @@ def replay(
     keys = keys or _keys(journal)
 
     def begin(execution: Execution, input: dict[str, Any]) -> Coroutine[Any, Any, Any]:
-        return workflow.begin(execution, Run(execution, keys, _nobody, _nobody, takes=workflow.takes), input)
+        return workflow.begin(execution, Run(execution, keys, _unreachable, _unreachable, takes=workflow.takes), input)
 
     id = id or _id(journal)
     execution = Execution(id, begin, write=workflow.written)
-    execution.cursor.compares = id != NOBODY
+    execution.cursor.compares = id != UNKNOWN_ID
     # The last that a run read may have ended it, for the first time.
     execution.cursor.read = len(journal) if read and journal[-1]["what"] != "end" else 0
     execution.cursor.rested = RestingPlace.read(rested)
@@ -130,12 +130,12 @@ def replay_every_prefix(
     id = id or _id(journal)
     # A local step that a timeout ended has no record.
     given = {record["path"] for record in journal if "path" in record} | ended
-    # Earlier journals have a dot there.
+    # The first release used a dot in these paths.
     given |= {f"patched/{record['name']}" for record in journal if record["what"] == "patched"}
     for length in range(journal[0].get("fork", {}).get("records", 1), len(journal)):
         last = max((record["after"] for record in journal[:length] if _at_once(record)), default=0)
         if any(_at_once(record) and record["after"] < last for record in journal[length:]):
-            # A commit is written whole: no run was ever there.
+            # Commits are atomic, so no run ever had this prefix.
             continue
         try:
             some = replay(workflow, journal[:length], id=id, keys=keys, read=False)
@@ -162,7 +162,7 @@ def _keys(journal: Sequence[Mapping[str, Any]]) -> Keys:
     return _Keys("mesh", mine=found[1] if found else "{mesh}:")
 
 
-async def _nobody(*args: Any, **about: Any) -> Any:
+async def _unreachable(*args: Any, **about: Any) -> Any:
     """Stands for the other agents: steps that would ask them are not run in a replay."""
     raise AssertionError("no step runs in a replay")
 
@@ -174,7 +174,7 @@ def _id(journal: Sequence[Mapping[str, Any]]) -> str:
             id: str = record["run"].removesuffix(f":{record['path']}")
             generation = f":g{journal[0].get('generation', 0)}"
             return id.removesuffix(generation)
-    return str(journal[0].get("seed", NOBODY))
+    return str(journal[0].get("seed", UNKNOWN_ID))
 
 
 def _remark(last: Mapping[str, Any], ended: str, value: Any) -> str:

@@ -160,9 +160,9 @@ class Run:
         listed = list(as_drawn(items))
         if len(listed) > MAX_COMMANDS:
             raise HistoryFull(
-                f"run.map over {len(listed)} items is too long for one journal, which holds {MAX_COMMANDS} steps; share "
-                "them out among children (run.child) of some 1,000 items each, or do some of them and go on with the "
-                "others by run.continue_as_new(…)"
+                f"run.map over {len(listed)} items is too long for one journal, which holds {MAX_COMMANDS} steps; "
+                "share them out among children (run.child) of some 1,000 items each, or do some of them and go on with "
+                "the others by run.continue_as_new(…)"
             )
         # As in `Mesh.map`, these two options would merge all items into one task.
         taken = cast(Any, TaskCalls.checked).__kwdefaults__.keys() - {"unique", "debounce"}

@@ -53,8 +53,7 @@ class Workflow:
     version: int
     function: Callable[..., Awaitable[Any]]
     takes: Arguments
-    #: Defaults that the code may change, such as []. Each execution gets its own: a replay must not find what an
-    #: earlier one has put there.
+    #: Mutable defaults, such as []. Each execution gets a copy, so a replay does not see earlier changes.
     changeable: Mapping[str, Any]
     #: How long a run is kept after its end, in seconds.
     retention: float = RUN_RETENTION
@@ -92,7 +91,7 @@ class Workflow:
         return Workflow(name, version, function, takes, _changeable(function), retention)
 
     def begin(self, execution: Execution, run: Run, input: Mapping[str, Any]) -> Coroutine[Any, Any, Any]:
-        """The coroutine of one execution. Raises InvalidPayload where the input does not fit."""
+        """Create the coroutine of one execution. Raises InvalidPayload if the input is invalid."""
         own_decimals()
         given = self._bind(input)
         if makes_defaults(given) or INPUT_DEFAULTS in execution.cursor.known:
@@ -122,7 +121,7 @@ class Workflow:
 
 
 def _may_be_run(annotation: Any) -> bool:
-    """Whether a parameter that is annotated so can take the Run: not one of a type that comes from JSON."""
+    """Return whether a parameter with this annotation can receive the Run."""
     if annotation is inspect.Parameter.empty or annotation is Any:
         return True
     kind = typing.get_origin(annotation) or annotation
@@ -130,8 +129,10 @@ def _may_be_run(annotation: Any) -> bool:
 
 
 def _changeable(function: Callable[..., Any]) -> Mapping[str, Any]:
-    """The defaults of a function of which each run gets a copy: data, and objects that nobody else knows. A sentinel, a
-    client of its module, or one that a partial gives, outlives the run; steps are told so."""
+    """Return the default values that each run gets a copy of.
+
+    Sentinels, module-level clients and arguments of a partial are shared instead, and are marked as long-lived.
+    """
     outer: Any = function
     known: list[Any] = []
     while isinstance(outer, partial):
@@ -156,20 +157,22 @@ def _changeable(function: Callable[..., Any]) -> Mapping[str, Any]:
 
 
 def _is_data(value: Any) -> bool:
-    """Whether it has a form in JSON, and a run could change it."""
+    """Return whether the value is mutable and has a JSON form."""
     if fields_of(type(value)) == {} or getattr(getattr(value, "__dataclass_params__", None), "frozen", False):
         return False
     return codec.is_json(value)
 
 
 async def _begin(run: Run, function: Callable[..., Any], given: Callable[[], dict[str, Any]]) -> Any:
-    """The workflow, whose arguments have to be made inside of the run."""
+    """Call the workflow with arguments that must be built inside the run."""
     return await function(run, **given())
 
 
 def shapes(workflows: Iterable[Workflow]) -> str:
-    """Eight digits for the parameters and the classes that workflows name. They differ between releases where one has
-    another field: an agent leaves a value that does not fit to agents with other digits."""
+    """Return a CRC32 of the workflows' signatures and types.
+
+    An agent hands an invalid value over to agents with another checksum, whose code may accept it.
+    """
     found: dict[str, str] = {}
     for one in workflows:
         found[one.stream] = one.takes.usage()

@@ -115,7 +115,7 @@ def test_replay_follows_the_journal_if_the_object_is_no_longer_shared() -> None:
 
 
 def test_inconclusive_search_journals_the_compensation(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(named_objects, "MOST", 1)
+    monkeypatch.setattr(named_objects, "MAX_OBJECTS", 1)
     replayed(refunds_through_any_gateway, record(refunds_through_any_gateway))
     assert REFUNDS == ["p1"]
 

@@ -222,7 +222,7 @@ class LocalSteps:
             self._stop(self.tasks.pop(path))
 
     def take_back_queued(self) -> None:
-        """Leave the steps that wait for a thread to the next agent, except at-most-once steps, which count as started."""
+        """Leave the steps that wait for a thread to the next agent. At-most-once steps count as started, and stay."""
         for path, start in self._queued.items():
             if not start.once and path in self.tasks:
                 self._stop(self.tasks.pop(path))

@@ -64,8 +64,9 @@ _log = logging.getLogger("streammesh.agent")
 
 @dataclass(slots=True)
 class ActivationServices:
-    """What all activations of the agent ``me`` share. ``around`` is the middleware, and ``filled`` injects
-    dependencies.
+    """The services that all activations of the agent ``me`` share.
+
+    ``around`` is the middleware, and ``filled`` injects dependencies into a function.
     """
 
     mesh: Mesh
@@ -183,7 +184,7 @@ class RunActivation:
         self._weight = self._coming = 0
 
     async def go(self) -> bool:
-        """Execute until the run is parked, finished, stuck or lost. Return True if it must restart with a final claim."""
+        """Execute until the run is parked, finished, stuck or lost. Return True to restart with a final claim."""
         try:
             await self._load()
             await (self._live_within() if self._services.around else self._live())
@@ -305,9 +306,9 @@ class RunActivation:
                         # The answer may have just arrived.
                         continue
                     raise NonDeterminism(
-                        f"the code waits for {named(execution.cursor.known[dead_wait])} at path {dead_wait!r}, which an earlier "
-                        "execution has taken back: nothing would ever come; run.patched(…) keeps the old way for "
-                        "old runs"
+                        f"the code waits for {named(execution.cursor.known[dead_wait])} at path {dead_wait!r}, "
+                        "which an earlier execution has taken back: nothing would ever come; run.patched(…) keeps "
+                        "the old way for old runs"
                     )
                 status, _ = await self._commit("park", waits_of(execution))
                 if status not in ("more", "part"):
@@ -485,7 +486,7 @@ class RunActivation:
             await self._services.pieces.work(self._execution.telling(texts))
 
     def _check_length(self, then: str) -> None:
-        """Reject commands beyond the journal's limit before any of them starts, so that fixed code can resume the run."""
+        """Reject commands beyond the journal's limit before they start, so that fixed code can resume the run."""
         asked = self._execution.cursor.command_count
         if asked > MAX_COMMANDS and then in ("continue", "succeeded"):
             raise HistoryFull(

@@ -1,4 +1,4 @@
-"""The async generators of a workflow that have begun, and the tasks that close them."""
+"""Tracks a workflow's started async generators, and the tasks that close them."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from collections.abc import AsyncGenerator, MutableMapping
 from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary, ref
-
-__all__ = ["AsyncGenerators", "aclose"]
 
 Generator = AsyncGenerator[Any, Any]
 
@@ -19,30 +17,30 @@ async def aclose(generator: Generator) -> None:
 
 
 class AsyncGenerators:
-    """Those of one loop. No answer depends on when the collector finds one: in a replay that is another time."""
+    """The generators of generator loop. No result depends on garbage collection timing, which differs in a replay."""
 
     def __init__(self) -> None:
         self._held: MutableMapping[Generator, None] = {}
         self._found: list[Generator] = []
-        #: By id, since the collector clears weak references before it tells: its number, and the task that began it.
+        #: The number and task of each generator, by ID, because weak references are cleared before finalization.
         self._origins: dict[int, tuple[int, ref[asyncio.Task[Any]] | None]] = {}
         self._numbers = count()
-        #: The unfinished tasks that close one each.
+        #: The running tasks that each close a generator.
         self.closing: set[asyncio.Task[Any]] = set()
 
     def __bool__(self) -> bool:
         return bool(self._held or self._found or self.closing)
 
     def begun(self, generator: Generator) -> None:
-        """The current task takes its first item."""
+        """Register a generator when the current task first iterates it."""
         task = asyncio.current_task()
-        # Most runs have none, and weak collections take long to make.
+        # Created lazily, because weak dictionaries are slow to create.
         self._held = self._held or WeakKeyDictionary()
         self._held[generator] = None
         self._origins[id(generator)] = next(self._numbers), ref(task) if task else None
 
     def found(self, generator: Generator) -> None:
-        """The collector has found it: it waits for the end of the run."""
+        """Keep a garbage-collected generator until the run ends."""
         self._found.append(generator)
 
     def close(self, generator: Generator) -> None:
@@ -55,21 +53,23 @@ class AsyncGenerators:
         self.closing.add(task)
 
     def give_up(self) -> None:
-        """Let the run end without the tasks that close generators: they wait for something that cannot come."""
+        """Let the run end without the closing tasks, which wait for something that cannot happen."""
         while self.closing:
-            said = (
+            message = (
                 "the `finally` of an async generator waits for what nothing can bring, and the run ends without it; "
                 "close the generator while the workflow's tasks still run: `async with contextlib.aclosing(...)`"
             )
-            self.closing.pop().get_loop().call_exception_handler({"message": said})
+            self.closing.pop().get_loop().call_exception_handler({"message": message})
 
     def left(self, *, by_all: bool) -> list[Generator]:
-        """Those that have not ended and that nobody goes on with just now, the newest first. Unless ``by_all``, only
-        those whose task has ended: in another one it may be a context manager that is still to be left."""
+        """Return the idle, unfinished generators, newest first.
+
+        Unless ``by_all``, skip those whose task is still running, because they may be open context managers.
+        """
         begun: list[Any] = self.all()
-        idle = [one for one in begun if one.ag_frame is not None and not one.ag_running]
-        idle.sort(key=lambda one: self._origins[id(one)][0], reverse=True)
-        return idle if by_all else [one for one in idle if not self._is_in_use(one)]
+        idle = [generator for generator in begun if generator.ag_frame is not None and not generator.ag_running]
+        idle.sort(key=lambda generator: self._origins[id(generator)][0], reverse=True)
+        return idle if by_all else [generator for generator in idle if not self._is_in_use(generator)]
 
     def _is_in_use(self, generator: Generator) -> bool:
         owner = self._origins[id(generator)][1]
@@ -77,11 +77,11 @@ class AsyncGenerators:
         return task is not None and not task.done()
 
     def all(self) -> list[Generator]:
-        """Also those that have ended, as long as somebody refers to them."""
+        """Return all referenced generators, including finished ones."""
         return [*self._held, *self._found]
 
     def held(self) -> list[Generator]:
-        """Those that the collector has not found."""
+        """Return the generators that have not been garbage-collected."""
         return [*self._held]
 
     def clear(self) -> None:

@@ -1,7 +1,4 @@
-"""Places in code: the line of a workflow that an operator should see, and the part of asyncio that makes a task.
-
-Frames and coroutines are only looked at, never kept.
-"""
+"""Finds source locations: the workflow line to show an operator, and the asyncio function that creates a task."""
 
 from __future__ import annotations
 
@@ -21,25 +18,24 @@ _MAKERS = (asyncio.tasks.__file__, str(Path(__file__).with_name("cpython") / "st
 
 
 def is_ours(code: CodeType) -> bool:
-    """Whether it is code of this package."""
+    """Return whether the code belongs to streammesh."""
     return code.co_filename.startswith(_OURS)
 
 
 def _own(code: CodeType) -> bool:
-    """Whether it is the workflow's own code, not ours or Python's."""
+    """Return whether the code belongs to neither streammesh nor the standard library."""
     name = code.co_filename
-    # Installed packages lie in a folder of the standard library's.
+    # site-packages is a subdirectory of the standard library.
     return not name.startswith((_OURS, "<")) and (not name.startswith(_PYTHONS) or "/site-packages/" in name)
 
 
 def _line(code: CodeType, number: int | None) -> str:
-    """File and line. The names of folders may be no UTF-8, and nothing else can be sent."""
+    """Format a file and line as valid UTF-8."""
     return f"{utf8_safe(code.co_filename)}:{number}"
 
 
 def place(root: CoroutineType[Any, Any, Any] | None, running: bool) -> str:
-    """File and line: of the innermost own code that runs, else of the place where ``root`` waits, else of its
-    definition."""
+    """Return the workflow's running line, else the line at which ``root`` waits, else its definition."""
     found = inside(sys._getframe(1)) if running else ""
     if found:
         return found
@@ -54,13 +50,13 @@ def place(root: CoroutineType[Any, Any, Any] | None, running: bool) -> str:
 
 
 def inside(frame: FrameType | None) -> str:
-    """File and line of the innermost own code of a workflow that runs in ``frame``; '' when there is none."""
+    """Return the file and line of the innermost workflow code in a stack, or ''."""
     found = next(own_frames(frame), None)
     return _line(found.f_code, found.f_lineno) if found is not None else ""
 
 
 def own_frames(frame: FrameType | None) -> Iterator[FrameType]:
-    """The frames of the workflow's own code that are at work, from ``frame`` outwards."""
+    """Yield the frames of workflow code, from ``frame`` outwards."""
     while frame is not None and frame.f_code.co_name != "within":
         if _own(frame.f_code):
             yield frame
@@ -68,7 +64,7 @@ def own_frames(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def raised_at(error: BaseException) -> str:
-    """File and line of the innermost own code of a workflow from which ``error`` came; '' when there is none."""
+    """Return the file and line of the innermost workflow code in an error's traceback, or ''."""
     found, at = "", traceback_of(error)
     while at is not None:
         if _own(at.tb_frame.f_code):
@@ -78,8 +74,7 @@ def raised_at(error: BaseException) -> str:
 
 
 def end_of_traceback(error: BaseException, most: int) -> str:
-    """The last ``most`` characters of its traceback. Where a library's frames fill those, the last place in the
-    application's code stands before them."""
+    """Return the last ``most`` characters of a traceback, always including the last application frame."""
     text = traceback_text(error, most // 2)
     if len(text) <= most:
         return text
@@ -91,8 +86,7 @@ def end_of_traceback(error: BaseException, most: int) -> str:
 
 
 def maker() -> tuple[str, Any]:
-    """Which function of asyncio is having a task made by `ensure_future`, where that matters: ('as_completed', its
-    awaitables), ('wait_for', None), or ('', None)."""
+    """Identify a task's creator: ('as_completed', awaitables), ('wait_for', None) or ('', None)."""
     frame: FrameType | None = sys._getframe(2)
     for _ in range(5):
         if frame is None or frame.f_code.co_filename not in _MAKERS:

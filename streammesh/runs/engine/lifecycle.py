@@ -41,7 +41,7 @@ def asked_again(error: BaseException | None) -> ContinueAsNew | None:
 
 
 class OpenSaga(Protocol):
-    """What the engine needs from a `Saga`."""
+    """The part of a `Saga` that the engine uses."""
 
     task: asyncio.Task[Any] | None
     undoing: asyncio.Task[Any] | None

@@ -1,7 +1,6 @@
-"""The fields of models and dataclasses that their own code has filled, as by ``field(default_factory=uuid4)``.
+"""Finds the model and dataclass fields that their class generates, as with ``field(default_factory=uuid4)``.
 
-A replay builds the value again, and that code may give another result then. So the run writes these fields into its
-journal, and builds the value from what it was given together with them.
+A replay would generate other values, so the run journals these fields and rebuilds the value from them.
 """
 
 from __future__ import annotations
@@ -25,8 +24,10 @@ Place = tuple[str | int, ...]
 
 
 def made_fields(build: Callable[[Any], Any], given: Any, built: Any) -> tuple[list[list[Any]], str]:
-    """[place in the JSON ``given``, JSON] of each field of ``built`` that its class has filled, as far as they fit into
-    a record; and the name of an attribute that is another one each time all the same, such as 'Order._id', or ''."""
+    """Return [path, JSON] for each generated field of ``built`` that can be journaled.
+
+    Also return the name of an attribute that still differs between builds, such as 'Order._id', or ''.
+    """
     again = build(given)
     found = [*_made(given, built, again, ())]
     # The date of today is the same in both, until midnight. But a defaultdict would come back as a dict.
@@ -43,8 +44,7 @@ def made_fields(build: Callable[[Any], Any], given: Any, built: Any) -> tuple[li
 
 
 def not_derived(build: Callable[[Any], Any], given: Any, old: Any, made: list[Any]) -> list[Any]:
-    """Those of the fields ``made`` for the value ``old`` that hold for ``given``, too. Not those that its class derives
-    from fields that have changed, as a total from a quantity."""
+    """Return the fields ``made`` for ``old``, without those derived from fields that differ in ``given``."""
     try:
         # In this order: a clock that ticks in between makes the first and the last one differ.
         first, before, last = build(given), build(old), build(given)
@@ -62,7 +62,7 @@ def not_derived(build: Callable[[Any], Any], given: Any, old: Any, made: list[An
 
 
 def _written(values: Iterable[tuple[Place, Any]]) -> list[list[Any]]:
-    """Those that have a form in JSON: a secret has none."""
+    """Serialize the values, skipping those that have no JSON form, such as secrets."""
     found = []
     for place, value in values:
         with suppress(PayloadError):
@@ -71,7 +71,7 @@ def _written(values: Iterable[tuple[Place, Any]]) -> list[list[Any]]:
 
 
 def _made(given: Any, built: Any, again: Any, place: Place) -> Iterator[tuple[Place, Any, Any]]:
-    """The place of each such field, and its values in two objects that were built of ``given``."""
+    """Yield the path of each generated field, and its values in two objects built from ``given``."""
     fields = fields_of(type(built))
     if fields is None:
         if isinstance(given, dict) and isinstance(built, dict) and isinstance(again, dict):
@@ -106,7 +106,7 @@ def _aliases(field: Any) -> list[str]:
 
 
 def _is_constant(field: Any, value: Any) -> bool:
-    """Whether the value is the default that the class writes down, or the field a variable of the class."""
+    """Return whether the value is the field's constant default, or the field is a class variable."""
     if getattr(getattr(field, "_field_type", None), "name", "_FIELD") != "_FIELD":
         return True
     if has_factory(field):
@@ -118,7 +118,7 @@ def _is_constant(field: Any, value: Any) -> bool:
 
 
 def with_fields(given: Any, made: Sequence[Sequence[Any]], *, only_missing: bool = False) -> Any:
-    """A copy of the JSON ``given`` with what `made_fields` has found: all of it, or the fields that it is missing."""
+    """Return a copy of the JSON ``given`` with the ``made`` fields, optionally only the missing ones."""
     whole = deepcopy(given)
     for (*way, last), value in made:
         # Another value than the first one may not have the place.
@@ -130,7 +130,7 @@ def with_fields(given: Any, made: Sequence[Sequence[Any]], *, only_missing: bool
 
 
 def differs_at(built: Any, again: Any) -> str:
-    """The name of an attribute in which two values differ, also by its type; '' where they do not."""
+    """Return the name of an attribute whose value or type differs between two objects, or ''."""
     for one, other, name, is_leaf in _side_by_side(built, again):
         if is_leaf and (type(one) is not type(other) or not same(one, other)):
             return name
@@ -138,14 +138,14 @@ def differs_at(built: Any, again: Any) -> str:
 
 
 def leave_unset(built: Any, rebuilt: Any) -> None:
-    """Let the models in ``rebuilt`` count as given only those fields that those in ``built`` do."""
+    """Copy Pydantic's set of explicitly given fields from the models in ``built`` to those in ``rebuilt``."""
     for one, other, _, is_leaf in _side_by_side(built, rebuilt):
         if not is_leaf and hasattr(type(one), "model_fields_set"):
             object.__setattr__(other, "__pydantic_fields_set__", {*one.model_fields_set})
 
 
 def _side_by_side(built: Any, again: Any) -> Iterator[tuple[Any, Any, str, bool]]:
-    """The parts of two values in pairs, with the name of their attribute, and whether no parts of them follow."""
+    """Yield pairs of corresponding parts, with their attribute name and whether they are leaves."""
     pending, seen = [(built, again, type(built).__name__)], set[int]()
     while pending:
         one, other, name = pending.pop()

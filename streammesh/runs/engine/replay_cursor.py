@@ -86,7 +86,7 @@ class ReplayCursor:
             seed, first["workflow"], first["version"], life, first.get("generation", 0), "typed" in first
         )
         self.fork = ForkHistory(records) if "fork" in first else None
-        # What the original run did after the event at which the fork starts is unknown.
+        # The journal does not show how the original run continued from the event at which the fork starts.
         inherited = first["clock"][-1][0] - 1 if "fork" in first else -1
         self.delivered_before = max(inherited, sum(map(is_told, records[1 : self.read])) if self.read else -1)
         notifications = [record for record in records[1:] if is_told(record)]

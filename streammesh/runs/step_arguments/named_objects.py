@@ -1,9 +1,7 @@
-"""Finds the objects to which the names in a workflow's code lead from the variables of modules, at any depth.
+"""Finds the objects that the names in a workflow's code lead to, such as ``app.state.audit``.
 
-``app.state.audit`` is there for all runs, and no variable of a module holds it. A walk through everything that the
-modules hold would cost each step milliseconds, and its answer would depend on what their tables hold just then. The
-names that the code mentions lead to a few objects, and to the same ones in each process. No code of the user's is
-called.
+Walking everything that the modules hold would cost milliseconds per step, and would depend on their current data.
+Following only the names in the code reaches a few objects, the same ones in every process. No user code is called.
 """
 
 from __future__ import annotations
@@ -28,14 +26,13 @@ from typing import Any
 
 from streammesh.runs.step_arguments.argument_copies import content_of, is_record
 
-__all__ = ["CACHE", "FIXED", "ITEMS", "attributes_of", "is_others", "named_objects"]
+__all__ = ["CACHE", "FIXED", "MAX_ITEMS", "attributes_of", "is_others", "named_objects"]
 
-#: The walk ends after so many objects, the nearest first.
-MOST = 2_000
-#: Collections with more items are tables, not homes of objects.
-ITEMS = 1_000
-#: A function with more names does work of its own: it is no getter.
-NAMES = 12
+MAX_OBJECTS = 2_000
+#: A step treats a larger collection as data, and does not search it for clients.
+MAX_ITEMS = 1_000
+#: A function that uses more names does not count as a getter.
+MAX_GETTER_NAMES = 12
 FIXED = frozenset((type(None), bool, int, float, str, bytes, CodeType))
 CACHE = type(lru_cache(len))
 _COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
@@ -58,9 +55,9 @@ def named_objects(
     names = Names().union(*(_names_in(code) for code, _ in codes)).difference(*(_set_in(code) for code, _ in codes))
     variables = [one for code, space in codes for one in _named(space, _names_in(code))]
     ahead: deque[_Place] = deque((one, names, calls) for one in (*variables, *starts))
-    # They are kept until the end, so that no other object gets one of their ids.
+    # Keep the objects alive, so that their IDs are not reused.
     seen: dict[tuple[int, Names], object] = {}
-    while ahead and len(seen) < MOST:
+    while ahead and len(seen) < MAX_OBJECTS:
         value, names, calls = ahead.popleft()
         if type(value) not in FIXED and (id(value), names) not in seen:
             seen[id(value), names] = value
@@ -91,7 +88,7 @@ def _next_to(value: Any, names: Names, calls: int, max_items: float) -> Iterator
 
 
 def _attributes_by(value: Any, kind: type, names: Names, calls: int) -> Iterator[_Place]:
-    """The attributes with these names; and those that its properties and getters with these names read."""
+    """Yield the attributes with these names, and those that the properties and getters with these names read."""
     lineage = value.__mro__ if issubclass(kind, type) else kind.__mro__
     homes = [vars(one) for one in lineage[:-1] if is_others(one.__module__)]
     for member in [one for home in homes for one in _named(home, names)]:
@@ -111,7 +108,7 @@ def _attributes_by(value: Any, kind: type, names: Names, calls: int) -> Iterator
 
 
 def attributes_of(value: object) -> Mapping[str, Any]:
-    """Its ``__dict__``; nothing where it has none, or where its class makes one up, as that of a proxy does."""
+    """Return the object's ``__dict__``, or nothing if it has none or fakes one as a proxy does."""
     for kind in type(value).__mro__:
         if type(found := vars(kind).get("__dict__")) in (GetSetDescriptorType, MemberDescriptorType):
             with suppress(AttributeError, TypeError):
@@ -122,12 +119,12 @@ def attributes_of(value: object) -> Mapping[str, Any]:
 
 
 def _results_in(cached: Any) -> list[Any]:
-    """The function of an `lru_cache`, and its result where it has no parameters: else it may have thousands."""
+    """Return the function of an `lru_cache`, and its result if it has no parameters."""
     function = attributes_of(cached).get("__wrapped__")
     if type(function) is not FunctionType or function.__code__.co_argcount or function.__code__.co_kwonlyargcount:
         return [function]
     parts = gc.get_referents(cached)
-    parts += [one for part in parts if type(part) is dict and len(part) <= ITEMS for one in [*part.values()]]
+    parts += [one for part in parts if type(part) is dict and len(part) <= MAX_ITEMS for one in [*part.values()]]
     return [one for one in parts if type(one) is FunctionType or is_others(type(one).__module__)]
 
 
@@ -144,25 +141,24 @@ def _home_of(value: Any, kind: type) -> Any:
 
 
 def _is_getter(function: FunctionType) -> bool:
-    return len(function.__code__.co_names) <= NAMES and is_others(function.__module__)
+    return len(function.__code__.co_names) <= MAX_GETTER_NAMES and is_others(function.__module__)
 
 
 @lru_cache(4096)
 def _names_in(code: CodeType) -> Names:
-    """The names and texts in a function: ``getattr(app, "audit")`` has a text. Not those in its inner functions,
-    but those in its comprehensions."""
+    """Return the names and strings in a function and its comprehensions, but not in its inner functions."""
     inner = (one for one in code.co_consts if type(one) is CodeType and one.co_name in _COMPREHENSIONS)
     return Names(code.co_names).union((one for one in code.co_consts if type(one) is str), *map(_names_in, inner))
 
 
 @lru_cache(4096)
 def _set_in(code: CodeType) -> Names:
-    """The attributes that a function sets."""
+    """Return the attributes that a function assigns."""
     return Names(one.argval for one in get_instructions(code) if one.opname == "STORE_ATTR")
 
 
 @cache
 def is_others(module: Any) -> bool:
-    """Whether the module is neither Python's nor ours. Some classes have a property of that name."""
+    """Return whether a module is outside the standard library and streammesh. ``__module__`` may not be a string."""
     home = module.partition(".")[0] if isinstance(module, str) else ""
     return home == "__main__" or home not in sys.stdlib_module_names | {"streammesh", ""}

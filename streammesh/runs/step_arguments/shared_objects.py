@@ -1,7 +1,4 @@
-"""Whose an object is that a step gets: does it outlive the run, and does anything else in the run know it?
-
-Frames, coroutines and objects are only looked at, never kept.
-"""
+"""Decides whether a step argument belongs to the run or is shared with other runs."""
 
 from __future__ import annotations
 
@@ -36,26 +33,26 @@ from streammesh.runs.engine.code_location import is_ours, own_frames
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.step_arguments.argument_copies import content_of, is_record
-from streammesh.runs.step_arguments.named_objects import CACHE, FIXED, ITEMS, is_others, named_objects
+from streammesh.runs.step_arguments.named_objects import CACHE, FIXED, MAX_ITEMS, is_others, named_objects
 
-#: The attribute in which a workflow, or a function of ours, has the objects that are known to outlive the run.
+#: The function attribute that lists the objects known to outlive the run.
 LASTING = "_streammesh_lasting"
-#: So many objects are looked at, the nearest first: a walk through millions would hold up the agent.
-MOST = 100_000
-#: The way from a module to a client leads through so many getters at most, such as `get_client` and `get_app`.
-CALLS = 3
+#: The search is breadth-first and bounded, so that it cannot block the agent.
+MAX_OBJECTS = 100_000
+#: The most getters, such as `get_app` and `get_client`, between a module and a client.
+MAX_GETTERS = 3
 _FIXED = FIXED | {ModuleType}
-#: The types of the standard library that hold what somebody has given them.
+#: The standard library types that hold user objects.
 _HOLDERS = (
     *(dict, list, tuple, set, frozenset, deque, MappingProxyType, SimpleNamespace),
     *(FunctionType, MethodType, BuiltinFunctionType, partial, CellType),
 )
-#: Those of which a module's variable may hold the objects that it keeps, such as one for each customer.
+#: The collections in which a module may keep clients, such as one for each customer.
 _COLLECTIONS = frozenset((dict, list, tuple, set, deque, OrderedDict, defaultdict, CACHE))
 _WORK = {CoroutineType: "cr", GeneratorType: "gi", AsyncGeneratorType: "ag"}
 
 
-#: Module -> the variables of it and of its classes, how many these are, and where things are among them.
+#: By module: its namespaces, their total size, and the variables that hold objects.
 _places: WeakKeyDictionary[ModuleType, tuple[list[Mapping[str, Any]], int, list[tuple[Mapping[str, Any], str]]]] = (
     WeakKeyDictionary()
 )
@@ -65,7 +62,7 @@ class Lifetime(IntEnum):
     """How long an object lives, from the weakest to the strongest evidence that it outlives the run."""
 
     RUN = 0
-    #: Found only in a collection of more than ITEMS items, or the search was inconclusive.
+    #: Found only in a collection of more than MAX_ITEMS items, or the search was inconclusive.
     LARGE_COLLECTION = 1
     PROCESS = 2
 
@@ -90,14 +87,14 @@ def _is_container(value: object) -> bool:
 class Owners:
     """Finds the owners of objects at the point where the workflow task ``root`` starts a step with ``function``."""
 
-    def __init__(self, root: RunTask | None, loop: RunLoop, function: Any, max_items: float = ITEMS) -> None:
+    def __init__(self, root: RunTask | None, loop: RunLoop, function: Any, max_items: float = MAX_ITEMS) -> None:
         self._max_items = max_items
         #: Whether a search stopped before it had seen every object.
         self.inconclusive = False
         self._frames = [*own_frames(sys._getframe(1))]
-        #: The ids of objects that outlive the run, and the modules whose variables are among them.
+        #: The IDs of the long-lived objects.
         self._lasting: set[int] = set()
-        #: Collections and caches among them: their items are looked at when somebody asks for an object.
+        #: The long-lived collections and caches, whose items are read on demand.
         self._collections: list[Any] = []
         self._modules: set[Any] = set()
         #: The workflow's code with the variables of its modules, and the other objects from which its names lead on.
@@ -108,7 +105,7 @@ class Owners:
         if type(function) is FunctionType:
             self._lasting.update(map(id, getattr(function, LASTING, ())))
         self._look_around(root and root.get_coro(), function)
-        #: The objects to which the run leads, as far as somebody has asked, and those that are next to look at.
+        #: The objects that the run is known to reach, and the next ones to visit.
         self._found: dict[int, object] = {}
         self._next = [
             *(one for frame in self._frames for one in _variables_of(frame).values()),
@@ -128,7 +125,7 @@ class Owners:
             self._add([*begun, *self._starts])
             self._codes.append((root.cr_code, root.cr_frame.f_globals))
         elif root is not None:
-            # The workflow has returned, and an undo of another task is done: what it uses is there for nobody else.
+            # The workflow has returned, and another task's compensation is running.
             self._add([function])
         for one in (function, *begun):
             self._add_module(getattr(one, "__module__", None))
@@ -141,7 +138,7 @@ class Owners:
             self._add(_variables(sys.modules.get(name)))
 
     def _add(self, values: list[Any]) -> None:
-        """Add these to the lasting objects, with their attributes; of functions, with the variables around them."""
+        """Mark objects as long-lived, with their attributes or, for functions, their closure variables."""
         self._lasting.update(map(id, values))
         for one in values:
             if type(one) is FunctionType:
@@ -154,28 +151,33 @@ class Owners:
                     self._collections.append(one)
             elif type(one).__dictoffset__:
                 with suppress(Exception):
-                    # Some objects stand for others, which are not there at any time.
+                    # A proxy may raise while its target is unavailable.
                     self._lasting.update(map(id, [*vars(one).values()]))
 
     def outlives(self, value: object) -> bool:
-        """Whether ``value`` is there for other runs, too: as a variable of a module or of a function around the
-        workflow, as an attribute of such a variable or of its own class, or as the object whose method the workflow is;
-        and, unless it is a list, dict or record, as an item of such a variable, or as a variable of a module next to
-        those. Objects that lie deeper count where the names in the workflow's code lead to them."""
+        """Return whether other runs can reach ``value`` too.
+
+        That holds for a module variable, a variable of a function around the workflow, an attribute of those or of its
+        own class, and the object whose method the workflow is. Unless it is a list, dict or record, it also holds for
+        an item of such a variable and a variable of an imported module. Deeper objects count if the workflow's code
+        names the way to them.
+        """
         kind = type(value)
         if kind.__module__ != "builtins":
             self._add_module(kind.__module__)
             if any(one is value for home in kind.__mro__[:-1] for one in [*vars(home).values()]):
                 return True
         if id(value) in self._lasting or _is_container(value):
-            return id(value) in self._lasting or self._is_named(value, CALLS if id(value) == self._method_of else 0)
+            return id(value) in self._lasting or self._is_named(
+                value, MAX_GETTERS if id(value) == self._method_of else 0
+            )
         while self._collections:
             items = gc.get_referents(holder := self._collections.pop())
             self._lasting.update(map(id, items))
             if type(holder) is CACHE:
-                # One without a bound keeps its results in a dict.
+                # An unbounded cache keeps its results in a dict.
                 self._collections += [one for one in items if type(one) is dict and len(one) <= self._max_items]
-        return id(value) in self._lasting or id(value) in self._of_neighbours or self._is_named(value, CALLS)
+        return id(value) in self._lasting or id(value) in self._of_neighbours or self._is_named(value, MAX_GETTERS)
 
     def _is_named(self, value: object, calls: int) -> bool:
         if calls not in self._named:
@@ -185,15 +187,14 @@ class Owners:
 
     @cached_property
     def _of_neighbours(self) -> set[int]:
-        """The ids of the variables of modules from which the workflow's modules import: a function there may give a
-        client that it has made at its first call."""
+        """The IDs of the variables of imported modules, in which a getter may cache a client."""
         names = {name for frame in self._frames for name in _imported_by(frame.f_globals)}
         return {id(one) for name in names for one in [*getattr(sys.modules.get(name), "__dict__", {}).values()]}
 
     def share(self, value: object) -> bool:
-        """Whether the run comes to ``value`` by another way than through the step, and through the lasting objects."""
+        """Return whether the run can reach ``value`` other than through the step and through long-lived objects."""
         found = self._found
-        while id(value) not in found and len(found) < MOST and (self._next or self._rest):
+        while id(value) not in found and len(found) < MAX_OBJECTS and (self._next or self._rest):
             if not self._next:
                 # There may be a thousand tasks, and most things are the workflow's own.
                 self._next = self._rest.pop().in_hand()
@@ -205,14 +206,14 @@ class Owners:
 
 
 def _imported_by(space: dict[str, Any]) -> set[str]:
-    """The names of the modules that a module has imported, or functions of which; neither Python's nor ours."""
+    """Return the names of the application and third-party modules that a module imports from."""
     values = [*space.values()]
     names = {one.__module__ for one in values if type(one) is FunctionType}
     return set(filter(is_others, names | {one.__name__ for one in values if type(one) is ModuleType}))
 
 
 def _variables_of(frame: FrameType) -> dict[str, Any]:
-    """The variables of a frame."""
+    """Return a frame's variables."""
     found = {**frame.f_locals}
     if sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
         # The frame would keep them alive: an async generator of the workflow would end later than in a replay.
@@ -221,7 +222,7 @@ def _variables_of(frame: FrameType) -> dict[str, Any]:
 
 
 def _variables(module: Any) -> list[Any]:
-    """The things that the module holds, as variables of its own or of its classes."""
+    """Return the objects in the variables of a module and of its classes."""
     if not issubclass(type(module), ModuleType):
         return []
     homes, size, places = _places.get(module, ([], -1, []))
@@ -234,8 +235,10 @@ def _variables(module: Any) -> list[Any]:
 
 
 def _is_thing(name: str, value: Any) -> bool:
-    """Whether a variable is no code and no constant, or may become such a thing. Only its type is asked: `isinstance`
-    would call code of objects that stand for others."""
+    """Return whether a variable holds, or may later hold, an object that is neither code nor a constant.
+
+    Only the type is inspected, because `isinstance` would run the code of proxies.
+    """
     kind = type(value)
     if name.startswith("__") or kind is BuiltinFunctionType or issubclass(kind, type):
         return False
@@ -247,13 +250,13 @@ def _is_thing(name: str, value: Any) -> bool:
 
 
 def _leads(value: Any) -> bool:
-    """Whether the things that ``value`` refers to are known to those who have it."""
+    """Return whether code that has ``value`` can reach the objects that it refers to."""
     kind = type(value)
     if kind is dict:
         # Not the variables of a module, to which each function refers.
         return "__builtins__" not in value and "__build_class__" not in value
     if kind in _WORK:
-        # One that runs is on the way to this step.
+        # A running coroutine is on the stack of this step.
         return not getattr(value, f"{_WORK[kind]}_running") and not is_ours(getattr(value, f"{_WORK[kind]}_code"))
     if issubclass(kind, asyncio.Future):
         return cast(bool, value.done())

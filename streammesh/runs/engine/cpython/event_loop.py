@@ -125,7 +125,7 @@ class RunLoop(asyncio.AbstractEventLoop):
         self.generators = AsyncGenerators()
 
     def number_from(self, seed: str) -> None:
-        """Derive the hashes from the run's seed. asyncio keeps the tasks of all runs in one set, so they must differ."""
+        """Derive the hashes from the run's seed, because asyncio keeps the tasks of all runs in one set."""
         self._numbers = crc32(seed.encode()) << 16
 
     # -- driving
