@@ -1,4 +1,4 @@
-"""Lists what happened in a mesh: the newest entries of its audit tail, and the acts of operators. Read-only."""
+"""Lists a mesh's recent events and operator actions."""
 
 from __future__ import annotations
 
@@ -9,27 +9,29 @@ from streammesh.store.lenient_replies import entries_of, number
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-#: The most entries of each stream that one list looks at.
+#: The maximum number of entries that one list reads per stream.
 LOOKED_AT = 5000
-PAGE = 1000
-#: Entries of the control stream that agents write for each other.
-_AGENTS_OWN = frozenset(("beat", "vanished", "clock"))
-#: Events that are acts of somebody, who is named in them. The other acts are in the control stream.
-_ACTS = frozenset(
+PAGE_SIZE = 1000
+#: Control stream entries that agents write for each other.
+_INTERNAL_EVENTS = frozenset(("beat", "vanished", "clock"))
+#: Events that record an action and who took it. The remaining actions are in the control stream.
+_OPERATOR_EVENTS = frozenset(
     (
         *("agent.evicted", "ask.answered", "bulk.began", "limit.changed", "limit.skipped", "task.cancelled"),
         *("run.cancel", "run.pause", "run.resume", "run.skip", "run.terminate"),
         *("schedule.pause", "schedule.remove", "schedule.resume", "schedule.run"),
     )
 )
-#: Ends of the message of a task that was cancelled by no person.
-_BY_NOBODY = ("by its run", "which takes its place")
+#: Message suffixes of cancellations that no person requested.
+_AUTOMATIC_CANCELLATIONS = ("by its run", "which takes its place")
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One event. ``at`` is in ms since 1970, ``kind`` such as task.retried, ``text`` a message, or ''. ``more`` counts
-    those before it that are like it."""
+    """An event, with its Unix time in ms, a `kind` such as `task.retried`, and an optional message.
+
+    `more` counts the similar earlier events that were folded into this one.
+    """
 
     at: float
     kind: str
@@ -39,64 +41,66 @@ class Event:
 
 
 class EventListing:
-    """Lists the events of one mesh."""
+    """Lists the events of event mesh."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys
 
     async def newest(self, limit: int = 100, kind: str = "", word: str = "") -> list[Event]:
-        """Up to ``limit`` events, newest first, whose kind begins with ``kind``; ``word`` is in one of their values,
-        such as an id, a capability or a name.
-        """
-        found = await self._of_all_shards(limit, word, lambda one: one.kind.startswith(kind))
+        """Return up to `limit` events, newest first, whose kind starts with `kind` and whose values contain `word`."""
+        found = await self._search_shards(limit, word, lambda event: event.kind.startswith(kind))
         return found[:limit]
 
     async def acts(self, limit: int = 100, word: str = "") -> list[Event]:
-        """Up to ``limit`` acts of people and programs, newest first, with the ``word`` in one of their values. Tasks
-        that were cancelled one after the other are one act."""
-        found = await self._last_of(self._keys.control, limit, word, lambda one: one.kind not in _AGENTS_OWN)
-        found += await self._of_all_shards(LOOKED_AT, word, _is_act)
+        """Return up to `limit` operator actions, newest first, whose values contain `word`.
+
+        Consecutive task cancellations are folded into one action.
+        """
+        found = await self._search_stream(
+            self._keys.control, limit, word, lambda event: event.kind not in _INTERNAL_EVENTS
+        )
+        found += await self._search_shards(LOOKED_AT, word, _is_operator_action)
         acts: list[Event] = []
-        for one in sorted(found, key=lambda one: -one.at):
-            if acts and one.kind == "task.cancelled" and _alike(acts[-1], one):
+        for event in sorted(found, key=lambda event: -event.at):
+            if acts and event.kind == "task.cancelled" and _alike(acts[-1], event):
                 acts[-1] = replace(acts[-1], more=acts[-1].more + 1)
             else:
-                acts.append(one)
+                acts.append(event)
         return acts[:limit]
 
-    async def _of_all_shards(self, limit: int, word: str, wanted: Callable[[Event], bool]) -> list[Event]:
+    async def _search_shards(self, limit: int, word: str, wanted: Callable[[Event], bool]) -> list[Event]:
         found: list[Event] = []
         for shard in range(self._keys.shards):
-            found += await self._last_of(self._keys.events(shard), limit, word, wanted)
-        return sorted(found, key=lambda one: -one.at)
+            found += await self._search_stream(self._keys.events(shard), limit, word, wanted)
+        return sorted(found, key=lambda event: -event.at)
 
-    async def _last_of(self, stream: str, limit: int, word: str, wanted: Callable[[Event], bool]) -> list[Event]:
+    async def _search_stream(self, stream: str, limit: int, word: str, wanted: Callable[[Event], bool]) -> list[Event]:
         found: list[Event] = []
         last = "+"
-        for _ in range(LOOKED_AT // PAGE):
-            page = entries_of(await self._store.look("XREVRANGE", stream, last, "-", "COUNT", PAGE))
+        for _ in range(LOOKED_AT // PAGE_SIZE):
+            page = entries_of(await self._store.look("XREVRANGE", stream, last, "-", "COUNT", PAGE_SIZE))
             for entry, fields in page:
                 kind = fields.pop("type", "")
                 fields.pop("at", None)
                 if any(word in value for value in fields.values()) or not word:
-                    one = Event(number(entry.partition("-")[0]), kind, fields.pop("msg", ""), fields)
-                    if wanted(one):
-                        found.append(one)
+                    event = Event(number(entry.partition("-")[0]), kind, fields.pop("msg", ""), fields)
+                    if wanted(event):
+                        found.append(event)
                 if len(found) == limit:
                     return found
-            if len(page) < PAGE:
+            if len(page) < PAGE_SIZE:
                 break
             last = f"({page[-1][0]}"
         return found
 
 
-def _is_act(one: Event) -> bool:
-    return one.kind in _ACTS and not one.text.endswith(_BY_NOBODY)
+def _is_operator_action(event: Event) -> bool:
+    return event.kind in _OPERATOR_EVENTS and not event.text.endswith(_AUTOMATIC_CANCELLATIONS)
 
 
-def _alike(one: Event, other: Event) -> bool:
-    return (one.kind, one.text, one.fields.get("capability")) == (
+def _alike(event: Event, other: Event) -> bool:
+    return (event.kind, event.text, event.fields.get("capability")) == (
         other.kind,
         other.text,
         other.fields.get("capability"),

@@ -1,4 +1,4 @@
-"""The options that lists of tasks and of runs share: in which states, and since when."""
+"""Validates the filters that task lists and run lists share."""
 
 from __future__ import annotations
 
@@ -13,35 +13,35 @@ from streammesh.wire.option_checks import several, whole
 from streammesh.wire.times import iso
 
 State = TypeVar("State", TaskState, RunState)
-#: The most records of a shard that a list reads for a command; a page of the console reads fewer.
+#: The default number of records that a list reads per shard. Console pages read fewer.
 LOOKED_AT = 1000
 
 
 def states_of(given: str | Collection[str] | None, kind: type[State]) -> frozenset[State]:
-    """The states that the caller names: one word, several, or none for all; ``open`` is every state that is not final.
+    """Parse one state name, several names, or None for all states. `open` means every state that is not final.
 
-    Raises InvalidPayload for a word that is no state.
+    Raises `InvalidPayload` for an unknown state.
     """
     known = list(kind)
-    words = [given] if isinstance(given, str) else known if given is None else [*several(given, "state")]
-    for word in words:
-        if word != "open" and word not in known:
+    names = [given] if isinstance(given, str) else known if given is None else [*several(given, "state")]
+    for name in names:
+        if name != "open" and name not in known:
             what = kind.__name__.removesuffix("State").lower()
-            raise InvalidPayload(f"{word!r} is no state of a {what}; expected open, {', '.join(known)}")
-    return frozenset(state for state in known if state in words or ("open" in words and not state.final))
+            raise InvalidPayload(f"{name!r} is not a {what} state; expected open, {', '.join(known)}")
+    return frozenset(state for state in known if state in names or ("open" in names and not state.final))
 
 
 def since_text(since: datetime | None) -> str:
-    """The point in time as records have it, '' for None. Raises InvalidPayload when it has no time zone."""
+    """Format `since` like a record timestamp, or return "" for None. Raises `InvalidPayload` if it is naive."""
     if since is None:
         return ""
     if not isinstance(since, datetime):
-        raise InvalidPayload(f"since={since!r} is not usable: expected a datetime with a time zone")
+        raise InvalidPayload(f"invalid since={since!r}: expected a datetime with a time zone")
     if since.tzinfo is None:
         raise InvalidPayload(f"since={since.isoformat()} has no time zone; use datetime.now(UTC) or .astimezone()")
     return iso(since.timestamp() * 1000)
 
 
 def check_limit(limit: int) -> int:
-    """The most records that a list has. Raises InvalidPayload."""
+    """Validate the maximum length of a list. Raises `InvalidPayload`."""
     return whole(limit, "limit", least=1, error=InvalidPayload)

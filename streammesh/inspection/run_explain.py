@@ -1,4 +1,4 @@
-"""Why a run does not move, or how it ended: one line with the cause, from the server's current data."""
+"""Explains in one line why a run is waiting, or how it ended."""
 
 from __future__ import annotations
 
@@ -22,22 +22,28 @@ from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.times import duration
 
-#: How many entries of the audit tail are searched.
-BACK = 1000
-#: How many open children are looked at, and the words of causes that end by no means of their own.
-_CHILDREN, _FOR_PEOPLE = 4, frozenset(("nobody", "stuck", "paused", "idle"))
-#: The most names of unread signals in one line.
-_NAMED = 4
-#: ms that a cancelled run has for its undos before its cause names the cancellation.
-UNDOES = 5_000
+#: How many recent events are searched for the time at which a run was paused.
+EVENTS_SEARCHED = 1000
+#: How many open child runs are explained.
+_MAX_CHILDREN = 4
+#: Causes that last until an operator acts.
+_NEEDS_OPERATOR = frozenset(("nobody", "stuck", "paused", "idle"))
+#: How many unread signals one explanation names.
+_MAX_SIGNAL_NAMES = 4
+#: How long a cancelled run may compensate before its explanation mentions the cancellation.
+COMPENSATION_GRACE_MS = 5_000
+COMPENSATION_GRACE_MS = 5_000
 
 
 @dataclass(frozen=True, slots=True)
 class RunCause:
-    """``word`` is stable and for programs, ``text`` is for people, ``state`` the run's.
+    """The reason for a run's state. `word` is a stable code for programs, and `text` is the explanation for people.
 
-    Words: finished failed cancelled · running lease_lost · signal call ask timer child idle lost (a parked run waits
-    for it) · nobody soon · stuck · paused.
+    - An ended run: `finished`, `failed` or `cancelled`.
+    - A running run: `running` or `lease_lost`.
+    - A parked run, by what it waits for: `signal`, `call`, `ask`, `timer`, `child`, `idle` or `lost`.
+    - A queued run: `soon`, or `nobody` if no live agent has its workflow.
+    - A run that needs an operator: `stuck` or `paused`.
     """
 
     id: str
@@ -57,14 +63,14 @@ class RunExplainer:
         self._steps = RunHistory(store, keys)
         self._tasks = TaskExplainer(store, keys)
         self._list = RunListing(store, keys)
-        self._audit = LostWaits(store, keys)
+        self._lost_waits = LostWaits(store, keys)
 
     async def explain(self, id: str) -> RunCause:
-        """The cause of the run's state. Raises RunNotFound."""
+        """Return the reason for the run's state. Raises `RunNotFound`."""
         return await self.judge(await self._steps.read(id))
 
     async def judge(self, run: RunSteps) -> RunCause:
-        """The same for a run that was read already."""
+        """Explain a run that has already been read."""
         head, now = run.head, await self._status.now_ms()
         match head.state:
             case "succeeded" | "failed" | "cancelled":
@@ -76,83 +82,79 @@ class RunExplainer:
             case "stuck":
                 word, text = "stuck", head.fields.get("error", "")
                 if "streammesh run resume" not in text:
-                    text += f"; mend the code, then: streammesh run resume {head.id}"
+                    text += f"; fix the code, then: streammesh run resume {head.id}"
             case "paused":
                 since = await self._since(head, now)
-                word, text = (
-                    "paused",
-                    f"paused by {head.fields.get('paused', 'somebody')}{since}; streammesh run resume {head.id}",
-                )
+                by = head.fields.get("paused", "an operator")
+                word, text = "paused", f"paused by {by}{since}; streammesh run resume {head.id}"
             case _:
                 word, text = await self._parked(run, now)
         if head.state in ("running", "queued", "parked"):
-            text += _outlived(run, now)
+            text += _cancellation_note(run, now)
         if unstarted := head.fields.get("unstarted"):
-            text += f"; a child that nobody waits for is missing: {unstarted}"
+            text += f"; a detached child run could not be started: {unstarted}"
         return RunCause(head.id, head.state, word, text)
 
     async def _running(self, run: RunSteps, now: int) -> tuple[str, str]:
         holder = run.head.fields.get("agent", "")
         attempt = run.head.fields.get("attempt", "1")
-        left, beat = map(
+        lease_ms, heartbeat = map(
             number,
             await self._store.commands([("PTTL", self._keys.agent(holder)), ("ZSCORE", self._keys.agents, holder)]),
         )
-        silent = f"{duration((now - beat) / 1000)} ago" if beat else "long ago"
-        if left > 0:
-            return "running", f"on {holder} (activation {attempt}, last beat {silent})"
-        able = await self._able(stream_of(run.head))
-        then = "the next sweep gives it to another agent" if able else f"and no live agent has {_named(run.head)}"
-        return "lease_lost", f"lease lost: {holder}, which executed it, beat last {silent}; {then}"
+        last_seen = f"{duration((now - heartbeat) / 1000)} ago" if heartbeat else "long ago"
+        if lease_ms > 0:
+            return "running", f"on {holder} (activation {attempt}, last heartbeat {last_seen})"
+        able = await self._agents_with(stream_of(run.head))
+        outlook = "another agent will take over the run" if able else f"no live agent has {_workflow_version(run.head)}"
+        return "lease_lost", f"lease lost: {holder} sent its last heartbeat {last_seen}; {outlook}"
 
     async def _queued(self, head: RunRecord, run: RunSteps, now: int) -> tuple[str, str]:
         entry = head.fields.get("entry", "").partition("-")[0]
         since = f"waiting {duration((now - int(entry)) / 1000)}: " if entry.isdecimal() else ""
         name = stream_of(head)
-        if not await self._able(name):
+        if not await self._agents_with(name):
             others = [
-                (one, agent.id)
+                (workflow, agent.id)
                 for agent in await self._registry.seen()
-                for one in offered_by(agent)
-                if one.partition("@")[0] == head.workflow
+                for workflow in offered_by(agent)
+                if workflow.partition("@")[0] == head.workflow
             ]
-            versions = sorted(f"version {one.partition('@')[2] or 1} on {id}" for one, id in others)[:4]
-            instead = f" (there is {', '.join(versions)})" if versions else ""
-            return "nobody", f"{since}no live agent has {_named(head)}{instead}"
+            versions = sorted(f"version {workflow.partition('@')[2] or 1} on {id}" for workflow, id in others)[:4]
+            instead = f" (available: {', '.join(versions)})" if versions else ""
+            return "nobody", f"{since}no live agent has {_workflow_version(head)}{instead}"
         queued, running = await self._list.waiting([name])
         more = max(0, queued[name] - 1)
-        busy = f"; of {name}, {running[name]} run and {more} others wait" if running[name] or more else ""
-        return "soon", f"{since}it should go on at once{busy}"
+        busy = f"; {name} has {running[name]} running and {more} more queued" if running[name] or more else ""
+        return "soon", f"{since}an agent should claim it shortly{busy}"
 
-    async def _able(self, name: str) -> list[str]:
+    async def _agents_with(self, name: str) -> list[str]:
         return [agent.id for agent in await self._registry.seen() if name in offered_by(agent)]
 
     async def _since(self, head: RunRecord, now: int) -> str:
         events = self._keys.events(self._keys.shard_of(head.id))
-        for entry, event in entries_of(await self._store.look("XREVRANGE", events, "+", "-", "COUNT", BACK)):
+        for entry, event in entries_of(await self._store.look("XREVRANGE", events, "+", "-", "COUNT", EVENTS_SEARCHED)):
             if event.get("type") == "run.pause" and event.get("run") == head.id:
                 return f" {duration((now - number(entry.partition('-')[0])) / 1000)} ago"
         return ""
 
-    # -- parked
-
     async def _parked(self, run: RunSteps, now: int) -> tuple[str, str]:
         if begins := run.head.fields.get("begins"):
-            return "timer", f"it begins in {duration(max(0.0, number(begins) - now) / 1000)}"
+            return "timer", f"starts in {duration(max(0.0, number(begins) - now) / 1000)}"
         if (left := number(run.head.fields.get("retry_at")) - now) > 0:
-            return "timer", f"the code around it has failed (see the log); it is tried again in {duration(left / 1000)}"
+            return "timer", f"middleware failed (see the agent's log); retrying in {duration(left / 1000)}"
         if not run.waits:
-            return "idle", "it waits for nothing that could come: only a signal or a cancellation moves it"
+            return "idle", "has nothing to wait for: only a signal or a cancellation can wake it"
         if run.waits[0].kind == "idle":
             return "idle", (
-                "waits for nothing that could come, such as an asyncio.Event that nobody sets any more "
-                f"[{run.waits[0].name}]: cancel it, or mend the code, and run it again from one of its steps (run fork)"
+                "waits for something that can never happen, such as an asyncio.Event that no code will set "
+                f"[{run.waits[0].name}]; cancel the run, or fix the code and restart from a step with `run fork`"
             )
-        lost = (await self._audit.lost([run.head])).get(run.head.id)
+        lost = (await self._lost_waits.lost([run.head])).get(run.head.id)
         if lost:
             return "lost", (
-                f"waits for {', '.join(lost[:4])}, of which nothing is left: deleted, or lost by the server; any live "
-                "agent ends the wait within minutes, and the step fails"
+                f"waits for {', '.join(lost[:4])}, which no longer exists (deleted, or lost by Redis); a live agent "
+                "will fail the step within minutes"
             )
         parts: list[str] = []
         for are_calls, waits in groupby(run.waits, key=lambda wait: wait.kind == "call"):
@@ -160,26 +162,26 @@ class RunExplainer:
                 parts.append(await self._calls(list(waits)))
                 continue
             for wait in waits:
-                why = await self._child(wait.id) if wait.kind == "child" and len(parts) < _CHILDREN else ""
+                why = await self._child(wait.id) if wait.kind == "child" and len(parts) < _MAX_CHILDREN else ""
                 parts.append(waited(wait, now) + why)
         return run.waits[0].kind, f"waits for {in_words(parts)}{_unread(run)}"
 
     async def _child(self, id: str) -> str:
-        """Why a child does not move, where somebody has to act."""
+        """Explain a child run if it needs an operator. Otherwise return an empty string."""
         with suppress(RunNotFound):
             cause = await self.explain(id)
-            if cause.word in _FOR_PEOPLE:
+            if cause.word in _NEEDS_OPERATOR:
                 return f", {cause.state}: {cause.text}"
         return ""
 
     async def _calls(self, calls: Sequence[Wait]) -> str:
-        """The tasks that the run waits for, and why the oldest of them is where it is."""
+        """Describe the tasks that the run waits for, and explain the oldest."""
         oldest = min(calls, key=lambda wait: wait.since or 0)
         try:
             cause = await self._tasks.explain(oldest.id)
             why = f"{cause.state}: {cause.text}"
         except TaskNotFound:
-            why = "its record is gone"
+            why = "its record no longer exists"
         if len(calls) == 1:
             return f"{oldest.name} (task {oldest.id}), {why}"
         counts = ", ".join(f"{count} {name}" for name, count in Counter(wait.name for wait in calls).items())
@@ -187,27 +189,27 @@ class RunExplainer:
 
 
 def _unread(run: RunSteps) -> str:
-    """The signals that the code has not taken, beside those that it asks for: a name may be misspelt."""
+    """List unread signals next to the expected ones, which reveals a misspelled name."""
     names = dict.fromkeys(step.name for step in run.steps if step.state == "unread")
     if not names:
         return ""
-    some = ", ".join(list(names)[:_NAMED]) + (", …" if len(names) > _NAMED else "")
-    return f"; unread: signal {some} (it asks for {', '.join(signals_of(run.head)) or 'none'} now)"
+    shown = ", ".join(list(names)[:_MAX_SIGNAL_NAMES]) + (", …" if len(names) > _MAX_SIGNAL_NAMES else "")
+    return f"; unread: signal {shown} (expected: {', '.join(signals_of(run.head)) or 'none'})"
 
 
-def _named(head: RunRecord) -> str:
+def _workflow_version(head: RunRecord) -> str:
     return f"version {head.fields.get('version', '1')} of {head.workflow}"
 
 
-def _outlived(run: RunSteps, now: int) -> str:
-    """The cancellation after which the run goes on, in words; '' where there was none, or only just now."""
+def _cancellation_note(run: RunSteps, now: int) -> str:
+    """Describe a cancellation that the run has outlived by more than the grace period, if any."""
     cancel = next((step for step in run.steps if step.what == "cancel"), None)
-    if cancel is None or cancel.began is None or now - cancel.began < UNDOES:
+    if cancel is None or cancel.began is None or now - cancel.began < COMPENSATION_GRACE_MS:
         return ""
     ago = duration((now - cancel.began) / 1000)
     return (
-        f"; it was cancelled {cancel.name} {ago} ago, and goes on: it undoes something, or an `except` in its code has "
-        f"caught that; streammesh run terminate {run.head.id} ends it"
+        f"; cancelled {cancel.name} {ago} ago but still open: it is compensating, or its code caught the "
+        f"cancellation; to force it to stop: streammesh run terminate {run.head.id}"
     )
 
 
@@ -217,5 +219,5 @@ def _ended(run: RunSteps, now: int) -> tuple[str, str]:
     on = f" on {head.fields['agent']}" if head.fields.get("agent") else ""
     if head.state == "succeeded":
         return "finished", f"{ago}{on}"
-    said = head.fields.get("error", "")
-    return head.state, f"{said}; {ago}"
+    error = head.fields.get("error", "")
+    return head.state, f"{error}; {ago}"

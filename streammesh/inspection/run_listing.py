@@ -1,7 +1,7 @@
-"""Lists runs, and counts them by state. Read-only: one call for each shard, bounded whatever the size of the mesh.
+"""Lists runs and counts them by state, with one bounded, read-only call per shard.
 
-The numbers are exact, and the paused, stuck and queued runs are all found. The others are looked for among those that
-were started last. The list is no snapshot of several shards.
+Counts are exact, and every paused, stuck or queued run is found. Runs in other states are searched among the most
+recently started. A list is not a consistent snapshot across shards.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from streammesh.wire.text_checks import plain
 #: Every state of a run; the last three are final.
 STATES = tuple(RunState)
 FINAL = frozenset(STATES[5:])
-#: The fields of a listed head. Result and status are not read: they may be large.
+#: The fields that a list reads. Result and status are omitted because they can be large.
 FIELDS = (
     "state",
     "started_at",
@@ -43,15 +43,15 @@ FIELDS = (
     "generation",
     "entry",
 )
-#: The most workflows that one look goes through.
-NAMES = 500
-#: Heads that are read whole in one round trip.
-PAGE = 500
+#: The maximum number of workflows that one query covers.
+MAX_WORKFLOWS = 500
+#: How many full run records are read per round trip.
+PAGE_SIZE = 500
 
 
 @dataclass(frozen=True, slots=True)
 class RunsListed:
-    """Heads, newest first. ``complete`` is False when there may be more than a look goes through."""
+    """Run records, newest first. `complete` is false if the query may have missed matching runs."""
 
     runs: tuple[RunRecord, ...]
     complete: bool
@@ -59,19 +59,21 @@ class RunsListed:
 
 @dataclass(frozen=True, slots=True)
 class RunNumbers:
-    """How many runs are in each open state; ``nobody`` is workflow[@version] -> queued runs that no live agent can
-    execute. ``ended`` is how many have ended in each final state since the mesh was made.
+    """Run counts for a mesh.
 
-    ``complete`` is False where there are more workflows than were counted.
+    - `states`: the number of runs in each open state.
+    - `nobody`: queued runs that no live agent can execute, by `workflow[@version]`.
+    - `ended`: the number of runs that reached each final state since the mesh was created.
+    - `complete`: false if the mesh has more workflows than were counted.
     """
 
     states: Mapping[str, int]
     nobody: Mapping[str, int]
     complete: bool
     ended: Mapping[str, int]
-    #: workflow[@version] of the live agents.
+    #: Each `workflow[@version]` that a live agent has.
     offered: Collection[str] = ()
-    #: workflow -> its queued and running runs, over all versions.
+    #: Queued plus running runs per workflow, across all versions.
     active: Mapping[str, int] = field(default_factory=dict)
 
     @property
@@ -80,13 +82,13 @@ class RunNumbers:
 
 
 def stream_of(head: RunRecord) -> str:
-    """The workflow of a run with its version, as in ``{mesh}:runs:<workflow>[@<version>]``."""
+    """Return the run's `workflow[@version]`, which names its queue."""
     version = head.fields.get("version", "1")
     return head.workflow if version == "1" else f"{head.workflow}@{version}"
 
 
 def offered_by(agent: AgentInfo) -> tuple[str, ...]:
-    """The workflows of a live agent, each with its version: ``digest digest@2``."""
+    """Return each `workflow[@version]` that the agent has, such as `("digest", "digest@2")`."""
     return tuple(agent.fields.get("workflows", "").split())
 
 
@@ -99,7 +101,7 @@ class RunListing:
         self._registry = Registry(store, keys)
 
     async def workflows(self, agents: Iterable[AgentInfo] | None = None) -> list[str]:
-        """Every workflow[@version] that was ever started, or that a live agent has: one of ``agents``, if given."""
+        """List each `workflow[@version]` that was ever started or that one of `agents` has (default: all live)."""
         found: set[str] = set()
         for reply in await self._store.commands(
             [("SMEMBERS", self._keys.workflows(n)) for n in range(self._keys.shards)]
@@ -119,17 +121,20 @@ class RunListing:
         headers: Mapping[str, str] | None = None,
         looked_at: int = LOOKED_AT,
     ) -> RunsListed:
-        """Up to ``limit`` runs in one of ``states``, newest first; ``workflow`` with or without its version.
+        """Return up to `limit` runs in one of `states`, newest first.
 
-        ``since``: only those that were started then or later; ``headers``: only those that have all of them;
-        ``looked_at``: the most runs of each shard that are read. Raises InvalidPayload when ``since`` has no time zone.
+        `workflow` may include a version. Runs must have started at or after `since` and have all `headers`. At most
+        `looked_at` runs are read per shard. Raises `InvalidPayload` if `since` has no time zone.
         """
-        sent = sent_headers(headers)
+        header_pairs = sent_headers(headers)
         workflow = plain(workflow or "")
-        asked = (looked_at, check_limit(limit), NAMES, workflow, since_text(since), f" {' '.join(states)} ")
+        arguments = (looked_at, check_limit(limit), MAX_WORKFLOWS, workflow, since_text(since), f" {' '.join(states)} ")
         shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
         replies = await asyncio.gather(
-            *(self._store.view("run_list", one, *asked, len(sent), *sent, *FIELDS) for one in shards)
+            *(
+                self._store.view("run_list", shard, *arguments, len(header_pairs), *header_pairs, *FIELDS)
+                for shard in shards
+            )
         )
         heads = [
             RunRecord(id, {name: text for name, text in zip(FIELDS, fields, strict=False) if text})
@@ -147,59 +152,59 @@ class RunListing:
         headers: Mapping[str, str] | None = None,
         since: datetime | None = None,
     ) -> AsyncIterator[list[RunRecord]]:
-        """All runs that match, in no order, some at a time: for an act on all of them. The options are those of `runs`.
+        """Yield all matching runs in unordered batches, for bulk actions. The filters are the same as for `runs`.
 
-        A run that a bare XADD started has no head before an agent takes it. Raises InvalidPayload.
+        A run started by a raw `XADD` has no record until an agent claims it. Raises `InvalidPayload`.
         """
-        sent, begin = sent_headers(headers), since_text(since)
+        header_pairs, earliest = sent_headers(headers), since_text(since)
 
-        def fits(record: Mapping[str, Any]) -> bool:
-            if record.get("state") not in states or (record["started_at"] or "") < begin:
+        def matches(record: Mapping[str, Any]) -> bool:
+            if record.get("state") not in states or (record["started_at"] or "") < earliest:
                 return False
             name, version = record["capability"], record["version"] or "1"
             known = (None, name, name if version == "1" else f"{name}@{version}")
-            return workflow in known and [record[name] for name in sent[::2]] == [*sent[1::2]]
+            return workflow in known and [record[name] for name in header_pairs[::2]] == [*header_pairs[1::2]]
 
-        names = ("state", "started_at", "capability", "version", *sent[::2])
-        async for page in matching(self._store, self._keys, "run", names, fits):
+        names = ("state", "started_at", "capability", "version", *header_pairs[::2])
+        async for page in matching(self._store, self._keys, "run", names, matches):
             yield [RunRecord(id, fields) for id, fields in page]
 
     async def with_status(self, runs: Iterable[RunRecord]) -> list[RunRecord]:
-        """The same heads with what their workflows have set by `Run.set_status`."""
+        """Return the records with the status that `Run.set_status` set."""
         heads = list(runs)
-        said = await self._store.commands([("HGET", self._keys.run(head.id), "status") for head in heads])
+        statuses = await self._store.commands([("HGET", self._keys.run(head.id), "status") for head in heads])
         return [
             RunRecord(head.id, {**head.fields, "status": text}) if isinstance(text, str) else head
-            for head, text in zip(heads, said, strict=True)
+            for head, text in zip(heads, statuses, strict=True)
         ]
 
     async def with_waits(self, runs: Iterable[RunRecord]) -> list[RunRecord]:
-        """The same heads, the parked ones with what `waits_of_head` reads."""
+        """Return the records with the fields that `waits_of_head` needs for parked runs."""
         heads = list(runs)
         parked = [place for place, head in enumerate(heads) if head.fields.get("state") == "parked"]
-        for start in range(0, len(parked), PAGE):
-            some = parked[start : start + PAGE]
-            replies = await self._store.commands([("HGETALL", self._keys.run(heads[place].id)) for place in some])
-            for place, reply in zip(some, replies, strict=True):
+        for start in range(0, len(parked), PAGE_SIZE):
+            batch = parked[start : start + PAGE_SIZE]
+            replies = await self._store.commands([("HGETALL", self._keys.run(heads[place].id)) for place in batch])
+            for index, reply in zip(batch, replies, strict=True):
                 more = {name: text for name, text in fields_of(reply).items() if name.startswith(("open ", "begins"))}
-                heads[place] = RunRecord(heads[place].id, {**heads[place].fields, **more})
+                heads[index] = RunRecord(heads[index].id, {**heads[index].fields, **more})
         return heads
 
     async def numbers(self) -> RunNumbers:
-        """How many runs are in each state: exact."""
+        """Count the runs in each state exactly."""
         shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
-        replies = await asyncio.gather(*(self._store.view("runs", one, NAMES) for one in shards))
+        replies = await asyncio.gather(*(self._store.view("runs", one, MAX_WORKFLOWS) for one in shards))
         offered = {name for _, names, _ in replies for name in names}
-        states, nobody, active = Counter[str](), Counter[str](), Counter[str]()
+        states, unserved, active = Counter[str](), Counter[str](), Counter[str]()
         for name, *counts in (row for _, _, rows in replies for row in rows):
-            # A waiting run that somebody deletes by hand leaves its number behind.
+            # Deleting a waiting run's keys by hand does not update the counters.
             states.update({state: max(0, whole(count)) for state, count in zip(STATES, counts, strict=True)})
             active[name.partition("@")[0]] += counts[0] + counts[1]
             if counts[0] and name not in offered:
-                nobody[name] += counts[0]
+                unserved[name] += counts[0]
         return RunNumbers(
             {state: states[state] for state in STATES[:5]},
-            nobody,
+            unserved,
             all(complete for complete, _, _ in replies),
             {state: states[state] for state in STATES[5:]},
             offered,
@@ -207,13 +212,13 @@ class RunListing:
         )
 
     async def waiting(self, names: Sequence[str]) -> tuple[Counter[str], Counter[str]]:
-        """workflow[@version] -> wake-ups that wait for an agent, and those that an agent holds; exact."""
-        places = [(name, self._keys.runs(name, n)) for name in names for n in range(self._keys.shards)]
-        lengths = await self._store.commands([("XLEN", stream) for _, stream in places])
-        pending = await self._store.commands([("XPENDING", stream, GROUP) for _, stream in places])
+        """Count queued and claimed activations for each `workflow[@version]`."""
+        streams = [(name, self._keys.runs(name, n)) for name in names for n in range(self._keys.shards)]
+        lengths = await self._store.commands([("XLEN", stream) for _, stream in streams])
+        pending = await self._store.commands([("XPENDING", stream, GROUP) for _, stream in streams])
         queued: Counter[str] = Counter()
         running: Counter[str] = Counter()
-        for (name, _), length, held in zip(places, lengths, pending, strict=True):
+        for (name, _), length, held in zip(streams, lengths, pending, strict=True):
             count = whole((list_of(held) or [0])[0])
             queued[name] += max(0, whole(length) - count)
             running[name] += count

@@ -1,6 +1,6 @@
-"""Lists tasks: unfinished ones where they wait or run, ended ones among the last of each capability and state.
+"""Lists unfinished tasks from the queues, and finished tasks from the recent history of each capability and state.
 
-Read-only: one call for each shard, bounded whatever the size of the mesh. The list is no snapshot of several shards.
+A list takes one bounded, read-only call per shard. It is not a consistent snapshot across shards.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire.keys import Keys
 from streammesh.wire.option_checks import sent_headers
 
-#: The fields of a listed record. Payload and result are not read: they may be large.
+#: The fields that a list reads. Payload and result are omitted because they can be large.
 FIELDS = (
     "state",
     "enqueued_at",
@@ -35,23 +35,23 @@ FIELDS = (
     "error",
     "progress",
 )
-#: The most capabilities that one look goes through.
-NAMES = 500
-#: Pages of 1,000 records that a search by header reads at most.
-PAGES = 200
+#: The maximum number of capabilities that one query covers.
+MAX_CAPABILITIES = 500
+#: The maximum number of 1,000-record pages that a header search reads.
+MAX_SEARCH_PAGES = 200
 _STATES = frozenset(state.value for state in TaskState)
 
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """Records, newest first. ``complete`` is False when there may be more than a look goes through."""
+    """Task records, newest first. `complete` is false if the query may have missed matching tasks."""
 
     records: tuple[TaskRecord, ...]
     complete: bool
 
 
 class TaskListing:
-    """Lists the tasks of one mesh."""
+    """Lists the tasks of record mesh."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
@@ -67,15 +67,26 @@ class TaskListing:
         since: datetime | None = None,
         looked_at: int = LOOKED_AT,
     ) -> Listed:
-        """Up to ``limit`` tasks in one of ``states``, newest first; with these ``headers``, enqueued ``since`` then.
+        """Return up to `limit` tasks in one of `states`, newest first.
 
-        ``looked_at``: the most records of each shard that are read. Raises InvalidPayload.
+        Tasks must have been enqueued at or after `since` and have all `headers`. At most `looked_at` records are read
+        per shard. Raises `InvalidPayload`.
         """
-        sent = sent_headers(headers)
-        asked = (looked_at, check_limit(limit), NAMES, capability or "", since_text(since), f" {' '.join(states)} ")
+        header_pairs = sent_headers(headers)
+        arguments = (
+            looked_at,
+            check_limit(limit),
+            MAX_CAPABILITIES,
+            capability or "",
+            since_text(since),
+            f" {' '.join(states)} ",
+        )
         shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
         replies = await asyncio.gather(
-            *(self._store.view("tasks", one, *asked, len(sent), *sent, *FIELDS) for one in shards)
+            *(
+                self._store.view("tasks", shard, *arguments, len(header_pairs), *header_pairs, *FIELDS)
+                for shard in shards
+            )
         )
         records = [
             TaskRecord(id, {name: text for name, text in zip(FIELDS, fields, strict=False) if text})
@@ -84,17 +95,17 @@ class TaskListing:
             if fields[0] in _STATES
         ]
         complete = all(complete for complete, _ in replies)
-        if sent and len(records) < limit:
-            # Few tasks have a given header, and nothing finds them but the records themselves.
-            found, pages = {one.id: one for one in records}, 0
-            async for page in self._pages(states, capability, sent, since):
-                found.update((one.id, one) for one in page)
+        if header_pairs and len(records) < limit:
+            # Headers have no index, so finding the remaining matches takes a scan.
+            found, pages = {record.id: record for record in records}, 0
+            async for page in self._pages(states, capability, header_pairs, since):
+                found.update((record.id, record) for record in page)
                 pages += 1
-                if pages == PAGES:
+                if pages == MAX_SEARCH_PAGES:
                     break
-            complete = pages < PAGES
+            complete = pages < MAX_SEARCH_PAGES
             records = list(found.values())
-        records.sort(key=lambda one: (one.fields.get("enqueued_at", ""), one.id), reverse=True)
+        records.sort(key=lambda record: (record.fields.get("enqueued_at", ""), record.id), reverse=True)
         return Listed(tuple(records[:limit]), complete)
 
     async def every(
@@ -105,26 +116,26 @@ class TaskListing:
         headers: Mapping[str, str] | None = None,
         since: datetime | None = None,
     ) -> AsyncIterator[list[str]]:
-        """The ids of all tasks that match, in no order, some at a time: for an act on all of them.
+        """Yield the IDs of all matching tasks in unordered batches, for bulk actions.
 
-        It reads all records, page by page, so that the server does other work in between. A task that a bare XADD made
-        has no record before an agent takes it. Raises InvalidPayload.
+        The scan is paged so that it does not block Redis. A task created by a raw `XADD` has no record until an agent
+        claims it. Raises `InvalidPayload`.
         """
         async for page in self._pages(states, capability, sent_headers(headers), since):
-            yield [one.id for one in page]
+            yield [record.id for record in page]
 
     async def _pages(
-        self, states: Collection[TaskState], capability: str | None, sent: Sequence[str], since: datetime | None
+        self, states: Collection[TaskState], capability: str | None, header_pairs: Sequence[str], since: datetime | None
     ) -> AsyncIterator[list[TaskRecord]]:
-        begin = since_text(since)
+        earliest = since_text(since)
 
-        def fits(record: Mapping[str, Any]) -> bool:
+        def matches(record: Mapping[str, Any]) -> bool:
             return (
                 record.get("state") in states
                 and capability in (None, record["capability"])
-                and (record["enqueued_at"] or "") >= begin
-                and [record[name] for name in sent[::2]] == [*sent[1::2]]
+                and (record["enqueued_at"] or "") >= earliest
+                and [record[name] for name in header_pairs[::2]] == [*header_pairs[1::2]]
             )
 
-        async for page in matching(self._store, self._keys, "task", (*FIELDS, *sent[::2]), fits):
+        async for page in matching(self._store, self._keys, "task", (*FIELDS, *header_pairs[::2]), matches):
             yield [TaskRecord(id, fields) for id, fields in page]

@@ -53,7 +53,7 @@ async def test_a_run_around_which_code_fails_waits_in_the_server(mesh: Mesh) -> 
         run = await mesh.start("report")
 
         async def waits() -> bool:
-            return "it is tried again in" in (await RunExplainer(mesh.store, mesh.keys).explain(run.id)).text
+            return "retrying in" in (await RunExplainer(mesh.store, mesh.keys).explain(run.id)).text
 
         await eventually(waits)
         away.clear()

@@ -522,7 +522,7 @@ async def test_a_run_that_goes_on_though_it_was_cancelled_is_named(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = Agent("stubborn")
-    monkeypatch.setattr(run_explain, "UNDOES", 0)
+    monkeypatch.setattr(run_explain, "COMPENSATION_GRACE_MS", 0)
 
     @agent.workflow("hold")
     async def hold(run: Run) -> None:
@@ -535,7 +535,7 @@ async def test_a_run_that_goes_on_though_it_was_cancelled_is_named(
     await run.cancel(by="joe")
 
     async def told() -> bool:
-        return "it was cancelled by joe" in (await run_explain.RunExplainer(mesh.store, mesh.keys).explain(run.id)).text
+        return "; cancelled by joe" in (await run_explain.RunExplainer(mesh.store, mesh.keys).explain(run.id)).text
 
     await eventually(told)
     assert await run.terminate() == "ok"

@@ -33,7 +33,7 @@ def test_questions_are_listed_shown_and_answered(cli: Cli, spawn: Spawner) -> No
     assert "inbox answer r7/ask.0 refuse\n" in cli.ok("inbox", "show", "r7/ask.0").err
     said = cli.ok("run", "explain", "r7").out
     assert re.match(
-        r"parked: waits for an answer of finance since \S+: Refund order 7\? \(streammesh inbox show r", said
+        r"parked: waits for an answer from finance \(for \S+\): Refund order 7\? \(streammesh inbox show r", said
     )
     answer = cli.ok("inbox", "answer", "r7/ask.0", "refund", "--by", "jane", "--note", "damaged in transit")
     assert answer.out == "r7/ask.0\n"

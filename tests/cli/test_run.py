@@ -132,7 +132,7 @@ def test_show_is_the_step_tree_and_what_it_waits_for(press: Cli) -> None:
         r"STEP +WHAT +STATE +TOOK +AGENT +ATTEMPT",
         r'└─ 0:set-type\.0 +call set-type +succeeded +[\d.]+s +press\.1 +1 +"ONE"',
         r'└─ 1:set-type\.0 +call set-type +succeeded +[\d.]+s +press\.1 +1 +"TWO"',
-        r"parked: waits for signal approved since [\d.]+s",
+        r"parked: waits for signal approved \(for [\d.]+s\)",
     ):
         assert re.search(pattern, text), (pattern, text)
     seen = press.ok("run", "show", "tree", "--json").json
@@ -157,7 +157,7 @@ def test_show_of_timers_and_children(press: Cli) -> None:
     in_state(press, "timed", "parked")
     assert re.search(r"timer\.0 +timer sleep +waiting +- +- +- +due ", press.ok("run", "show", "timed").out)
     assert explained(press, "timed")[1] == "timer"
-    assert re.search(r"waits for its timer timer\.0 \(in (59m\d\ds|1h00m)\)", explained(press, "timed")[2])
+    assert re.search(r"waits for timer timer\.0 \(in (59m\d\ds|1h00m)\)", explained(press, "timed")[2])
     press.ok("run", "start", "book", 'pages:=["x"]', "--id", "bound")
     in_state(press, "bound:p0", "parked")
     in_state(press, "bound", "parked")
@@ -222,7 +222,7 @@ def test_wait_tells_failure_cancellation_and_patience_apart(press: Cli) -> None:
     in_state(press, "slow", "parked")
     late = press("run", "wait", "slow", "--timeout", "100ms")
     assert (late.code, late.out) == (5, "")
-    assert "no result after 0.1 s, parked: waits for its timer" in late.err
+    assert "no result after 0.1 s, parked: waits for timer" in late.err
     assert "streammesh run wait slow" in late.err
     assert press("run", "wait", "slow", "--timeout", "100ms", "--json").json["state"] == "parked"
     press.ok("run", "terminate", "slow", "--by", "ada")
@@ -381,7 +381,7 @@ def test_changed_code_is_stuck_and_says_where(cli: Cli, spawn: Spawner) -> None:
     assert (state, word) == ("stuck", "stuck")
     assert "timer.0" in text
     assert "press.py:" in text
-    assert "mend the code, then: streammesh run resume changed" in text
+    assert "fix the code, then: streammesh run resume changed" in text
     assert cli.ok("run", "show", "changed").lines[-1].startswith("stuck: ")
     judged = {one["subject"]: one for one in cli("doctor", "--json").json["findings"]}
     assert judged["stuck runs"]["verdict"] == "fault"

@@ -46,7 +46,7 @@ def test_the_list_and_the_explanation_say_the_real_waits_first(desk: Cli) -> Non
     parked(desk, "both")
     line, text = listed(desk, "both"), desk.ok("run", "explain", "both").out
     for said in (line, text):
-        places = [said.index(word) for word in (" of sales", "Send it (", "signal paid", "signal signed", "its timer")]
+        places = [said.index(word) for word in (" from sales", "Send it (", "signal paid", "signal signed", "; timer")]
         assert places == sorted(places), said
         assert "child" not in said, "nobody waits for it"
         assert said.strip().endswith("; and 1 more"), "the update"

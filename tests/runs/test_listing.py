@@ -49,7 +49,7 @@ async def test_runs_are_listed_newest_first_and_by_state(mesh: Mesh, serve: Serv
 
 
 async def test_what_cannot_be_meant_is_refused(mesh: Mesh) -> None:
-    with pytest.raises(InvalidPayload, match=r"'done' is no state of a run; expected open, queued"):
+    with pytest.raises(InvalidPayload, match=r"'done' is not a run state; expected open, queued"):
         await mesh.runs("done")
     with pytest.raises(InvalidPayload, match="no time zone"):
         await mesh.runs(since=datetime(2026, 1, 1))  # noqa: DTZ001

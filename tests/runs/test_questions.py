@@ -76,7 +76,7 @@ async def test_a_person_answers_and_the_run_goes_on(mesh: Mesh, serve: Serve) ->
     assert await mesh.inbox.question(question.id) == question
     cause = await RunExplainer(mesh.store, mesh.keys).explain("r7")
     assert cause.word == "ask"
-    assert cause.text.startswith("waits for an answer of finance since ")
+    assert cause.text.startswith("waits for an answer from finance (for ")
     assert ": Refund order 7? (" in cause.text
     await mesh.inbox.answer(question.id, "refuse", by="jane", note="used")
     assert await run.result(10) == [14, "refuse", 2]

@@ -75,7 +75,7 @@ async def test_tasks_are_listed_newest_first_by_all_that_is_known_of_them(mesh: 
 
 
 async def test_what_cannot_be_meant_is_refused(mesh: Mesh) -> None:
-    with pytest.raises(InvalidPayload, match=r"'done' is no state of a task; expected open, queued"):
+    with pytest.raises(InvalidPayload, match=r"'done' is not a task state; expected open, queued"):
         await mesh.tasks("done")
     with pytest.raises(InvalidPayload, match="no time zone"):
         await mesh.tasks(since=datetime(2026, 1, 1))  # noqa: DTZ001
