@@ -49,7 +49,7 @@ from streammesh.voting.scatter_gather import Collected, Collection, collected
 from streammesh.wire import option_checks
 from streammesh.wire.deduplication import Debounce, Deduplication, Unique, deduplication
 from streammesh.wire.keys import Keys
-from streammesh.wire.limit_options import gate_pairs
+from streammesh.wire.limit_options import TaskKey, gate_pairs
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.option_checks import Close, Priority
 from streammesh.wire.text_checks import check_text, truncated
@@ -103,7 +103,7 @@ class Run:
         to: str | None = None,
         headers: Mapping[str, str] | None = None,
         emit_to: Literal["run"] | None = None,
-        key: str | None = None,
+        key: TaskKey | None = None,
         cost: float | None = None,
         **fields: Any,
     ) -> Any: ...
@@ -634,7 +634,7 @@ class TaskCalls(NamedTuple):
         to: str | None = None,
         headers: Mapping[str, str] | None = None,
         emit_to: Literal["run"] | None = None,
-        key: str | None = None,
+        key: TaskKey | None = None,
         cost: float | None = None,
         unique: str | Unique | None = None,
         debounce: float | timedelta | Debounce | None = None,
