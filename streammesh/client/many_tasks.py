@@ -1,4 +1,4 @@
-"""Options and waits of calls that are about many tasks at once."""
+"""Options and helpers for the client methods that act on many tasks or runs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Payloads = Iterable[Mapping[str, Any]]
 
 
 class ManyOptions(TypedDict, total=False):
-    """The options of `Mesh.enqueue_many`, each as in `Mesh.enqueue`; ``ids``: one for each payload."""
+    """Options of `Mesh.enqueue_many`. ``ids`` gives one task ID per payload. The rest work as in `Mesh.enqueue`."""
 
     ids: Iterable[str] | None
     deadline: float | timedelta | datetime | None
@@ -32,50 +32,48 @@ class ManyOptions(TypedDict, total=False):
 
 
 class MapOptions(ManyOptions, total=False):
-    """The options of `Mesh.map`, beside ``raising``."""
+    """Options of `Mesh.map`, other than ``raising``."""
 
     limit: int
     ordered: bool
 
 
 def with_ids(inputs: Iterable[Any], ids: Iterable[str] | None) -> list[tuple[Any, str | None]]:
-    """Each input with its id. Raises InvalidPayload where there is not one id for each."""
-    each = list(as_drawn(several(inputs, "inputs", error=InvalidPayload)))
-    names = [None] * len(each) if ids is None else list(ids_in_order(ids))
-    if len(names) != len(each):
-        raise InvalidPayload(f"{len(names)} ids are given for {len(each)} inputs; give one id for each")
-    return list(zip(each, names, strict=True))
+    """Pair each input with its ID. Raises InvalidPayload if the counts differ."""
+    items = list(as_drawn(several(inputs, "inputs", error=InvalidPayload)))
+    names = [None] * len(items) if ids is None else list(ids_in_order(ids))
+    if len(names) != len(items):
+        raise InvalidPayload(f"got {len(names)} IDs for {len(items)} inputs; pass one ID per input")
+    return list(zip(items, names, strict=True))
 
 
-async def made_or_refused(starts: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
-    """The result of each start, or the MeshError that it raises; any other error is raised."""
-    found = await asyncio.gather(*map(behind, starts), return_exceptions=True)
-    for error in found:
+async def gather_starts(starts: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
+    """Return the result or the MeshError of each start. Any other exception is raised."""
+    outcomes = await asyncio.gather(*map(behind, starts), return_exceptions=True)
+    for error in outcomes:
         if isinstance(error, BaseException) and not isinstance(error, MeshError):
             raise error
-    return found
+    return outcomes
 
 
 async def results_of(tasks: Iterable[Any], timeout: float | timedelta | None, *, raising: bool) -> list[Any]:
-    """The results of tasks and runs, as `Mesh.results` gives them."""
+    """Implement `Mesh.results`."""
     handles = list(tasks)
-    for one in handles:
-        if not hasattr(one, "result") and not isinstance(one, MeshError):
-            raise ConfigError(
-                f"results takes the handles of tasks and runs, and got {one!r:.80}; "
-                + ("write await before the call" if hasattr(one, "__await__") else "for an id there is mesh.task(id)")
-            )
-    waiting = [behind(_outcome(one, timeout)) for one in handles]
-    found: list[Any] = []
+    for handle in handles:
+        if not hasattr(handle, "result") and not isinstance(handle, MeshError):
+            hint = "add the missing await" if hasattr(handle, "__await__") else "for an ID, pass mesh.task(id)"
+            raise ConfigError(f"results() expects task or run handles, got {handle!r:.80}; {hint}")
+    waiters = [behind(_outcome(handle, timeout)) for handle in handles]
+    results: list[Any] = []
     try:
-        for one in waiting:
-            found.append(await one)
-            if raising and isinstance(found[-1], MeshError):
-                raise found[-1]
+        for waiter in waiters:
+            results.append(await waiter)
+            if raising and isinstance(results[-1], MeshError):
+                raise results[-1]
     finally:
-        for one in waiting:
-            one.cancel()
-    return found
+        for waiter in waiters:
+            waiter.cancel()
+    return results
 
 
 async def _outcome(handle: Any, timeout: float | timedelta | None) -> Any:
@@ -85,23 +83,25 @@ async def _outcome(handle: Any, timeout: float | timedelta | None) -> Any:
         return error
 
 
-def built_or_error(built: Callable[[Any], Any] | None, result: Any) -> Any:
-    """The result as its function declares it, or the error of this one result."""
+def decode_result(built: Callable[[Any], Any] | None, result: Any) -> Any:
+    """Convert a result to its declared type. A validation error is returned instead of raised."""
     try:
         return result if built is None or isinstance(result, MeshError) else built(result)
     except InvalidPayload as error:
         return error
 
 
-def all_sent(verdicts: list[Any]) -> list[Any]:
-    """The verdicts of `Tasks.enqueue_many`. Raises the error of the first bad payload or id among them: few scripts
-    look at each verdict."""
-    refused = {at: one for at, one in enumerate(verdicts) if isinstance(one, PayloadError | InvalidName)}
+def raise_for_invalid(outcomes: list[Any]) -> list[Any]:
+    """Return the outcomes of `Tasks.enqueue_many`, or raise the first error about an invalid payload or ID.
+
+    Few callers inspect every outcome, so a returned error would go unnoticed.
+    """
+    refused = {index: item for index, item in enumerate(outcomes) if isinstance(item, PayloadError | InvalidName)}
     if not refused:
-        return verdicts
-    at, first = next(iter(refused.items()))
-    more = f"it and {len(refused) - 1} more (see .refused) are" if len(refused) > 1 else "it is"
-    others = len(verdicts) - len(refused)
-    error = type(first)(f"payload {at} (counted from 0): {first}; {more} not enqueued, the {others} others are")
+        return outcomes
+    index, first = next(iter(refused.items()))
+    skipped = f"it and {len(refused) - 1} more (see .refused) were" if len(refused) > 1 else "it was"
+    others = len(outcomes) - len(refused)
+    error = type(first)(f"payload at index {index}: {first}; {skipped} not enqueued, the other {others} were")
     error.refused = refused
     raise error

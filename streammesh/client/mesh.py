@@ -1,9 +1,4 @@
-"""The client: one connection to a mesh, with all its services. It only joins them: every decision is made in a service.
-
-async with Mesh.connect("redis://localhost:6379") as mesh:
-    task = await mesh.enqueue("summarize", text="…", id="doc-17")
-    print(await task.result(timeout=30))
-"""
+"""The methods of the async client. Each method delegates to a service in `streammesh.client.services`."""
 
 from __future__ import annotations
 
@@ -58,10 +53,18 @@ R = TypeVar("R")
 
 
 class Mesh(Services):
-    """A client of one mesh. Make it with `connect`, use it as ``async with``.
+    """The async client. It enqueues tasks, starts workflow runs and sends messages to agents.
 
-    Services with more operations than the methods below:
-    ``queue timers dead inbox registry roster messages status votes runlist schedules limits``.
+    Create a client with `connect` and open it with ``async with``:
+
+        async with Mesh.connect("redis://localhost:6379") as mesh:
+            task = await mesh.enqueue("summarize", text="…", id="doc-17")
+            print(await task.result(timeout=30))
+
+    A client belongs to the event loop that opened it. In synchronous code, use ``streammesh.sync.Mesh``.
+
+    These attributes offer further operations: ``queue``, ``timers``, ``dead``, ``inbox``, ``registry``, ``roster``,
+    ``messages``, ``status``, ``votes``, ``runlist``, ``schedules`` and ``limits``.
     """
 
     # -- tasks
@@ -91,23 +94,38 @@ class Mesh(Services):
         **fields: Any,
     ) -> Task[Any]: ...
     async def enqueue(self, capability: Any, /, *args: Any, **fields: Any) -> Task[Any]:
-        """Enqueue one task; its payload is ``payload``, or the other keyword arguments.
+        """Enqueue a task and return its `Task` handle.
 
-        ``capability`` is a name, or the declared function: then all arguments are those of the function, options come
-        by its `with_options`, and type checkers see them.
+        If ``capability`` is a name, pass the payload as a mapping or as keyword arguments. If it is a declared
+        function, pass that function's arguments, which type checkers verify, and set options with `with_options`.
 
-        ``id`` is the idempotency key: the same id again is the same task (with another payload: PayloadConflict).
-        ``delay`` (seconds) or ``at`` delay it, ``deadline`` (seconds from now, or a datetime) lets it expire,
-        ``priority`` is high, normal or low, ``to`` the id or name of one agent, ``headers`` travel to the handler.
-        Any agent with a free slot claims it from the queue, unless ``strategy`` or ``affinity`` chooses one agent, as
-        in `request`; then NoCapableAgent is raised when no agent can be chosen. A task for an id waits for that very
-        agent; one for a name, or chosen by a strategy, goes on to another agent with a free slot when its own has none
-        (see `streammesh.agent.tasks.task_handover`). ``key`` says for whom or what it is, and ``cost`` how many
-        tokens it takes, where its capability has limits (`Agent.limit`). With ``unique`` (a key, or `Unique`) there is
-        one such task at a time, and with ``debounce`` (seconds, or `Debounce`) one for many calls in a row; the handle
-        is that of the task that is there, and ``created`` is False. ``durability`` as in `connect`, for this call:
-        Unconfirmed is raised, with the task, where it cannot be confirmed.
-        Called in a handler, the task inherits the correlation id. Atomic; safe to repeat with the same ``id``.
+        Options:
+
+        - ``id``: An idempotency key. Enqueueing the same ID again returns the existing task, with ``created`` False.
+        - ``delay``, ``at``: Run the task after this many seconds, or at this datetime.
+        - ``deadline``: When the task expires, in seconds from now or as a datetime.
+        - ``priority``: ``"high"``, ``"normal"`` (the default) or ``"low"``.
+        - ``headers``: String metadata that is passed to the handler.
+        - ``key``, ``cost``: The key that per-key limits apply to, such as a customer ID, and the number of tokens that
+          the task consumes. See `Agent.limit`.
+        - ``unique``: A key or a `Unique`. Only one task with that key exists at a time.
+        - ``debounce``: Seconds or a `Debounce`. A burst of calls results in one task. If ``unique`` or ``debounce``
+          matches an existing task, its handle is returned with ``created`` False.
+        - ``to``: The ID or name of the agent that should run the task. A task sent to an ID waits for that agent.
+        - ``strategy``, ``affinity``: Select an agent as `request` does. With the default, ``"pull"``, any agent with a
+          free slot claims the task. If an agent selected by name or strategy has no free slot, the task moves to
+          another agent.
+        - ``durability``: Overrides the level given to `connect` for this call.
+
+        The call is atomic and safe to retry with the same ``id``. A task enqueued from a handler inherits the
+        handler's correlation ID.
+
+        Raises:
+
+        - `PayloadConflict` if ``id`` already exists with a different payload or capability.
+        - `UnknownAgent` if ``to`` matches no live agent.
+        - `NoCapableAgent` if ``strategy`` or ``affinity`` finds no agent.
+        - `Unconfirmed` if the task was written but its durability was not confirmed. The error carries the handle.
         """
         if isinstance(capability, str):
             return await self._enqueue(capability, *args, **fields)
@@ -126,14 +144,16 @@ class Mesh(Services):
     ) -> Task[Any]:
         options = options_among(fields)
         with options_or_fields(options, payload):
-            options["to"] = await self._chosen(capability, options.get("to"), strategy, affinity)
+            options["to"] = await self._select_agent(capability, options.get("to"), strategy, affinity)
             return await self.queue.enqueue(capability, codec.either(payload, fields), **options)
 
-    async def _chosen(self, capability: str, to: str | None, strategy: str, affinity: str | None) -> str | None:
-        """The agent that a task is for; None for any."""
+    async def _select_agent(self, capability: str, to: str | None, strategy: str, affinity: str | None) -> str | None:
+        """Return the ID of the agent that should run the task, or None if any agent may claim it."""
         if to is None and affinity is None and strategy == "pull":
             return None
-        return await (self._addressee(to) if to is not None else self.asking.for_task(capability, strategy, affinity))
+        return await (
+            self._resolve_agent(to) if to is not None else self.asking.for_task(capability, strategy, affinity)
+        )
 
     @overload
     async def enqueue_many(
@@ -146,21 +166,27 @@ class Mesh(Services):
     async def enqueue_many(
         self, capability: Any, payloads: Iterable[Mapping[str, Any]], /, **options: Any
     ) -> list[Task[Any] | PayloadConflict]:
-        """Enqueue many tasks, 1,000 in a round trip; a Task or a PayloadConflict for each, in order.
+        """Enqueue one task per payload, up to 1,000 per round trip.
 
-        Options as for `enqueue`, and ``ids``: an id for each payload. A bad payload or id fails alone: its error is
-        raised when all others are enqueued, and its ``refused`` has the number and the error of each bad one.
+        Returns a list in the order of ``payloads``. Each item is a `Task`, or a `PayloadConflict` if the ID already
+        exists with a different payload.
+
+        ``ids`` gives one task ID per payload. The other options (see `ManyOptions`) work as in `enqueue` and apply to
+        every task.
+
+        An invalid payload or ID does not stop the others. The first such error is raised after all valid tasks are
+        enqueued, and its ``refused`` attribute maps the index of each invalid payload to its error.
         """
-        name, payloads, built, own = given_many(capability, payloads, ManyOptions.__annotations__)
-        options = await self._addressed(own | options)
-        made = many_tasks.all_sent(await self.queue.enqueue_many(name, payloads, **options))
-        return made if built is None else [one._built_by(built) if isinstance(one, Task) else one for one in made]
+        name, payloads, built, declared_options = given_many(capability, payloads, ManyOptions.__annotations__)
+        options = await self._with_resolved_agent(declared_options | options)
+        tasks = many_tasks.raise_for_invalid(await self.queue.enqueue_many(name, payloads, **options))
+        return tasks if built is None else [task._built_by(built) if isinstance(task, Task) else task for task in tasks]
 
-    async def _addressed(self, options: dict[str, Any]) -> dict[str, Any]:
-        return options if options.get("to") is None else options | {"to": await self._addressee(options["to"])}
+    async def _with_resolved_agent(self, options: dict[str, Any]) -> dict[str, Any]:
+        return options if options.get("to") is None else options | {"to": await self._resolve_agent(options["to"])}
 
-    async def _addressee(self, to: str) -> str:
-        """The id of the live agent with the id or name ``to``, as `enqueue` takes it. Raises UnknownAgent."""
+    async def _resolve_agent(self, to: str) -> str:
+        """Return the ID of the live agent whose ID or name is ``to``. Raises UnknownAgent."""
         id = (await self.registry.resolve(addressee(to))).id
         return id if id == to else Chosen(id)
 
@@ -177,7 +203,11 @@ class Mesh(Services):
         **options: Any,
     ) -> Any: ...
     async def call(self, capability: Any, /, *args: Any, **fields: Any) -> Any:
-        """Enqueue a task and wait for its result: for ``timeout`` seconds. Else as `enqueue` and `Task.result`."""
+        """Enqueue a task, wait for it to finish and return its result.
+
+        ``timeout`` limits the wait, in seconds. By default there is no limit. The task keeps running after a
+        `ResultTimeout`. Accepts the arguments of `enqueue`, and raises the errors of `enqueue` and `Task.result`.
+        """
         if isinstance(capability, str):
             return await self._call(capability, *args, **fields)
         call = given("capability", capability, args, fields, self._call, self.queue.enqueue)
@@ -196,7 +226,7 @@ class Mesh(Services):
     ) -> Any:
         options = {"timeout": timeout, **options_among(fields)}
         with options_or_fields(options, payload):
-            options["to"] = await self._chosen(capability, options.get("to"), strategy, affinity)
+            options["to"] = await self._select_agent(capability, options.get("to"), strategy, affinity)
             return await self.queue.call(capability, codec.either(payload, fields), **options)
 
     @overload
@@ -223,16 +253,20 @@ class Mesh(Services):
         ids: Iterable[str] | None = None,
         **options: Any,
     ) -> AsyncIterator[Any]:
-        """Run ``payloads`` with at most ``limit`` unfinished at once; yield results in order, or as they complete.
+        """Run one task per payload and yield the results.
 
-        A failed task or bad payload raises its error in its turn, or is yielded as that with ``raising=False``. The
-        other options are those of `enqueue_many`.
+        - ``limit``: The maximum number of unfinished tasks. ``payloads`` is consumed lazily.
+        - ``ordered``: If True, results are yielded in input order. If False, they are yielded as tasks finish.
+        - ``raising``: If True, a failed task or an invalid payload raises its error in place of its result. If False,
+          the error is yielded instead.
+
+        The other options are those of `enqueue_many`.
         """
         whole(limit, "limit", least=1, error=InvalidPayload)
         name, payloads, built, own = given_many(capability, payloads, MapOptions.__annotations__)
-        options, payloads = await self._addressed(own | options), as_drawn(payloads)
+        options, payloads = await self._with_resolved_agent(own | options), as_drawn(payloads)
         async for _, result in self.queue.map(name, payloads, limit=limit, ordered=ordered, ids=ids, **options):
-            result = many_tasks.built_or_error(built, result)
+            result = many_tasks.decode_result(built, result)
             if raising and isinstance(result, MeshError):
                 raise result
             yield result
@@ -252,15 +286,16 @@ class Mesh(Services):
     async def results(
         self, tasks: Iterable[Any], *, timeout: float | timedelta | None = None, raising: bool = True
     ) -> list[Any]:
-        """The results of many tasks and runs, in their order, in one wait of ``timeout`` seconds at most.
+        """Wait for several tasks or runs and return their results in input order.
 
-        The error of the first one that has failed is raised; with ``raising=False`` errors stand in the list,
-        also those that `enqueue_many` and `start_many` gave.
+        ``timeout`` is in seconds and covers the whole wait. The error of the first failed item is raised. With
+        ``raising=False``, errors are returned in the list instead, including those that `enqueue_many` and
+        `start_many` returned.
         """
         return await many_tasks.results_of(tasks, timeout, raising=raising)
 
     def task(self, id: str) -> Task[Any]:
-        """A handle on a task by its id, also after a restart."""
+        """Return a handle for an existing task ID, from any process. Does not check that the task exists."""
         return Task(self.queue, known_id(id, "task id"), created=False)
 
     async def tasks(
@@ -271,11 +306,15 @@ class Mesh(Services):
         since: datetime | None = None,
         limit: int = 50,
     ) -> list[TaskRecord]:
-        """Records of up to ``limit`` tasks, newest first, without payloads and results. Ended ones are found among the
-        last of each capability and state, those with a ``header`` by a bounded scan of the records that are kept.
+        """List up to ``limit`` tasks, newest first. The records omit payloads, results and headers.
 
-        ``state`` is one state or several, or ``open`` for all that have not ended; ``header`` are headers that they all
-        have, such as {"user": "ada"}; ``since`` (with a time zone) leaves out tasks that were enqueued before.
+        - ``state``: One state or several. ``"open"`` matches every unfinished task.
+        - ``capability``: A capability name or a declared function.
+        - ``header``: Headers that each task must have, such as ``{"user": "ada"}``.
+        - ``since``: A timezone-aware datetime. Tasks enqueued earlier are omitted.
+
+        The search is bounded. It covers only the most recent finished tasks of each capability and state, and a
+        ``header`` filter scans a limited number of retained records.
         """
         name = name_of("capability", capability) if capability is not None else None
         listed = await self.tasklist.tasks(states_of(state, TaskState), name, limit, headers=header, since=since)
@@ -305,18 +344,30 @@ class Mesh(Services):
         **fields: Any,
     ) -> RunHandle[Any]: ...
     async def start(self, workflow: Any, /, *args: Any, **fields: Any) -> RunHandle[Any]:
-        """Start a run of a workflow; its input is ``input``, or the other keyword arguments.
+        """Start a workflow run and return its `RunHandle`. The call is atomic.
 
-        ``workflow`` is a name, or the declared function: then all arguments are those of the function, options come by
-        its `with_options`, and type checkers see them.
+        If ``workflow`` is a name, pass the input as a mapping or as keyword arguments. If it is a declared function,
+        pass that function's arguments, which type checkers verify, and set options with `with_options`.
 
-        If a run with this ``id`` exists already, the handle is on that run, provided that it has this workflow, version
-        and input: else PayloadConflict is raised. With ``on_conflict="fail"`` an existing run is a RunConflict in any
-        case, with "replace" it is ended (not an open one of another workflow) and started anew, with "again" started
-        anew only if it has ended: so there is one run at a time. ``signals`` are (name, payload) that wait for the run
-        from its start; a run that exists gets them too, once for each call. ``delay`` (seconds) or ``at`` let it begin
-        later; at its ``deadline`` (seconds from now, or a datetime) it is cancelled; ``headers`` are texts by which
-        `runs` finds it again; ``retention`` is seconds that it is kept after its end. Atomic.
+        Options:
+
+        - ``id``: The run ID, which is also an idempotency key. The default is a new ID.
+        - ``version``: The workflow version. The default is 1.
+        - ``signals``: ``(name, payload)`` pairs to deliver with the start. If the run already exists, it receives
+          them too, once per call.
+        - ``delay``, ``at``: Start the run after this many seconds, or at this datetime.
+        - ``deadline``: When the run is cancelled, in seconds from now or as a datetime.
+        - ``headers``: String metadata that `runs` can filter on.
+        - ``retention``: How many seconds the run is kept after it finishes.
+        - ``durability``: Overrides the level given to `connect` for this call.
+
+        ``on_conflict`` decides what happens if a run with this ``id`` already exists:
+
+        - ``"attach"`` (the default): Return the existing run. Raises `PayloadConflict` if its workflow, version or
+          input differs.
+        - ``"fail"``: Raise `RunConflict`.
+        - ``"replace"``: End the existing run and start a new one. An open run of another workflow is not replaced.
+        - ``"again"``: Start a new run only if the existing run has finished, so that one runs at a time.
         """
         if isinstance(workflow, str):
             return await self._start(None, workflow, *args, **fields)
@@ -375,9 +426,11 @@ class Mesh(Services):
         ids: Iterable[str] | None = None,
         version: int = 1,
     ) -> list[RunHandle[Any] | MeshError]:
-        """Start many runs, hundreds in a round trip: a handle for each input, in order, or the error of that one.
+        """Start one run per input, hundreds per round trip.
 
-        Raises InvalidPayload, and starts nothing, where there is not one id for each input.
+        Returns a list in the order of ``inputs``. Each item is a `RunHandle`, or the error that prevented that run
+        from starting. If the number of ``ids`` differs from the number of inputs, raises `InvalidPayload` and starts
+        nothing.
         """
 
         async def start(input: Mapping[str, Any], id: str | None) -> RunHandle[Any]:
@@ -386,12 +439,12 @@ class Mesh(Services):
             call = given("workflow", workflow, (), dict(codec.fields_of(input)))
             return await self._start(call, call.name, call.payload, version=call.version, id=id)
 
-        return await many_tasks.made_or_refused(
+        return await many_tasks.gather_starts(
             start(input, id) for input, id in await draw(lambda: many_tasks.with_ids(inputs, ids))
         )
 
     def run(self, id: str) -> RunHandle[Any]:
-        """A handle on a run by its id, also after a restart."""
+        """Return a handle for an existing run ID, from any process. Does not check that the run exists."""
         return RunHandle(self.journal, self.queue, known_id(id, "run id"), created=False)
 
     async def runs(
@@ -404,12 +457,16 @@ class Mesh(Services):
         *,
         status: str | Collection[str] | None = None,
     ) -> list[RunRecord]:
-        """Heads of up to ``limit`` runs, newest first, without results. Parked and ended ones are found among the last
-        of each workflow; 1,000 runs are looked at in each shard.
+        """List up to ``limit`` runs, newest first. The records omit results.
 
-        ``state`` is one state or several, or ``open`` for all that have not ended; ``workflow`` a name, or ``name@2``
-        for one version; ``since`` (with a time zone) leaves out runs that were started before; ``header`` are headers
-        that they all have, such as {"customer": "ada"}. ``status`` is a deprecated name for ``state``.
+        - ``state``: One state or several. ``"open"`` matches every unfinished run.
+        - ``workflow``: A workflow name, ``"name@2"`` for one version, or a declared function.
+        - ``since``: A timezone-aware datetime. Runs started earlier are omitted.
+        - ``header``: Headers that each run must have, such as ``{"customer": "ada"}``.
+        - ``status``: A deprecated alias of ``state``.
+
+        The search is bounded. It examines up to 1,000 runs per shard, and only the most recent parked and finished
+        runs of each workflow.
         """
         state = renamed_argument("status", status, "state", state)
         name = workflow if workflow is None or isinstance(workflow, str) else name_of("workflow", workflow)
@@ -419,17 +476,25 @@ class Mesh(Services):
     # -- schedules
 
     async def schedule(self, name: str, **terms: Unpack[ScheduleTerms]) -> Schedule:
-        """Start a workflow, or enqueue a task, at set times; each occurrence once, however many agents there are.
+        """Create or update a schedule that starts a workflow or enqueues a task.
 
-        ``cron`` is in the time zone ``tz`` (UTC); ``every`` is in seconds, counted from ``start`` or from now.
-        ``input`` is the input of each occurrence. ``overlap`` says what happens while the previous one has not ended:
-        skip, allow, or replace (the old one is ended). ``missed`` is for occurrences that nobody could start within a
-        minute, or before the next one came: latest (the last of them), skip, or all (the last 100 of them). ``jitter``:
-        each starts up to so many seconds later, by the same delay on every agent. The id of each started run or task is
-        `<name>~20261122T070000Z`. ``key``, ``cost``, ``unique`` and ``debounce`` are for tasks, as in `enqueue`.
+        Each occurrence starts once, regardless of the number of agents. Its run or task ID has the form
+        ``<name>~20261122T070000Z``.
 
-        The same name again changes the schedule: ``verdict`` of the handle is created, changed or unchanged. Atomic;
-        safe to repeat. Raises InvalidSchedule.
+        Options:
+
+        - ``workflow`` or ``task``: What to start. ``input`` is passed to each occurrence.
+        - ``cron``: A cron expression, evaluated in the time zone ``tz`` (default UTC).
+        - ``every``: An interval in seconds, counted from ``start`` or from now.
+        - ``overlap``: What to do if the previous occurrence is still running: ``"skip"``, ``"allow"``, or
+          ``"replace"``, which ends the previous occurrence.
+        - ``missed``: Which missed occurrences to start: ``"latest"``, ``"skip"`` (none) or ``"all"`` (the last 100).
+          An occurrence is missed if no agent starts it within a minute, or before the next one is due.
+        - ``jitter``: The maximum extra delay in seconds. Every agent computes the same delay for an occurrence.
+        - ``key``, ``cost``, ``unique``, ``debounce``: For tasks only. See `enqueue`.
+
+        The call is atomic and safe to repeat. The handle's ``verdict`` is ``"created"``, ``"changed"`` or
+        ``"unchanged"``. Raises `InvalidSchedule` if an option is invalid.
         """
         self.schedules.check_terms(terms)
         return await self.schedules.put(name, **terms)
@@ -439,9 +504,22 @@ class Mesh(Services):
     async def auction(
         self, capability: str | RemoteFunction[..., Any], payload: Mapping[str, Any] | None = None, /, **options: Any
     ) -> Auction:
-        """Give a task of the capability to the agent that bids best; its payload is ``payload``, or the other keywords.
+        """Auction a task to the agent with the best bid, and return an `Auction` handle.
 
-        Options (bidders, window, confirm, score, min_score, fallback, id, deadline) and errors as in `Auctions.open`.
+        Pass the payload as a mapping or as keyword arguments. Options:
+
+        - ``bidders``: Agent IDs or names. The default is every agent that offers the capability.
+        - ``window``: Seconds to collect bids. The default is 2.
+        - ``confirm``: Seconds for the winner to confirm. The default is 1.
+        - ``score``: Weights for ``eta``, ``cost``, ``quality``, ``free`` and ``history``, or a function that scores
+          the bids. A bid below ``min_score`` cannot win.
+        - ``fallback``: What happens if no bid wins. ``"queue"`` (the default) enqueues the task normally. With
+          ``"none"``, waiting for the result raises `NoBids`.
+        - ``id``: An idempotency key.
+        - ``deadline``: Seconds until the work expires.
+
+        Raises `PayloadConflict` if ``id`` already exists with a different capability or payload, `UnknownAgent` for
+        an unknown bidder, and `ConfigError` for an invalid option.
         """
         known = {name: options.pop(name) for name in self.auctions.options if name in options}
         fields = declared.auctioned_payload(capability, payload, options, known)
@@ -450,24 +528,29 @@ class Mesh(Services):
     # -- messages
 
     async def send(self, to: str, type: str, payload: Any = None) -> str:
-        """Send a message to one agent (id or name); returns its id. Raises UnknownAgent, and the error of a flow limit
-        that it reached."""
+        """Send a message to the agent whose ID or name is ``to``, and return the message ID.
+
+        Raises `UnknownAgent` if no live agent matches, and `BoundaryError` if a flow limit is reached.
+        """
         return await self.messages.send((await self.registry.resolve(addressee(to))).id, type, payload)
 
     async def broadcast(self, type: str, payload: Any = None) -> str:
-        """Send a message to every live agent but the sender; returns its id. Raises the error of a flow limit that it
-        reached."""
+        """Send a message to every live agent except the sender, and return the message ID.
+
+        Raises `BoundaryError` if a flow limit is reached.
+        """
         return await self.messages.broadcast(type, payload)
 
     async def publish(
         self, topic: str, payload: Any = None, *, require_subscriber: bool = False, id: str | None = None
     ) -> str:
-        """Publish a message on a topic; returns its id. It is durable when the call returns, with or without
-        subscribers; about 10,000 are kept.
+        """Publish a message to a topic and return the message ID.
 
-        ``id`` is an idempotency key: the same one on this topic within a minute is no second message. With
-        ``require_subscriber`` it raises NoCapableAgent where there is neither a group nor a live subscriber. Raises the
-        error of a flow limit that it reached.
+        The message is stored when the call returns, even if the topic has no subscribers. A topic retains about 10,000
+        messages. ``id`` is an idempotency key: a repeat on the same topic within a minute is ignored.
+
+        With ``require_subscriber=True``, raises `NoCapableAgent` if the topic has no consumer group and no live
+        subscriber. Raises `BoundaryError` if a flow limit is reached.
         """
         id = check_id(id, "message id") if id is not None else ""
         return await self.topics.publish(topic, payload, require_subscriber=require_subscriber, id=id)
@@ -475,14 +558,25 @@ class Mesh(Services):
     def subscribe(
         self, topic: str, group: str | None = None, start: str = "tail", *, lease: float = 10.0, prefetch: int = 1
     ) -> Subscription:
-        """Messages of a topic: ``async with mesh.subscribe("news") as messages: async for message in messages: …``.
+        """Subscribe to a topic.
 
-        Without ``group`` every message, by a cursor that begins at ``start``: tail, head (the oldest one kept), or
-        after an entry (`Subscription.cursor`). With one, each message goes to one member at least once: it is
-        acknowledged when the loop goes on to the next, or by ``await message.done()``. If its member did not renew it
-        for ``lease`` seconds (the same for all members), or left the loop by an error, it goes to another member; after
-        three such failures it is a dead letter of `inbox`. ``start`` is for a new group. ``prefetch``: messages claimed
-        at once. Iterating raises BroadcastGap where messages were dropped unread. Raises ConfigError, InvalidName.
+            async with mesh.subscribe("news") as messages:
+                async for message in messages:
+                    print(message.payload)
+
+        Without ``group``, the subscriber receives every message. ``start`` sets the first position: ``"tail"`` for new
+        messages, ``"head"`` for the oldest retained message, or a saved `Subscription.cursor`.
+
+        With ``group``, each message is delivered at least once to one group member:
+
+        - A message is acknowledged when the loop advances, or when you call ``await message.done()``.
+        - It is redelivered to another member if the loop exits with an error, or if its lease is not renewed for
+          ``lease`` seconds. Use the same ``lease`` for all members.
+        - After three failed deliveries, it becomes a dead letter under the name ``inbox``.
+        - ``prefetch`` is the number of messages claimed at a time. ``start`` applies only when the group is created.
+
+        Raises `ConfigError` or `InvalidName` for invalid arguments. Iteration raises `BroadcastGap` if messages were
+        trimmed before they were read.
         """
         return self.topics.subscribe(topic, group, start, lease=lease, prefetch=prefetch, mesh=self)
 
@@ -501,13 +595,22 @@ class Mesh(Services):
         version: int | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> Any:
-        """Ask one agent (``to``, else one that understands ``type``) and return its answer; errors as in
-        `Messages.request`.
+        """Send a request to one agent and return its reply.
 
-        Without ``to`` it is chosen by ``strategy``: two-choices, round-robin, least-loaded (read anew for it), or by
-        ``affinity``: the same agent for the same key. If the agent surely did nothing (gone, Refused, NotUnderstood),
-        up to ``retries`` others are asked; also if it died, where the request is ``idempotent``. With ``capability``
-        only agents are asked that offer it, in that ``version`` and with that ``metadata``. Raises NoCapableAgent.
+        - ``to``: An agent ID or name. By default, the client selects an agent that handles ``type``.
+        - ``timeout``: Seconds to wait for the reply.
+        - ``strategy``: How to select the agent: ``"two-choices"``, ``"round-robin"`` or ``"least-loaded"``, which
+          reads the current load first.
+        - ``affinity``: A routing key. Requests with the same key go to the same agent.
+        - ``retries``: How many other agents to try if the selected agent certainly did nothing, because it had left
+          or the request ended in `Refused` or `NotUnderstood`.
+        - ``idempotent``: If True, also retry when the agent crashes before replying.
+        - ``capability``, ``version``, ``metadata``: Select only among agents that offer this capability, with this
+          version and metadata.
+
+        Raises `NoCapableAgent` if no agent can be selected, `UnknownAgent` if ``to`` matches no live agent,
+        `RemoteError` if the handler raises, and `RequestTimeout` after ``timeout``. Can also raise `AgentDied`,
+        `Refused`, `NotUnderstood` or `BoundaryError`.
         """
         if to is not None:
             to = (await self.registry.resolve(addressee(to))).id
@@ -525,7 +628,7 @@ class Mesh(Services):
             metadata=metadata,
         )
 
-    # -- many agents at once
+    # -- voting and scatter-gather
 
     async def vote(
         self,
@@ -536,42 +639,60 @@ class Mesh(Services):
         id: str | None = None,
         **rules: Unpack[VoteOptions],
     ) -> Decision:
-        """Put a question to the vote and return its one decision: within the deadline, even if voters or the opener
-        die.
+        """Hold a vote among agents and return the `Decision`.
 
-        ``voters``: None (all who declare the ``topic``), a capability, a list of agents, or {agent: whole weight};
-        fixed at the opening. ``method``: plurality, majority (default), weighted, supermajority (``threshold``, 2/3),
-        unanimity, approval, ranked; measured by ``basis`` cast (default) or electorate. ``quorum`` in voters (default
-        more than half), ``deadline`` in seconds (30), ``tie``: no_decision, priority, hash, runoff,
-        status_quo:<option>, chair:<agent>; ``veto``; ``barred`` {agent id: options that it may not choose}; ``change``
-        first or last; ``payload`` for the voters. The same ``id`` is the same vote. Raises InvalidVote, NoVoters,
-        UnknownAgent, VoteConflict.
+        The vote reaches exactly one decision by its deadline, even if voters or the caller crash.
+
+        - ``voters``: A capability name, a list of agents, or a mapping from agent to integer weight. The default is
+          every agent that declares the vote's ``topic``. The electorate is fixed when the vote opens.
+        - ``id``: An idempotency key. The same ID refers to the same vote.
+        - ``method``: ``"majority"`` (the default), ``"plurality"``, ``"weighted"``, ``"supermajority"``,
+          ``"unanimity"``, ``"approval"`` or ``"ranked"``.
+        - ``threshold``: The share that a supermajority needs. The default is 2/3.
+        - ``basis``: Whether shares are measured against the votes ``"cast"`` (the default) or the ``"electorate"``.
+        - ``quorum``: The minimum number of voters. The default is more than half.
+        - ``deadline``: Seconds until the vote closes. The default is 30.
+        - ``tie``: The tie-breaker: ``"no_decision"``, ``"priority"``, ``"hash"``, ``"runoff"``,
+          ``"status_quo:<option>"`` or ``"chair:<agent>"``.
+        - ``veto``: If True, a voter can exclude an option by returning ``Veto(option)``.
+        - ``barred``: A mapping from agent ID to the options which that agent may not choose.
+        - ``change``: Whether a voter's ``"first"`` or ``"last"`` ballot counts.
+        - ``payload``: Data to pass to the voters.
+
+        Raises `InvalidVote`, `NoVoters`, `UnknownAgent` or `VoteConflict`.
         """
         return await self.votes.vote(question, options, voters=voters, id=id, **rules)
 
-    #: Another name for `vote`. It is a vote with a quorum and a record, and no consensus protocol among the agents.
+    #: An alias of `vote`. Despite the name, it does not run a consensus protocol among the agents.
     reach_consensus = vote
 
     async def collect(
         self, type: str, payload: Any = None, *, to: Voters = None, **limits: Unpack[CollectOptions]
     ) -> Collected:
-        """Send a message of ``type`` to many agents (None: all with a handler for it) and gather what the handlers
-        return.
+        """Send a message to several agents and collect their handlers' return values (scatter-gather).
 
-        Ends when all (or ``expected``) answered, ``stall`` seconds after the last answer once ``at_least`` (1) came, or
-        after ``timeout`` (30) seconds. Raises TooFewAnswers (it lists the silent agents), NoVoters, UnknownAgent,
-        InvalidVote.
+        ``to`` defaults to every agent that handles ``type``. Collection stops when any of these happens:
+
+        - All agents have replied, or ``expected`` agents if that option is set.
+        - ``at_least`` replies (default 1) have arrived, followed by ``stall`` seconds without a reply.
+        - ``timeout`` seconds (default 30) have passed.
+
+        Raises `TooFewAnswers`, which lists the agents that did not reply, or `NoVoters`, `UnknownAgent` or
+        `InvalidVote`.
         """
         return await self.votes.collect(type, payload, to=to, **limits)
 
     # -- agents and capabilities
 
     async def agents(self) -> list[AgentInfo]:
-        """The live agents."""
+        """Return the live agents, read from Redis."""
         return await self.registry.agents()
 
     async def peers(self, capability: str | Callee[..., Any] | None = None, *, fresh: bool = False) -> list[AgentInfo]:
-        """The live agents (that offer ``capability``) from memory (`Roster`); ``fresh`` reads them anew."""
+        """Return the live agents from the client's cache, optionally only those that offer ``capability``.
+
+        Pass ``fresh=True`` to read from Redis first.
+        """
         name = None if capability is None else name_of("capability", capability)
         return await self.roster.peers(name, fresh=fresh)
 
@@ -582,24 +703,26 @@ class Mesh(Services):
         version: int | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> list[AgentInfo]:
-        """The live agents that can do tasks of ``capability``, those with free slots first. Raises NoCapableAgent.
+        """Return the live agents that offer ``capability``. Agents with free slots come first.
 
-        ``version`` and ``metadata`` leave out agents that do not declare them. They are for choosing: the queue is one
-        for all versions.
+        ``version`` and ``metadata`` keep only the agents that declare those values. They do not affect which agent
+        claims a task, because all versions share one queue. Raises `NoCapableAgent` if no agent matches.
         """
         name = name_of("capability", capability)
         paused = bool(await self.registry.paused([name]))
         return await self.asking.find(name, paused=paused, version=version, metadata=metadata)
 
     def members(self, since: str = "0-0") -> AsyncIterator[Membership]:
-        """Agents that joined, changed, left and died after the place ``since`` of the feed, in order, without end; '$'
-        means from now."""
+        """Yield an event whenever an agent joins, changes, leaves or dies. The iterator never ends.
+
+        Events arrive in order, starting after the feed position ``since``. Pass ``"$"`` for new events only.
+        """
         return self.roster.members(since)
 
     async def pause(self, capability: str | Callee[..., Any], *, by: str = "client") -> bool:
-        """Let no agent begin tasks of the capability; False when it was paused already."""
+        """Stop all agents from starting tasks of ``capability``. Returns False if it was already paused."""
         return await self.registry.pause(name_of("capability", capability), by=by)
 
     async def resume(self, capability: str | Callee[..., Any], *, by: str = "client") -> bool:
-        """End a pause; False when there was none."""
+        """Resume a paused capability. Returns False if it was not paused."""
         return await self.registry.resume(name_of("capability", capability), by=by)

@@ -27,7 +27,7 @@ __all__ = ["Spans", "TracedJournal", "TracedTasks"]
 
 
 class Spans:
-    """Makes the spans. Raises ConfigError where OpenTelemetry is not installed."""
+    """Creates spans. Raises ConfigError if OpenTelemetry is not installed."""
 
     def __init__(self) -> None:
         try:
@@ -120,17 +120,17 @@ def _trace_fields(present: Collection[Any]) -> dict[str, str]:
     return {name: value for name, value in fields.items() if name not in present}
 
 
-def _attributes(verb: str, name: str) -> dict[str, str | int]:
+def _attributes(operation: str, name: str) -> dict[str, str | int]:
     return {
         "messaging.system": "redis",
-        "messaging.operation.name": verb,
-        "messaging.operation.type": "send" if verb == "send" else "process",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": "send" if operation == "send" else "process",
         "messaging.destination.name": name,
     }
 
 
 class TracedTasks(Tasks):
-    """The tasks of a mesh, with a span for each call that sends some."""
+    """`Tasks` with a span around each enqueue call."""
 
     def __init__(self, spans: Spans, *parts: Any) -> None:
         super().__init__(*parts)
@@ -141,16 +141,16 @@ class TracedTasks(Tasks):
         return (*extra, *chain.from_iterable(_trace_fields(extra[::2]).items()))
 
     async def enqueue(self, capability: str, payload: Mapping[str, Any], **options: Any) -> Task[Any]:
-        """As `Tasks.enqueue`."""
+        """Call `Tasks.enqueue` inside a span."""
         with self._spans.sending(capability) as span:
-            # Without headers a task may go out with nothing but its payload.
+            # Empty headers disable the fast path, which would skip the trace fields.
             options["headers"] = options.get("headers") or {}
             task = await super().enqueue(capability, payload, **options)
             span.set_attribute("messaging.message.id", task.id)
             return task
 
     async def enqueue_many(self, capability: str, payloads: Any, **options: Any) -> Any:
-        """As `Tasks.enqueue_many`: one span for all."""
+        """Call `Tasks.enqueue_many` inside a single span."""
         with self._spans.sending(capability) as span:
             tasks = await super().enqueue_many(capability, payloads, **options)
             span.set_attribute("messaging.batch.message_count", len(tasks))
@@ -158,14 +158,14 @@ class TracedTasks(Tasks):
 
 
 class TracedJournal(Journal):
-    """The runs of a mesh, with a span for each start."""
+    """`Journal` with a span around each run start."""
 
     def __init__(self, spans: Spans, *parts: Any) -> None:
         super().__init__(*parts)
         self._spans = spans
 
     async def start(self, workflow: str, input: Mapping[str, Any], **options: Any) -> tuple[bool, bool]:
-        """As `Journal.start`."""
+        """Call `Journal.start` inside a span."""
         with self._spans.sending(workflow) as span:
             pairs = options.get("pairs") or {}
             options["pairs"] = {**pairs, **_trace_fields(pairs)}

@@ -1,7 +1,4 @@
-"""The parts of a client of a mesh: how it connects, which servers it refuses, and the services that it opens.
-
-`Mesh` adds the methods.
-"""
+"""The base class of `Mesh`. It connects to Redis, validates the mesh and creates the services."""
 
 from __future__ import annotations
 
@@ -61,25 +58,25 @@ __all__ = [
 
 _log = logger("streammesh.mesh")
 
-#: The services that `Services.open` makes.
-_ROOMS = frozenset(("keys", "replies", "queue", "registry", "roster", "journal"))
+#: The services that `Services.open` creates.
+_EAGER_SERVICES = frozenset(("keys", "replies", "queue", "registry", "roster", "journal"))
 
 #: The version of the key layout that this code uses.
 LAYOUT = 2
-MOST_SHARDS = 1024
-#: Numbers of shards that many numbers of primaries divide.
-CLUSTERED = (6, 12, 24)
+MAX_SHARDS = 1024
+#: Default shard counts on a cluster. They divide evenly among common numbers of primaries.
+CLUSTER_SHARD_COUNTS = (6, 12, 24)
 
 
 async def create_mesh(store: Store, keys: Keys, shards: int) -> list[str]:
-    """Create the mesh of ``keys`` where it is not there; returns what `mesh_open` says of it."""
-    told = [LAYOUT, shards, " ".join(shard_tags(keys.namespace, shards))]
-    found: list[str] = await store.run("mesh_open", [keys.prefix()], told)
-    return found
+    """Create the mesh if it does not exist, and return the reply of the `mesh_open` script."""
+    args = [LAYOUT, shards, " ".join(shard_tags(keys.namespace, shards))]
+    reply: list[str] = await store.run("mesh_open", [keys.prefix()], args)
+    return reply
 
 
-class AtWork(Protocol):
-    """An agent that runs on a mesh: ``ended`` is set when it has left, after a `stop`."""
+class RunningAgent(Protocol):
+    """An agent that runs on this client. ``ended`` is set once it has shut down."""
 
     ended: asyncio.Event
 
@@ -87,7 +84,7 @@ class AtWork(Protocol):
 
 
 class Services:
-    """A client of one mesh, closed until `open`: its connections, and the services that share them."""
+    """The connections of a client and the services that share them. Call `open` before use."""
 
     def __init__(
         self,
@@ -103,32 +100,32 @@ class Services:
         tracing: bool = False,
     ) -> None:
         self.namespace = check_name(namespace, "namespace")
-        self._given = url
-        if shards is not None and shards not in range(1, MOST_SHARDS + 1):
-            raise ConfigError(f"shards={shards!r} is not usable: expected 1 to {MOST_SHARDS}")
+        self._configured_url = url
+        if shards is not None and shards not in range(1, MAX_SHARDS + 1):
+            raise ConfigError(f"shards must be an integer from 1 to {MAX_SHARDS}, got {shards!r}")
         self._shards = None if shards is None else int(shards)
-        #: When the mesh was created, as it says: another time means that the server has lost it meanwhile.
+        #: The stored creation time of the mesh. If it changes, Redis has lost the mesh.
         self.created_at = ""
         self._unsafe = switch(unsafe, "unsafe")
-        #: Whether it only reads: then it creates nothing, and the right to read is enough.
+        #: A read-only client creates nothing and needs only read permissions.
         self._looking = looking
         self._name = name
         self._patience = patience
         self._durability = durability
-        #: None where nobody asked for tracing.
+        #: None if tracing is disabled.
         self.spans = Spans() if tracing else None
         self._opened = False
         self._implied = False
         self._embedded = Embedded.at(url) if url.startswith("embedded://") else None
-        self._begin()
+        self._create_store()
 
-    def _begin(self) -> None:
-        """Make new connections."""
-        #: The agents that run on it: not those of another process or loop.
-        self.at_work: set[AtWork] = set()
-        # By its folder, not by the URL once more: a fork may have changed its working folder.
+    def _create_store(self) -> None:
+        """Create the store, discarding the connections and agents of an earlier process or event loop."""
+        #: The agents that run on this client.
+        self.at_work: set[RunningAgent] = set()
+        # Reuse the resolved directory, because a forked child may have changed its working directory.
         self._embedded = self._embedded and Embedded(self._embedded.folder, port=self._embedded.port)
-        self.url = self._embedded.url if self._embedded else self._given
+        self.url = self._embedded.url if self._embedded else self._configured_url
         self.store = Store(
             self.url,
             name=self._name,
@@ -151,27 +148,35 @@ class Services:
         tracing: bool = False,
         credential_provider: CredentialProvider | None = None,
     ) -> Self:
-        """A client for the mesh ``namespace`` at ``url``; nothing is sent before ``async with`` or `open`.
+        """Create a client. It connects when you enter ``async with`` or call `open`.
 
-        Without ``url``, the first of ``$STREAMMESH_REDIS_URL``, ``$STREAMMESH_REDIS_URL_FILE`` and ``$REDIS_URL`` is
-        used. If none is set, an embedded server starts in ``.streammesh`` with a warning; ``STREAMMESH_EMBEDDED=0``
-        raises ConfigError instead. ``shards`` is fixed when the
-        mesh is created (1 unless given; on a cluster at least two for each primary). ``patience`` is how many seconds a
-        call is repeated while the server is away. ``unsafe`` accepts a server that may evict keys, and so lose work.
+        - ``url``: The Redis URL. The default is the first of ``$STREAMMESH_REDIS_URL``, ``$STREAMMESH_REDIS_URL_FILE``
+          and ``$REDIS_URL`` that is set. If none is set, an embedded server starts in ``.streammesh`` and a warning is
+          logged. With ``STREAMMESH_EMBEDDED=0``, `ConfigError` is raised instead.
+        - ``namespace``: The name of the mesh. The default is ``$STREAMMESH_NAMESPACE``, or ``"mesh"``.
+        - ``shards``: The number of shards, which is fixed when the mesh is created. The default is 1, or at least two
+          per primary on a cluster.
+        - ``patience``: How many seconds to retry a call while Redis is unavailable. None retries indefinitely.
+        - ``name``: The client name that Redis shows for the connections.
+        - ``unsafe``: Accept a server that may evict keys, which can lose work.
+        - ``tracing``: Create OpenTelemetry spans, including for agents that run on this client. Requires the ``otel``
+          extra. ``STREAMMESH_TRACING=1`` enables it for the whole process.
+        - ``credential_provider``: A redis-py credential provider, for IAM or Entra ID tokens. It replaces the password
+          in the URL. ``?credential_provider=myapp.auth:provider`` in the URL does the same, also for the CLI.
 
-        ``durability`` says where a write has to be before its call returns (also ``?durability=…`` in the URL):
-        `primary` as the server's settings say; `replica` on one replica; `replicas:2` on two, which has to be all of
-        them for no failover to lose it; `disk` on the disk; `disk:1` there and on that of a replica. A call that cannot
-        be confirmed within a second raises Unconfirmed, and is written all the same.
+        ``durability`` sets where a write must be stored before the call returns. You can also set it in the URL, with
+        ``?durability=…``.
 
-        ``tracing`` makes spans for OpenTelemetry (extra `otel`), also of an agent that serves on this mesh;
-        ``STREAMMESH_TRACING=1`` says the same for a process.
+        - ``"primary"``: On the primary, subject to its persistence settings.
+        - ``"replica"``: On one replica.
+        - ``"replicas:2"``: On two replicas. To survive every failover, a write must reach all replicas.
+        - ``"disk"``: On the primary's disk.
+        - ``"disk:1"``: On the disks of the primary and one replica.
 
-        ``credential_provider`` is a redis-py credential provider for IAM or Entra ID tokens. It replaces the password
-        in the URL. ``?credential_provider=myapp.auth:provider`` in the URL does the same, also for the command line.
+        If a write is not confirmed within one second, the call raises `Unconfirmed`. The write is not rolled back.
         """
         settings = from_env()
-        made = cls(
+        mesh = cls(
             with_provider(settings.server(url), credential_provider),
             namespace or settings.namespace,
             shards=shards,
@@ -181,19 +186,26 @@ class Services:
             durability=durability,
             tracing=switch(tracing or False, "tracing") or settings.tracing,
         )
-        made._implied = settings.implied and not url
-        return made
+        mesh._implied = settings.implied and not url
+        return mesh
 
     __reduce__ = uncopied
 
     async def open(self) -> Self:
-        """Connect, check the server, and create the mesh if it is new. After `close` it may be opened once more.
+        """Connect to Redis, check the server and create the mesh if needed. A closed client can be reopened.
 
-        Raises StoreUnavailable, ServerUnfit (too old, evicting, a replica), MeshMismatch (another layout or shard
-        count); then nothing is left open. Raises ConfigError if it is open already, unless it was opened in an event
-        loop that has ended, or before a fork: then it is opened here.
+        Raises:
+
+        - `StoreUnavailable` if Redis cannot be reached.
+        - `ServerUnfit` if the server is too old, may evict keys or is a replica.
+        - `MeshMismatch` if the mesh has a different key layout or shard count.
+        - `ConfigError` if the client is already open. A client that was opened before a fork, or in an event loop that
+          has ended, is reopened instead.
+
+        A failed connection attempt leaves no connections open.
         """
         if in_workflow():
+            # Do not reword: journals can contain a digest of this message.
             raise ConfigError(
                 "a workflow cannot use a client of its own: it would do so again in each replay; use run.call(…) and "
                 "the other verbs of run, or do it in run.step(…)"
@@ -202,10 +214,10 @@ class Services:
         if self._opened and (home is None or not home.gone):
             if home is not None:
                 home.check()
-            self._check_whose("opened")
-            raise ConfigError("the mesh is open already; use one `async with` for each Mesh")
+            self._reject_in_handler("opened")
+            raise ConfigError("the mesh is already open; use one `async with` per Mesh")
         if home is not None or self.store.closed:
-            self._begin()
+            self._create_store()
         self._opened = True
         try:
             return await self._open()
@@ -217,12 +229,12 @@ class Services:
         if self._embedded:
             if self._implied and not await in_own_thread(self._embedded.alive):
                 _log.warning(
-                    "no server was named: one is started in %s, which no other folder shares; name yours by "
-                    "STREAMMESH_REDIS_URL=redis://… or Mesh.connect(url), and let STREAMMESH_EMBEDDED=0 refuse this",
+                    "no Redis URL is configured; starting an embedded server in %s for this directory only. Set "
+                    "STREAMMESH_REDIS_URL or pass a URL to Mesh.connect(). STREAMMESH_EMBEDDED=0 makes this an error",
                     self._embedded.folder,
                 )
             await in_own_thread(self._embedded.start)
-            # Only now it is known whether that server has a password.
+            # The embedded server's password is known only after it has started.
             self.url = self._embedded.url
             self.store.servers.use(self.url)
         await self.store.judge(unsafe=self._unsafe, looking=self._looking)
@@ -231,17 +243,17 @@ class Services:
             await self.store.confirmations.able(self.store.confirmations.own)
         self.replies = Replies(self.store, self.keys)
         self.boundaries = FlowLimits()
-        spans, sent = self.spans, (self.store, self.keys, self.replies, self.boundaries)
-        self.queue = TracedTasks(spans, *sent) if spans else Tasks(*sent)
+        spans, task_args = self.spans, (self.store, self.keys, self.replies, self.boundaries)
+        self.queue = TracedTasks(spans, *task_args) if spans else Tasks(*task_args)
         self.registry = Registry(self.store, self.keys)
         self.roster = Roster(self.store, self.keys)
-        runs = (self.store, self.keys, self.boundaries)
-        self.journal = TracedJournal(spans, *runs) if spans else Journal(*runs)
-        for name in _made_later():
+        run_args = (self.store, self.keys, self.boundaries)
+        self.journal = TracedJournal(spans, *run_args) if spans else Journal(*run_args)
+        for name in _lazy_services():
             vars(self).pop(name, None)
         return self
 
-    # -- services that are made, and imported, at their first use: most scripts use none of them
+    # -- services that are imported and created on first use, because most scripts need none of them
 
     @cached_property
     def timers(self) -> Timers:
@@ -252,14 +264,14 @@ class Services:
 
     @cached_property
     def dead(self) -> DeadLetters:
-        """The dead letters."""
+        """The dead-letter queue."""
         from streammesh.tasks.dead_letters import DeadLetters
 
         return DeadLetters(self.store, self.keys)
 
     @cached_property
     def bulk(self) -> BulkActs:
-        """Acts on many tasks at once."""
+        """Bulk operations on tasks and dead letters."""
         from streammesh.tasks.bulk_acts import BulkActs
 
         return BulkActs(self.store, self.keys)
@@ -280,89 +292,89 @@ class Services:
 
     @cached_property
     def auctions(self) -> Auctions:
-        """The auctions."""
+        """Task auctions."""
         from streammesh.auctions.auctions import Auctions
 
         return Auctions(self.store, self.keys, self.replies, self.queue, self.registry)
 
     @cached_property
     def votes(self) -> Votes:
-        """The votes."""
+        """Votes and scatter-gather requests."""
         from streammesh.voting.votes import Votes
 
         return Votes(self.store, self.keys, self.replies, self.registry)
 
     @cached_property
     def edges(self) -> PeerStats:
-        """How fast and how often each agent has answered this client."""
+        """The latency and reply rate of each agent, as observed by this client."""
         from streammesh.routing.peer_stats import PeerStats
 
         return PeerStats()
 
     @cached_property
     def asking(self) -> Router:
-        """Chooses the agent for a request or a task."""
+        """The router that selects an agent for a request or task."""
         from streammesh.routing.router import Router
 
         return Router(self.roster, self.messages, self.edges)
 
     @cached_property
     def status(self) -> MeshOverview:
-        """The numbers of the mesh."""
+        """Metrics and an overview of the mesh."""
         from streammesh.inspection.overview import MeshOverview
 
         return MeshOverview(self.store, self.keys)
 
     @cached_property
     def inbox(self) -> Inbox:
-        """Questions that wait for people."""
+        """Human-in-the-loop questions that are waiting for an answer."""
         from streammesh.runs.inbox import Inbox
 
         return Inbox(self.store, self.keys, self.journal)
 
     @cached_property
     def tasklist(self) -> TaskListing:
-        """Lists of tasks."""
+        """Task search and listing."""
         from streammesh.inspection.task_listing import TaskListing
 
         return TaskListing(self.store, self.keys)
 
     @cached_property
     def runlist(self) -> RunListing:
-        """Lists of runs."""
+        """Run search and listing."""
         from streammesh.inspection.run_listing import RunListing
 
         return RunListing(self.store, self.keys)
 
     @cached_property
     def schedules(self) -> Schedules:
-        """The schedules."""
+        """Cron and interval schedules."""
         from streammesh.scheduling.schedules import Schedules
 
         return Schedules(self.store, self.keys)
 
     @cached_property
     def limits(self) -> Limits:
-        """The limits."""
+        """Concurrency and rate limits."""
         from streammesh.limits.limit_store import Limits
 
         return Limits(self.store, self.keys)
 
     def _make_services(self) -> None:
-        """Make all of them now, as an agent does: it has to drain also after an upgrade of the package on the disk."""
-        for name in _made_later():
+        """Import all services now, so that an agent can still drain after the package is upgraded on disk."""
+        for name in _lazy_services():
             getattr(self, name)
 
     # -- opening and closing
 
     async def _find_mesh(self) -> tuple[Keys, bool]:
-        """Create the mesh if it is new; returns its keys, and whether its clock may be moved. Raises MeshMismatch."""
+        """Create the mesh if needed. Return its keys and whether tests may move its clock. Raises MeshMismatch."""
         keys = Keys(self.namespace)
         if self._looking:
-            said = await self.store.command("HMGET", keys.meta, "layout", "shards", "clock", "tags")
-            layout, shards, clock, tags = said if said[0] else (str(LAYOUT), "1", None, None)
+            fields = await self.store.command("HMGET", keys.meta, "layout", "shards", "clock", "tags")
+            layout, shards, clock, tags = fields if fields[0] else (str(LAYOUT), "1", None, None)
         else:
-            found = await create_mesh(self.store, keys, self._shards or self._usual_shards())
+            found = await create_mesh(self.store, keys, self._shards or self._default_shards())
             _, layout, shards, clock, tags, self.created_at = found
         if layout in ("1", IN_PROGRESS):
             problem = "has key layout 1, from an earlier release" if layout == "1" else "is only partly migrated"
@@ -371,49 +383,53 @@ class Services:
                 f"`streammesh migrate --namespace {self.namespace}` against the same Redis"
             )
         if layout != str(LAYOUT):
-            cure = (
+            hint = (
                 "upgrade streammesh"
                 if layout.isdecimal() and len(layout) < 10 and int(layout) > LAYOUT
-                else "use another namespace, or delete the keys of this one"
+                else "use another namespace, or delete this namespace's keys"
             )
             raise MeshMismatch(
-                f"mesh {self.namespace!r} has layout {layout!r} (in {keys.meta}), this version knows {LAYOUT}: {cure}"
+                f"mesh {self.namespace!r} has layout {layout!r} (in {keys.meta}), but this version "
+                f"uses layout {LAYOUT}; {hint}"
             )
-        if not 1 <= whole(shards) <= MOST_SHARDS:
+        if not 1 <= whole(shards) <= MAX_SHARDS:
             raise MeshMismatch(
-                f"the field shards of {keys.meta} is {shards!r}, which is not usable: expected 1 to {MOST_SHARDS}; "
-                f"correct it: redis-cli HSET '{keys.meta}' shards …"
+                f"the shards field of {keys.meta} must be from 1 to {MAX_SHARDS}, got {shards!r}; "
+                f"fix it with: redis-cli HSET '{keys.meta}' shards …"
             )
         if self._shards is not None and int(shards) != self._shards:
             raise MeshMismatch(
-                f"mesh {self.namespace!r} was created with {shards} shards, not {self._shards}; leave shards= out, or "
+                f"mesh {self.namespace!r} was created with {shards} shards, not {self._shards}; omit shards= or "
                 "use another namespace"
             )
         if int(shards) > 1 and tags != " ".join(shard_tags(self.namespace, int(shards))):
             raise MeshMismatch(
                 f"the {shards} shards of mesh {self.namespace!r} have the hash tags {tags or None!r} (in {keys.meta}): "
-                "an earlier version wrote it, whose keys this one would not find; let that version finish its work, or "
-                "use another namespace"
+                "an earlier version created it, and this version cannot find its keys. Let that version finish its "
+                "work, or use another namespace"
             )
         return Keys(self.namespace, int(shards)), clock == "movable"
 
-    def _usual_shards(self) -> int:
-        """The number of shards of a new mesh: 1, and on several primaries at least two for each, so that one more
-        primary can take over some."""
+    def _default_shards(self) -> int:
+        """Return the shard count for a new mesh. A cluster gets at least two per primary, so that it can grow."""
         primaries = len(self.store.servers.all())
-        return 1 if primaries == 1 else next((count for count in CLUSTERED if count >= 2 * primaries), CLUSTERED[-1])
+        return (
+            1
+            if primaries == 1
+            else next((count for count in CLUSTER_SHARD_COUNTS if count >= 2 * primaries), CLUSTER_SHARD_COUNTS[-1])
+        )
 
     async def close(self) -> None:
-        """Drain the agents that run on it, and close the connections; an embedded server is stopped when no other
-        client uses it.
+        """Drain the agents that run on this client, then close its connections.
 
-        Raises ConfigError in a handler of such an agent.
+        An embedded server stops when its last client closes. Raises `ConfigError` if called from a handler of one of
+        those agents.
         """
         home = self.store.home
         if home is None or not home.gone:
-            self._check_whose("closed")
+            self._reject_in_handler("closed")
         if home is not None and home.gone:
-            # Connections of the parent process, or of a loop that has ended: they are not closed here.
+            # The connections belong to the parent process or to a finished event loop, so they are only discarded.
             self._opened = False
             await self.store.close()
             return
@@ -437,11 +453,11 @@ class Services:
         if self._embedded:
             await in_own_thread(self._embedded.release)
 
-    def _check_whose(self, done: str) -> None:
+    def _reject_in_handler(self, action: str) -> None:
         if self.at_work and agent_loop.get() is not None:
             raise ConfigError(
-                f"this mesh is the agent's own, and cannot be {done} by a handler: use it as it is (await "
-                "ctx.mesh.enqueue(…)), and leave `async with` and close() out; for a client of your own there is "
+                f"this client belongs to the agent and cannot be {action} by a handler. Call it directly, as in "
+                "`await ctx.mesh.enqueue(…)`, without `async with` or close(). For a separate client, use "
                 "Mesh.connect(…)"
             )
 
@@ -456,22 +472,22 @@ class Services:
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            """Called for a service before `open` has made it."""
-            if name in _ROOMS:
+            """Raise a helpful error if a service is used before `open`."""
+            if name in _EAGER_SERVICES:
                 raise ConfigError("the mesh is not open; use `async with Mesh.connect(…) as mesh:`")
-            raise AttributeError(f"a Mesh has no {name!r}")
+            raise AttributeError(f"'Mesh' object has no attribute {name!r}")
 
     def __repr__(self) -> str:
         return f"Mesh({self.namespace!r} at {self.store.where})"
 
 
-def _made_later() -> list[str]:
+def _lazy_services() -> list[str]:
     return [name for name, member in vars(Services).items() if isinstance(member, cached_property)]
 
 
 def _unlock_services() -> None:
-    """In a fork: on Python 3.11 a `cached_property` has a lock, and the thread that held it is not there."""
-    for name in _made_later():
+    """Replace the locks that `cached_property` has on Python 3.11. A thread lost in the fork may have held them."""
+    for name in _lazy_services():
         if hasattr(service := getattr(Services, name), "lock"):
             service.lock = threading.RLock()
 

@@ -1,4 +1,4 @@
-"""The server's address and how a process uses it: read once, at the start, and passed on."""
+"""Connection settings, read once from the environment."""
 
 from __future__ import annotations
 
@@ -18,60 +18,59 @@ __all__ = [
 ]
 
 
-#: Where the embedded server keeps its data when no URL is given.
+#: The URL that is used when none is configured.
 DEFAULT_EMBEDDED = "embedded://.streammesh"
-#: The words of a variable that say no.
-NO = ("0", "no", "false", "off")
+_FALSE_VALUES = ("0", "no", "false", "off")
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The settings with which a process finds its mesh."""
+    """The settings that a process uses to connect to its mesh."""
 
     url: str = DEFAULT_EMBEDDED
     namespace: str = "mesh"
-    #: Whether no server was named, so that ``url`` is the embedded one.
+    #: True if no URL was configured, so ``url`` is the default.
     implied: bool = False
-    #: Whether the embedded server may be used where no server is named.
+    #: Whether to fall back to the embedded server if no URL is configured.
     embedded: bool = True
-    #: Whether there are spans for OpenTelemetry.
+    #: Whether to create OpenTelemetry spans.
     tracing: bool = False
-    #: Whether a server that may evict keys is accepted.
+    #: Whether to accept a server that may evict keys.
     unsafe: bool = False
 
     def server(self, url: str | None = None) -> str:
-        """``url``, else the environment's, else the embedded one. Raises ConfigError where the embedded one is
-        refused."""
+        """Return ``url`` or the configured URL. Raises ConfigError if that needs the disabled embedded server."""
         if not url and self.implied and not self.embedded:
             raise ConfigError(
-                "no server is named, and STREAMMESH_EMBEDDED=0 refuses one of its own for this process; "
-                "set STREAMMESH_REDIS_URL=redis://HOST:6379, or give a URL (Mesh.connect(url), --url)"
+                "no Redis URL is configured, and STREAMMESH_EMBEDDED=0 disables the embedded server; "
+                "set STREAMMESH_REDIS_URL=redis://HOST:6379, or pass a URL to Mesh.connect() or --url"
             )
         return url or self.url
 
 
 def from_env(environ: Mapping[str, str] | None = None) -> Settings:
-    """Settings from ``STREAMMESH_REDIS_URL`` (or ``REDIS_URL``) and ``STREAMMESH_NAMESPACE``.
+    """Read the settings from ``environ``, which defaults to the process environment.
 
-    ``STREAMMESH_REDIS_URL_FILE`` names a file that holds the URL, for container secrets; ``STREAMMESH_EMBEDDED=0``
-    refuses the embedded server where no URL is given; ``STREAMMESH_TRACING=1`` asks for spans. The environment is the
-    process's own unless another one is given.
+    The URL comes from ``STREAMMESH_REDIS_URL``, the file named by ``STREAMMESH_REDIS_URL_FILE`` (for container
+    secrets) or ``REDIS_URL``, in that order.
     """
     environ = os.environ if environ is None else environ
     url = (
-        environ.get("STREAMMESH_REDIS_URL") or _secret(environ, "STREAMMESH_REDIS_URL_FILE") or environ.get("REDIS_URL")
+        environ.get("STREAMMESH_REDIS_URL")
+        or _read_url_file(environ, "STREAMMESH_REDIS_URL_FILE")
+        or environ.get("REDIS_URL")
     )
     return Settings(
         url=url or DEFAULT_EMBEDDED,
         namespace=environ.get("STREAMMESH_NAMESPACE") or "mesh",
         implied=not url,
-        embedded=environ.get("STREAMMESH_EMBEDDED", "1").strip().lower() not in NO,
-        unsafe=(environ.get("STREAMMESH_UNSAFE") or "0").strip().lower() not in NO,
-        tracing=(environ.get("STREAMMESH_TRACING") or "0").strip().lower() not in NO,
+        embedded=environ.get("STREAMMESH_EMBEDDED", "1").strip().lower() not in _FALSE_VALUES,
+        unsafe=(environ.get("STREAMMESH_UNSAFE") or "0").strip().lower() not in _FALSE_VALUES,
+        tracing=(environ.get("STREAMMESH_TRACING") or "0").strip().lower() not in _FALSE_VALUES,
     )
 
 
-def _secret(environ: Mapping[str, str], name: str) -> str:
+def _read_url_file(environ: Mapping[str, str], name: str) -> str:
     path = environ.get(name)
     if not path:
         return ""

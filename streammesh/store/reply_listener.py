@@ -198,7 +198,7 @@ class Replies:
         self._loops.clear()
         for future in [future for futures in self._futures.values() for future in futures if not future.done()]:
             future.set_exception(
-                MeshError("the mesh was closed while this call waited; what it sent may have been done")
+                MeshError("the mesh was closed during this call; the call may still have taken effect")
             )
             # Keeps asyncio from warning about an error that nobody retrieves.
             future.exception()

@@ -1,13 +1,15 @@
-"""The same client for plain scripts: the async client runs every call, on a loop in a thread of its own.
+"""A blocking client for scripts and synchronous web applications, such as Django and Flask.
 
     with Mesh.connect("redis://localhost:6379") as mesh:
         task = mesh.enqueue("summarize", text="…", id="doc-17")
         print(task.result(timeout=30))
 
-Promises and errors are those of `streammesh.Mesh`: nothing is implemented here a second time. Many threads may use one
-Mesh at once; a call that is interrupted (Ctrl-C) is cancelled on the loop as well. In a handler that runs in a thread,
-tasks that are enqueued here inherit the correlation id. In a coroutine use the async client instead: these calls would
-block its loop. In a handler they raise ConfigError; elsewhere on the loop of an agent, one that waits for 3 s does.
+Each call runs the async `streammesh.Mesh` on a background event loop, so the options, guarantees and errors are the
+same. One client can be shared between threads. Interrupting a call with Ctrl-C also cancels it on the background loop.
+Tasks enqueued from a thread handler inherit the handler's correlation ID.
+
+In a coroutine, use the async client, because these calls block the event loop. In an async handler, they raise
+`ConfigError` immediately. Elsewhere on an agent's event loop, they raise `ConfigError` after blocking for 3 seconds.
 """
 
 from streammesh.sync.handles import DeadLetters, Inbox, RunHandle, Schedule, Subscription, Task

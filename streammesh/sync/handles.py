@@ -1,4 +1,4 @@
-"""The handles that the client returns: tasks, runs and dead letters; each call waits for its result."""
+"""Blocking counterparts of the handles and services that the async client returns."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ R = TypeVar("R")
 
 
 class Task(Generic[R]):
-    """A handle on one task, as `streammesh.Task`: its id, and whether this call created it."""
+    """A blocking handle for a task. Use it to wait for the result, follow progress or cancel the task."""
 
     __slots__ = ("_portal", "_task")
 
@@ -43,16 +43,16 @@ class Task(Generic[R]):
 
     @property
     def id(self) -> str:
-        """Its id."""
+        """The task ID."""
         return self._task.id
 
     @property
     def created(self) -> bool:
-        """False when a task of that id existed before."""
+        """True if the call that returned this handle created the task."""
         return self._task.created
 
     def result(self, timeout: float | timedelta | None = None) -> R:
-        """Wait for the outcome and return the result; errors as in `streammesh.Task.result`."""
+        """Wait up to ``timeout`` seconds for the result and return it. See `streammesh.Task.result` for errors."""
         return self._portal.wait(self._task.result, timeout)
 
     @overload
@@ -60,19 +60,19 @@ class Task(Generic[R]):
     @overload
     def stream(self, after: str = "", *, idle: float | timedelta) -> Iterator[Chunk | Restarted | Idle]: ...
     def stream(self, after: str = "", *, idle: float | timedelta | None = None) -> Iterator[Chunk | Restarted | Idle]:
-        """The parts of its result that its handler gives out, as in `streammesh.Task.stream`."""
+        """Yield the chunks that the handler emits. See `streammesh.Task.stream`."""
         return self._portal.each(lambda _: self._task.stream(after, idle=idle))
 
     def watch(self) -> Iterator[TaskRecord]:
-        """The record now, and after each change, until the task has ended; as in `streammesh.Task.watch`."""
+        """Yield the task record now and after each change, until the task finishes. See `streammesh.Task.watch`."""
         return self._portal.each(lambda _: self._task.watch())
 
     def record(self) -> TaskRecord:
-        """Read the record. Raises TaskNotFound."""
+        """Return the current task record. Raises `TaskNotFound`."""
         return self._portal.wait(self._task.record)
 
     def cancel(self, *, by: str = "client") -> str:
-        """Cancel the task; returns 'ok', 'running <agent>' (it was asked to stop), 'closed <state>' or 'missing'."""
+        """Cancel the task. See `streammesh.Task.cancel` for the return values."""
         return self._portal.wait(partial(self._task.cancel, by=by))
 
     def __repr__(self) -> str:
@@ -80,7 +80,7 @@ class Task(Generic[R]):
 
 
 class RunHandle(Generic[R]):
-    """A handle on one run, as `streammesh.RunHandle`: its id, and whether this call created it."""
+    """A blocking handle for a workflow run. Use it to wait for the result, send signals or control the run."""
 
     __slots__ = ("_portal", "_run")
 
@@ -90,16 +90,16 @@ class RunHandle(Generic[R]):
 
     @property
     def id(self) -> str:
-        """Its id."""
+        """The run ID."""
         return self._run.id
 
     @property
     def created(self) -> bool:
-        """False when a run of that id was there already."""
+        """True if the call that returned this handle created the run."""
         return self._run.created
 
     def result(self, timeout: float | timedelta | None = None) -> R:
-        """Wait for the end and return the result; errors as in `streammesh.RunHandle.result`."""
+        """Wait up to ``timeout`` seconds for the result and return it. See `streammesh.RunHandle.result` for errors."""
         return self._portal.wait(self._run.result, timeout)
 
     @overload
@@ -107,23 +107,23 @@ class RunHandle(Generic[R]):
     @overload
     def stream(self, after: str = "", *, idle: float | timedelta) -> Iterator[Chunk | Restarted | Idle]: ...
     def stream(self, after: str = "", *, idle: float | timedelta | None = None) -> Iterator[Chunk | Restarted | Idle]:
-        """The chunks that the run gives out, as in `streammesh.RunHandle.stream`."""
+        """Yield the chunks that the run emits. See `streammesh.RunHandle.stream`."""
         return self._portal.each(lambda _: self._run.stream(after, idle=idle))
 
     def head(self) -> RunRecord:
-        """The head of the run: its state and fields. Raises RunNotFound."""
+        """Return the run record, which has the state and metadata. Raises `RunNotFound`."""
         return self._portal.wait(self._run.head)
 
     def status(self) -> Mapping[str, Any]:
-        """The fields that the workflow set by `Run.set_status`, without waking it."""
+        """Return the fields that the workflow set with `Run.set_status`. Does not wake the run."""
         return self._portal.wait(self._run.status)
 
     def history(self) -> list[dict[str, Any]]:
-        """The journal, oldest record first."""
+        """Return the journal, oldest record first."""
         return self._portal.wait(self._run.history)
 
     def signal(self, name: str, payload: Any = None, *, id: str = "") -> str:
-        """Send a signal; with an ``id`` it is accepted once. Returns 'ok', 'duplicate' or 'closed'."""
+        """Send a signal, deduplicated by ``id`` if given. Returns ``"ok"``, ``"duplicate"`` or ``"closed"``."""
         return self._portal.wait(partial(self._run.signal, name, payload, id=id))
 
     def update(
@@ -136,31 +136,31 @@ class RunHandle(Generic[R]):
         timeout: float | timedelta | None = None,
         **fields: Any,
     ) -> Any:
-        """Ask the live workflow, and return its answer; as `streammesh.RunHandle.update`."""
+        """Send an update to the running workflow and return its reply. See `streammesh.RunHandle.update`."""
         return self._portal.wait(partial(self._run.update, name, payload, id=id, timeout=timeout, **fields))
 
     def cancel(self, *, by: str = "client") -> str:
-        """Ask the workflow to stop: it gets a CancelledError, and may clean up. Returns 'ok' or 'closed'."""
+        """Raise `CancelledError` in the workflow, which may then clean up. Returns ``"ok"`` or ``"closed"``."""
         return self._portal.wait(partial(self._run.cancel, by=by))
 
     def terminate(self, *, by: str = "client") -> str:
-        """End the run at once; no more of its code runs. Returns 'ok' or 'closed <state>'."""
+        """End the run immediately, without running cleanup code. Returns ``"ok"`` or ``"closed <state>"``."""
         return self._portal.wait(partial(self._run.terminate, by=by))
 
     def pause(self, *, by: str = "client") -> str:
-        """Let no agent execute the run until `resume`."""
+        """Stop agents from executing the run until you call `resume`."""
         return self._portal.wait(partial(self._run.pause, by=by))
 
     def resume(self, *, by: str = "client") -> str:
-        """Go on with a paused or stuck run."""
+        """Resume a paused or stuck run."""
         return self._portal.wait(partial(self._run.resume, by=by))
 
     def fork(self, from_step: str, id: str | None = None, input: Mapping[str, Any] | None = None) -> RunHandle[R]:
-        """Start a new run that takes over the steps of this one before a step; as `streammesh.RunHandle.fork`."""
+        """Start a new run that reuses this run's steps before ``from_step``. See `streammesh.RunHandle.fork`."""
         return RunHandle(self._portal, self._portal.wait(self._run.fork, from_step, id, input))
 
     def skip(self, path: str, result: Any = None, *, by: str = "operator") -> str:
-        """Answer the open step at ``path`` with a result; as `streammesh.RunHandle.skip`."""
+        """Complete the open step at ``path`` with ``result``. See `streammesh.RunHandle.skip`."""
         return self._portal.wait(partial(self._run.skip, path, result, by=by))
 
     def __repr__(self) -> str:
@@ -168,7 +168,7 @@ class RunHandle(Generic[R]):
 
 
 class Schedule:
-    """A handle on one schedule, as `streammesh.Schedule`: its name, and the verdict of the call that returned it."""
+    """A blocking handle for a schedule. Use it to inspect, pause, trigger or remove the schedule."""
 
     __slots__ = ("_portal", "_schedule")
 
@@ -178,38 +178,42 @@ class Schedule:
 
     @property
     def name(self) -> str:
-        """Its name."""
+        """The name of the schedule."""
         return self._schedule.name
 
     @property
     def verdict(self) -> str:
-        """created, changed or unchanged; '' where the schedule was only read."""
+        """``"created"``, ``"changed"`` or ``"unchanged"``. Empty if the schedule was only read."""
         return self._schedule.verdict
 
     def record(self) -> ScheduleRecord:
-        """The state of the schedule. Raises ScheduleNotFound."""
+        """Return the current schedule record. Raises `ScheduleNotFound`."""
         return self._portal.wait(self._schedule.record)
 
     def next(self, count: int = 1) -> list[datetime]:
-        """Up to ``count`` occurrences from now on, in its time zone; also of a paused one. Raises ScheduleNotFound."""
+        """Return up to ``count`` upcoming occurrences in the schedule's time zone, even if it is paused.
+
+        Raises `ScheduleNotFound`.
+        """
         return self._portal.wait(self._schedule.next, count)
 
     def pause(self, *, by: str = "client") -> str:
-        """Start nothing until `resume`; returns 'ok' or 'unchanged <state>'. Raises ScheduleNotFound."""
+        """Pause the schedule. Returns ``"ok"`` or ``"unchanged <state>"``. Raises `ScheduleNotFound`."""
         return self._portal.wait(partial(self._schedule.pause, by=by))
 
     def resume(self, *, by: str = "client") -> str:
-        """End a pause: the next occurrence is the first from now on. Returns 'ok' or 'unchanged <state>'. Raises
-        ScheduleNotFound.
+        """Resume the schedule from its next future occurrence.
+
+        Returns ``"ok"`` or ``"unchanged <state>"``. Raises `ScheduleNotFound`.
         """
         return self._portal.wait(partial(self._schedule.resume, by=by))
 
     def run_now(self, *, by: str = "client") -> str:
-        """Start one at once, even if another one runs; returns the id of the run or task. Raises ScheduleNotFound."""
+        """Start an occurrence now, even if one is running. Returns the run or task ID. Raises `ScheduleNotFound`."""
         return self._portal.wait(partial(self._schedule.run_now, by=by))
 
     def remove(self, *, by: str = "client") -> bool:
-        """Remove it; runs and tasks that it has started go on. False when it was gone already."""
+        """Delete the schedule. Work that it has started continues. Returns False if it was already deleted."""
         return self._portal.wait(partial(self._schedule.remove, by=by))
 
     def __repr__(self) -> str:
@@ -217,7 +221,7 @@ class Schedule:
 
 
 class Auction:
-    """A handle on one auction, as `streammesh.Auction`: its id, and whether this call created it."""
+    """A blocking handle for an auction. Use it to wait for the result, read the bids or cancel the auction."""
 
     __slots__ = ("_auction", "_portal")
 
@@ -227,28 +231,28 @@ class Auction:
 
     @property
     def id(self) -> str:
-        """Its id."""
+        """The auction ID."""
         return self._auction.id
 
     @property
     def created(self) -> bool:
-        """False when an auction of that id was there already."""
+        """True if the call that returned this handle created the auction."""
         return self._auction.created
 
     def result(self, timeout: float | timedelta | None = None) -> Any:
-        """Wait until the work is done and return its result; errors as in `streammesh.Auction.result`."""
+        """Wait up to ``timeout`` seconds for the result and return it. See `streammesh.Auction.result` for errors."""
         return self._portal.wait(self._auction.result, timeout)
 
     def record(self) -> AuctionRecord:
-        """The auction with its bids. Raises AuctionNotFound."""
+        """Return the auction record with its bids. Raises `AuctionNotFound`."""
         return self._portal.wait(self._auction.record)
 
     def audit(self) -> list[dict[str, str]]:
-        """The events of the auction, oldest first."""
+        """Return the auction's events, oldest first."""
         return self._portal.wait(self._auction.audit)
 
     def cancel(self, *, by: str = "client") -> str:
-        """Cancel; returns as `streammesh.Auction.cancel`."""
+        """Cancel the auction. See `streammesh.Auction.cancel` for the return values."""
         return self._portal.wait(partial(self._auction.cancel, by=by))
 
     def __repr__(self) -> str:
@@ -256,20 +260,21 @@ class Auction:
 
 
 class DeadLetters:
-    """Dead letters: list, replay, remove."""
+    """The dead-letter queue, available as ``mesh.dead``. Use it to list, replay and remove dead letters."""
 
     def __init__(self, portal: Portal) -> None:
         self._portal = portal
 
     def counts(self) -> dict[str, int]:
-        """Capability -> number of dead letters, only where there are any."""
+        """Return the number of dead letters for each capability that has any."""
         return self._portal.ask(lambda m: m.dead.counts())
 
     def letters(
         self, capability: str | None = None, *, error: str | None = None, since: str | None = None
     ) -> Iterator[DeadLetter]:
-        """Dead letters, oldest first per capability; ``error`` is a regular expression over reason and error, ``since``
-        an ISO time.
+        """Yield dead letters, oldest first within each capability.
+
+        ``error`` is a regular expression that is searched in the reason and error. ``since`` is an ISO 8601 time.
         """
         return self._portal.each(lambda m: m.dead.letters(capability, error=error, since=since))
 
@@ -282,66 +287,69 @@ class DeadLetters:
         since: str | None = None,
         payloads: bool = True,
     ) -> tuple[list[DeadLetter], int, list[str]]:
-        """The newest ``limit`` letters, how many older ones there may be, and the keys of letters that hold another
-        type; see `streammesh.tasks.dead_letters`."""
+        """Return the newest ``limit`` dead letters, an upper bound on the number of others, and any unreadable keys.
+
+        The filters are those of `letters`. With ``payloads=False``, payloads may be empty; fetch them with `payload`.
+        """
         return self._portal.ask(lambda m: m.dead.newest(limit, capability, error=error, since=since, payloads=payloads))
 
     def payload(self, letter: DeadLetter) -> str:
-        """The payload of a letter that was read without it, as JSON; '' where the letter is gone."""
+        """Return a dead letter's payload as JSON, or an empty string if the dead letter no longer exists."""
         return self._portal.ask(lambda m: m.dead.payload(letter))
 
     def letter(self, id: str) -> DeadLetter | None:
-        """The letter of the task ``id`` as its record names it; None where that has none."""
+        """Return the dead letter of the task ``id``, or None if it has none."""
         return self._portal.ask(lambda m: m.dead.letter(id))
 
     def replay(self, letter: DeadLetter) -> str:
-        """Run a dead task again under the same id, with its attempts counted anew; 'ok <id>', 'open <state>',
-        'missing', 'message', or 'unwanted <run> <path>' for a step of a run that has gone on or ended without it."""
+        """Enqueue a dead task again with the same ID and a fresh retry budget.
+
+        Returns ``"ok <id>"``, ``"open <state>"``, ``"missing"``, ``"message"``, or ``"unwanted <run> <path>"`` if the
+        task is a workflow step that its run no longer needs.
+        """
         return self._portal.ask(lambda m: m.dead.replay(letter))
 
     def remove(self, letter: DeadLetter) -> bool:
-        """Remove a letter for good. False when it was gone already."""
+        """Delete a dead letter permanently. Returns False if it was already deleted."""
         return self._portal.ask(lambda m: m.dead.remove(letter))
 
 
 class Inbox:
-    """Questions of runs to people, as `streammesh.runs.inbox.Inbox`: list, read, answer."""
+    """Human-in-the-loop questions, available as ``mesh.inbox``. Use it to list and answer them."""
 
     def __init__(self, portal: Portal) -> None:
         self._portal = portal
 
     def questions(self, to: str | None = None, limit: int = 100) -> list[Question]:
-        """Up to ``limit`` open questions, the oldest first; with ``to`` only those that are put to that name."""
+        """Return up to ``limit`` open questions, oldest first, optionally only those addressed to ``to``."""
         return self._portal.ask(lambda m: m.inbox.questions(to, limit))
 
     def count(self) -> int:
-        """How many questions are open."""
+        """Return the number of open questions."""
         return self._portal.ask(lambda m: m.inbox.count())
 
     def question(self, id: str) -> Question:
-        """The open question of that id. Raises QuestionNotFound, QuestionClosed (it says who has answered it)."""
+        """Return an open question. Raises `QuestionNotFound`, or `QuestionClosed`, which names who answered it."""
         return self._portal.ask(lambda m: m.inbox.question(id))
 
     def answer(self, id: str | Question, answer: Any, *, by: str = "client", note: str = "", via: str = "code") -> None:
-        """Answer the question of that id; its run goes on. Errors as in `streammesh.runs.inbox.Inbox.answer`."""
+        """Answer a question, which resumes its run. See `streammesh.runs.inbox.Inbox.answer` for errors."""
         return self._portal.ask(lambda m: m.inbox.answer(id, answer, by=by, note=note, via=via))
 
 
 class Message(AsyncMessage):
-    """A message of a `Subscription`: as `streammesh.Message`, and `done` waits."""
+    """A `streammesh.Message` whose `done` method blocks. A `Subscription` yields these."""
 
     __slots__ = ()
 
     def done(self, failed: str = "") -> None:  # type: ignore[override]
-        """Acknowledge a message of a group now; with ``failed``, the reason, it becomes a dead letter."""
+        """Acknowledge a consumer group message now. Pass a reason as ``failed`` to dead-letter it instead."""
         assert self.settle is not None
         self.settle(failed)
 
 
 class Subscription:
-    """Messages of one topic, as `streammesh.messaging.topics.Subscription`: a context manager, and an iterator while it
-    is entered.
-    """
+    """A blocking subscription to a topic. Enter it with ``with``, then iterate over it to receive messages."""
 
     def __init__(self, portal: Portal, subscription: AsyncSubscription) -> None:
         self._portal = portal
@@ -356,7 +364,7 @@ class Subscription:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # A fork leaves the block too, and the subscription stays its parent's.
+        # A forked child also exits the block, but the subscription belongs to the parent.
         if os.getpid() == self._process:
             self._portal.wait(self._subscription.__aexit__, kind, error, trace)
 
@@ -364,18 +372,18 @@ class Subscription:
         return self
 
     def __next__(self) -> Message:
-        async def one() -> AsyncMessage | None:
-            # A StopAsyncIteration cannot pass a future.
+        async def receive() -> AsyncMessage | None:
+            # StopAsyncIteration cannot propagate through a future.
             return await anext(self._subscription, None)
 
-        message = self._portal.wait(one)
+        message = self._portal.wait(receive)
         if message is None:
             raise StopIteration
-        same = {one.name: getattr(message, one.name) for one in fields(message)}
-        return Message(**same | {"settle": partial(self._portal.wait, message.done)})
+        values = {field.name: getattr(message, field.name) for field in fields(message)}
+        return Message(**values | {"settle": partial(self._portal.wait, message.done)})
 
     def stop(self) -> None:
-        """End the iteration after the message that is being handled; from any thread."""
+        """Stop the iteration after the current message. Safe to call from any thread."""
 
         async def end() -> None:
             self._subscription.stop()

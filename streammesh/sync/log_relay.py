@@ -1,7 +1,7 @@
-"""Lets another thread log for the client's own one.
+"""Moves logging off the sync client's event loop thread to prevent a deadlock.
 
-A handler of `logging` may enqueue what it gets, and it is locked meanwhile: its thread waits for the client's, which
-would wait for that lock to say that the server is away.
+A logging handler may enqueue a task while it holds its lock, and then waits for the loop thread. If the loop thread
+logged directly, for example that Redis is unavailable, it would wait for that same lock.
 """
 
 from __future__ import annotations
@@ -11,21 +11,21 @@ import os
 import threading
 from queue import SimpleQueue
 
-#: The loggers of modules that a client imports at their first use.
-_LATER = ("streammesh.auctions", "streammesh.topics")
+#: Loggers of modules that the client imports on first use.
+_LAZY_LOGGERS = ("streammesh.auctions", "streammesh.topics")
 
 _relayed = threading.local()
 
 
 class _Relay(logging.Filter):
-    """Takes records out of threads that have said `relay_log`, and hands them to a thread that logs them."""
+    """Diverts records from threads that called `relay_log` to a dedicated logging thread."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._begin()
-        os.register_at_fork(after_in_child=self._begin)
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         self._records: SimpleQueue[logging.LogRecord] = SimpleQueue()
         self._thread: threading.Thread | None = None
 
@@ -48,11 +48,11 @@ _relay = _Relay()
 
 
 def relay_log() -> None:
-    """From now on another thread logs what this package and asyncio log in this one."""
+    """Relay all further streammesh and asyncio log records of the current thread."""
     _relayed.on = True
-    for name in ("asyncio", *_LATER, *logging.root.manager.loggerDict):
+    for name in ("asyncio", *_LAZY_LOGGERS, *logging.root.manager.loggerDict):
         if name == "asyncio" or name.partition(".")[0] == "streammesh":
-            # The first filter: the others are asked by the other thread.
-            known = logging.getLogger(name).filters
-            if _relay not in known:
-                known.insert(0, _relay)
+            # Insert it first, so that the other filters run on the logging thread.
+            filters = logging.getLogger(name).filters
+            if _relay not in filters:
+                filters.insert(0, _relay)

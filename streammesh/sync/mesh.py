@@ -1,4 +1,4 @@
-"""The sync client itself: every method of `streammesh.Mesh`; each call waits for its result."""
+"""The blocking counterpart of `streammesh.Mesh`."""
 
 from __future__ import annotations
 
@@ -38,10 +38,11 @@ R = TypeVar("R")
 
 
 class Mesh:
-    """A client of one mesh. Make it with `connect`, use it as ``with``. Safe to share between threads.
+    """The blocking client. It has the same methods as the async `streammesh.Mesh` and is thread-safe.
 
-    Without a ``with``, such as at the top of a web application, the first call connects it, and in each process that a
-    fork makes the first call there. A client that is left open does not keep a script from ending.
+    Create it with `connect`. Use it in a ``with`` block, or keep it in a module-level variable. Without ``with``, it
+    connects on the first call in each process, including forked workers. An open client does not prevent the process
+    from exiting.
     """
 
     def __init__(self, mesh: AsyncMesh) -> None:
@@ -64,9 +65,9 @@ class Mesh:
         tracing: bool = False,
         credential_provider: CredentialProvider | None = None,
     ) -> Self:
-        """A client for the mesh ``namespace`` at ``url``; nothing is sent before ``with``, `open` or the first call.
+        """Create a client. It connects when you enter ``with``, call `open` or make the first call.
 
-        Missing arguments have the defaults of `streammesh.Mesh.connect`.
+        The arguments are those of `streammesh.Mesh.connect`.
         """
         return cls(
             AsyncMesh.connect(
@@ -83,13 +84,15 @@ class Mesh:
         )
 
     def open(self) -> Self:
-        """Start the loop's thread and connect. Raises StoreUnavailable, ServerUnfit, MeshMismatch; ConfigError where it
-        is open already."""
+        """Start the background thread and connect.
+
+        Raises `StoreUnavailable`, `ServerUnfit` or `MeshMismatch`, and `ConfigError` if the client is already open.
+        """
         self._portal.open()
         return self
 
     def close(self) -> None:
-        """Close the connections and end the thread. Calls that still wait in other threads raise a MeshError."""
+        """Close the connections and stop the background thread. Calls pending in other threads raise `MeshError`."""
         self._portal.close()
 
     def __enter__(self) -> Self:
@@ -105,13 +108,15 @@ class Mesh:
 
     @property
     def namespace(self) -> str:
-        """The mesh's name."""
+        """The name of the mesh."""
         return self._mesh.namespace
 
     def wait(self, work: Callable[[AsyncMesh], Awaitable[R]]) -> R:
-        """Run a function on the async client, wait for it and return its result: the way to every service.
+        """Call ``work`` with the async client, wait for it and return its result.
 
-        mesh.wait(lambda m: m.registry.drain("librarian.7"))
+        Use this for services that have no blocking wrapper:
+
+            mesh.wait(lambda client: client.registry.drain("librarian.7"))
         """
         return self._portal.ask(work)
 
@@ -145,7 +150,7 @@ class Mesh:
         **fields: Any,
     ) -> Task[Any]: ...
     def enqueue(self, capability: Any, /, *args: Any, **fields: Any) -> Task[Any]:
-        """Enqueue one task; options, atomicity and errors as in `streammesh.Mesh.enqueue`."""
+        """Enqueue a task and return its `Task` handle. See `streammesh.Mesh.enqueue` for options and errors."""
         return self._task(self._portal.wait(partial(self._mesh.enqueue, capability, *args, **fields)))
 
     @overload
@@ -159,9 +164,12 @@ class Mesh:
     def enqueue_many(
         self, capability: Any, payloads: Iterable[Mapping[str, Any]], /, **options: Any
     ) -> list[Task[Any] | PayloadConflict]:
-        """Enqueue many tasks, 1,000 in a round trip; a Task or a PayloadConflict for each, in order."""
-        verdicts = self._portal.wait(partial(self._mesh.enqueue_many, capability, payloads, **options))
-        return [self._task(one) if isinstance(one, AsyncTask) else one for one in verdicts]
+        """Enqueue one task per payload. Returns a `Task` or a `PayloadConflict` for each payload, in order.
+
+        See `streammesh.Mesh.enqueue_many` for options and errors.
+        """
+        outcomes = self._portal.wait(partial(self._mesh.enqueue_many, capability, payloads, **options))
+        return [self._task(task) if isinstance(task, AsyncTask) else task for task in outcomes]
 
     @overload
     def call(self, capability: Callee[P, R], /, *args: P.args, **fields: P.kwargs) -> R: ...
@@ -176,7 +184,7 @@ class Mesh:
         **options: Any,
     ) -> Any: ...
     def call(self, capability: Any, /, *args: Any, **fields: Any) -> Any:
-        """Enqueue a task and wait for its result. Options and errors as for `enqueue` and `Task.result`."""
+        """Enqueue a task, wait for it to finish and return its result. See `streammesh.Mesh.call`."""
         return self._portal.wait(partial(self._mesh.call, capability, *args, **fields))
 
     @overload
@@ -201,9 +209,9 @@ class Mesh:
         ids: Iterable[str] | None = None,
         **options: Any,
     ) -> Iterator[Any]:
-        """Run ``payloads`` with at most ``limit`` unfinished at once; yield results in order, or as they complete.
+        """Run one task per payload and yield the results. See `streammesh.Mesh.map`.
 
-        The payloads are read lazily, in this thread.
+        ``payloads`` is consumed lazily on the calling thread, so it can be a database cursor.
         """
         return self._portal.each(
             lambda m: m.map(capability, payloads, limit=limit, ordered=ordered, raising=raising, ids=ids, **options)
@@ -224,17 +232,20 @@ class Mesh:
     def results(
         self, tasks: Iterable[Any], *, timeout: float | timedelta | None = None, raising: bool = True
     ) -> list[Any]:
-        """The results of many tasks and runs, in their order, in one wait; errors as in `streammesh.Mesh.results`."""
+        """Wait for several tasks or runs and return their results in input order. See `streammesh.Mesh.results`."""
         tasks = list(tasks)
-        for one in tasks:
-            if isinstance(one, Task | RunHandle) and one._portal is not self._portal:
-                verb = "task" if isinstance(one, Task) else "run"
-                raise ConfigError(f"{one.id} was given by another Mesh; this one has it as mesh.{verb}({one.id!r})")
-        own = [one._task if isinstance(one, Task) else one if isinstance(one, MeshError) else one._run for one in tasks]
-        return self._portal.wait(partial(self._mesh.results, own, timeout=timeout, raising=raising))
+        for item in tasks:
+            if isinstance(item, Task | RunHandle) and item._portal is not self._portal:
+                method = "task" if isinstance(item, Task) else "run"
+                raise ConfigError(f"the handle of {item.id} belongs to another Mesh; use mesh.{method}({item.id!r})")
+        handles = [
+            item._task if isinstance(item, Task) else item if isinstance(item, MeshError) else item._run
+            for item in tasks
+        ]
+        return self._portal.wait(partial(self._mesh.results, handles, timeout=timeout, raising=raising))
 
     def task(self, id: str) -> Task[Any]:
-        """A handle on a task by its id, also after a restart."""
+        """Return a handle for an existing task ID, from any process. Does not check that the task exists."""
         self._portal.opened()
         return self._task(self._mesh.task(id))
 
@@ -246,7 +257,7 @@ class Mesh:
         since: datetime | None = None,
         limit: int = 50,
     ) -> list[TaskRecord]:
-        """Records of tasks, newest first; arguments as in `streammesh.Mesh.tasks`."""
+        """List up to ``limit`` tasks, newest first. See `streammesh.Mesh.tasks` for the filters."""
         return self._portal.wait(self._mesh.tasks, state, capability, header, since, limit)
 
     # -- runs
@@ -273,9 +284,9 @@ class Mesh:
         **fields: Any,
     ) -> RunHandle[Any]: ...
     def start(self, workflow: Any, /, *args: Any, **fields: Any) -> RunHandle[Any]:
-        """Start a run of a workflow; options, atomicity and errors as in `streammesh.Mesh.start`."""
+        """Start a workflow run and return its `RunHandle`. See `streammesh.Mesh.start` for options and errors."""
         if isinstance(workflow, str) and isinstance(fields.get("signals"), Iterator):
-            # In this thread: it may read a database.
+            # Consume it on the calling thread, because it may use a thread-bound database connection.
             fields["signals"] = list(fields["signals"])
         return RunHandle(self._portal, self._portal.wait(partial(self._mesh.start, workflow, *args, **fields)))
 
@@ -288,14 +299,12 @@ class Mesh:
         ids: Iterable[str] | None = None,
         version: int = 1,
     ) -> list[RunHandle[Any] | MeshError]:
-        """Start many runs, hundreds in a round trip; a handle or an error for each,
-        as in `streammesh.Mesh.start_many`.
-        """
-        found = self._portal.wait(partial(self._mesh.start_many, workflow, inputs, ids=ids, version=version))
-        return [one if isinstance(one, Exception) else RunHandle(self._portal, one) for one in found]
+        """Start one run per input. Returns a handle or an error for each. See `streammesh.Mesh.start_many`."""
+        outcomes = self._portal.wait(partial(self._mesh.start_many, workflow, inputs, ids=ids, version=version))
+        return [run if isinstance(run, Exception) else RunHandle(self._portal, run) for run in outcomes]
 
     def run(self, id: str) -> RunHandle[Any]:
-        """A handle on a run by its id, also after a restart."""
+        """Return a handle for an existing run ID, from any process. Does not check that the run exists."""
         self._portal.opened()
         return RunHandle(self._portal, self._mesh.run(id))
 
@@ -309,16 +318,14 @@ class Mesh:
         *,
         status: str | Collection[str] | None = None,
     ) -> list[RunRecord]:
-        """Heads of runs, newest first; arguments as in `streammesh.Mesh.runs`."""
+        """List up to ``limit`` runs, newest first. See `streammesh.Mesh.runs` for the filters."""
         state = renamed_argument("status", status, "state", state)
         return self._portal.wait(self._mesh.runs, state, workflow, since, limit, header)
 
     # -- schedules
 
     def schedule(self, name: str, **terms: Unpack[ScheduleTerms]) -> Schedule:
-        """Start a workflow, or enqueue a task, at set times; options, atomicity and errors as in
-        `streammesh.Mesh.schedule`.
-        """
+        """Create or update a schedule. See `streammesh.Mesh.schedule` for options and errors."""
         return Schedule(self._portal, self._portal.wait(partial(self._mesh.schedule, name, **terms)))
 
     # -- auctions
@@ -326,23 +333,23 @@ class Mesh:
     def auction(
         self, capability: str | RemoteFunction[..., Any], payload: Mapping[str, Any] | None = None, /, **options: Any
     ) -> Auction:
-        """Give a task to the agent that bids best; options and errors as in `streammesh.Mesh.auction`."""
+        """Auction a task to the agent with the best bid. See `streammesh.Mesh.auction` for options and errors."""
         return Auction(self._portal, self._portal.wait(partial(self._mesh.auction, capability, payload, **options)))
 
     # -- messages
 
     def send(self, to: str, type: str, payload: Any = None) -> str:
-        """Send a message to one agent (id or name); returns its id. Raises UnknownAgent."""
+        """Send a message to the agent whose ID or name is ``to``, and return the message ID. Raises `UnknownAgent`."""
         return self._portal.wait(self._mesh.send, to, type, payload)
 
     def broadcast(self, type: str, payload: Any = None) -> str:
-        """Send a message to every live agent; returns its id."""
+        """Send a message to every live agent and return the message ID."""
         return self._portal.wait(self._mesh.broadcast, type, payload)
 
     def publish(
         self, topic: str, payload: Any = None, *, require_subscriber: bool = False, id: str | None = None
     ) -> str:
-        """Publish a message on a topic; returns its id. Errors as in `streammesh.Mesh.publish`."""
+        """Publish a message to a topic and return the message ID. See `streammesh.Mesh.publish`."""
         return self._portal.wait(
             partial(self._mesh.publish, topic, payload, require_subscriber=require_subscriber, id=id)
         )
@@ -350,8 +357,9 @@ class Mesh:
     def subscribe(
         self, topic: str, group: str | None = None, start: str = "tail", *, lease: float = 10.0, prefetch: int = 1
     ) -> Subscription:
-        """Messages of a topic: ``with mesh.subscribe("news") as messages: for message in messages: …``; as
-        `streammesh.Mesh.subscribe`.
+        """Subscribe to a topic. See `streammesh.Mesh.subscribe` for consumer groups and options.
+
+        Enter the subscription with ``with mesh.subscribe("news") as messages``, then iterate over ``messages``.
         """
         self._portal.opened()
         return Subscription(self._portal, self._mesh.subscribe(topic, group, start, lease=lease, prefetch=prefetch))
@@ -371,9 +379,7 @@ class Mesh:
         version: int | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> Any:
-        """Ask one agent (``to``, else one that understands ``type``) and return its answer; as
-        `streammesh.Mesh.request`.
-        """
+        """Send a request to one agent and return its reply. See `streammesh.Mesh.request` for options and errors."""
         return self._portal.wait(
             partial(
                 self._mesh.request,
@@ -391,7 +397,7 @@ class Mesh:
             )
         )
 
-    # -- many agents at once
+    # -- voting and scatter-gather
 
     def vote(
         self,
@@ -402,7 +408,7 @@ class Mesh:
         id: str | None = None,
         **rules: Unpack[VoteOptions],
     ) -> Decision:
-        """Put a question to the vote and return its one decision; options and errors as in `streammesh.Mesh.vote`."""
+        """Hold a vote among agents and return the `Decision`. See `streammesh.Mesh.vote` for options and errors."""
         return self._portal.wait(partial(self._mesh.vote, question, options, voters=voters, id=id, **rules))
 
     reach_consensus = vote
@@ -410,17 +416,17 @@ class Mesh:
     def collect(
         self, type: str, payload: Any = None, *, to: Voters = None, **limits: Unpack[CollectOptions]
     ) -> Collected:
-        """Ask many agents and gather their answers; options and errors as in `streammesh.Mesh.collect`."""
+        """Send a message to several agents and collect their replies. See `streammesh.Mesh.collect`."""
         return self._portal.wait(partial(self._mesh.collect, type, payload, to=to, **limits))
 
     # -- agents and capabilities
 
     def agents(self) -> list[AgentInfo]:
-        """The live agents."""
+        """Return the live agents, read from Redis."""
         return self._portal.wait(self._mesh.agents)
 
     def peers(self, capability: str | Callee[..., Any] | None = None, *, fresh: bool = False) -> list[AgentInfo]:
-        """The live agents (that offer ``capability``) from memory; ``fresh`` reads them anew."""
+        """Return the live agents from the client's cache. See `streammesh.Mesh.peers`."""
         return self._portal.wait(partial(self._mesh.peers, capability, fresh=fresh))
 
     def find(
@@ -430,19 +436,17 @@ class Mesh:
         version: int | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> list[AgentInfo]:
-        """The live agents that can do tasks of ``capability`` (in that version, with that metadata), those with free
-        slots first; raises NoCapableAgent."""
+        """Return the live agents that offer ``capability``. See `streammesh.Mesh.find`."""
         return self._portal.wait(partial(self._mesh.find, capability, version=version, metadata=metadata))
 
     def members(self, since: str = "0-0") -> Iterator[Membership]:
-        """Agents that joined, changed, left and died after the place ``since`` of the feed, in order, without end; '$'
-        means from now."""
+        """Yield an event whenever an agent joins, changes, leaves or dies. See `streammesh.Mesh.members`."""
         return self._portal.each(lambda m: m.members(since))
 
     def pause(self, capability: str | Callee[..., Any], *, by: str = "client") -> bool:
-        """Let no agent begin tasks of the capability; False when it was paused already."""
+        """Stop all agents from starting tasks of ``capability``. Returns False if it was already paused."""
         return self._portal.wait(partial(self._mesh.pause, capability, by=by))
 
     def resume(self, capability: str | Callee[..., Any], *, by: str = "client") -> bool:
-        """End a pause; False when there was none."""
+        """Resume a paused capability. Returns False if it was not paused."""
         return self._portal.wait(partial(self._mesh.resume, capability, by=by))

@@ -1,4 +1,4 @@
-"""The async client's loop, in a thread of its own: every call of the sync client runs there, and its caller waits."""
+"""Runs the sync client's calls on an event loop in a background thread."""
 
 from __future__ import annotations
 
@@ -29,60 +29,62 @@ from streammesh.sync.log_relay import relay_log
 
 _Result = TypeVar("_Result")
 
-#: Seconds to close a client that nobody closed, when the interpreter ends.
-GOODBYE = 2.0
-#: Seconds for which a call may stop a loop on which an agent serves.
-HOLDS = 3.0
-_HOLDS_AN_AGENT = (
-    f"a call of streammesh.sync has stopped the agent's own loop for {HOLDS:.0f} s, and waits no longer; what it sent "
-    "may be done. In a coroutine use the async client, or await asyncio.to_thread(…)"
+#: How long to wait for an unclosed client at interpreter exit, and for pending imports before a fork.
+EXIT_TIMEOUT_S = 2.0
+#: How long a call may block an event loop that runs an agent.
+MAX_AGENT_BLOCK_S = 3.0
+_BLOCKED_AGENT = (
+    f"a streammesh.sync call blocked the agent's event loop for {MAX_AGENT_BLOCK_S:.0f} s and was abandoned; it may "
+    "still have taken effect. In a coroutine, use the async client or await asyncio.to_thread(…)"
 )
-_CLOSED = "the mesh was closed while this call waited; what it sent may have been done"
-#: gevent and eventlet replace it. If they do so later, the locks and queues that are imported stop all their greenlets.
+_CLOSED = "the mesh was closed during this call; the call may still have taken effect"
+#: Detects late patching by gevent or eventlet. The locks and queues imported before it would block all greenlets.
 _GET_IDENT = _thread.get_ident
 _PATCHED = (
-    "gevent or eventlet has patched the threads after streammesh.sync was imported, as with gunicorn --preload; call "
-    "gevent.monkey.patch_all() in the first line of the application, or leave --preload out"
+    "gevent or eventlet patched threading after streammesh.sync was imported, as happens with gunicorn --preload; "
+    "call gevent.monkey.patch_all() on the first line of the application, or remove --preload"
 )
-_TOO_LATE = (
-    "the interpreter ends, and the mesh has said its goodbye: nothing was sent; use it before that, in a `with`, and "
-    "not in __del__ or an atexit function that was registered before the import of streammesh.sync"
+_INTERPRETER_EXITING = (
+    "the client was closed at interpreter shutdown, so nothing was sent; do not use it in __del__ or in an atexit "
+    "function that was registered before streammesh.sync was imported"
 )
 
 
-#: In the thread of a loop: the id of its portal. In one that forks: whether it holds `_beginning`.
-_own = threading.local()
-#: Held while a thread begins a loop, so that two first calls share one.
-_beginning = threading.Lock()
+#: ``portal`` is the id of a loop thread's portal. ``holds_lock`` is whether a forking thread has `_start_lock`.
+_thread_state = threading.local()
+#: Held while a loop starts, so that concurrent first calls share one loop.
+_start_lock = threading.Lock()
 
 
-def _begin_anew() -> None:
-    """In a fork: the thread that held the lock is not there to release it."""
-    global _beginning
-    _beginning = threading.Lock()
+def _reset_start_lock() -> None:
+    """Replace the lock in a forked child, where no thread would release it."""
+    global _start_lock
+    _start_lock = threading.Lock()
 
 
-def _hold_beginnings() -> None:
-    """Before a fork: a loop imports modules when it begins, and a part of this package at the first call that needs it.
-    The fork would wait for such an import for ever."""
-    until = time.monotonic() + GOODBYE
-    _own.holds = _beginning.acquire(timeout=GOODBYE)
+def _before_fork() -> None:
+    """Wait for loop startup and lazy imports to finish. The child would deadlock on an inherited import lock."""
+    until = time.monotonic() + EXIT_TIMEOUT_S
+    _thread_state.holds_lock = _start_lock.acquire(timeout=EXIT_TIMEOUT_S)
     importing = getattr(sys.modules.get("_frozen_importlib"), "_module_locks", ())
     while any(name.startswith("streammesh.") for name in [*importing]) and time.monotonic() < until:
         time.sleep(0.001)
 
 
-def _allow_beginnings() -> None:
-    if _own.holds:
-        _beginning.release()
+def _after_fork_in_parent() -> None:
+    if _thread_state.holds_lock:
+        _start_lock.release()
 
 
-os.register_at_fork(before=_hold_beginnings, after_in_parent=_allow_beginnings, after_in_child=_begin_anew)
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_reset_start_lock)
 
 
 def _selector() -> selectors.BaseSelector:
-    """A fork shares the kernel's selector with its parent, or has given its number to another file: connections that
-    are collected there must not touch it. The class is looked up now, since gevent may have replaced it."""
+    """Return a selector that a forked child cannot modify.
+
+    The child shares the kernel's selector with its parent, or has reused its file descriptor, so connections that are
+    garbage-collected there must not touch it. The class is looked up late because gevent may have replaced it.
+    """
     selector, process = selectors.DefaultSelector(), os.getpid()
 
     def unless_forked(change: Callable[..., object], file: Any, *args: Any) -> object:
@@ -94,8 +96,7 @@ def _selector() -> selectors.BaseSelector:
 
 
 class _Loop:
-    """An event loop in a daemon thread of its own; ``process`` is the id of its process, ``opening`` ends when its
-    client is connected."""
+    """An event loop in a daemon thread. ``opening`` completes when the client has connected."""
 
     opening: Future[Any]
     loop: asyncio.AbstractEventLoop
@@ -103,9 +104,9 @@ class _Loop:
     def __init__(self, portal: Portal) -> None:
         self._owner = id(portal)
         self.process = os.getpid()
-        #: Whether its client was closed at the end of the interpreter, or when it was collected.
-        self.left = False
-        #: Whether ``opening`` has succeeded: to ask that future takes its lock, see `wait_here`.
+        #: Whether the client was closed by garbage collection or at interpreter exit.
+        self.finalized = False
+        #: Whether ``opening`` succeeded. Cached because querying the future takes its lock; see `wait_here`.
         self.open = False
         started: Future[BlockingPortal] = Future()
 
@@ -122,7 +123,7 @@ class _Loop:
         self.portal = started.result()
 
     def _run(self, serve: Callable[[], Awaitable[None]], started: Future[BlockingPortal]) -> None:
-        _own.portal = self._owner
+        _thread_state.portal = self._owner
         relay_log()
         try:
             anyio.run(serve, backend_options={"loop_factory": lambda: asyncio.SelectorEventLoop(_selector())})
@@ -132,71 +133,71 @@ class _Loop:
             started.set_exception(error)
 
     def stop(self) -> None:
-        """Cancel all calls on the loop, and end the thread."""
+        """Cancel all calls on the loop and join its thread."""
         self.portal.start_task_soon(self.portal.stop, True)
         self.thread.join()
 
 
-def _serves(loop: asyncio.AbstractEventLoop) -> bool:
-    # Here: scripts need none of it.
+def _runs_agent(loop: asyncio.AbstractEventLoop) -> bool:
+    # Imported lazily, because plain scripts never need it.
     from streammesh.runtime.host_exit import serves
 
     return serves(loop)
 
 
-def _over(loop: _Loop) -> bool:
-    """Whether the loop runs no more calls: daemon threads stand still while the interpreter ends."""
-    return loop.left or sys.is_finalizing()
+def _is_stopped(loop: _Loop) -> bool:
+    """Return True if the loop can run no more calls. Daemon threads freeze during interpreter shutdown."""
+    return loop.finalized or sys.is_finalizing()
 
 
 def _end(loop: _Loop, mesh: Mesh) -> None:
-    """Closes a client that nobody closed, when it is collected or the interpreter ends. Bounded; not in a fork."""
-    loop.left = True
-    # One that an atexit function has opened comes here when its thread stands still.
+    """Close an unclosed client at garbage collection or interpreter exit, with a timeout. Skipped in a forked child."""
+    loop.finalized = True
+    # If an atexit function opened the client, its thread is already frozen by now.
     if loop.process != os.getpid() or sys.is_finalizing() or not loop.thread.is_alive():
         return
     with suppress(Exception):
         closing = loop.portal.start_task_soon(mesh.close)
         if threading.current_thread() is not loop.thread:
-            closing.result(GOODBYE)
+            closing.result(EXIT_TIMEOUT_S)
     with suppress(RuntimeError):
         loop.portal.start_task_soon(loop.portal.stop, True)
 
 
-# The first finalizer of a process registers all of them with `atexit`. So clients close after the functions that the
-# application registers from here on, and those may use them.
+# The first finalizer in a process registers the `atexit` hook for all finalizers. Registering it now makes clients
+# close after any atexit function that the application adds later, so those functions can still use them.
 weakref.finalize(_end, int).detach()
 
 
 class Portal:
-    """Runs calls of the sync client and its handles on the async client ``mesh``; the first call connects it. Safe to
-    share between threads."""
+    """Runs calls on the async client ``mesh`` and waits for them. Connects on first use. Thread-safe."""
 
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
         self._loop: _Loop | None = None
-        self._goodbye: weakref.finalize[..., Portal] | None = None
+        self._finalizer: weakref.finalize[..., Portal] | None = None
         self._closed = False
 
     def open(self) -> None:
-        """Start the loop's thread and connect. Raises StoreUnavailable, ServerUnfit, MeshMismatch; ConfigError where it
-        is open already."""
-        if self._here() is not None:
-            raise ConfigError("the mesh is open already; use one `with` for each Mesh")
+        """Start the loop thread and connect. Raises the errors of `streammesh.Mesh.open`."""
+        if self._current_loop() is not None:
+            raise ConfigError("the mesh is already open; use one `with` per Mesh")
         self._closed = False
         self.opened()
 
     def close(self) -> None:
-        """Close the connections and end the thread. Calls that still wait in other threads raise a MeshError."""
+        """Close the connections and stop the thread. Calls pending in other threads raise MeshError."""
         self._closed = True
         loop = self._loop
         if loop is not None:
             self._end(loop)
 
     def opened(self) -> _Loop:
-        """The loop, with its client connected. The first call starts it, also the first one after a fork, whose
-        connections belong to the parent. Raises ConfigError once it is closed, and as `open`."""
-        loop = self._here() or self._begin()
+        """Return the connected loop, starting it on the first call in each process.
+
+        Raises ConfigError after `close`, and the errors of `open`.
+        """
+        loop = self._current_loop() or self._start()
         try:
             if not loop.open:
                 loop.opening.result()
@@ -208,57 +209,60 @@ class Portal:
             raise
         return loop
 
-    def _here(self) -> _Loop | None:
-        """The loop, unless it was left behind by a fork."""
+    def _current_loop(self) -> _Loop | None:
+        """Return the loop, or None if there is none or it belongs to the parent process."""
         loop = self._loop
         return loop if loop is not None and loop.process == os.getpid() else None
 
-    def _begin(self) -> _Loop:
-        """Start the loop from a thread of its own. A signal handler may interrupt the main thread at any place: it may
-        raise, and leave a loop of which nobody knows, or make a first call itself."""
+    def _start(self) -> _Loop:
+        """Start the loop from a helper thread.
+
+        A signal handler can interrupt the main thread anywhere. It could raise and leak the loop, or make a first call
+        of its own.
+        """
         if sys.is_finalizing():
-            raise MeshError(_TOO_LATE)
+            raise MeshError(_INTERPRETER_EXITING)
         if _thread.get_ident is not _GET_IDENT:
             raise ConfigError(_PATCHED)
-        begun: Future[_Loop] = Future()
-        _thread.start_new_thread(self._begin_apart, (begun,))
-        return begun.result()
+        started: Future[_Loop] = Future()
+        _thread.start_new_thread(self._start_in_thread, (started,))
+        return started.result()
 
-    def _begin_apart(self, begun: Future[_Loop]) -> None:
-        # The collector may run a `__del__` here that uses the mesh: it would wait for this thread.
-        _own.portal = id(self)
+    def _start_in_thread(self, started: Future[_Loop]) -> None:
+        # Garbage collection can run a `__del__` here that uses the mesh. It must fail instead of deadlocking.
+        _thread_state.portal = id(self)
         try:
-            begun.set_result(self._begin_once())
+            started.set_result(self._start_once())
         except BaseException as error:
-            begun.set_exception(error)
+            started.set_exception(error)
 
-    def _begin_once(self) -> _Loop:
-        with _beginning:
-            loop = self._here()
+    def _start_once(self) -> _Loop:
+        with _start_lock:
+            loop = self._current_loop()
             if loop is not None:
                 return loop
             if self._closed:
-                raise ConfigError("the mesh is not open any more; use it inside its `with`, or open() it once more")
+                raise ConfigError("the mesh is not open any more; use it inside its `with` block, or call open() again")
             if self._loop is not None:
                 self._end(self._loop)
-            # Under the lock: else Python imports modules for these while the client connects.
+            # Trigger these lazy imports under the lock, so that a fork cannot interrupt them.
             "".encode("idna")
             resources.files("streammesh")
             loop = _Loop(self)
             loop.opening = loop.portal.start_task_soon(self._mesh.open)
-            self._goodbye = weakref.finalize(self, _end, loop, self._mesh)
+            self._finalizer = weakref.finalize(self, _end, loop, self._mesh)
             self._loop = loop
             return loop
 
     def _end(self, loop: _Loop) -> None:
-        """Close the client of a loop, and end its thread; once."""
+        """Close the loop's client and stop its thread. Later calls do nothing."""
         if self._loop is not loop:
             return
         self._loop = None
-        if self._goodbye is not None:
-            self._goodbye.detach()
-        if loop.process == os.getpid() and not _over(loop):
-            # Else it is the parent's; or it was closed when the interpreter began to end, and its thread stands still.
+        if self._finalizer is not None:
+            self._finalizer.detach()
+        if loop.process == os.getpid() and not _is_stopped(loop):
+            # The parent's loop, or one that is frozen by interpreter shutdown, would never answer.
             loop.opening.cancel()
             try:
                 loop.portal.start_task_soon(self._mesh.close).result()
@@ -266,52 +270,59 @@ class Portal:
                 loop.stop()
 
     def wait(self, function: Callable[..., Awaitable[_Result]], *args: Any) -> _Result:
-        """Call ``function`` on the loop, and wait for it. Raises ConfigError where the wait would block a loop, and as
-        `opened`; MeshError where it is closed meanwhile."""
+        """Run ``function`` on the loop and return its result.
+
+        Raises ConfigError if waiting would block an agent's loop or this one, MeshError if the client is closed
+        meanwhile, and the errors of `opened`.
+        """
         try:
             return self._wait(function, *args)
         except Exception:
-            loop = self._here()
-            if loop is not None and loop.left and threading.current_thread().daemon:
-                # The interpreter ends, and aborts if it stops this thread while that prints a traceback.
+            loop = self._current_loop()
+            if loop is not None and loop.finalized and threading.current_thread().daemon:
+                # The exiting interpreter aborts if it stops a daemon thread that is printing a traceback.
                 raise SystemExit from None
             raise
 
     def _wait(self, function: Callable[..., Awaitable[_Result]], *args: Any) -> _Result:
-        loop = self._here()
-        if loop is not None and _over(loop):
-            raise MeshError(_TOO_LATE)
-        if getattr(_own, "portal", None) == id(self):
+        loop = self._current_loop()
+        if loop is not None and _is_stopped(loop):
+            raise MeshError(_INTERPRETER_EXITING)
+        if getattr(_thread_state, "portal", None) == id(self):
             raise ConfigError(
-                "called on the mesh's own thread, which would wait for itself: inside of mesh.wait(…) await the calls "
-                "of the async client that it gives"
+                "the sync client was called from its own event loop thread, which would deadlock; inside "
+                "mesh.wait(…), await the async client that your function receives"
             )
         running = asyncio._get_running_loop()
         if running is not None and (running is agent_loop.get() or in_workflow()):
+            # Do not reword: this can be raised in a workflow, so journals can contain a digest of the message.
             raise ConfigError(
                 "a call of streammesh.sync waits, and would stop the agent's own loop; in an async handler, a step or "
                 "a workflow use the async client (`await ctx.mesh.enqueue(…)`, or run.call), or write the handler as a "
                 "plain def, which has a thread"
             )
-        # As in an async route of a web application that serves an agent: the call may wait for that agent.
-        most, began = HOLDS if running is not None and _serves(running) else None, time.monotonic()
+        # An async web route can share its loop with an agent. A call that waits for that agent would deadlock.
+        timeout, started_at = (
+            MAX_AGENT_BLOCK_S if running is not None and _runs_agent(running) else None,
+            time.monotonic(),
+        )
         try:
-            return wait_here(self.opened().loop, lambda: function(*args), most)
+            return wait_here(self.opened().loop, lambda: function(*args), timeout)
         except CancelledError:
             raise MeshError(_CLOSED) from None
         except TimeoutError:
-            if most is None or time.monotonic() - began < most:
+            if timeout is None or time.monotonic() - started_at < timeout:
                 raise
-            raise ConfigError(_HOLDS_AN_AGENT) from None
+            raise ConfigError(_BLOCKED_AGENT) from None
 
     def each(self, make: Callable[[Mesh], AsyncIterator[_Result]]) -> Iterator[_Result]:
-        """The items of an async iterator of the client; each call waits for one."""
+        """Iterate over an async iterator of the client, blocking for each item."""
         loop = self.opened()
         stream = make(self._mesh)
 
         async def step() -> tuple[_Result, ...]:
             if loop.process != os.getpid():
-                raise ConfigError("this iteration was begun before a fork, by the parent; begin another one here")
+                raise ConfigError("this iterator was created by the parent process before a fork; create a new one")
             async for item in stream:
                 return (item,)
             return ()
@@ -321,9 +332,9 @@ class Portal:
                 yield got[0]
         finally:
             close: Callable[[], Awaitable[None]] | None = getattr(stream, "aclose", None)
-            if close is not None and self._here() is loop and not _over(loop):
+            if close is not None and self._current_loop() is loop and not _is_stopped(loop):
                 self.wait(close)
 
     def ask(self, work: Callable[[Mesh], Awaitable[_Result]]) -> _Result:
-        """Run ``work`` on the async client, and wait for its result."""
+        """Call ``work`` with the async client and return its result."""
         return self.wait(work, self._mesh)

@@ -1,8 +1,8 @@
-"""Acts on many tasks or dead letters that were chosen together: each is done once, also if who asked for it dies.
+"""Bulk operations on tasks and dead letters. Each item is processed once, even if the caller crashes.
 
-The chosen things are noted in the server first, and the act begins when all are there. One script takes the next
-hundred from that list, acts on them, and counts them. The process that began it calls that script until nothing is
-left; where it has not been called for a moment, any agent goes on.
+The selected items are first stored in Redis, and the operation starts once all are there. Each script call then
+processes and counts the next batch. The caller repeats that call until the list is empty. If it stops, an agent takes
+over.
 """
 
 from __future__ import annotations
@@ -19,17 +19,20 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.names import new_id
 from streammesh.wire.text_checks import check_text
 
-#: Things that one call of a script notes, and acts on.
-NOTED, STEP = 1000, 100
-#: Seconds after which an agent goes on with an act of which nobody has done a step.
-TAKEOVER = 2.0
+#: Items stored per script call.
+ADD_BATCH_SIZE = 1000
+#: Items processed per script call.
+STEP_SIZE = 100
+#: An agent takes over an operation that has made no progress for this long.
+TAKEOVER_AFTER_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
 class BulkAct:
-    """An act on ``count`` things. ``verb``: replay, remove or cancel; ``choice`` says in words which were chosen.
+    """A bulk operation on ``count`` items.
 
-    ``state``: running, done or stopped. ``refused`` counts those that could not be done: they had ended, or were gone.
+    ``verb`` is replay, remove or cancel. ``choice`` describes the selection. ``state`` is running, done or stopped.
+    ``refused`` counts the items that were skipped because they had finished or no longer existed.
     """
 
     id: str
@@ -45,82 +48,83 @@ class BulkAct:
 
 
 class BulkActs:
-    """The acts on many things in one mesh."""
+    """Starts, runs and lists the bulk operations of a mesh."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys
 
     async def replay(self, letters: Iterable[DeadLetter], choice: str, *, by: str = "client") -> str:
-        """Begin to run dead tasks again, under the same ids and with a fresh budget. Returns the id of the act.
-        ``choice`` says in words which they are."""
-        return await self._begin("replay", _places(letters), choice, by)
+        """Start replaying dead letters and return the operation's ID. ``choice`` describes the selection."""
+        return await self._begin("replay", _letter_items(letters), choice, by)
 
     async def remove(self, letters: Iterable[DeadLetter], choice: str, *, by: str = "client") -> str:
-        """Begin to remove dead letters for good."""
-        return await self._begin("remove", _places(letters), choice, by)
+        """Start deleting dead letters permanently and return the operation's ID."""
+        return await self._begin("remove", _letter_items(letters), choice, by)
 
     async def cancel(self, ids: Iterable[str], choice: str, *, by: str = "client") -> str:
-        """Begin to cancel tasks: waiting ones at once, running ones as soon as their agent can stop them."""
+        """Start cancelling tasks and return the operation's ID. Running tasks stop when their agent can stop them."""
         return await self._begin("cancel", ((self._keys.shard_of(id), id) for id in ids), choice, by)
 
-    async def _begin(self, verb: str, things: Iterable[tuple[int, str]], choice: str, by: str) -> str:
+    async def _begin(self, action: str, items: Iterable[tuple[int, str]], choice: str, by: str) -> str:
         id, by = new_id(), check_text(by, "by")
-        chosen: dict[int, list[str]] = {}
-        for shard, thing in things:
-            chosen.setdefault(shard, []).append(thing)
-        for shard, some in chosen.items():
-            for start in range(0, len(some), NOTED):
-                args = [id, start, *some[start : start + NOTED]]
+        by_shard: dict[int, list[str]] = {}
+        for shard, item in items:
+            by_shard.setdefault(shard, []).append(item)
+        for shard, shard_items in by_shard.items():
+            for start in range(0, len(shard_items), ADD_BATCH_SIZE):
+                args = [id, start, *shard_items[start : start + ADD_BATCH_SIZE]]
                 await self._store.run("bulk_add", [self._keys.prefix(shard)], args)
-        for shard in chosen:
-            args = [id, shard, verb, choice, by, int(TAKEOVER * 1000)]
+        for shard in by_shard:
+            args = [id, shard, action, choice, by, int(TAKEOVER_AFTER_S * 1000)]
             await self._store.run("bulk_begin", [self._keys.prefix(shard)], args)
         return id
 
     async def carry_out(self, id: str) -> AsyncIterator[tuple[str, str]]:
-        """Do it to its end. Gives each thing (the id of its task) and its outcome, a word as of `Tasks.cancel` or
-        `DeadLetters.replay`; not those that an agent has done meanwhile."""
+        """Run the operation to completion, yielding each task ID with its outcome.
+
+        Outcomes are those of `Tasks.cancel` or `DeadLetters.replay`. Items that an agent processed are not yielded.
+        """
         for shard in range(self._keys.shards):
             state = "running"
             while state == "running":
-                state, *said = await self._step(id, shard, TAKEOVER)
-                for thing, word in zip(said[::2], said[1::2], strict=True):
-                    yield thing.split(" ", 2)[-1], word
+                state, *replies = await self._step(id, shard, TAKEOVER_AFTER_S)
+                for item, outcome in zip(replies[::2], replies[1::2], strict=True):
+                    yield item.split(" ", 2)[-1], outcome
 
     async def go_on(self, name: str) -> bool:
-        """Do the next step of the due act '<id>/<shard>': for agents. False where nothing is left."""
+        """Process the next batch of the operation '<id>/<shard>' for an agent. Returns False if nothing is left."""
         id, _, shard = name.rpartition("/")
         state, *_ = await self._step(id, int(shard), 0)
         return state == "running"
 
     async def _step(self, id: str, shard: int, takeover: float) -> list[str]:
-        args = [id, shard, STEP, int(takeover * 1000)]
-        said: list[str] = await self._store.run("bulk_step", [self._keys.prefix(shard)], args)
-        return said
+        args = [id, shard, STEP_SIZE, int(takeover * 1000)]
+        reply: list[str] = await self._store.run("bulk_step", [self._keys.prefix(shard)], args)
+        return reply
 
     async def stop(self, id: str, *, by: str = "client") -> bool:
-        """Let the rest be as it is. False when it had ended. Raises TaskNotFound."""
+        """Stop the operation and skip its remaining items. Returns False if it had finished. Raises TaskNotFound."""
         await self.get(id)
-        said = [
+        replies = [
             await self._store.run("bulk_stop", [self._keys.prefix(shard)], [id, check_text(by, "by")])
             for shard in range(self._keys.shards)
         ]
-        return "ok" in said
+        return "ok" in replies
 
     async def get(self, id: str) -> BulkAct:
-        """One act. Raises TaskNotFound: it is kept for a week after its end."""
+        """Return an operation, which is retained for a week after it finishes. Raises TaskNotFound."""
         replies = await self._store.commands(
             [("HGETALL", self._keys.bulk(id, shard)) for shard in range(self._keys.shards)]
         )
         parts = [fields for reply in replies if (fields := fields_of(reply))]
         if not parts:
-            raise TaskNotFound(f"there is no bulk act {id!r:.80}, or it ended more than a week ago", id=id)
+            raise TaskNotFound(f"there is no bulk operation {id!r:.80}, or it finished more than a week ago", id=id)
         counts: Counter[str] = Counter()
         for part in parts:
             counts.update({name: whole(part.get(name)) for name in ("count", "done", "refused")})
         states = {part.get("state", "") for part in parts}
-        state = next((one for one in ("running", "stopped") if one in states), "done")
+        state = next((candidate for candidate in ("running", "stopped") if candidate in states), "done")
         ended = max(part.get("finished_at", "") for part in parts) if state != "running" else ""
         first = parts[0]
         verb, choice, by = (first.get(name, "") for name in ("verb", "choice", "by"))
@@ -128,7 +132,7 @@ class BulkActs:
         return BulkAct(id, verb, choice, by, state, counts["count"], counts["done"], counts["refused"], began, ended)
 
     async def all(self, limit: int = 100) -> list[BulkAct]:
-        """The last ones, newest first."""
+        """Return the most recent operations, newest first."""
         replies = await self._store.commands(
             [
                 ("ZRANGE", self._keys.bulks(shard), 0, limit - 1, "REV", "WITHSCORES")
@@ -139,7 +143,7 @@ class BulkActs:
         for reply in replies:
             found.update(fields_of(list_of(reply)))
         acts = []
-        for id in sorted(found, key=lambda one: float(found[one]), reverse=True)[:limit]:
+        for id in sorted(found, key=lambda act_id: float(found[act_id]), reverse=True)[:limit]:
             try:
                 acts.append(await self.get(id))
             except TaskNotFound:
@@ -147,5 +151,5 @@ class BulkActs:
         return acts
 
 
-def _places(letters: Iterable[DeadLetter]) -> Iterable[tuple[int, str]]:
-    return ((one.shard, f"{one.capability} {one.entry} {one.id}") for one in letters)
+def _letter_items(letters: Iterable[DeadLetter]) -> Iterable[tuple[int, str]]:
+    return ((letter.shard, f"{letter.capability} {letter.entry} {letter.id}") for letter in letters)

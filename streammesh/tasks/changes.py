@@ -1,6 +1,6 @@
-"""Tells what happens to a task while it happens: its record after each change of its state or progress.
+"""Implements `Task.watch`.
 
-The scripts that change a task tell the clients that watch it; nothing is sent for tasks that nobody watches.
+Scripts that change a task notify the clients that watch it. Unwatched tasks cause no notifications.
 """
 
 from __future__ import annotations
@@ -10,40 +10,40 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from streammesh.store.reply_listener import Replies
 from streammesh.tasks.record import TaskRecord
-from streammesh.tasks.result_stream import LOOK
+from streammesh.tasks.result_stream import POLL_INTERVAL_S
 from streammesh.tasks.results import Results
 
 
 async def changes(
     id: str, read: Callable[[str], Awaitable[TaskRecord]], results: Results, replies: Replies
 ) -> AsyncIterator[TaskRecord]:
-    """The record of the task ``id`` now, and after each change, until it has ended. Raises TaskNotFound."""
-    told = asyncio.Event()
+    """Yield the task record now and after each change, until the task finishes. Raises TaskNotFound."""
+    changed = asyncio.Event()
 
-    def hear(_: object) -> None:
-        told.set()
+    def on_change(_: object) -> None:
+        changed.set()
 
     ended = replies.expect(id)
-    ended.add_done_callback(hear)
-    replies.watch(id, hear)
+    ended.add_done_callback(on_change)
+    replies.watch(id, on_change)
     seen: tuple[str | None, ...] = ()
     try:
         await results.watch(id)
         while True:
-            told.clear()
+            changed.clear()
             record = await read(id)
-            now = tuple(record.fields.get(name) for name in ("state", "attempt", "progress"))
-            if now != seen:
-                seen = now
+            current = tuple(record.fields.get(name) for name in ("state", "attempt", "progress"))
+            if current != seen:
+                seen = current
                 yield record
             if record.state.final:
                 return
             try:
-                async with asyncio.timeout(LOOK):
-                    await told.wait()
+                async with asyncio.timeout(POLL_INTERVAL_S):
+                    await changed.wait()
             except TimeoutError:
-                # A server that lost data may not know any more who watches.
+                # Register again, in case Redis lost its list of watchers.
                 await results.watch(id)
     finally:
         replies.forget(id, ended)
-        replies.unwatch(id, hear)
+        replies.unwatch(id, on_change)

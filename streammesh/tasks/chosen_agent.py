@@ -1,10 +1,9 @@
-"""The addressee of a directed task: an agent that the caller named, or one that the mesh chose."""
+"""Distinguishes an agent that the mesh selected from one that the caller gave by ID."""
 
 from __future__ import annotations
 
 
 class Chosen(str):
-    """The id of an agent that was chosen for a task, by its name or a strategy:
-    if it has no room, another one may be chosen."""
+    """The ID of an agent selected by name or strategy. Its task may move to another agent if it has no free slot."""
 
     __slots__ = ()

@@ -1,4 +1,4 @@
-"""Dead letters: tasks that could not be done, kept with payload and cause until somebody replays or removes them."""
+"""The dead-letter queue. It keeps each dead task's payload and error until the task is replayed or removed."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.names import new_id
 from streammesh.wire.text_checks import plain
 
-#: The most letters that one call reads.
-AT_ONCE = 1000
+MAX_LETTERS_PER_CALL = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """One dead letter. ``entry`` is its place in the stream ``{mesh}:dead:<capability>`` of ``shard``.
+    """A task or message in the dead-letter queue.
 
-    ``reason`` is a word (`attempts`, `poison`, `invalid_payload`, `agent_died` …), ``error`` the text of the last
-    error.
+    - ``reason``: A short code, such as ``attempts``, ``poison``, ``invalid_payload`` or ``agent_died``.
+    - ``error``: The text of the last error.
+    - ``entry``: The entry ID in the stream ``{mesh}:dead:<capability>`` of ``shard``.
     """
 
     shard: int
@@ -40,17 +40,17 @@ class DeadLetter:
 
 
 class DeadLetters:
-    """The dead letters of one mesh."""
+    """Lists, replays and removes dead letters. Available as ``mesh.dead``."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys
 
     async def counts(self) -> dict[str, int]:
-        """Capability -> number of dead letters, only where there are any."""
+        """Return the number of dead letters for each capability that has any."""
         counts: dict[str, int] = {}
         for shard in range(self._keys.shards):
-            names = await self._filled(shard)
+            names = await self._capabilities(shard)
             lengths = await self._store.commands([("XLEN", self._keys.dead(name, shard)) for name in names])
             for name, length in zip(names, lengths, strict=True):
                 if whole(length):
@@ -60,18 +60,19 @@ class DeadLetters:
     async def letters(
         self, capability: str | None = None, *, error: str | None = None, since: str | None = None
     ) -> AsyncIterator[DeadLetter]:
-        """Dead letters that can be read, oldest first per capability; ``error`` is a regular expression over reason and
-        error, ``since`` an ISO time.
+        """Yield the readable dead letters, oldest first within each capability.
+
+        ``error`` is a regular expression that is searched in the reason and error. ``since`` is an ISO 8601 time.
         """
         pattern = re.compile(error) if error else None
         for shard in range(self._keys.shards):
-            for name in [plain(capability)] if capability else await self._filled(shard):
+            for name in [plain(capability)] if capability else await self._capabilities(shard):
                 start = "-"
                 while True:
                     page = await self._store.look("XRANGE", self._keys.dead(name, shard), start, "+", "COUNT", 200)
                     entries = entries_of(page)
-                    for entry, f in entries:
-                        letter = _letter(shard, name, entry, f)
+                    for entry, fields in entries:
+                        letter = _letter(shard, name, entry, fields)
                         if pattern and not pattern.search(f"{letter.reason}: {letter.error}"):
                             continue
                         if since and letter.at < since:
@@ -90,34 +91,36 @@ class DeadLetters:
         since: str | None = None,
         payloads: bool = True,
     ) -> tuple[list[DeadLetter], int, list[str]]:
-        """The newest ``limit`` letters that match as in `letters`, oldest first;
-        how many older ones there may be, exact without a filter; and the keys of letters that have another type.
+        """Return the newest ``limit`` dead letters that match the filters of `letters`.
 
-        Streams are read from their ends, in pages, and no further than needed. ``payloads=False`` is for a quick look:
-        payloads may be '', and there may be fewer letters where those are large.
+        The result has three parts: the dead letters, oldest first; an upper bound on the number of others, which is
+        exact without filters; and the keys that are unreadable because they have the wrong type.
+
+        ``payloads=False`` is faster. Payloads may then be empty, and fewer dead letters may be returned if they are
+        large.
         """
-        if limit <= AT_ONCE and not (capability or error or since):
+        if limit <= MAX_LETTERS_PER_CALL and not (capability or error or since):
             return await self._newest(limit, payloads)
         pattern = re.compile(error) if error else None
         found: list[DeadLetter] = []
         total = 0
         unreadable: list[str] = []
         for shard in range(self._keys.shards):
-            names = {plain(capability): math.inf} if capability else await self._filled(shard)
+            names = {plain(capability): math.inf} if capability else await self._capabilities(shard)
             keys = [self._keys.dead(name, shard) for name in names]
             lengths = await self._store.commands([("XLEN", key) for key in keys])
             total += sum(map(whole, lengths))
             unreadable += [key for key, length in zip(keys, lengths, strict=True) if isinstance(length, Exception)]
             for name, last in names.items():
                 if len(found) >= limit and last < _ms(found[0].entry):
-                    # The letters of all other capabilities are older.
+                    # The remaining capabilities have only older dead letters.
                     break
-                found += await self._last_of(shard, name, limit, pattern, since)
-                found = sorted(found, key=lambda one: one.at)[-limit:]
+                found += await self._newest_matching(shard, name, limit, pattern, since)
+                found = sorted(found, key=lambda letter: letter.at)[-limit:]
         return found, total - len(found), unreadable
 
     async def _newest(self, limit: int, payloads: bool) -> tuple[list[DeadLetter], int, list[str]]:
-        """The same for the letters of all capabilities and causes: one call for each shard."""
+        """Implement `newest` without filters, in one call per shard."""
         shards = range(self._keys.shards)
         replies = await asyncio.gather(
             *(self._store.view("letters", self._keys.prefix(shard), limit, int(payloads)) for shard in shards)
@@ -127,15 +130,14 @@ class DeadLetters:
             for shard, (_, _, rows) in zip(shards, replies, strict=True)
             for name, entry, flat in reversed(rows)
         ]
-        found = sorted(found, key=lambda one: one.at)[-limit:]
+        found = sorted(found, key=lambda letter: letter.at)[-limit:]
         total = sum(count for count, _, _ in replies)
         return found, total - len(found), [key for _, unreadable, _ in replies for key in unreadable]
 
-    async def _last_of(
+    async def _newest_matching(
         self, shard: int, name: str, limit: int, pattern: re.Pattern[str] | None, since: str | None
     ) -> list[DeadLetter]:
-        """The newest letters of one capability that match,
-        at most ``limit``, read in pages from the end of their stream."""
+        """Return up to ``limit`` matching dead letters of one capability, reading its stream backwards."""
         found: list[DeadLetter] = []
         last = "+"
         while True:
@@ -143,10 +145,10 @@ class DeadLetters:
             entries = entries_of(
                 await self._store.look("XREVRANGE", self._keys.dead(name, shard), last, "-", "COUNT", count)
             )
-            for entry, f in entries:
-                letter = _letter(shard, name, entry, f)
+            for entry, fields in entries:
+                letter = _letter(shard, name, entry, fields)
                 if since and letter.at < since:
-                    # Letters are in the order of their times.
+                    # The stream is in time order, so the rest are older too.
                     return found
                 if not pattern or pattern.search(f"{letter.reason}: {letter.error}"):
                     found.append(letter)
@@ -157,38 +159,42 @@ class DeadLetters:
             last = f"({entries[-1][0]}"
 
     async def payload(self, letter: DeadLetter) -> str:
-        """The payload of a letter that was read without it, as JSON; '' where the letter is gone."""
-        place = self._keys.dead(letter.capability, letter.shard)
-        entries = entries_of(await self._store.look("XRANGE", place, letter.entry, letter.entry))
+        """Return a dead letter's payload as JSON, or an empty string if the dead letter no longer exists."""
+        key = self._keys.dead(letter.capability, letter.shard)
+        entries = entries_of(await self._store.look("XRANGE", key, letter.entry, letter.entry))
         return entries[0][1].get("payload", "") if entries else ""
 
     async def letter(self, id: str) -> DeadLetter | None:
-        """The letter that the record of the task ``id`` names;
-        None where it names none (messages, tasks without a record)."""
-        said = await self._store.look("HMGET", self._keys.task(id), "capability", "letter")
-        name, place = said or (None, None)
-        if not name or not place:
+        """Return the dead letter of the task ``id``, or None. Messages and tasks without a record are not found."""
+        reply = await self._store.look("HMGET", self._keys.task(id), "capability", "letter")
+        name, letter_entry = reply or (None, None)
+        if not name or not letter_entry:
             return None
         shard = self._keys.shard_of(id)
-        entries = entries_of(await self._store.look("XRANGE", self._keys.dead(name, shard), place, place))
-        return next((_letter(shard, name, entry, f) for entry, f in entries if f.get("id") == id), None)
+        entries = entries_of(await self._store.look("XRANGE", self._keys.dead(name, shard), letter_entry, letter_entry))
+        return next((_letter(shard, name, entry, fields) for entry, fields in entries if fields.get("id") == id), None)
 
-    async def _filled(self, shard: int) -> dict[str, float]:
-        """The capabilities that have, or had, letters -> ms of the last one, the newest first."""
+    async def _capabilities(self, shard: int) -> dict[str, float]:
+        """Map each capability that has had dead letters to the time of its latest one in ms, newest first."""
         reply = list_of(await self._store.look("ZRANGE", self._keys.letters(shard), 0, -1, "REV", "WITHSCORES"))
         return {name: number(score) for name, score in zip(reply[::2], reply[1::2], strict=False)}
 
     async def replay(self, letter: DeadLetter) -> str:
-        """Run a dead task again under the same id with a fresh budget, and remove its letter;
-        'ok <id>', 'open <state>', 'missing', 'message', or 'unwanted <run> <path>' for a step of a run that has gone on
-        or ended without it."""
-        words: list[str] = await self._store.run(
+        """Enqueue a dead task again with the same ID and a fresh retry budget, and remove its dead letter.
+
+        Returns ``"ok <id>"``, ``"open <state>"``, ``"missing"``, ``"message"``, or ``"unwanted <run> <path>"`` if the
+        task is a workflow step that its run no longer needs.
+        """
+        replies: list[str] = await self._store.run(
             "task_retry", [self._keys.prefix(letter.shard)], [new_id(), letter.id, letter.capability, letter.entry]
         )
-        return words[0]
+        return replies[0]
 
     async def remove(self, letter: DeadLetter) -> bool:
-        """Remove a letter for good; the record stays until its retention ends. False when it was gone already."""
+        """Delete a dead letter permanently. Returns False if it was already deleted.
+
+        The task record stays until its retention period ends.
+        """
         return bool(await self._store.command("XDEL", self._keys.dead(letter.capability, letter.shard), letter.entry))
 
 
@@ -196,16 +202,16 @@ def _ms(entry: str) -> float:
     return number(entry.partition("-")[0])
 
 
-def _letter(shard: int, capability: str, entry: str, f: Mapping[str, Any]) -> DeadLetter:
+def _letter(shard: int, capability: str, entry: str, fields: Mapping[str, Any]) -> DeadLetter:
     return DeadLetter(
         shard,
         capability,
         entry,
-        f.get("id", ""),
-        f.get("payload", ""),
-        f.get("reason", ""),
-        f.get("error", ""),
-        whole(f.get("attempts")),
-        f.get("agent", ""),
-        f.get("at", ""),
+        fields.get("id", ""),
+        fields.get("payload", ""),
+        fields.get("reason", ""),
+        fields.get("error", ""),
+        whole(fields.get("attempts")),
+        fields.get("agent", ""),
+        fields.get("at", ""),
     )

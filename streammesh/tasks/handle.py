@@ -1,4 +1,4 @@
-"""The handle that a caller gets for a task: it waits for the result, reads the record, or cancels."""
+"""The handle that a client uses to follow and control a task."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ R = TypeVar("R")
 
 
 class _Queue(Protocol):
-    """The part of `queue.Tasks` that a handle asks."""
+    """The part of `queue.Tasks` that a handle uses."""
 
     chunks: Chunks
     results: Results
@@ -27,9 +27,14 @@ class _Queue(Protocol):
 
 
 class Task(Generic[R]):
-    """A handle on one task: its id, and whether this call created it (``created`` is False for a known id)."""
+    """A handle for a task. `Mesh.enqueue` and `Mesh.task` return one.
 
-    __slots__ = ("_built", "_tasks", "_told", "confirmed", "created", "id")
+    - ``id``: The task ID. Save it to get a new handle later, in any process.
+    - ``created``: True if the call that returned this handle created the task. False if the task already existed.
+    - ``confirmed``: The durability level at which the enqueue was confirmed. Empty for a handle from `Mesh.task`.
+    """
+
+    __slots__ = ("_built", "_pushed", "_tasks", "confirmed", "created", "id")
 
     def __init__(
         self,
@@ -42,24 +47,32 @@ class Task(Generic[R]):
         self._tasks = tasks
         self.id = id
         self.created = created
-        #: The level of durability at which its enqueueing is confirmed; '' of a task that was found by its id.
         self.confirmed = ""
-        self._told = told
+        self._pushed = told
         self._built = built
 
     async def result(self, timeout: float | timedelta | None = None) -> R:
-        """Wait for the outcome and return the result. Nothing is polled; a restarted client may ask again by id. Of a
-        task that was enqueued by its function, the result is what the function's annotation says.
+        """Wait for the task to finish and return its result.
 
-        Raises TaskFailed, TaskDead, TaskCancelled, TaskExpired, TaskNotFound, or ResultTimeout after ``timeout`` s.
+        ``timeout`` is in seconds. By default there is no limit. Redis pushes the result, so waiting does not poll. If
+        the task was enqueued through its declared function, the result is converted to the function's return type.
+
+        Raises:
+
+        - `TaskFailed` if the handler raised `Reject`.
+        - `TaskDead` if the task ran out of attempts or could not run.
+        - `TaskCancelled` if the task was cancelled.
+        - `TaskExpired` if the task's deadline passed.
+        - `TaskNotFound` if the task never existed or its retention period has ended.
+        - `ResultTimeout` if ``timeout`` passes first. The task is not cancelled, and you can wait again.
         """
-        told, self._told = self._told, None
-        result: R = await self._tasks.results.result(self.id, timeout, told)
+        pushed, self._pushed = self._pushed, None
+        result: R = await self._tasks.results.result(self.id, timeout, pushed)
         return result if self._built is None else self._built(result)
 
     def _built_by(self, built: Callable[[Any], Any]) -> Task[Any]:
-        """The same handle, whose result is what ``built`` makes of the JSON."""
-        task = Task[Any](self._tasks, self.id, self.created, self._told, built)
+        """Return a copy of this handle that converts the JSON result with ``built``."""
+        task = Task[Any](self._tasks, self.id, self.created, self._pushed, built)
         task.confirmed = self.confirmed
         return task
 
@@ -70,30 +83,45 @@ class Task(Generic[R]):
     def stream(
         self, after: str = "", *, idle: float | timedelta | None = None
     ) -> AsyncIterator[Chunk | Restarted | Idle]:
-        """The parts of its result that its handler gives out while it is at work (`TaskContext.emit`, or ``yield``),
-        until the task has ended: ``async for part in task.stream()``. Any number of readers, in any process.
+        """Yield the chunks that the handler emits with `TaskContext.emit` or ``yield``, until the task finishes.
 
-        A part is a `Chunk`, or `Restarted` where another attempt begins: then the chunks before it are void. Both have
-        a ``cursor``: ``after`` goes on behind it. Chunks are kept for an hour after the last one, some 10,000 writes at
-        least. Raises TaskNotFound; StreamGap where some are not kept any more; InvalidPayload for what is no cursor.
+        Use it as ``async for item in task.stream()``. Any number of readers can follow a task, from any process. Each
+        item is one of these:
 
-        With ``idle``, the stream also yields `Idle` whenever nothing has arrived for that many seconds.
+        - `Chunk`: One emitted value.
+        - `Restarted`: A new attempt has started. Discard the chunks received so far.
+        - `Idle`: Nothing has arrived for ``idle`` seconds. Yielded only if ``idle`` is set.
+
+        To resume a stream, pass the ``cursor`` of the last `Chunk` or `Restarted` as ``after``. Redis retains about the
+        last 10,000 writes, until one hour after the last chunk.
+
+        Raises `TaskNotFound` if the task does not exist, `StreamGap` if chunks are no longer retained, and
+        `InvalidPayload` if ``after`` is not a cursor.
         """
         return self._tasks.chunks.read(self.id, after, idle)
 
     def watch(self) -> AsyncIterator[TaskRecord]:
-        """The record now, and after each change of its state or progress, until the task has ended:
-        ``async for record in task.watch()``. Nothing is polled. Of changes that come faster than they are read, the
-        latest is given. Raises TaskNotFound.
+        """Yield the task record now and after each change of state or progress, until the task finishes.
+
+        Use it as ``async for record in task.watch()``. Redis pushes the changes. A slow reader skips to the latest
+        record. Raises `TaskNotFound`.
         """
         return self._tasks.watch(self.id)
 
     async def record(self) -> TaskRecord:
-        """Read the record. Raises TaskNotFound."""
+        """Return the current task record. Raises `TaskNotFound`."""
         return await self._tasks.record(self.id)
 
     async def cancel(self, *, by: str = "client") -> str:
-        """Cancel the task; returns 'ok', 'running <agent>' (it was asked to stop), 'closed <state>' or 'missing'."""
+        """Cancel the task. ``by`` records who cancelled it.
+
+        Returns one of these strings:
+
+        - ``"ok"``: The task was waiting and is now cancelled.
+        - ``"running <agent>"``: The task is running, and its agent was asked to stop it.
+        - ``"closed <state>"``: The task had already finished.
+        - ``"missing"``: The task does not exist.
+        """
         return (await self._tasks.cancel([self.id], by=by))[0]
 
     def __repr__(self) -> str:

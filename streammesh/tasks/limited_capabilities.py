@@ -1,7 +1,7 @@
-"""Which capabilities have limits, for a mesh with several shards.
+"""Caches which capabilities have limits, for a mesh with several shards.
 
-The script that starts a task asks its limits, and a script sees one shard: all limits live in the first one. So do new
-tasks of these capabilities.
+The script that starts a task checks its limits, and a script can access only one shard. All limits are therefore stored
+in the first shard, and new tasks of a limited capability must go there too.
 """
 
 from __future__ import annotations
@@ -13,36 +13,36 @@ from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-#: Seconds for which an answer of the server is believed, and those that it may take.
-FRESH, PATIENCE = 1.0, 0.5
+CACHE_TTL_S = 1.0
+REFRESH_TIMEOUT_S = 0.5
 
 
 class LimitedCapabilities:
-    """Knows them as they were a second ago at most, or when the first shard was last there."""
+    """A short-lived cache. It serves stale values while the first shard is unavailable."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._gated = keys.gated
-        #: Capability -> whether it has limits, and until when that is believed (monotonic).
-        self._known: dict[str, tuple[bool, float]] = {}
+        #: Capability -> (has limits, monotonic expiry time).
+        self._cache: dict[str, tuple[bool, float]] = {}
 
     async def has(self, capability: str) -> bool:
-        """Whether a capability has limits, or keys that take turns."""
-        known = self._known.get(capability)
-        if known is not None:
-            limited, until = known
+        """Return True if the capability has limits or per-key fairness."""
+        cached = self._cache.get(capability)
+        if cached is not None:
+            limited, until = cached
             if time.monotonic() < until:
                 return limited
-            # All others go on with what is known: a shard that is away holds up no other one.
-            self._known[capability] = limited, time.monotonic() + FRESH
-        patience = CALL_TIMEOUT if known is None else PATIENCE
+            # Concurrent callers use the stale value, so an unavailable shard does not block the other shards.
+            self._cache[capability] = limited, time.monotonic() + CACHE_TTL_S
+        timeout = CALL_TIMEOUT if cached is None else REFRESH_TIMEOUT_S
         try:
             found = await self._store.command(
-                "HEXISTS", self._gated, capability, timeout=patience, patient=known is None
+                "HEXISTS", self._gated, capability, timeout=timeout, patient=cached is None
             )
         except StoreUnavailable:
-            if known is None:
+            if cached is None:
                 raise
-            return known[0]
-        self._known[capability] = bool(found), time.monotonic() + FRESH
+            return cached[0]
+        self._cache[capability] = bool(found), time.monotonic() + CACHE_TTL_S
         return bool(found)

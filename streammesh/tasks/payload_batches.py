@@ -1,4 +1,4 @@
-"""The payloads of one call that enqueues many tasks, shared out among round trips."""
+"""Splits the payloads of a bulk enqueue into batches of one round trip each."""
 
 from __future__ import annotations
 
@@ -16,31 +16,35 @@ from streammesh.wire.option_checks import ids_in_order, length, several
 def batches(
     payloads: Iterable[Mapping[str, Any] | PayloadError], ids: Iterable[str] | None, new_id: Callable[[], str]
 ) -> Iterator[list[tuple[str, bytes] | MeshError]]:
-    """(id, payload as JSON) of many tasks, as many together as one round trip may have; an error stands in the place of
-    a bad id or payload. ``new_id`` makes the ids that are not given. Raises InvalidPayload where there is not one id
-    for each payload; and the error of ``payloads`` itself, with a note, after all that came before it."""
-    named = iter(ids_in_order(ids)) if ids is not None else None
+    """Yield batches of (ID, JSON payload). An invalid ID or payload is replaced by its error.
+
+    ``new_id`` generates IDs if ``ids`` is None. Raises InvalidPayload if the numbers of IDs and payloads differ. If
+    iterating over ``payloads`` raises, the earlier payloads are yielded first and the error is re-raised with a note.
+    """
+    id_iter = iter(ids_in_order(ids)) if ids is not None else None
     raised: list[Exception] = []
     source = _until_error(several(payloads, "payloads", error=InvalidPayload), raised)
-    names, bodies, sent, good = length(ids), length(payloads), 0, 0
-    if names is not None and bodies is not None and names != bodies:
-        raise InvalidPayload(f"{names} ids are given for {bodies} payloads; give one id for each; nothing was sent")
+    id_count, payload_count, sent, valid = length(ids), length(payloads), 0, 0
+    if id_count is not None and payload_count is not None and id_count != payload_count:
+        raise InvalidPayload(
+            f"got {id_count} IDs for {payload_count} payloads; pass one ID per payload. Nothing was enqueued"
+        )
     while True:
         batch: list[tuple[str, bytes] | MeshError] = []
         size = 0
         for payload in islice(source, 1000):
             try:
-                id = new_id() if named is None else next(named)
+                id = new_id() if id_iter is None else next(id_iter)
             except StopIteration:
-                said = f"fewer ids than payloads were given, and {sent} tasks are enqueued; give one id for each"
-                raise InvalidPayload(said) from None
+                message = f"got fewer IDs than payloads; pass one ID per payload. {sent} tasks were enqueued"
+                raise InvalidPayload(message) from None
             try:
                 if isinstance(payload, PayloadError):
                     raise payload
                 body = codec.encode(codec.fields_of(payload))
-                batch.append((id if named is None else check_id(id, "task id"), body))
+                batch.append((id if id_iter is None else check_id(id, "task id"), body))
             except (InvalidName, PayloadError) as error:
-                # Its frames would keep the payload.
+                # The traceback's frames would keep the payload in memory.
                 error.__context__ = None
                 batch.append(error.with_traceback(None))
                 continue
@@ -51,14 +55,14 @@ def batches(
             break
         yield batch
         sent += len(batch)
-        good += sum(type(one) is tuple for one in batch)
+        valid += sum(type(item) is tuple for item in batch)
     if raised:
         with suppress(Exception):
-            raised[0].add_note(f"{good} of the {sent} payloads before this error are enqueued")
+            raised[0].add_note(f"{valid} of the {sent} payloads before this error were enqueued")
         raise raised.pop()
-    if names is not None and names > sent:
+    if id_count is not None and id_count > sent:
         raise InvalidPayload(
-            f"{names} ids are given for {sent} payloads, which came one by one and are enqueued; give one id for each"
+            f"got {id_count} IDs for {sent} payloads; pass one ID per payload. The payloads were already enqueued"
         )
 
 

@@ -1,4 +1,4 @@
-"""The record of a task, as read from the server."""
+"""Task states and the task record."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from streammesh.store.lenient_replies import whole
 
 
 class TaskState(StrEnum):
-    """Where a task is. The first three are open, the others final."""
+    """The state of a task. ``queued``, ``delayed`` and ``running`` are open states. The others are final."""
 
     QUEUED = "queued"
     DELAYED = "delayed"
@@ -26,16 +26,16 @@ class TaskState(StrEnum):
 
     @property
     def final(self) -> bool:
-        """Whether the task has ended."""
+        """True if a task in this state has finished."""
         return self not in (TaskState.QUEUED, TaskState.DELAYED, TaskState.RUNNING)
 
 
 @dataclass(frozen=True, slots=True)
 class TaskRecord:
-    """The record of a task as read from the server, with its JSON fields decoded lazily by name.
+    """A snapshot of a task, as stored in Redis.
 
-    ``fields`` holds every field as text; the properties are those that people ask for. A record of a list
-    (`Mesh.tasks`) has no payload, result and headers, which may be large: there these raise MeshError.
+    ``fields`` holds every stored field as a string. The properties decode the common ones on access. Records from
+    `Mesh.tasks` omit ``payload``, ``result`` and ``headers``, which can be large. Reading those raises `MeshError`.
     """
 
     id: str
@@ -43,7 +43,7 @@ class TaskRecord:
 
     @property
     def state(self) -> TaskState:
-        """Where the task is. Raises MeshError for a record that somebody has spoiled."""
+        """The task's state. Raises `MeshError` if the record is corrupt."""
         try:
             return TaskState(self.fields["state"])
         except (KeyError, ValueError):
@@ -53,54 +53,54 @@ class TaskRecord:
 
     @property
     def capability(self) -> str:
-        """The name of its capability."""
+        """The capability name."""
         return self.fields.get("capability", "")
 
     @property
     def payload(self) -> Any:
-        """The payload, decoded."""
-        return codec.decode(self._whole["payload"])
+        """The decoded payload."""
+        return codec.decode(self._full_fields["payload"])
 
     @property
     def result(self) -> Any:
-        """The result, decoded; None while there is none."""
-        return codec.decode(self._whole["result"], what="result") if "result" in self._whole else None
+        """The decoded result, or None if there is no result yet."""
+        return codec.decode(self._full_fields["result"], what="result") if "result" in self._full_fields else None
 
     @property
     def headers(self) -> dict[str, str]:
-        """Its headers, such as {"user": "ada"}."""
-        return {name[7:]: value for name, value in self._whole.items() if name.startswith("header.")}
+        """The task's headers, such as ``{"user": "ada"}``."""
+        return {name[7:]: value for name, value in self._full_fields.items() if name.startswith("header.")}
 
     @property
-    def _whole(self) -> Mapping[str, str]:
-        # Every record has a payload.
+    def _full_fields(self) -> Mapping[str, str]:
+        # A full record always has a payload.
         if "payload" not in self.fields:
             raise MeshError(
-                f"task {self.id} was listed, without payload, result and headers; read its whole record: "
+                f"task {self.id} comes from a listing, which omits payload, result and headers; read them with "
                 f"await mesh.task({self.id!r}).record()"
             )
         return self.fields
 
     @property
     def error(self) -> str:
-        """Why it failed, or was put off; '' where it was not."""
+        """Why the task last failed or was deferred, or an empty string."""
         return self.fields.get("error", "")
 
     @property
     def agent(self) -> str:
-        """The agent that executed it last."""
+        """The ID of the agent that last ran the task."""
         return self.fields.get("agent", "")
 
     @property
     def attempt(self) -> int:
-        """The number of its last attempt."""
+        """The number of the latest attempt."""
         return whole(self.fields.get("attempt"))
 
     @property
     def progress(self) -> Any:
-        """The latest progress that its handler reported: {done, total, note}, or None."""
+        """The latest progress that the handler reported, as a dict with ``done``, ``total`` and ``note``, or None."""
         return codec.decode(self.fields["progress"], what="progress") if "progress" in self.fields else None
 
 
-#: Deaths of its agent that make a task poison.
+#: A task is poison once this many agents have crashed while running it.
 POISON = 3

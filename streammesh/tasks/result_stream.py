@@ -1,7 +1,7 @@
-"""Parts of results that tasks and runs give out at work, such as the words of an answer: in order, for many readers.
+"""Streams the chunks that tasks and runs emit, such as LLM tokens, in order to any number of readers.
 
-A reader has no connection of its own: the client that waits for the outcome is told that there are chunks, too, and all
-readers of a client that wait for the same chunks share one read.
+Readers need no dedicated connection. Notifications of new chunks use the client's reply channel, and readers that wait
+for the same chunks share one read.
 """
 
 from __future__ import annotations
@@ -15,21 +15,20 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
-from streammesh.errors import InvalidPayload, RunNotFound, StreamGap, TaskNotFound
+from streammesh.errors import InvalidPayload, StreamGap
 from streammesh.serialization import codec
 from streammesh.store.batcher import Batch
 from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
-from streammesh.tasks.results import Results, is_open
+from streammesh.tasks.results import Results, is_open, run_not_found, task_not_found
 from streammesh.wire.keys import Keys
 from streammesh.wire.option_checks import seconds
 
-#: Entries of one read, each of which may hold many chunks.
-PAGE = 100
-#: How long a reader relies on being told, in seconds, before it looks by itself.
-LOOK = 30.0
-#: The id under which a client is told of chunks.
-TOLD = "chunks"
+#: Stream entries per read. One entry can hold many chunks.
+PAGE_SIZE = 100
+#: How long a reader waits for a notification before it polls.
+POLL_INTERVAL_S = 30.0
+_NOTIFICATION_ID = "chunks"
 _CURSOR = re.compile(r"(\d+-\d+)/(-1|\d+)")
 
 _Page = list[tuple[str, list[str]]]
@@ -37,8 +36,13 @@ _Page = list[tuple[str, list[str]]]
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """One chunk: its ``value``, the ``attempt`` that gave it out (0: the workflow itself), and its ``cursor``, from
-    which a reader can go on. ``step`` is the path of the step in the stream of a run."""
+    """One value that a task or run emitted.
+
+    - ``value``: The emitted value.
+    - ``attempt``: The attempt that emitted it, or 0 if the workflow itself did.
+    - ``cursor``: Pass this as ``after`` to resume the stream after this chunk.
+    - ``step``: In a run's stream, the path of the step that emitted it.
+    """
 
     value: Any
     attempt: int
@@ -47,14 +51,13 @@ class Chunk:
 
     @property
     def at(self) -> datetime:
-        """When it was written, by the server's clock."""
+        """When the chunk was written, by the Redis clock."""
         return _time_of(self.cursor)
 
 
 @dataclass(frozen=True, slots=True)
 class Restarted:
-    """Another attempt begins, and gives out everything anew: the chunks of the one before (of that ``step``) are
-    void."""
+    """A stream item that marks the start of a new attempt. Discard the earlier chunks of the same ``step``."""
 
     attempt: int
     cursor: str
@@ -62,7 +65,7 @@ class Restarted:
 
     @property
     def at(self) -> datetime:
-        """When the attempt began, by the server's clock."""
+        """When the attempt started, by the Redis clock."""
         return _time_of(self.cursor)
 
 
@@ -71,8 +74,8 @@ class Idle:
     """A tick that ``stream(idle=...)`` yields when nothing has arrived for that long. Use it to send a keep-alive."""
 
 
-class Given(NamedTuple):
-    """Encoded chunks of an attempt of the task ``id``, of which the first one has the number ``first``."""
+class EmittedChunks(NamedTuple):
+    """Encoded chunks from one attempt of the task ``id``. ``first`` is the sequence number of the first chunk."""
 
     id: str
     attempt: int
@@ -81,67 +84,65 @@ class Given(NamedTuple):
 
 
 class Chunks:
-    """The chunks of all tasks and runs of one mesh. A run goes by ``run <id>``."""
+    """Writes and reads the chunk streams of a mesh. A run's stream has the ID ``run <id>``."""
 
     def __init__(self, store: Store, keys: Keys, replies: Replies, results: Results) -> None:
         self._store = store
         self._keys = keys
         self._replies = replies
         self._results = results
-        #: Id -> the readers that wait for its next chunk.
+        #: Stream ID -> the readers that are waiting for its next chunk.
         self._readers: dict[str, set[asyncio.Event]] = {}
         self._pages: Batch[tuple[str, str], _Page | Exception] = Batch(self._fetch, limit=200)
 
-    async def add(self, agent: str, given: Sequence[Given]) -> list[bool]:
-        """Write chunks of many attempts, in one call for each shard; False for an attempt that no longer owns its
-        task."""
+    async def add(self, agent: str, emitted: Sequence[EmittedChunks]) -> list[bool]:
+        """Write chunks in one call per shard. Returns False for each attempt that no longer owns its task."""
         shards: dict[int, list[int]] = {}
-        for at, one in enumerate(given):
-            shards.setdefault(self._keys.shard_of(one.id), []).append(at)
-        written = [False] * len(given)
-        for shard, places in shards.items():
-            args: list[Any] = [agent, len(places)]
-            for at in places:
-                id, attempt, first, chunks = given[at]
+        for index, item in enumerate(emitted):
+            shards.setdefault(self._keys.shard_of(item.id), []).append(index)
+        written = [False] * len(emitted)
+        for shard, indexes in shards.items():
+            args: list[Any] = [agent, len(indexes)]
+            for index in indexes:
+                id, attempt, first, chunks = emitted[index]
                 args += (id, attempt, first, b"[" + b",".join(chunks) + b"]")
-            words = await self._store.run("task_emit", [self._keys.prefix(shard)], args)
-            for at, word in zip(places, words, strict=True):
-                written[at] = word == "ok"
+            replies = await self._store.run("task_emit", [self._keys.prefix(shard)], args)
+            for index, reply in zip(indexes, replies, strict=True):
+                written[index] = reply == "ok"
         return written
 
     async def read(
         self, id: str, after: str = "", idle: float | timedelta | None = None
     ) -> AsyncIterator[Chunk | Restarted | Idle]:
-        """The chunks after the cursor ``after``, as they come, until the task or run has ended. Raises TaskNotFound,
-        RunNotFound, InvalidPayload for what is no cursor, and StreamGap where chunks are not kept any more."""
+        """Yield the chunks after the cursor ``after`` until the task or run finishes. See `Task.stream`."""
         idle_s = math.inf if idle is None else seconds(idle, "idle", least=0.001, error=InvalidPayload)
         now = asyncio.get_running_loop().time
         tick_at = now() + idle_s
-        more = asyncio.Event()
+        wakeup = asyncio.Event()
         reader = _Reader(id, after)
         ended = self._replies.expect(id)
-        ended.add_done_callback(lambda _: more.set())
-        self._begin(id, more)
+        ended.add_done_callback(lambda _: wakeup.set())
+        self._add_reader(id, wakeup)
         try:
-            # From now on this client is told.
+            # This also subscribes the client to notifications.
             state = (await self._results.ask(id)).state
             if state == "missing":
-                raise _missing(id)
+                raise run_not_found(id.removeprefix("run ")) if id.startswith("run ") else task_not_found(id)
             while True:
-                more.clear()
-                over = ended.done() or not is_open(state)
+                wakeup.clear()
+                finished = ended.done() or not is_open(state)
                 page = await self._pages.put((id, reader.entry))
                 if isinstance(page, Exception):
                     raise self._store.meaning(page) from page
                 for part in reader.parts(page):
                     yield part
                     tick_at = now() + idle_s
-                if len(page) == PAGE:
+                if len(page) == PAGE_SIZE:
                     continue
-                if over:
+                if finished:
                     return
-                poll_at = now() + LOOK
-                while not await _is_set_by(more, min(poll_at, tick_at)):
+                poll_at = now() + POLL_INTERVAL_S
+                while not await _is_set_by(wakeup, min(poll_at, tick_at)):
                     if poll_at <= tick_at:
                         state = (await self._results.ask(id)).state
                         break
@@ -149,95 +150,97 @@ class Chunks:
                     tick_at = now() + idle_s
         finally:
             self._replies.forget(id, ended)
-            self._end(id, more)
+            self._remove_reader(id, wakeup)
 
-    async def _fetch(self, places: list[tuple[str, str]]) -> Sequence[_Page | Exception]:
-        """Read from these entries on, each place once."""
-        each = list(dict.fromkeys(places))
+    async def _fetch(self, positions: list[tuple[str, str]]) -> Sequence[_Page | Exception]:
+        """Read one page from each (stream ID, entry) position. Identical positions share a read."""
+        distinct = list(dict.fromkeys(positions))
         pages = await self._store.commands(
-            [("XRANGE", self._keys.chunks(id), entry or "-", "+", "COUNT", PAGE) for id, entry in each]
+            [("XRANGE", self._keys.chunks(id), entry or "-", "+", "COUNT", PAGE_SIZE) for id, entry in distinct]
         )
-        found = dict(zip(each, pages, strict=True))
-        return [found[place] for place in places]
+        found = dict(zip(distinct, pages, strict=True))
+        return [found[position] for position in positions]
 
-    def _begin(self, id: str, reader: asyncio.Event) -> None:
+    def _add_reader(self, id: str, reader: asyncio.Event) -> None:
         if not self._readers:
-            self._replies.watch(TOLD, self._hear)
+            self._replies.watch(_NOTIFICATION_ID, self._on_notification)
         self._readers.setdefault(id, set()).add(reader)
 
-    def _end(self, id: str, reader: asyncio.Event) -> None:
+    def _remove_reader(self, id: str, reader: asyncio.Event) -> None:
         self._readers[id].discard(reader)
         if not self._readers[id]:
             del self._readers[id]
         if not self._readers:
-            self._replies.unwatch(TOLD, self._hear)
+            self._replies.unwatch(_NOTIFICATION_ID, self._on_notification)
 
-    def _hear(self, answer: Answer) -> None:
+    def _on_notification(self, answer: Answer) -> None:
         for id in (answer.value or "").split(","):
             for reader in self._readers.get(id, ()):
                 reader.set()
 
 
 class _Reader:
-    """The place of one reader in a stream, and what it has seen before that."""
+    """Tracks one reader's position in a stream, and detects gaps and duplicates."""
 
     def __init__(self, id: str, after: str) -> None:
         found = _CURSOR.fullmatch(after)
         if after and found is None:
-            raise InvalidPayload(f"after={after!r:.80} is not usable; expected the cursor of a chunk, or ''")
+            raise InvalidPayload(f"after must be the cursor of a chunk or '', got {after!r:.80}")
         self._id = id
-        #: The entry that was read last, which is read again: so it is seen whether it is still kept.
-        self.entry, self._place = (found[1], int(found[2])) if found else ("", -1)
+        #: The last entry read. The next page starts with it, which proves that nothing was trimmed in between.
+        self.entry, self._offset = (found[1], int(found[2])) if found else ("", -1)
         self._from_the_start = not after
-        #: Step -> its attempt, and the number of the chunk that is due.
-        self._due: dict[str, tuple[int, int]] = {}
+        #: Step -> (attempt, sequence number of the next expected chunk).
+        self._expected: dict[str, tuple[int, int]] = {}
 
     def parts(self, page: _Page) -> Iterator[Chunk | Restarted]:
-        """The new parts of a page. Raises StreamGap."""
+        """Yield the new items in a page. Raises StreamGap."""
         if self.entry and (not page or page[0][0] != self.entry):
             raise self._gap(None, page[0][0] if page else "")
         for entry, flat in page:
             fields = dict(zip(flat[::2], flat[1::2], strict=True))
             attempt, step = int(fields["attempt"]), fields.get("step", "")
-            again = entry == self.entry
+            reread = entry == self.entry
             if "mark" in fields:
-                self.entry, self._place = entry, -1
+                self.entry, self._offset = entry, -1
                 if fields["mark"] == "anew":
-                    # The run went on as new: other steps have the paths of these.
-                    self._due.clear()
+                    # After continue-as-new, different steps reuse the same paths.
+                    self._expected.clear()
                     continue
-                self._due[step] = attempt, 0
-                if not again:
+                self._expected[step] = attempt, 0
+                if not reread:
                     yield Restarted(attempt, f"{entry}/-1", step)
                 continue
             values = codec.decode_record(fields["chunks"], "chunks")
-            skipped = self._place + 1 if again else self._seen(entry, step, attempt, fields.get("from"))
+            skipped = self._offset + 1 if reread else self._count_duplicates(entry, step, attempt, fields.get("from"))
             self.entry = entry
             if "from" in fields:
-                self._due[step] = attempt, int(fields["from"]) + len(values)
-            for place in range(skipped, len(values)):
-                self._place = place
-                yield Chunk(values[place], attempt, f"{entry}/{place}", step)
-            self._place = len(values) - 1
+                self._expected[step] = attempt, int(fields["from"]) + len(values)
+            for offset in range(skipped, len(values)):
+                self._offset = offset
+                yield Chunk(values[offset], attempt, f"{entry}/{offset}", step)
+            self._offset = len(values) - 1
 
-    def _seen(self, entry: str, step: str, attempt: int, first: str | None) -> int:
-        """How many chunks of a new entry came before: it was written twice where the agent did not hear that it was
-        written. Raises StreamGap where some are missing."""
+    def _count_duplicates(self, entry: str, step: str, attempt: int, first: str | None) -> int:
+        """Return how many of an entry's chunks were already seen. Raises StreamGap if chunks are missing.
+
+        An agent writes chunks twice if the reply to its first write is lost.
+        """
         if first is None:
-            # The workflow's own, which have no numbers: they are written with its commits.
+            # A workflow's own chunks are written with its commits, so they need no sequence numbers.
             return 0
-        known = self._due.get(step)
-        due = known[1] if known is not None and known[0] == attempt else 0
-        if int(first) > due and (known is not None or self._from_the_start):
-            raise self._gap(int(first) - due, entry)
-        return max(0, due - int(first))
+        known = self._expected.get(step)
+        expected = known[1] if known is not None and known[0] == attempt else 0
+        if int(first) > expected and (known is not None or self._from_the_start):
+            raise self._gap(int(first) - expected, entry)
+        return max(0, expected - int(first))
 
     def _gap(self, lost: int | None, entry: str) -> StreamGap:
         name = self._id if " " in self._id else f"task {self._id}"
         cursor = f"{entry}/-1" if entry else ""
         return StreamGap(
-            f"{'some' if lost is None else lost} chunks of {name} are missing: not kept any more, or never written"
-            + (f"; what comes behind them is read with after={cursor!r}" if cursor else ""),
+            f"{'some' if lost is None else lost} chunks of {name} are missing: they were trimmed or never written"
+            + (f"; pass after={cursor!r} to continue after the gap" if cursor else ""),
             lost=lost,
             cursor=cursor,
         )
@@ -252,12 +255,3 @@ async def _is_set_by(event: asyncio.Event, deadline: float) -> bool:
 
 def _time_of(cursor: str) -> datetime:
     return datetime.fromtimestamp(int(cursor.partition("-")[0]) / 1000, UTC)
-
-
-def _missing(id: str) -> TaskNotFound | RunNotFound:
-    if id.startswith("run "):
-        id = id.removeprefix("run ")
-        return RunNotFound(
-            f"there is no run {id}: never started in this mesh, or finished longer ago than its retention"
-        )
-    return TaskNotFound(f"there is no task {id}: never enqueued in this mesh, or ended long ago", id=id)

@@ -13,7 +13,7 @@ from streammesh import TaskContext
 from streammesh.agent.tasks import chunk_writer
 from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.errors import ServerFull
-from streammesh.tasks.result_stream import Given
+from streammesh.tasks.result_stream import EmittedChunks
 from tests.support.eventually import eventually
 
 
@@ -26,7 +26,7 @@ class Server:
         self.full = False
         self.given: list[tuple[int, list[bytes]]] = []
 
-    async def add(self, agent: str, given: Sequence[Given]) -> list[bool]:
+    async def add(self, agent: str, given: Sequence[EmittedChunks]) -> list[bool]:
         self.asked.set()
         await self.open.wait()
         if self.full:

@@ -39,9 +39,9 @@ async def test_a_handler_cannot_close_the_client_of_its_agent(url: str, namespac
 
     async with Mesh.connect(url, namespace=namespace) as mesh, working(mesh, agent):
         for name in ("closes", "closes-in-a-thread", "opens"):
-            with pytest.raises(TaskDead, match=r"ConfigError: this mesh is the agent's own.*Mesh.connect"):
+            with pytest.raises(TaskDead, match=r"ConfigError: this client belongs to the agent.*Mesh.connect"):
                 await mesh.call(name, timeout=10)
-        with pytest.raises(RemoteError, match="this mesh is the agent's own"):
+        with pytest.raises(RemoteError, match="this client belongs to the agent"):
             await mesh.request("close", timeout=10)
         assert await mesh.call("has-its-own", timeout=10)
 

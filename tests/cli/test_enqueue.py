@@ -26,7 +26,7 @@ def test_a_known_id_is_the_same_task_and_another_payload_is_refused(cli: Cli) ->
     assert cli.ok("enqueue", "greet", "name=Ada", "--id", "a", "--json").json == {"id": "a", "created": False}
     other = cli("enqueue", "greet", "name=Bob", "--id", "a")
     assert (other.code, other.out) == (6, "")
-    assert "with another payload; use a new id" in other.err
+    assert "with a different payload; use a new ID" in other.err
 
 
 def test_every_option_reaches_the_record(cli: Cli) -> None:
@@ -124,7 +124,7 @@ def test_a_line_with_a_known_id_and_another_payload_is_exit_6(cli: Cli) -> None:
     cli.ok("enqueue", "greet", "--lines", "--id-from", "id", stdin='{"id": "a", "n": 1}\n')
     outcome = cli("enqueue", "greet", "--lines", "--id-from", "id", stdin='{"id": "a", "n": 2}\n{"id": "b"}\n')
     assert (outcome.code, outcome.lines) == (6, ["b"])
-    assert "line 1: task a is known" in outcome.err
+    assert "line 1: task a already exists" in outcome.err
 
 
 @pytest.mark.parametrize("line", ['{"other": 1}', '{"id": null}', '{"id": "no spaces"}', '{"id": true}'])

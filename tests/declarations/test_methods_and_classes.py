@@ -220,7 +220,7 @@ async def test_such_an_object_is_refused_among_many_and_in_the_next_input(mesh: 
     async with working(mesh, agent):
         assert [one async for one in mesh.map(draw, iter([good, good]))] == [1, 1]
         for payloads in (list, iter):
-            with pytest.raises(InvalidPayload, match=r"payload 1 \(counted from 0\).*a Circle would arrive as Shape"):
+            with pytest.raises(InvalidPayload, match=r"payload at index 1.*a Circle would arrive as Shape"):
                 await mesh.enqueue_many(draw, payloads([good, bad]))
             results = mesh.map(draw, payloads([good, bad]))
             assert await anext(results) == 1

@@ -266,7 +266,7 @@ async def test_the_client_refuses_before_anything_is_sent(url: str, namespace: s
 async def test_a_payload_and_fields_at_once_is_a_slip(mesh: Mesh) -> None:
     with pytest.raises(InvalidPayload, match="a payload and the field 'dealy' are both given"):
         await mesh.enqueue("take", {"n": 1}, dealy=5)
-    with pytest.raises(InvalidPayload, match=r"1 ids are given for 2 payloads.*nothing was sent"):
+    with pytest.raises(InvalidPayload, match=r"1 IDs for 2 payloads.*Nothing was enqueued"):
         await mesh.enqueue_many("take", [{"n": 1}, {"n": 2}], ids=["one"])
 
 
@@ -355,7 +355,7 @@ def give_too_much() -> str:
 
 async def test_a_capability_that_nobody_offers_is_waited_for(mesh: Mesh) -> None:
     """A misspelt name and an agent that starts later look alike, so nothing is lost: whoever waits is told in time."""
-    with pytest.raises(ResultTimeout, match="no outcome"):
+    with pytest.raises(ResultTimeout, match="did not finish"):
         await mesh.call("tkae", {"n": 1}, timeout=0.5)
     (about,) = await mesh.status.capabilities()
     assert (about.capability, about.waiting, about.agents) == ("tkae", 1, 0)

@@ -226,13 +226,13 @@ async def test_shards_of_an_earlier_version_are_refused(own: Server, namespace: 
         await mesh.store.command("HDEL", mesh.keys.meta, "tags")
         for looking in (False, True):
             later = Mesh(own.url, namespace, shards=None, patience=5, name="t", unsafe=False, looking=looking)
-            with pytest.raises(MeshMismatch, match="an earlier version wrote it"):
+            with pytest.raises(MeshMismatch, match="an earlier version created it"):
                 await later.open()
 
 
 async def test_a_mesh_of_another_shape_is_refused(own: Server, namespace: str) -> None:
     async with Mesh.connect(own.url, namespace=namespace, shards=3) as mesh:
-        with pytest.raises(MeshMismatch, match="created with 3 shards, not 2; leave shards= out"):
+        with pytest.raises(MeshMismatch, match="created with 3 shards, not 2; omit shards="):
             await Mesh.connect(own.url, namespace=namespace, shards=2).open()
         async with Mesh.connect(own.url, namespace=namespace) as same:
             assert same.keys.shards == 3

@@ -130,7 +130,7 @@ async def test_a_black_hole_ends_in_a_typed_error(mesh: Mesh, line: Line, monkey
 async def test_a_call_that_the_server_never_confirmed_says_so(mesh: Mesh, line: Line) -> None:
     async with client(line, mesh) as far:
         line.hold()
-        with pytest.raises(ResultTimeout, match=r"no answer from the server.*with an id= it is safe to call again"):
+        with pytest.raises(ResultTimeout, match=r"no answer from Redis.*Pass id="):
             await far.call("count", {"n": 1}, timeout=0.2)
         line.release()
 

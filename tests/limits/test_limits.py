@@ -255,7 +255,7 @@ async def test_mistakes_are_named_with_their_cure(mesh: Mesh) -> None:
     with pytest.raises(InvalidName, match="without spaces"):
         await mesh.enqueue("ask", key="two words")
     async with at_work(mesh, agent):
-        with pytest.raises(ConfigError, match="leave to="):
+        with pytest.raises(ConfigError, match="omit to="):
             await mesh.enqueue("ask", to="ann")
         with pytest.raises(ConfigError, match="there is no limit 'apy'; there are: api"):
             await mesh.limits.set("apy", concurrency=1)

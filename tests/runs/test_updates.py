@@ -246,7 +246,7 @@ async def test_the_function_that_was_declared_last_answers(mesh: Mesh, serve: Se
 async def test_a_run_that_ends_leaves_no_update_without_an_answer(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     cart = await mesh.start("cart", items=["mat"])
-    with pytest.raises(ResultTimeout, match="it goes on"):
+    with pytest.raises(ResultTimeout, match="it was not cancelled"):
         await cart.update("wait", id="w", timeout=0.1)
     waiting = asyncio.create_task(cart.update("wait", id="w"))
     await cart.update("pay", timeout=30)

@@ -476,7 +476,7 @@ asyncio.run(third())
     code, out, err = ended(program)
     lines = out.splitlines()
     assert code == 0, err
-    assert "open already" in lines[0]
+    assert "already open" in lines[0]
     assert ["event loop that has ended" in line for line in lines[1:]] == [True] * 5 + [False]
     assert lines[-1] == "True"
 
@@ -537,7 +537,7 @@ def test_a_private_server_is_a_warning_in_code_and_can_be_refused(
         monkeypatch.delenv(name, raising=False)
     monkeypatch.chdir(tmp_path)
     with sync.Mesh.connect() as mesh:
-        assert "no server was named" in caplog.text
+        assert "no Redis URL is configured" in caplog.text
         caplog.clear()
         with sync.Mesh.connect() as second:
             # One that is there already is not private any more.

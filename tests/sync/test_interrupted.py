@@ -56,7 +56,7 @@ def test_the_client_works_after_an_interruption_at_any_line(script: Script, hand
 def test_a_patch_of_the_threads_after_the_import_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     mesh, own = Mesh.connect("memory://"), _thread.get_ident
     monkeypatch.setattr(_thread, "get_ident", partial(own))
-    with pytest.raises(ConfigError, match="gevent or eventlet has patched"):
+    with pytest.raises(ConfigError, match="gevent or eventlet patched"):
         mesh.enqueue("x")
 
 

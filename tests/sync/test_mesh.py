@@ -298,7 +298,7 @@ def test_memory_serves_a_script_too() -> None:
 def test_a_mesh_that_is_closed_says_so() -> None:
     mesh = sync.Mesh.connect("memory://unopened")
     with mesh:
-        with pytest.raises(errors.ConfigError, match="open already"):
+        with pytest.raises(errors.ConfigError, match="already open"):
             mesh.open()
         mesh.enqueue("double", n=1)
     with pytest.raises(errors.ConfigError, match="use it inside its `with`"):
@@ -349,7 +349,7 @@ def test_closing_ends_calls_that_wait_in_other_threads() -> None:
         waiting = threads.submit(task.result)
         eventually_sync(lambda: "waiters" in task.record().fields)
         mesh.close()
-        with pytest.raises(errors.MeshError, match="closed while this call waited"):
+        with pytest.raises(errors.MeshError, match="closed during this call"):
             waiting.result(10)
 
 
@@ -424,7 +424,7 @@ class Late:
 late = Late()
 """
     ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=30, check=True)
-    assert "MeshError the interpreter ends, and the mesh has said its goodbye: nothing was sent" in ended.stdout
+    assert "MeshError the client was closed at interpreter shutdown, so nothing was sent" in ended.stdout
     assert ended.stdout.endswith("closed\n")
     assert ended.stderr == ""
 
@@ -491,7 +491,7 @@ def test_a_message_that_has_failed_is_a_dead_letter(url: str, namespace: str) ->
 def test_handles_of_another_mesh_and_copies_say_what_to_do() -> None:
     with sync.Mesh.connect("memory://both") as keeper, sync.Mesh.connect("memory://both") as other:
         task = keeper.enqueue("x")
-        with pytest.raises(errors.ConfigError, match=re.escape(f"this one has it as mesh.task('{task.id}')")):
+        with pytest.raises(errors.ConfigError, match=re.escape(f"use mesh.task('{task.id}')")):
             other.results([task], timeout=1)
         for one in (keeper, task):
             with pytest.raises(TypeError, match=r"cannot be copied or pickled.*call Mesh\.connect"):

@@ -1,4 +1,4 @@
-"""The client for scripts, called where it would wait for itself."""
+"""The client for scripts, called where it would deadlock."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ async def test_a_call_does_not_wait_for_ever_on_the_loop_of_an_agent(
     async with Mesh.connect(url, namespace=namespace) as own, working(own, agent):
         with sync.Mesh.connect(url, namespace=namespace) as mesh:
             assert await own.task(mesh.enqueue("own").id).result(20) == 1
-            monkeypatch.setattr(portal, "HOLDS", 0.1)
-            with pytest.raises(ConfigError, match="stopped the agent's own loop") as raised:
+            monkeypatch.setattr(portal, "MAX_AGENT_BLOCK_S", 0.1)
+            with pytest.raises(ConfigError, match="blocked the agent's event loop") as raised:
                 mesh.call("own", timeout=20)
             assert type(raised.value.__context__) is TimeoutError, "it has waited for the timeout of the call"
 
@@ -34,7 +34,7 @@ def test_a_finalizer_does_not_wait_for_the_first_call(
 
     def collects(package: str) -> object:
         monkeypatch.setattr(resources, "files", files)
-        with pytest.raises(ConfigError, match="would wait for itself") as raised:
+        with pytest.raises(ConfigError, match="would deadlock") as raised:
             mesh.enqueue("clean")
         refused.append(raised)
         return files(package)

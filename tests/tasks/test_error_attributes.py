@@ -71,7 +71,7 @@ async def test_a_dead_task(mesh: Mesh, serve: Serve) -> None:
                 await wait(10)
             error = dead.value
             assert (error.id, error.reason, error.error_type, error.attempts) == (task.id, reason, kind, attempts)
-            assert ("test_errors.py" in error.detail) == (kind != ""), capability
+            assert ("test_error_attributes.py" in error.detail) == (kind != ""), capability
         failures = (await task.record()).fields.get("failures", "0")
         assert failures == str(attempts if kind else 0), capability
 
@@ -192,7 +192,9 @@ async def test_a_request_and_an_auction(mesh: Mesh, serve: Serve) -> None:
 
 @pytest.mark.leaves_work
 async def test_a_timeout_says_how_it_stands(mesh: Mesh, serve: Serve) -> None:
-    with pytest.raises(ResultTimeout, match=r"after 0.3 s: it is queued, and no live agent offers nothing; it goes on"):
+    with pytest.raises(
+        ResultTimeout, match=r"within 0.3 s: it is queued, and no live agent offers nothing; it was not"
+    ):
         await mesh.call("nothing", timeout=0.3)
     agent, gate = Agent("shop", slots=1), asyncio.Event()
 
@@ -206,7 +208,7 @@ async def test_a_timeout_says_how_it_stands(mesh: Mesh, serve: Serve) -> None:
     async def both() -> bool:
         states = set()
         for task in tasks:
-            with pytest.raises(ResultTimeout, match=r"after 0.02 s: it is \w+; it goes on") as late:
+            with pytest.raises(ResultTimeout, match=r"within 0.02 s: it is \w+; it was not cancelled") as late:
                 await task.result(0.02)
             states.add(str(late.value).partition(": it is ")[2].partition(";")[0])
         return states == {"running", "queued"}
@@ -230,7 +232,7 @@ async def test_who_waits_for_a_misspelt_capability_is_told(
         await mesh.call("sumarize", timeout=0.05)
     for call in calls:
         call.cancel()
-    assert [text.partition(" waits: ")[2] for text in caplog.messages] == [
+    assert [text.partition(" is waiting: ")[2] for text in caplog.messages] == [
         "no live agent offers sumarize; did you mean summarize?"
     ]
 
@@ -313,7 +315,7 @@ async def test_a_timeout_says_why_a_run_is_stuck(mesh: Mesh, serve: Serve) -> No
     run = await mesh.start("spins")
     await eventually(lambda: _is_stuck(run))
     with pytest.raises(
-        ResultTimeout, match=r"it is stuck, and waits for an operator: it went on for \d+ turns.*run explain \S+` says"
+        ResultTimeout, match=r"it is stuck and needs an operator: it went on for \d+ turns.*run explain \S+`"
     ):
         await run.result(0.05)
 
@@ -371,5 +373,5 @@ async def test_the_frames_of_a_library_leave_room_for_the_line_of_the_step(mesh:
 
     async with working(mesh, agent):
         detail = await (await mesh.start("order")).result(20)
-    assert re.match(r'  File ".*test_errors.py", line \d+, in fetch\n  ...\n.*ConnectionError', detail, re.DOTALL)
+    assert re.match(r'  File ".*attributes.py", line \d+, in fetch\n  ...\n.*ConnectionError', detail, re.DOTALL)
     assert len(detail) <= 1000

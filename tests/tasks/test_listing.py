@@ -90,7 +90,7 @@ async def test_a_listed_task_says_where_its_payload_is(mesh: Mesh) -> None:
     task = await mesh.enqueue("read", {"page": 7}, headers={"user": "ada"})
     (listed,) = await mesh.tasks()
     for name in ("payload", "result", "headers"):
-        with pytest.raises(MeshError, match=f"was listed, without payload.*mesh.task.'{task.id}'..record"):
+        with pytest.raises(MeshError, match=f"omits payload.*mesh.task.'{task.id}'..record"):
             getattr(listed, name)
     whole = await task.record()
     assert (whole.payload, whole.result, whole.headers) == ({"page": 7}, None, {"user": "ada"})

@@ -112,10 +112,10 @@ async def test_a_failed_one_ends_the_map_or_is_yielded_as_its_error(mesh: Mesh, 
 
 async def test_a_call_that_was_not_awaited_is_no_handle(mesh: Mesh) -> None:
     forgotten = mesh.enqueue("double", n=1)
-    with pytest.raises(ConfigError, match="write await before the call"):
+    with pytest.raises(ConfigError, match="add the missing await"):
         await mesh.results([forgotten])  # type: ignore[arg-type]
     forgotten.close()
-    with pytest.raises(ConfigError, match=r"for an id there is mesh\.task\(id\)"):
+    with pytest.raises(ConfigError, match=r"for an ID, pass mesh\.task\(id\)"):
         await mesh.results(["a-1"])  # type: ignore[arg-type]
 
 
@@ -152,7 +152,7 @@ async def test_a_map_takes_ids_and_the_results_of_many_come_in_one_wait(mesh: Me
     first, wrong = await mesh.start_many("twice", [{"n": 4}, {"n": float("nan")}])
     assert isinstance(first, RunHandle)
     assert (await first.result(10), type(wrong)) == (8, InvalidPayload)
-    with pytest.raises(InvalidPayload, match="1 ids are given for 2 inputs"):
+    with pytest.raises(InvalidPayload, match="1 IDs for 2 inputs"):
         await mesh.start_many("twice", payloads, ids=["r4"])
     with pytest.raises(ConfigError, match="this call takes no option close="):
         await mesh.start(twice.with_options(close="cancel"), n=2)

@@ -58,9 +58,9 @@ async def test_without_any_time_it_is_looked_whether_there_is_a_result(mesh: Mes
         await mesh.enqueue("fail"),
     )
     for one in (task, run):
-        with pytest.raises(ResultTimeout, match="after 0 s: it is queued"):
+        with pytest.raises(ResultTimeout, match="within 0 s: it is queued"):
             await one.result(timeout=0)
-    with pytest.raises(ResultTimeout, match="after 0 s: it is queued"):
+    with pytest.raises(ResultTimeout, match="within 0 s: it is queued"):
         await mesh.call("greet", {"name": "Bob"}, id="bob", timeout=0)
     await run_until_idle(mesh, agent)
     assert await task.result(timeout=0) == "hello Ada"
@@ -133,7 +133,7 @@ async def test_results_are_kept_as_long_as_the_capability_says(mesh: Mesh, redis
     await run_until_idle(mesh, agent)
     assert 3_500_000 < await redis.pttl(mesh.keys.task(long.id)) <= 3_600_000
     await eventually(lambda: _gone(redis, mesh.keys.task(brief.id)))
-    with pytest.raises(TaskNotFound, match="longer ago than its retention"):
+    with pytest.raises(TaskNotFound, match="its retention has ended"):
         await brief.result()
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from streammesh import Agent, Chunk, Idle, Mesh, Restarted, TaskContext
 from streammesh.errors import InvalidPayload, PayloadTooLarge, StreamGap, TaskNotFound
-from streammesh.tasks.result_stream import Given
+from streammesh.tasks.result_stream import EmittedChunks
 from tests.support.serving import Serve
 
 pytestmark = pytest.mark.sharded
@@ -112,9 +112,12 @@ async def test_one_that_lost_its_task_gives_out_nothing_more(mesh: Mesh, serve: 
     await anext(task.stream())
     add = mesh.queue.chunks.add
     # The second is repeated, as after a lost reply.
-    assert await add(id, [Given(task.id, 1, 1, [b'"b"']), Given(task.id, 1, 1, [b'"b"'])]) == [True, True]
-    assert await add(id, [Given(task.id, 2, 0, [b'"c"'])]) == [False]
-    assert await add("other.9", [Given(task.id, 1, 0, [b'"c"'])]) == [False]
+    assert await add(id, [EmittedChunks(task.id, 1, 1, [b'"b"']), EmittedChunks(task.id, 1, 1, [b'"b"'])]) == [
+        True,
+        True,
+    ]
+    assert await add(id, [EmittedChunks(task.id, 2, 0, [b'"c"'])]) == [False]
+    assert await add("other.9", [EmittedChunks(task.id, 1, 0, [b'"c"'])]) == [False]
     go_on.set()
     await task.result(5)
     assert await values(task.stream()) == ["a", "b"]

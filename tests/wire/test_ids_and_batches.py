@@ -24,9 +24,9 @@ from tests.wire.test_options import records
 async def test_an_id_is_of_one_capability_and_payload(mesh: Mesh) -> None:
     first = await mesh.enqueue("invoice", order=17, id="order-17")
     assert (first.created, (await mesh.enqueue("invoice", order=17, id="order-17")).created) == (True, False)
-    with pytest.raises(PayloadConflict, match="known as one of capability 'invoice'"):
+    with pytest.raises(PayloadConflict, match="already exists for capability 'invoice'"):
         await mesh.enqueue("ship", order=17, id="order-17")
-    with pytest.raises(PayloadConflict, match="with another payload"):
+    with pytest.raises(PayloadConflict, match="with a different payload"):
         await mesh.enqueue("invoice", order=18, id="order-17")
     verdicts = await mesh.enqueue_many("ship", [{"order": 17}, {"order": 18}], ids=["order-17", "order-18"])
     assert [type(one).__name__ for one in verdicts] == ["PayloadConflict", "Task"]
@@ -211,7 +211,7 @@ async def test_one_bad_item_of_a_batch_fails_alone(mesh: Mesh) -> None:
 async def test_a_bad_payload_among_many_fails_alone(mesh: Mesh, bad: Any) -> None:
     payloads = [bad if n == 1500 else {"n": n} for n in range(2000)]
     ids = ("a b" if n == 1700 else f"t{n}" for n in range(2000))
-    with pytest.raises(errors.PayloadError, match=r"payload 1500 .*1 more .* not enqueued, the 1998 others") as raised:
+    with pytest.raises(errors.PayloadError, match=r"index 1500:.*1 more .* not enqueued, the other 1998") as raised:
         await mesh.enqueue_many("x", iter(payloads), ids=ids)
     assert [*raised.value.refused] == [1500, 1700]
     assert await mesh.store.command("XLEN", mesh.keys.tasks("x")) == 1998
@@ -220,9 +220,9 @@ async def test_a_bad_payload_among_many_fails_alone(mesh: Mesh, bad: Any) -> Non
 
 @pytest.mark.anyio
 async def test_enqueue_many_says_which_id_is_bad_or_missing(mesh: Mesh) -> None:
-    with pytest.raises(errors.InvalidName, match=r"payload 1 \(counted from 0\): task id 'a b' "):
+    with pytest.raises(errors.InvalidName, match=r"payload at index 1: task id 'a b' "):
         await mesh.enqueue_many("y", [{}, {}], ids=["a", "a b"])
-    with pytest.raises(InvalidPayload, match="fewer ids than payloads were given, and 1000 tasks are enqueued"):
+    with pytest.raises(InvalidPayload, match=r"fewer IDs than payloads.* 1000 tasks were enqueued"):
         await mesh.enqueue_many("x", [{}] * 1002, ids=(f"t{n}" for n in range(1001)))
     assert await mesh.store.command("XLEN", mesh.keys.tasks("x")) == 1000
 
@@ -278,9 +278,9 @@ async def test_an_option_that_is_none_names_the_closest_that_is(mesh: Mesh) -> N
 
 @pytest.mark.anyio
 async def test_ids_that_are_left_over_are_told_and_endless_ones_are_fine(mesh: Mesh) -> None:
-    with pytest.raises(InvalidPayload, match="2 ids are given for 1 payloads; give one id for each; nothing was sent"):
+    with pytest.raises(InvalidPayload, match=r"2 IDs for 1 payloads.*Nothing was enqueued"):
         await mesh.enqueue_many("x", [{}], ids=["b1", "b2"])
-    with pytest.raises(InvalidPayload, match="2 ids are given for 1 payloads, which came one by one and are enqueued"):
+    with pytest.raises(InvalidPayload, match=r"2 IDs for 1 payloads.*already enqueued"):
         await mesh.enqueue_many("x", iter([{}]), ids=["c1", "c2"])
     tasks = await mesh.enqueue_many("x", [{}, {}], ids=(f"d{n}" for n in itertools.count()))
     assert [task.id for task in tasks if not isinstance(task, PayloadConflict)] == ["d0", "d1"]
@@ -319,7 +319,7 @@ async def test_payloads_before_an_error_of_their_generator_are_enqueued(mesh: Me
         yield from ({"n": n} for n in range(count))
         raise KeyError("n")
 
-    with pytest.raises(KeyError, match=f"{count} of the {count + 1} payloads before this error are enqueued"):
+    with pytest.raises(KeyError, match=f"{count} of the {count + 1} payloads before this error were enqueued"):
         await mesh.enqueue_many("load", rows())
     assert await mesh.store.command("XLEN", mesh.keys.tasks("load", "normal", 0)) == count
 
@@ -367,12 +367,12 @@ async def test_a_payload_that_the_function_does_not_take_fails_alone(mesh: Mesh)
     @Agent("loader").capability("load")
     async def load(n: int) -> None: ...
 
-    with pytest.raises(InvalidPayload, match=r"payload 1 .* misses n and has the unknown m.* the 2 others are"):
+    with pytest.raises(InvalidPayload, match=r"index 1:.* misses n and has the unknown m.* the other 2 were"):
         await mesh.enqueue_many(load, [{"n": 0}, {"m": 1}, {"n": 2}])
     rows: Any = [{"n": 0}, {"n": 1, None: ["a column too many"]}]
-    with pytest.raises(InvalidPayload, match=r"payload 1 .* its key None is no text.* the 1 others are"):
+    with pytest.raises(InvalidPayload, match=r"index 1:.* its key None is no text.* the other 1 were"):
         await mesh.enqueue_many(load, rows)
-    with pytest.raises(InvalidPayload, match=r"3 ids are given for 2 payloads.*nothing was sent"):
+    with pytest.raises(InvalidPayload, match=r"3 IDs for 2 payloads.*Nothing was enqueued"):
         await mesh.enqueue_many(load, UserList(rows), ids=["a", "b", "c"])
 
 

@@ -11,7 +11,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, MeshError
 from streammesh.handlers.context import TaskContext, count_spent
 from streammesh.runtime.protected_tasks import unlisted
-from streammesh.tasks.result_stream import Given
+from streammesh.tasks.result_stream import EmittedChunks
 from streammesh.wire.printable import logger
 
 #: Seconds between two writes; what comes after a longer pause is written at once.
@@ -161,7 +161,7 @@ class ChunkWriter:
                 del self._unsent[context]
         return more
 
-    def _take(self, context: TaskContext) -> Given:
+    def _take(self, context: TaskContext) -> EmittedChunks:
         unsent = self._unsent[context]
         first, size, taken = unsent.chunks[0][0], 0, list[bytes]()
         # Not across a number that is missing.
@@ -170,7 +170,7 @@ class ChunkWriter:
             size += len(taken[-1])
         unsent.size -= size
         unsent.sent = True
-        return Given(context.id, context.attempt, first, taken)
+        return EmittedChunks(context.id, context.attempt, first, taken)
 
     def _lose(self, context: TaskContext, why: str) -> None:
         unsent = self._unsent.get(context)
