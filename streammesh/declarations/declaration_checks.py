@@ -1,6 +1,6 @@
-"""Checks of a function when it is declared: one that cannot work is refused there, with the cure.
+"""Validates functions when they are declared.
 
-``where`` begins each error, such as "capability 'pack'". All raise ConfigError.
+The checks raise ConfigError. ``where`` is the prefix of the message, such as "capability 'pack'".
 """
 
 from __future__ import annotations
@@ -15,50 +15,37 @@ from streammesh.errors import ConfigError
 from streammesh.serialization.annotations import resolved
 from streammesh.serialization.pydantic_models import fields_of
 
-__all__ = [
-    "check_decorator",
-    "check_function",
-    "check_options",
-    "check_takes",
-    "check_uncalled",
-    "forgotten",
-    "is_async",
-    "is_generator",
-    "signature_of",
-]
-
 
 def check_decorator(decorator: str, name: object) -> None:
-    """Refuse a decorator that needs a name and was written without it."""
+    """Reject a decorator that was used without its required name argument."""
     if callable(name) and not isinstance(name, str):
-        called = getattr(name, "__name__", "function")
-        raise ConfigError(
-            f'@agent.{decorator} was written without its name, over {called}; write @agent.{decorator}("…")'
-        )
+        function = getattr(name, "__name__", "function")
+        raise ConfigError(f'@agent.{decorator} on {function} needs a name; write @agent.{decorator}("…")')
 
 
 def check_function(where: str, function: Any, *, yields: bool | None = False) -> None:
-    """Check that it can be called as it is, and returns one value;
-    with ``yields`` it is an ``async def`` that yields, with None it may yield.
+    """Check that ``function`` can be called as it is.
+
+    If ``yields`` is False, it must not be a generator. If True, it must be an async generator. None allows both.
     """
-    called = getattr(function, "__qualname__", None) or type(function).__name__
+    name = getattr(function, "__qualname__", None) or type(function).__name__
     if isinstance(function, staticmethod | classmethod):
         raise ConfigError(f"{where}: put @{type(function).__name__} above the decorator of the agent, not below it")
     if isinstance(function, type):
-        raise ConfigError(f"{where}: {called} is a class; declare a def that makes what it needs of it")
+        raise ConfigError(f"{where}: {name} is a class; declare a def that makes what it needs of it")
     if not callable(function):
         raise ConfigError(f"{where}: expected a function, got {function!r}")
     inner = _inner(function)
     if yields:
         if not inspect.isasyncgenfunction(inner):
-            raise ConfigError(f"{where}: {called} needs one yield, where the work is done, in an async def")
+            raise ConfigError(f"{where}: {name} needs one yield, where the work is done, in an async def")
     elif yields is False and is_generator(function):
         raise ConfigError(
-            f"{where}: {called} has a yield, and would give back a generator; return one value, such as a list"
+            f"{where}: {name} has a yield, and would give back a generator; return one value, such as a list"
         )
-    if _is_loose(function):
+    if _is_unbound_method(function):
         raise ConfigError(
-            f"{where}: {getattr(inner, '__qualname__', called)} is a method without its object, so nothing would be "
+            f"{where}: {getattr(inner, '__qualname__', name)} is a method without its object, so nothing would be "
             "its self; declare the method of an object "
             f"(agent.capability(…)(shop.{getattr(inner, '__name__', 'method')})), or a def outside of the class"
         )
@@ -67,7 +54,7 @@ def check_function(where: str, function: Any, *, yields: bool | None = False) ->
 def check_takes(
     where: str, function: Callable[..., Any], count: int, takes: str, *, yields: bool | None = False
 ) -> None:
-    """As `check_function`, and check that it can be called with ``count`` arguments, which ``takes`` names in words."""
+    """Run `check_function`, and check that it accepts ``count`` arguments, which ``takes`` describes."""
     check_function(where, function, yields=yields)
     try:
         signature = signature_of(function)
@@ -75,9 +62,9 @@ def check_takes(
     except TypeError:
         raise ConfigError(f"{where}: expected a function of {takes}") from None
     except ValueError:
-        # Written in C, without a signature.
+        # C functions may have no signature.
         return
-    # A decorator may build it.
+    # Skip decorated functions, because the decorator may supply the payload.
     for name in given if count == 1 and not hasattr(_inner(function), "__wrapped__") else ():
         if _is_payload(function, signature.parameters[name].annotation):
             raise ConfigError(
@@ -87,7 +74,7 @@ def check_takes(
 
 
 def _is_payload(function: Callable[..., Any], written: Any) -> bool:
-    """Whether the annotation is a type of JSON, or a dataclass or model of the user's."""
+    """Return whether the annotation is a JSON type or a user's dataclass or model."""
     try:
         kind = resolved(written, _inner(function))
     except Exception:
@@ -98,25 +85,25 @@ def _is_payload(function: Callable[..., Any], written: Any) -> bool:
     return kind in (dict, list, str, int, float) or fields_of(kind) is not None
 
 
-def check_uncalled(verb: str, function: Any) -> None:
-    """Check that ``verb``, such as run.step, got a function, not the result of calling it."""
+def check_uncalled(method: str, function: Any) -> None:
+    """Check that ``method``, such as run.step, was given a function and not the result of calling it."""
     if callable(function):
         return
     if inspect.iscoroutine(function):
         function.close()
         name = function.__name__
         raise ConfigError(
-            f"{verb} takes a function, and its arguments after it; you called it: write {verb}({name}, …), not "
-            f"{verb}({name}(…))"
+            f"{method} takes a function, and its arguments after it; you called it: write {method}({name}, …), not "
+            f"{method}({name}(…))"
         )
     raise ConfigError(
-        f"{verb} takes a function, and its arguments after it, as in {verb}(charge, 5); it got a "
+        f"{method} takes a function, and its arguments after it, as in {method}(charge, 5); it got a "
         f"{type(function).__name__} (was the function called?)"
     )
 
 
-def check_options(verb: str, function: Any, args: Sequence[Any], options: Collection[str]) -> None:
-    """Check that ``options`` of ``verb``, such as run.step, are not meant for ``function``, which gets ``args``."""
+def check_options(method: str, function: Any, args: Sequence[Any], options: Collection[str]) -> None:
+    """Reject ``options`` of ``method``, such as run.step, that may be meant as arguments of ``function``."""
     if not options:
         return
     bound = function.keywords if isinstance(function, functools.partial) else {}
@@ -127,17 +114,17 @@ def check_options(verb: str, function: Any, args: Sequence[Any], options: Collec
         return
     for name in options:
         if name in signature.parameters and name not in bound:
-            called = getattr(function, "__name__", "function")
+            function_name = getattr(function, "__name__", "function")
             raise ConfigError(
-                f"{name}= is an option of {verb}, and {called} has a parameter of that name; for the function write "
-                f"{verb}(functools.partial({called}, {name}=…), …)"
+                f"{name}= is an option of {method}, and {function_name} has a parameter of that name; for the function write "
+                f"{method}(functools.partial({function_name}, {name}=…), …)"
             )
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    """The signature of a function, also where a name in an annotation cannot be found. Raises TypeError, ValueError."""
+    """Return a signature, even if an annotation has an undefined name. Raises TypeError or ValueError."""
     if sys.version_info >= (3, 14):
-        # Python 3.14 evaluates annotations when they are read, and one missing name would fail them all.
+        # Python 3.14 evaluates annotations on access, and one undefined name would fail them all.
         import annotationlib
 
         return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
@@ -145,19 +132,19 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def is_async(function: Any) -> bool:
-    """Whether it runs on a loop: an ``async def``, a partial of one, an object whose ``__call__`` is one."""
+    """Return whether ``function`` is an ``async def``, a partial of one, or an object with an async ``__call__``."""
     inner = _inner(function)
     return inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner)
 
 
 def is_generator(function: Any) -> bool:
-    """Whether it has a ``yield``: a ``def``, or an ``async def``."""
+    """Return whether ``function`` is a sync or async generator function."""
     inner = _inner(function)
     return inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
 
 
 def forgotten(result: object) -> str:
-    """The error text for a result that is a coroutine, which is then closed, or a generator; '' for others."""
+    """Return an error message if a result is a generator or coroutine, and '' otherwise. Closes a coroutine."""
     if inspect.isasyncgen(result):
         return (
             f"the result is an async generator ({result.__qualname__}), as where a decorator hides that a handler "
@@ -175,7 +162,7 @@ def forgotten(result: object) -> str:
 
 
 def _inner(function: Any) -> Any:
-    """The function behind partials; of an object its ``__call__``."""
+    """Unwrap partials, and return ``__call__`` for a callable object."""
     while isinstance(function, functools.partial):
         function = function.func
     if inspect.isroutine(function) or inspect.iscoroutinefunction(function):
@@ -183,15 +170,14 @@ def _inner(function: Any) -> Any:
     return getattr(type(function), "__call__", function)  # noqa: B004
 
 
-def _is_loose(function: Any) -> bool:
-    """Whether this is a method without its object:
-    a plain function in the body of a class, also in a partial that gives no object."""
+def _is_unbound_method(function: Any) -> bool:
+    """Return whether ``function`` is an unbound method, or a partial of one that does not supply the instance."""
     while isinstance(function, functools.partial):
         if function.args or function.keywords.keys() & {"self", "cls"}:
             return False
         function = function.func
     if not inspect.isfunction(function):
         return False
-    home = function.__qualname__.rpartition(".")[0]
+    owner = function.__qualname__.rpartition(".")[0]
     names = function.__code__.co_varnames[: function.__code__.co_argcount]
-    return bool(home) and not home.endswith("<locals>") and names[:1] in (("self",), ("cls",))
+    return bool(owner) and not owner.endswith("<locals>") and names[:1] in (("self",), ("cls",))

@@ -1,4 +1,4 @@
-"""Declared functions: every call of a client or a run takes one in place of its name.
+"""Typed calls: clients and workflows accept a declared function in place of its name.
 
     @agent.capability("summarize")
     async def summarize(text: str, sentences: int = 3) -> Digest: ...
@@ -6,9 +6,9 @@
     digest = await mesh.call(summarize, text="…")
     task = await mesh.enqueue(summarize.with_options(id="doc-17", delay=5), text="…")
 
-The decorators of an agent give back the function itself, with a note of what it was declared as. Type checkers see its
-parameters and its result at each call. All keyword arguments are fields of the payload then: options are given by
-`with_options`, so a field may be called ``to``, ``id`` or ``timeout``.
+The agent's decorators return the original function with its declaration attached, so type checkers see its parameters
+and result. All keyword arguments of a typed call are payload fields. Options go through `with_options`, so a field may
+be named ``to``, ``id`` or ``timeout``.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 class Options(TypedDict, total=False):
-    """The options of `with_options`, each as in `Mesh.enqueue`, `Mesh.call`, `Mesh.start` or `Run.child`."""
+    """The options of `with_options`. See `Mesh.enqueue`, `Mesh.call`, `Mesh.start` and `Run.child` for each one."""
 
     id: str | None
     delay: float | timedelta | None
@@ -63,32 +63,39 @@ class Options(TypedDict, total=False):
 
 
 class Callee(Protocol[P, R_co]):
-    """Something that a mesh can call: it takes ``P`` and gives back ``R``. For type checkers alone."""
+    """A capability or workflow with parameters ``P`` and result ``R``. Used only by type checkers."""
 
     def __mesh_call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
 
 
 class RemoteFunction(Callee[P, R_co], Protocol[P, R_co]):
-    """A capability or workflow whose code is elsewhere: it has types, and can be given to a mesh."""
+    """A typed reference to a capability or workflow that is implemented elsewhere."""
 
     __name__: str
 
     def with_options(self, **options: Unpack[Options]) -> Callee[P, R_co]:
-        """The same function with options for the next call: ``mesh.enqueue(f.with_options(id="doc-17"), text="…")``."""
+        """Attach options for one call: ``mesh.enqueue(f.with_options(id="doc-17"), text="…")``."""
 
 
 class DeclaredFunction(RemoteFunction[P, R_co], Protocol[F, P, R_co]):
-    """A function that an agent has declared. It is still that function, and can be called as before."""
+    """A function declared on an agent. You can still call it directly."""
 
     __call__: F
 
 
 @dataclass(frozen=True, slots=True)
 class Declaration:
-    """How a function was declared: ``kind`` is 'capability' or 'workflow', ``takes`` its parameters without those
-    that callers do not give; the first ``skipped`` are such. With ``whole`` a positional argument is the payload
-    itself; given that and its fields, ``whole`` says how it would arrive as another class. ``makes`` is the function
-    that makes the result of all that it yielded."""
+    """The declaration attached to a function.
+
+    The less obvious attributes are:
+
+    - ``kind``: 'capability' or 'workflow'.
+    - ``takes``: the parameters that callers supply.
+    - ``skipped``: the number of leading parameters that callers do not supply.
+    - ``whole``: set if a positional argument is the whole payload. Given that argument and its JSON fields, it
+      describes how the class would change in transit, or returns ''.
+    - ``makes``: the function that combines the yielded chunks into the result.
+    """
 
     kind: str
     name: str
@@ -100,11 +107,11 @@ class Declaration:
     makes: Callable[..., Any] | None = None
 
     def payload(self, args: tuple[Any, ...], fields: dict[str, Any]) -> dict[str, Any]:
-        """The payload of a call with these arguments. Raises InvalidPayload, as the agent would later."""
+        """Build the payload for a call. Raises InvalidPayload if the agent would reject it later."""
         if self.whole is not None and len(args) == 1 and not fields:
             fields = codec.decode_object(codec.encode(args[0]))
-            if said := self.whole(args[0], fields):
-                raise InvalidPayload(f"the payload of {self.name}: {said}")
+            if problem := self.whole(args[0], fields):
+                raise InvalidPayload(f"the payload of {self.name}: {problem}")
         elif args:
             names = [*signature_of(self.function).parameters][self.skipped :]
             names = [name for name in names if name != self.takes.context]
@@ -129,16 +136,16 @@ class Declaration:
         return fields
 
     def shape(self) -> Shape | None:
-        """How its result is built from JSON, by its return annotation; None where it stays JSON."""
+        """Return the deserializer for the return annotation, or None if the result stays plain JSON."""
         return for_callers(self.name, self.makes or self.function)
 
 
 def declared_below(function: Any, decorator: str) -> Declaration:
-    """How the function under ``@agent.<decorator>`` was declared. Raises ConfigError where it was not, so far."""
+    """Return the declaration of the function under ``@agent.<decorator>``. Raises ConfigError if it has none."""
     declared: tuple[Declaration, ...] = getattr(function, "__streammesh__", ())
     if not declared:
         raise ConfigError(
-            f"@agent.{decorator} is over a function that is neither a capability nor a workflow; put it above "
+            f"@agent.{decorator} was applied to a function that is not a capability or a workflow; put it above "
             "@agent.capability(…) or @agent.workflow(…), not below"
         )
     return declared[-1]
@@ -154,7 +161,7 @@ class WithOptions:
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """One call by a declared function, in the words of a call by name."""
+    """A typed call, translated into the arguments of a call by name."""
 
     declaration: Declaration
     payload: dict[str, Any]
@@ -163,30 +170,29 @@ class Given:
 
     @property
     def name(self) -> str:
-        """Of the capability or workflow."""
+        """The name of the capability or workflow."""
         return self.declaration.name
 
     @property
     def version(self) -> int:
-        """Of the workflow."""
+        """The version of the workflow."""
         return self.declaration.version
 
     def built(self, result: Any) -> Any:
-        """The result, as the annotation of the function says. Raises InvalidPayload where it is something else."""
+        """Deserialize a result by the return annotation. Raises InvalidPayload if it does not match."""
         if self.shape is None:
             return result
         try:
             return self.shape.build(result)
-        except Misfit as misfit:
+        except Misfit as error:
             raise InvalidPayload(
-                f"the result of {self.name} is not what its function says that it returns: {misfit}; its record has it "
+                f"the result of {self.name} is not what its function says that it returns: {error}; its record has it "
                 "as it is"
             ) from None
 
 
 def declare(function: F, declaration: Declaration) -> F:
-    """Note on the function what it was declared as. A function that takes no note, such as the method of an object, can
-    be called by name only."""
+    """Attach a declaration to ``function``. If it allows no attributes, like a bound method, it stays name-only."""
     declared = getattr(function, "__streammesh__", ())
     marked = cast(Any, function)
     with suppress(AttributeError, TypeError):
@@ -207,7 +213,7 @@ def _with_options(function: Any, **options: Any) -> WithOptions:
 
 @contextmanager
 def options_or_fields(options: Mapping[str, Any], payload: object) -> Iterator[None]:
-    """An option may be meant as a field of the payload, where that is given by keywords: a refusal says so."""
+    """Add a hint to validation errors, because an option may have been meant as a payload field."""
     try:
         yield
     except (InvalidName, InvalidPayload, UnknownAgent) as error:
@@ -222,14 +228,12 @@ def options_or_fields(options: Mapping[str, Any], payload: object) -> Iterator[N
 
 
 def name_of(kind: str, callee: str | Callee[..., Any]) -> str:
-    """The name of a capability or workflow (``kind``), which may be given as its declared function. Raises InvalidName,
-    ConfigError."""
+    """Return the name of a capability or workflow given by name or function. Raises InvalidName or ConfigError."""
     return check_name(callee, kind) if isinstance(callee, str) else _declared(kind, callee).name
 
 
 def checked_payload(kind: str, callee: Any, payload: Mapping[str, Any] | None) -> dict[str, Any]:
-    """The fields of a payload for a capability or workflow (``kind``); checked as those of a call, where ``callee`` is
-    its declared function. Raises InvalidPayload."""
+    """Return a payload as a dict, validated if ``callee`` is a declared function. Raises InvalidPayload."""
     fields = codec.fields_of(payload) if payload is not None else {}
     check_name(callee, kind)
     return fields if isinstance(callee, str) else _declared(kind, callee).payload((), dict(fields))
@@ -238,60 +242,62 @@ def checked_payload(kind: str, callee: Any, payload: Mapping[str, Any] | None) -
 def auctioned_payload(
     callee: Any, payload: Mapping[str, Any] | None, fields: Mapping[str, Any], options: Iterable[str]
 ) -> dict[str, Any]:
-    """As `checked_payload`, for an auction, whose ``options`` stand among the keywords. Raises ConfigError where one of
-    them may be meant for the declared function."""
+    """Like `checked_payload`, for an auction, whose ``options`` share the keyword arguments with the payload.
+
+    Raises ConfigError if the declared function has a parameter with the name of an option.
+    """
     if payload is None and callable(callee):
-        one = _declared("capability", callee)
-        if name := min(one.takes.allowed.intersection(options), default=""):
+        declaration = _declared("capability", callee)
+        if name := min(declaration.takes.allowed.intersection(options), default=""):
             raise ConfigError(
-                f"{name}= is an option of an auction, and {one.name} has a parameter of that name; give the payload as "
+                f"{name}= is an option of an auction, and {declaration.name} has a parameter of that name; give the payload as "
                 f"a dict, as in auction(…, {{{name!r}: …}})"
             )
     return checked_payload("capability", callee, codec.either(payload, fields))
 
 
-def given(kind: str, callee: Any, args: tuple[Any, ...], fields: dict[str, Any], *verbs: Callable[..., Any]) -> Given:
-    """A call of the declared function ``callee`` with these arguments; its options are those of ``verbs``. Raises
-    ConfigError, InvalidPayload."""
-    options = _options_of(callee, {name for verb in verbs for name in cast(Any, verb).__kwdefaults__})
-    one = _declared(kind, callee)
-    return Given(one, one.payload(args, fields), options, one.shape())
+def given(kind: str, callee: Any, args: tuple[Any, ...], fields: dict[str, Any], *methods: Callable[..., Any]) -> Given:
+    """Translate a typed call, allowing the keyword options of ``methods``. Raises ConfigError or InvalidPayload."""
+    options = _options_of(callee, {name for method in methods for name in cast(Any, method).__kwdefaults__})
+    declaration = _declared(kind, callee)
+    return Given(declaration, declaration.payload(args, fields), options, declaration.shape())
 
 
 def given_many(
     capability: Any, payloads: Iterable[Any], taken: Iterable[str]
 ) -> tuple[str, Iterable[Any], Callable[[Any], Any] | None, dict[str, Any]]:
-    """For one call with many ``payloads``, which knows the options ``taken``: the name of the ``capability``; the
-    payloads, with an InvalidPayload in place of each that the function does not take; the function that makes
-    the results of a declared function of their JSON; the options that it has. Raises InvalidName, ConfigError."""
+    """Translate a bulk call that allows the options ``taken``. Raises InvalidName or ConfigError.
+
+    Returns the capability name, the payloads (each invalid one replaced by its InvalidPayload), the result deserializer
+    and the options.
+    """
     if isinstance(capability, str):
         return check_name(capability, "capability"), payloads, None, {}
     options = _options_of(capability, taken)
-    one = _declared("capability", capability)
+    declaration = _declared("capability", capability)
 
     def checked(payload: Any) -> Any:
         try:
             if isinstance(payload, Mapping):
-                # The codec refuses other keys, or makes text of them.
+                # The codec rejects other keys or converts them to strings.
                 if all(type(name) is str for name in payload):
-                    one.takes.check_names(payload.keys(), "payload", one.name)
+                    declaration.takes.check_names(payload.keys(), "payload", declaration.name)
                 if not plain:
-                    one.takes.check_classes(payload, one.name)
+                    declaration.takes.check_classes(payload, declaration.name)
         except InvalidPayload as error:
             return error.with_traceback(None)
         return payload
 
-    plain = all(shape.plain for _, shape in one.takes.shapes)
-    each = _Checked(several(payloads, "payloads", error=InvalidPayload), checked)
-    lazily = each if isinstance(payloads, Sized) else iter(each)
-    payloads = list(each) if isinstance(payloads, list | tuple) else lazily
-    return one.name, payloads, Given(one, {}, shape=one.shape()).built, options
+    plain = all(shape.plain for _, shape in declaration.takes.shapes)
+    checked_payloads = _Checked(several(payloads, "payloads", error=InvalidPayload), checked)
+    lazily = checked_payloads if isinstance(payloads, Sized) else iter(checked_payloads)
+    payloads = list(checked_payloads) if isinstance(payloads, list | tuple) else lazily
+    return declaration.name, payloads, Given(declaration, {}, shape=declaration.shape()).built, options
 
 
 @dataclass(frozen=True, slots=True)
 class _Checked:
-    """Payloads after their ``check``, with their number. Nothing asks for them before the first one is drawn: that may
-    be a query, which belongs into the caller's thread."""
+    """Validates payloads lazily. Iterating may run a database query, which must happen on the caller's thread."""
 
     payloads: Any
     check: Callable[[Any], Any]
@@ -312,7 +318,7 @@ def _options_of(callee: Any, taken: Iterable[str]) -> dict[str, Any]:
 
 
 def _declared(kind: str, callee: Any) -> Declaration:
-    found = [one for one in getattr(callee, "__streammesh__", ()) if one.kind == kind]
+    found = [declaration for declaration in getattr(callee, "__streammesh__", ()) if declaration.kind == kind]
     if not found:
         if not callable(callee):
             check_name(callee, kind)
@@ -324,7 +330,7 @@ def _declared(kind: str, callee: Any) -> Declaration:
             f"{getattr(callee, '__qualname__', callee)!r:.80} is neither the name of a {kind} nor a function that was "
             f"declared as one; declare it with @agent.{kind}(…), or give the name"
         )
-    if len({one.name for one in found}) > 1:
-        names = " and ".join(sorted({one.name for one in found}))
+    if len({declaration.name for declaration in found}) > 1:
+        names = " and ".join(sorted({declaration.name for declaration in found}))
         raise ConfigError(f"the function was declared as {names}; give the name that is meant")
     return cast(Declaration, found[-1])

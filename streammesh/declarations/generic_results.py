@@ -1,4 +1,4 @@
-"""The result of a generic step: ``def ask(schema: type[M]) -> M``, or ``def get(self) -> T`` of a ``Repo[Invoice]``."""
+"""Return types of generic steps, such as ``def ask(schema: type[M]) -> M`` or a method of ``Repo[Invoice]``."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from streammesh.serialization.value_builders import Shape
 
 
 def returned_by_call(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Shape | None:
-    """As `returned`, with the classes that this call gives to the type variables. Raises Unbuildable."""
-    return returned(function, lambda: _of_call(function, args, kwargs))
+    """Like `returned`, with type variables bound by this call's arguments. Raises Unbuildable."""
+    return returned(function, lambda: _call_variables(function, args, kwargs))
 
 
-def _of_call(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[Any, Any]:
-    given = _of_owner(function)
+def _call_variables(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[Any, Any]:
+    given = _owner_variables(function)
     signature = signature_of(function)
     with suppress(TypeError):
-        # Else the call itself says that its arguments do not fit.
+        # If the arguments do not match, the call itself raises the TypeError.
         bound = signature.bind(*args, **kwargs)
         bound.apply_defaults()
         for name, value in bound.arguments.items():
@@ -32,16 +32,16 @@ def _of_call(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[
     return given
 
 
-def _of_owner(method: Any) -> dict[Any, Any]:
-    """The type variables of the class that defines a method, as the class of its object gives them."""
+def _owner_variables(method: Any) -> dict[Any, Any]:
+    """Map the type variables of the class that defines ``method`` to the types of its instance."""
     owner, function = getattr(method, "__self__", None), getattr(method, "__func__", None)
     if function is None:
         return {}
     kind = owner if isinstance(owner, type) else type(owner)
     args = typing.get_args(getattr(owner, "__dict__", {}).get("__orig_class__"))
 
-    def has_it(base: Any) -> bool:
+    def defines_method(base: Any) -> bool:
         found = getattr(base, function.__name__, None)
         return getattr(found, "__func__", found) is function
 
-    return variables_of(kind, args, has_it)
+    return variables_of(kind, args, defines_method)

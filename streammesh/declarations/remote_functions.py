@@ -1,4 +1,4 @@
-"""Declares capabilities and workflows whose code is elsewhere, so that callers have their types without importing it.
+"""Typed stubs for capabilities and workflows, so that callers need not import their implementation.
 
     @remote_capability("summarize")
     def summarize(text: str, sentences: int = 3) -> str:
@@ -6,7 +6,7 @@
 
     digest = await mesh.call(summarize, text="…")
 
-`streammesh stubs` writes a module of them.
+`streammesh stubs` generates a module of these stubs.
 """
 
 from __future__ import annotations
@@ -25,20 +25,22 @@ R = TypeVar("R")
 
 
 class RemoteDecorator(Protocol):
-    """The decorator of `remote_capability` and `remote_workflow`: it declares a function that has types and no code."""
+    """The decorator that `remote_capability` and `remote_workflow` return."""
 
     def __call__(self, function: Callable[P, R], /) -> RemoteFunction[P, R]: ...
 
 
 def remote_capability(name: str) -> RemoteDecorator:
-    """Declare the parameters and the result of a capability that other code offers. The function is never called: every
-    call of a client or a run takes it in place of the name. Raises ConfigError.
+    """Declare the parameter and result types of a capability that is implemented elsewhere.
+
+    Pass the decorated function to a client or workflow call in place of the name. Its body is never run. Raises
+    `ConfigError` if its signature is not supported.
     """
     return _remote("capability", check_name(name, "capability"), 1)
 
 
 def remote_workflow(name: str, *, version: int = 1) -> RemoteDecorator:
-    """As `remote_capability`, for a workflow in one version; its Run is left out."""
+    """Declare the types of one ``version`` of a workflow, like `remote_capability`. Omit the `Run` parameter."""
     return _remote("workflow", check_name(name, "workflow"), whole(version, "version", least=1))
 
 
@@ -46,7 +48,7 @@ def _remote(kind: str, name: str, version: int) -> RemoteDecorator:
     def declared(function: Callable[P, R]) -> RemoteFunction[P, R]:
         where = f"remote {kind} {name!r}"
         check_function(where, function)
-        made = Declaration(kind, name, version, function, Arguments.of(where, function))
-        return cast("RemoteFunction[P, R]", declare(function, made))
+        declaration = Declaration(kind, name, version, function, Arguments.of(where, function))
+        return cast("RemoteFunction[P, R]", declare(function, declaration))
 
     return declared

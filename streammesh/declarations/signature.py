@@ -1,7 +1,7 @@
-"""Turns the fields of a payload into a function's keyword arguments; checks its parameters when it is declared.
+"""Converts payloads to keyword arguments and results to JSON, following a function's annotations.
 
-An annotation that cannot be resolved (a name that only a type checker imports) does not affect the others: its
-parameter gets JSON as it is, and a warning says so once.
+If an annotation cannot be resolved, for example because its name is imported only for type checking, that parameter
+receives plain JSON and a warning is logged once.
 """
 
 from __future__ import annotations
@@ -32,26 +32,27 @@ from streammesh.serialization.value_builders import Shape, shape_of
 from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.wire.printable import logger
 
-#: So many return annotations of steps are remembered.
-REMEMBERED = 1000
+#: Maximum entries in each cache of this module.
+_CACHE_SIZE = 1000
 
-#: The return annotations of functions that yield: a result is the list of what they yielded.
+#: Return annotations of generators. The result is the list of yielded items.
 _YIELDING = frozenset(("AsyncGenerator", "AsyncIterable", "AsyncIterator", "Generator", "Iterator"))
 
 _ABSTRACT: Mapping[type, tuple[type, ...]] = {list: (Sequence,), dict: (Mapping,)}
 
-#: In place of the shape of a result that has type variables.
-_OPEN = Shape(lambda value: value)
+#: Placeholder for the shape of a result that has type variables.
+_GENERIC = Shape(lambda value: value)
 
 _log = logger("streammesh")
 _returns: dict[Any, Shape | None] = {}
-#: The same by function, as long as it lives: the key above takes longer to make than a small step.
-_own_returns: MutableMapping[FunctionType, Shape | None] = WeakKeyDictionary()
+#: The same cache by function object, because computing `_cache_key` takes longer than a small step.
+_returns_by_function: MutableMapping[FunctionType, Shape | None] = WeakKeyDictionary()
 
 
 class _Injected:
-    """The default of a handler's parameter that gets what a lifespan yields, by its annotation: ``pool: Pool =
-    injected``. Callers leave it out, and a unit test may give its own.
+    """Marks a handler parameter that receives a lifespan's value, matched by annotation: ``pool: Pool = injected``.
+
+    Callers omit the parameter, and a unit test can pass its own value.
     """
 
     def __repr__(self) -> str:
@@ -64,16 +65,19 @@ injected: Any = _Injected()
 @dataclass(frozen=True, slots=True)
 class Arguments:
     """The parameters of a function.
-    ``context`` is the one that gets the context, ``shapes`` has those whose values are checked."""
+
+    ``context`` names the parameter that receives the context. ``anything`` is true if there is a ``**kwargs``.
+    ``shapes`` lists the parameters that are validated.
+    """
 
     context: str | None
     required: frozenset[str]
     allowed: frozenset[str]
     anything: bool
     shapes: tuple[tuple[str, Shape], ...]
-    #: Parameters that the agent gives, and their types: see `injected`.
+    #: Names and types of the parameters that the agent supplies. See `injected`.
     injected: tuple[tuple[str, Any], ...] = ()
-    #: Builds the fields without a parameter of their own: ``**lines: Line``, or ``**options: Unpack[Options]``.
+    #: Deserializes the extra fields for ``**lines: Line`` or ``**options: Unpack[Options]``.
     rest: Callable[[dict[str, Any]], dict[str, Any]] | None = None
 
     @staticmethod
@@ -85,9 +89,10 @@ class Arguments:
         gives: Collection[Any] = (),
         skip: int = 0,
     ) -> Arguments:
-        """Read the parameters of a function when it is declared; ``where`` begins the errors. A parameter
-        of the type ``context`` gets the context, not a field of the payload; one of a type in ``gives``, or with the
-        default `injected`, gets what a lifespan yields; the first ``skip`` parameters are left out. Raises ConfigError.
+        """Inspect a function at declaration. Raises ConfigError, prefixed with ``where``.
+
+        A parameter of type ``context`` receives the context. A parameter whose type is in ``gives``, or whose default
+        is `injected`, receives a lifespan's value. The first ``skip`` parameters are ignored.
         """
         found, anything, rest = None, False, None
         required, allowed = set[str](), set[str]()
@@ -108,14 +113,14 @@ class Arguments:
                     "a name"
                 )
             annotation, unresolved = _annotation(function, parameter.annotation)
-            if context is not None and _means(annotation, unresolved, context):
+            if context is not None and _refers_to(annotation, unresolved, context):
                 found = name
                 continue
             if parameter.default is injected or annotation in gives:
                 given.append((name, annotation))
                 continue
             if unresolved:
-                _warn(where, name, unresolved)
+                _warn_unresolved(where, name, unresolved)
                 annotation = parameter.empty
             if parameter.kind is parameter.VAR_KEYWORD:
                 anything, rest = True, _rest(where, name, annotation)
@@ -129,14 +134,14 @@ class Arguments:
             if parameter.default is parameter.empty:
                 required.add(name)
             elif parameter.default is None and annotation is not parameter.empty:
-                # x: int = None, as people write it.
+                # Treat `x: int = None` as optional.
                 annotation = typing.Optional[annotation]  # noqa: UP045
             if (shape := _shape(where, name, annotation)) is not None:
                 shapes.append((name, shape))
         return Arguments(found, frozenset(required), frozenset(allowed), anything, tuple(shapes), tuple(given), rest)
 
     def check_names(self, names: KeysView[str], what: str, who: str) -> None:
-        """Raise InvalidPayload where a field is missing, or nobody takes it."""
+        """Raise InvalidPayload if a field is missing or unknown."""
         if not self.required <= names or not (self.anything or names <= self.allowed):
             missing = ", ".join(sorted(self.required - names))
             unknown = ", ".join(sorted(map(str, names - self.allowed))) if not self.anything else ""
@@ -144,58 +149,59 @@ class Arguments:
             raise InvalidPayload(f"the {what} {' and '.join(parts)}; {who} takes {self.usage()}")
 
     def check_classes(self, fields: Mapping[str, Any], who: str) -> None:
-        """Raise InvalidPayload where a field would arrive as an object of another class, without its own fields."""
+        """Raise InvalidPayload if a field would be deserialized as a different class."""
         for name, shape in self.shapes:
-            value, own_form = fields.get(name), any(map(has_serializer, shape.pydantic))
-            if own_form or shape.unsure or holds_classes(value):
+            value, custom_serializer = fields.get(name), any(map(has_serializer, shape.pydantic))
+            if custom_serializer or shape.unsure or holds_classes(value):
                 try:
-                    said = as_another(value, shape.build(codec.decode(codec.encode(value))), own_form, shape.unsure)
+                    problem = as_another(
+                        value, shape.build(codec.decode(codec.encode(value))), custom_serializer, shape.unsure
+                    )
                 except (Misfit, PayloadError):
-                    # Who sends it, or gets it, tells what does not fit.
+                    # Validation errors are reported when the payload is sent or received.
                     continue
-                if said:
-                    raise InvalidPayload(f"the field {name!r} of {who}: {said}")
+                if problem:
+                    raise InvalidPayload(f"the field {name!r} of {who}: {problem}")
 
     def bind(self, given: dict[str, Any], what: str, who: str) -> dict[str, Any]:
-        """The keyword arguments for the fields in ``given``, which is changed in place.
+        """Deserialize the fields in ``given`` in place, and return them as keyword arguments.
 
-        Raises InvalidPayload when they do not fit; its text calls them ``what``, and the function ``who``.
+        Raises InvalidPayload, whose message calls the fields ``what`` and the function ``who``.
         """
         self.check_names(given.keys(), what, who)
         if self.rest is not None:
             try:
                 given |= self.rest({name: value for name, value in given.items() if name not in self.allowed})
-            except Misfit as misfit:
-                raise InvalidPayload(f"the {what} does not fit: {misfit}") from misfit.raised
+            except Misfit as error:
+                raise InvalidPayload(f"the {what} does not fit: {error}") from error.raised
         for name, shape in self.shapes:
             if name in given and type(value := given[name]) is not shape.right:
                 try:
                     given[name] = shape.build(value)
-                except Misfit as misfit:
+                except Misfit as error:
                     raise InvalidPayload(
-                        f"the field {name!r} of the {what} does not fit: "
-                        f"{misfit.within(name) if misfit.place else misfit}"
-                    ) from misfit.raised
+                        f"the field {name!r} of the {what} does not fit: {error.within(name) if error.place else error}"
+                    ) from error.raised
         return given
 
     def usage(self) -> str:
-        """The parameters in one line."""
+        """List the parameters in one line, marking optional ones with "?"."""
         names = [*sorted(self.required), *(f"{name}?" for name in sorted(self.allowed - self.required))]
         return ", ".join(names + (["…"] if self.anything else [])) or "nothing"
 
 
 def _rest(where: str, name: str, annotation: Any) -> Callable[[dict[str, Any]], dict[str, Any]] | None:
-    """The function that builds what ``**name`` gets."""
+    """Return the deserializer for ``**name``."""
     if annotation is inspect.Parameter.empty:
         return None
-    # The Unpack of typing_extensions is another one.
-    whole = getattr(typing.get_origin(annotation), "_name", "") == "Unpack"
-    shape = _shape(where, name, typing.get_args(annotation)[0] if whole else dict[str, annotation])
+    # Compare by name, because typing_extensions has its own Unpack.
+    unpacked = getattr(typing.get_origin(annotation), "_name", "") == "Unpack"
+    shape = _shape(where, name, typing.get_args(annotation)[0] if unpacked else dict[str, annotation])
     return shape.build if shape is not None else None
 
 
 def _shape(where: str, name: str, annotation: Any) -> Shape | None:
-    """The shape of a parameter; None where it takes JSON as it is. Raises ConfigError where nothing can be built."""
+    """Return the shape of a parameter, or None if it takes any JSON. Raises ConfigError for an unsupported type."""
     try:
         shape = None if annotation is inspect.Parameter.empty else shape_of(annotation)
     except Unbuildable as error:
@@ -205,101 +211,104 @@ def _shape(where: str, name: str, annotation: Any) -> Shape | None:
             "library that is listed in docs/tasks/serialization.md, or with Any"
         ) from None
     for inner in shape.unresolved if shape is not None else ():
-        _warn(where, name, inner)
+        _warn_unresolved(where, name, inner)
     return shape
 
 
 def check_unions(where: str, function: Callable[..., Any], takes: Arguments) -> None:
-    """Raise ConfigError where a field of its payload, or its result, has a class that could never arrive. It builds
-    nothing: other names in a return annotation may be defined further down."""
+    """Raise ConfigError if a parameter or the result has a union with indistinguishable classes.
+
+    This compiles no shapes, because the return annotation may use names that are defined later in the module.
+    """
     signature = signature_of(function)
     named = {f"the parameter {name!r}": signature.parameters[name].annotation for name, _ in takes.shapes}
     for what, written in (named | {"its result": signature.return_annotation}).items():
-        if said := look_alikes(annotation_of(function, written)):
-            raise ConfigError(f"{where}: {what} cannot be built: {said}")
+        if problem := look_alikes(annotation_of(function, written)):
+            raise ConfigError(f"{where}: {what} cannot be built: {problem}")
 
 
 def asked_shape(annotation: Any, what: str) -> Shape | None:
-    """The shape of ``annotation``, where a user asks for ``what`` to be built. Raises ConfigError, which names it."""
+    """Return the shape of a type that the user passed for ``what``. Raises ConfigError if it is unsupported."""
     try:
         shape = shape_of(annotation)
     except Unbuildable as error:
         raise ConfigError(f"{what} cannot be built: {error}") from None
     for inner in shape.unresolved if shape is not None else ():
-        _warn(what, name_of(annotation), inner)
-    # No error: runs are on their way with it.
-    if shape is not None and not shape.plain and (said := look_alikes(annotation)):
-        _tell_once(f"{what}: {said}")
+        _warn_unresolved(what, name_of(annotation), inner)
+    # Only a warning, because open runs may already use this type.
+    if shape is not None and not shape.plain and (problem := look_alikes(annotation)):
+        _warn_once(f"{what}: {problem}")
     return shape
 
 
 def for_callers(name: str, function: Callable[..., Any]) -> Shape | None:
-    """As `returned`, for callers of the capability or workflow ``name``. Where nothing can be built they get JSON, and
-    the log says so: callers by name want no more."""
+    """Like `returned`, but for an unsupported return type, log a warning and let callers receive plain JSON."""
     try:
         return returned(function)
     except Unbuildable as error:
-        _tell_once(
-            f"the whole result of {name} arrives as plain JSON, since {error}; annotate that part with dict, list, a "
-            "dataclass or Any, and the other parts are built"
+        _warn_once(
+            f"the whole result of {name} arrives as plain JSON, because {error}; annotate that part as dict, list, a "
+            "dataclass or Any, so that the rest can be deserialized"
         )
         return None
 
 
 def returned(function: Callable[..., Any], variables: Callable[[], dict[Any, Any]] = dict) -> Shape | None:
-    """The shape that builds a function's result from its JSON, by its return annotation; None where it stays JSON.
+    """Return the shape of a function's return annotation, or None if the result stays plain JSON.
 
-    ``variables`` gives the classes of its type variables, and is asked only where it has some. Raises Unbuildable
-    where the annotation names a type that has no form in JSON.
+    ``variables`` maps type variables to classes, and is called only if the annotation has any. Raises Unbuildable if
+    the annotation has no JSON form.
     """
-    shape = None if _bare(function) else _shape_of_result(function)
-    if shape is not _OPEN:
+    shape = None if _is_unannotated(function) else _shape_of_result(function)
+    if shape is not _GENERIC:
         return shape
-    annotation, given = _result(function), variables()
+    annotation, given = _result_annotation(function), variables()
     return _unless_plain(function, with_types(annotation, given) if given else annotation)
 
 
 def _shape_of_result(function: Callable[..., Any]) -> Shape | None:
     if type(function) is not FunctionType:
-        return _returned(function)
+        return _uncached_shape(function)
     try:
-        return _own_returns[function]
+        return _returns_by_function[function]
     except KeyError:
-        # A shape may refer to its function, by the globals of a method.
-        if len(_own_returns) >= REMEMBERED:
-            _own_returns.clear()
-    shape = _own_returns[function] = _shape_of_its_kind(function)
+        # Bound the size, because a shape can keep its weak key alive through a method's globals.
+        if len(_returns_by_function) >= _CACHE_SIZE:
+            _returns_by_function.clear()
+    shape = _returns_by_function[function] = _shape_by_code(function)
     return shape
 
 
-def _shape_of_its_kind(function: FunctionType) -> Shape | None:
-    key = _known_by(function)
+def _shape_by_code(function: FunctionType) -> Shape | None:
+    key = _cache_key(function)
     if key is None:
-        return _returned(function)
+        return _uncached_shape(function)
     if key not in _returns:
-        if len(_returns) >= REMEMBERED:
+        if len(_returns) >= _CACHE_SIZE:
             _returns.clear()
-        _returns[key] = _returned(function)
+        _returns[key] = _uncached_shape(function)
     return _returns[key]
 
 
 def written(
     function: Callable[..., Any], result: Any, what: str = "result", *, strict: bool = False, shape: Shape | None = None
 ) -> bytes:
-    """A result of ``function`` as JSON; ``shape`` is that of this call, where it is known. Raises PayloadError.
+    """Serialize a result of ``function``. Pass ``shape`` if it is known. Raises PayloadError.
 
-    One that would arrive at callers by function changed, or as an object of another class, is refused where the check
-    is ``strict``. Else the work is done, callers by name get it whole, and the log says so.
+    With ``strict``, a result that typed callers would receive changed or as another class is rejected. Otherwise it is
+    stored and a warning is logged, because the work is done and callers by name still get all of it.
     """
     if shape is None and ("pydantic" in sys.modules or type(result) not in KINDS or holds_classes(result)):
         with suppress(Unbuildable):
             shape = returned(function)
-    own_form = shape is not None and any(map(has_serializer, shape.pydantic))
-    if shape is not None and own_form:
-        # The serializer of an Annotated writes only what would not come back otherwise: many are for people alone.
+    custom_serializer = shape is not None and any(map(has_serializer, shape.pydantic))
+    if shape is not None and custom_serializer:
+        # Use an `Annotated` serializer only if the plain form does not round-trip. Many are meant for display.
         for by_serializer in (False, True):
             with suppress(Misfit, PayloadError):
-                body = codec.encode(serialized(_result(function), result) if by_serializer else result, what=what)
+                body = codec.encode(
+                    serialized(_result_annotation(function), result) if by_serializer else result, what=what
+                )
                 if not as_another(result, shape.build(codec.decode(body)), values=True):
                     return body
     try:
@@ -312,68 +321,70 @@ def written(
             if (converted := without_numpy(result)) is not result:
                 return codec.encode(converted, what=what)
         return _as_shown(function, result, what, error)
-    # Who sent the task or run is told of a misfit.
-    if shape is not None and (own_form or shape.unsure or holds_classes(result)):
+    # The caller reports validation errors when it deserializes the result.
+    if shape is not None and (custom_serializer or shape.unsure or holds_classes(result)):
         with suppress(Misfit):
-            if said := as_another(result, shape.build(codec.decode(body)), own_form, shape.unsure):
+            if problem := as_another(result, shape.build(codec.decode(body)), custom_serializer, shape.unsure):
                 if strict:
-                    raise InvalidPayload(f"the {what} cannot be built again: {said}")
+                    raise InvalidPayload(f"the {what} cannot be built again: {problem}")
                 name = getattr(function, "__name__", "a function")
-                _tell_once(f"{name} returns another class than it declares: {said}")
+                _warn_once(f"{name} returns a different class than it declares: {problem}")
     return body
 
 
 def _as_shown(function: Callable[..., Any], result: Any, what: str, error: InvalidPayload) -> bytes:
-    """A result that the codec has refused by ``error``, as pydantic shows it. Raises that where a part is lost so."""
+    """Fall back to Pydantic's dump of a result that the codec rejected. Re-raise ``error`` if data would be lost."""
     try:
         body = codec.encode(as_shown(result), what=what)
     except Exception:
         raise error from None
-    said = str(error).replace(" is not JSON", " is recorded as pydantic shows it", 1)
-    _tell_once(f"{getattr(function, '__name__', 'a function')}: {said}")
+    message = str(error).replace(" is not JSON", " is recorded as pydantic shows it", 1)
+    _warn_once(f"{getattr(function, '__name__', 'a function')}: {message}")
     return body
 
 
-@functools.lru_cache(REMEMBERED)
-def _tell_once(said: str) -> None:
-    _log.warning("%s", said)
+@functools.lru_cache(_CACHE_SIZE)
+def _warn_once(message: str) -> None:
+    _log.warning("%s", message)
 
 
 def _as_declared(function: Callable[..., Any], result: Any) -> Any:
-    """A result before it becomes JSON. Databases give a Decimal for the sum of floats: where ``-> float``, ``-> int |
-    None`` or ``-> dict[str, float]`` is declared, it is a number, not the text that stands for a Decimal."""
-    if type(result) not in (Decimal, dict, list, tuple) or _bare(function):
+    """Convert Decimals in a result to numbers where the return annotation says float or int.
+
+    Databases return a Decimal for a sum of floats, and the codec would write it as a string.
+    """
+    if type(result) not in (Decimal, dict, list, tuple) or _is_unannotated(function):
         return result
     try:
         written = _return_annotation(function)
     except (TypeError, ValueError):
-        # Such as a class that is written in C.
+        # For example, a class implemented in C.
         return result
-    # To look into a large result takes time: only where it can matter.
+    # Walking a large result is slow, so skip it if the annotation has no numbers.
     if "float" not in (text := str(written)) and "int" not in text:
         return result
     return _with_numbers(result, annotation_of(function, written))
 
 
 def _return_annotation(function: Callable[..., Any]) -> Any:
-    """As its signature says; to make that takes longer than a small task. Raises TypeError, ValueError."""
+    """Return the raw return annotation, avoiding the slow `inspect.signature`. Raises TypeError or ValueError."""
     if type(function) is FunctionType and function.__dict__.keys().isdisjoint(("__wrapped__", "__signature__")):
-        # Python 3.14 evaluates annotations when they are read, which may raise.
+        # Python 3.14 evaluates annotations on access, which may raise.
         with suppress(Exception):
             return function.__annotations__["return"]
     return signature_of(function).return_annotation
 
 
 def _with_numbers(value: Any, annotation: Any) -> Any:
-    """``value`` with a number for each Decimal for which ``annotation`` wants one."""
+    """Replace each Decimal in ``value`` with a number where ``annotation`` requires one."""
     inner = typing.get_args(annotation)
     if typing.get_origin(annotation) in (typing.Union, UnionType):
-        # Of `list[float] | list[Decimal]` the second one takes it as it is.
-        kinds = ((one, typing.get_origin(one) or one) for one in inner if "Decimal" in str(one))
-        exact = [one for one, kind in kinds if kind in (type(value), *_ABSTRACT.get(type(value), ()))]
-        for one in exact[:1] or inner:
-            if (turned := _with_numbers(value, one)) is not value:
-                return turned
+        # In `list[float] | list[Decimal]`, the second member takes the value unchanged.
+        kinds = ((member, typing.get_origin(member) or member) for member in inner if "Decimal" in str(member))
+        exact = [member for member, kind in kinds if kind in (type(value), *_ABSTRACT.get(type(value), ()))]
+        for member in exact[:1] or inner:
+            if (converted := _with_numbers(value, member)) is not value:
+                return converted
     elif type(value) is Decimal:
         if annotation is int and value == value.to_integral_value():
             return int(value)
@@ -383,23 +394,23 @@ def _with_numbers(value: Any, annotation: Any) -> Any:
     elif type(value) is list and inner:
         return [_with_numbers(item, inner[0]) for item in value]
     elif type(value) is tuple and inner:
-        each = [inner[0]] * len(value) if inner[-1] is Ellipsis else inner
-        if len(each) == len(value):
-            return tuple(_with_numbers(item, kind) for item, kind in zip(value, each, strict=True))
+        item_types = [inner[0]] * len(value) if inner[-1] is Ellipsis else inner
+        if len(item_types) == len(value):
+            return tuple(_with_numbers(item, kind) for item, kind in zip(value, item_types, strict=True))
     return value
 
 
-def _known_by(function: Callable[..., Any]) -> Any:
-    """A mark of its return annotation, for a plain def: a workflow may define its steps anew each time.
+def _cache_key(function: Callable[..., Any]) -> Any:
+    """Return a cache key for a plain function's return annotation, or None if it cannot be cached.
 
-    Equal lines of two modules have equal code, and there the same name may mean two classes. Unions are equal in any
-    order, and their order matters.
+    A workflow may redefine its steps on every execution, so the key uses the code object. It includes the globals,
+    because the same name may mean different classes in two modules, and the repr, because union order matters.
     """
     if not isinstance(function, FunctionType) or function.__closure__ or "__wrapped__" in function.__dict__:
         return None
     written = _return_annotation(function)
     if isinstance(written, str) and "<locals>" in function.__qualname__:
-        # Its names may be those of the function around it, which has other classes at each call.
+        # The names may be locals of the enclosing function, which differ on each call.
         return None
     key = function.__code__, id(function.__globals__), repr(written), written
     try:
@@ -409,36 +420,36 @@ def _known_by(function: Callable[..., Any]) -> Any:
     return key
 
 
-def _returned(function: Callable[..., Any]) -> Shape | None:
-    annotation = _result(function)
+def _uncached_shape(function: Callable[..., Any]) -> Shape | None:
+    annotation = _result_annotation(function)
     if isinstance(annotation, typing.TypeVar) or (
         typing.get_origin(annotation) and getattr(annotation, "__parameters__", ())
     ):
-        return _OPEN
+        return _GENERIC
     return _unless_plain(function, annotation)
 
 
 def _unless_plain(function: Callable[..., Any], annotation: Any) -> Shape | None:
     shape = None if annotation is Any else shape_of(annotation)
     for inner in shape.unresolved if shape is not None else ():
-        _warn(f"function {getattr(function, '__name__', '?')!r}", "return", inner)
+        _warn_unresolved(f"function {getattr(function, '__name__', '?')!r}", "return", inner)
     return None if shape is None or shape.plain else shape
 
 
-def _result(function: Callable[..., Any]) -> Any:
-    """The annotation of what a call of it gives in the end; Any where it has none."""
+def _result_annotation(function: Callable[..., Any]) -> Any:
+    """Return the annotation of a call's final result, after awaiting or collecting yields. Defaults to Any."""
     if isinstance(function, type) and fields_of(function) is not None:
         return function
-    if _home(function) is None:
+    if _underlying_function(function) is None:
         return Any
     try:
         written = signature_of(function).return_annotation
     except (TypeError, ValueError):
-        # Such as a builtin.
+        # For example, a builtin.
         return Any
     annotation, unresolved = _annotation(function, written)
     if unresolved:
-        _warn(f"function {getattr(function, '__name__', '?')!r}", "return", unresolved)
+        _warn_unresolved(f"function {getattr(function, '__name__', '?')!r}", "return", unresolved)
     if unresolved or annotation is inspect.Signature.empty:
         return Any
     kind = getattr(typing.get_origin(annotation), "__name__", "")
@@ -449,8 +460,8 @@ def _result(function: Callable[..., Any]) -> Any:
     return annotation
 
 
-def _bare(function: Callable[..., Any]) -> bool:
-    """Whether it is a plain def without a return annotation: most are, and a replay asks for each step."""
+def _is_unannotated(function: Callable[..., Any]) -> bool:
+    """Return whether ``function`` is a plain def without a return annotation. This is the fast path for replay."""
     try:
         return (
             isinstance(function, FunctionType)
@@ -458,12 +469,12 @@ def _bare(function: Callable[..., Any]) -> bool:
             and "__wrapped__" not in function.__dict__
         )
     except Exception:
-        # Python 3.14 evaluates annotations when they are read, which may raise.
+        # Python 3.14 evaluates annotations on access, which may raise.
         return False
 
 
-def _home(function: Any) -> Any:
-    """The def behind a partial, a method, a wrapper or a callable object; None where it is not written in Python."""
+def _underlying_function(function: Any) -> Any:
+    """Return the Python function behind a partial, method, wrapper or callable object, or None."""
     while isinstance(function, functools.partial):
         function = function.func
     function = inspect.unwrap(function)
@@ -474,17 +485,17 @@ def _home(function: Any) -> Any:
 
 
 def annotation_of(function: Callable[..., Any], written: Any) -> Any:
-    """A resolved annotation of a function; Any where a name in it cannot be found."""
+    """Resolve an annotation of ``function``. Return Any if it has an undefined name."""
     return _annotation(function, written)[0]
 
 
 def _annotation(function: Callable[..., Any], written: Any) -> tuple[Any, str]:
-    """The resolved annotation; and its text, where a name in it cannot be found."""
-    home = _home(function)
-    if written is inspect.Parameter.empty or home is None:
+    """Return the resolved annotation and '', or Any and the annotation's text if it has an undefined name."""
+    underlying = _underlying_function(function)
+    if written is inspect.Parameter.empty or underlying is None:
         return inspect.Parameter.empty, ""
     try:
-        found = resolved(written, home)
+        found = resolved(written, underlying)
         owner = getattr(function, "__self__", None)
         return found if owner is None else with_self(found, owner if isinstance(owner, type) else type(owner)), ""
     except Exception:
@@ -492,20 +503,19 @@ def _annotation(function: Callable[..., Any], written: Any) -> tuple[Any, str]:
         return Any, text if isinstance(text, str) else name_of(text)
 
 
-def _means(annotation: Any, unresolved: str, kind: type) -> bool:
-    """Whether an annotation is ``kind``, or a union with it, such as `kind | None`;
-    also where only its text is known."""
+def _refers_to(annotation: Any, unresolved: str, kind: type) -> bool:
+    """Return whether an annotation, even an unresolved one, is ``kind`` or a union that contains it."""
     if unresolved:
         return kind.__name__ in _names(unresolved)
     if typing.get_origin(annotation) is typing.Annotated:
-        return _means(typing.get_args(annotation)[0], "", kind)
+        return _refers_to(typing.get_args(annotation)[0], "", kind)
     if typing.get_origin(annotation) in (typing.Union, UnionType):
-        return any(_means(arg, "", kind) for arg in typing.get_args(annotation))
+        return any(_refers_to(arg, "", kind) for arg in typing.get_args(annotation))
     return annotation is kind
 
 
 def _names(text: str) -> set[str]:
-    """The last words of the names in an annotation: {'TaskContext', 'None'} of "sm.TaskContext | None"."""
+    """Return the names in an annotation, such as {'sm', 'TaskContext'} for "sm.TaskContext | None"."""
     try:
         nodes = list(ast.walk(ast.parse(text, mode="eval")))
     except SyntaxError:
@@ -515,10 +525,10 @@ def _names(text: str) -> set[str]:
 
 
 @functools.lru_cache(256)
-def _warn(where: str, name: str, annotation: str) -> None:
+def _warn_unresolved(where: str, name: str, annotation: str) -> None:
     _log.warning(
-        "%s: the annotation %s of %r names something that cannot be found at run time (is it imported for type "
-        "checkers alone, or defined further down?); it gets JSON as it is, and nothing is built of it",
+        "%s: the annotation %s of %r cannot be resolved at run time (is a name imported only for type checking, or "
+        "defined later?); the value stays plain JSON",
         where,
         annotation,
         name,

@@ -18,11 +18,10 @@ from typing import Any
 from uuid import UUID
 
 from streammesh.handlers.retry_delay import JUDGED
-from streammesh.runtime.guarded_call import looked_at
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import shape_of
-from streammesh.wire.error_text import TOLD, error_text, leaves_of, traceback_of, traceback_text
+from streammesh.wire.error_text import MAX_PARTS_SHOWN, error_text, leaves_of, traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
 #: The most bytes of JSON that are sent for an error's attributes.
@@ -53,7 +52,7 @@ def parts_of(error: BaseException, causes: int = CAUSES) -> dict[str, Any]:
             "members": _packed(_members_of(error)),
             "args": list(_packed(enumerate(error.args)).values()),
             "frames": _frames_of(error),
-            "inner": [_described(one, 0) for one in islice(inner, TOLD)],
+            "inner": [_described(one, 0) for one in islice(inner, MAX_PARTS_SHOWN)],
         }
     except Exception:
         # A class whose attributes cannot even be read.
@@ -63,7 +62,7 @@ def parts_of(error: BaseException, causes: int = CAUSES) -> dict[str, Any]:
 def _frames_of(error: BaseException) -> list[list[Any]]:
     """Module, file, function and line of the last FRAMES in its traceback."""
     found = []
-    for at, line in deque(traceback.walk_tb(traceback_of(error)), FRAMES):
+    for at, line in deque(traceback.walk_tb(error.__traceback__), FRAMES):
         names = (at.f_globals.get("__name__"), at.f_code.co_filename, at.f_code.co_name)
         found.append([*(utf8_safe(str(one)) for one in names), max(1, line or 1)])
     return found
@@ -144,7 +143,7 @@ def rebuilt(head: Mapping[str, Any]) -> BaseException:
         _add(kinds, _loaded(module, path))
     error = _of_its_class(head, kinds)
     error = _made(head, kinds) if error is None else error
-    while kinds and looked_at(error) is not error:
+    while kinds and not _is_usable(error):
         # A class that cannot be without what its constructor makes: its bases may.
         bases = [base for kind in kinds for base in kind.__bases__]
         kinds = []
@@ -182,8 +181,17 @@ def as_its_class(word: BaseException, parts: Mapping[str, Any] | None) -> BaseEx
             BaseException.__setattr__(own, "args", word.args)
             vars(own).update(vars(word))
             if all(getattr(own, name) == value for name, value in vars(word).items()):
-                return own if looked_at(own) is own else word
+                return own if _is_usable(own) else word
     return word
+
+
+def _is_usable(error: BaseException) -> bool:
+    """Return False if a rebuilt exception has a ``__getattr__`` that needs state from its skipped constructor."""
+    try:
+        getattr(error, "args", None), getattr(error, "__notes__", None)
+    except Exception:
+        return False
+    return True
 
 
 def _word_class(word: BaseException) -> type:

@@ -63,7 +63,7 @@ from streammesh.isolation.worker_event_loop import (
 from streammesh.isolation.worker_log import log_as, take_levels
 from streammesh.isolation.worker_output import flush_output, own_pipe, write_lines
 from streammesh.runtime.forced_exit import end_now, end_with, flush_files
-from streammesh.runtime.guarded_call import end_a_fork, looked_at, own_decimals, single_error
+from streammesh.runtime.guarded_call import end_a_fork, own_decimals, single_error
 from streammesh.runtime.recycling import Recycling
 from streammesh.runtime.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
 from streammesh.runtime.trace_context import continue_trace
@@ -218,7 +218,7 @@ def _perform(
         try:
             arguments = handler.bind(codec.decode_object(payload))
         except PayloadError as error:
-            raised = None if error.__cause__ is None else _raised(None, looked_at(error.__cause__), 0, 0.0)
+            raised = None if error.__cause__ is None else _raised(None, error.__cause__, 0, 0.0)
             return {"end": "unfit", "reason": "invalid_payload", "said": truncated(str(error)), "cause": raised}, b""
         call = partial(_call, handler, arguments, context)
         if handler.thread_hooks:
@@ -230,7 +230,7 @@ def _perform(
             return {"end": "unfit", "reason": "invalid_result", "said": forgotten(result) or truncated(str(error))}, b""
     except BaseException as error:
         end_a_fork(here, error)
-        cause = looked_at(error)
+        cause = error
     return error_head(cause, handler, failures, elapsed + time.monotonic() - began), b""
 
 

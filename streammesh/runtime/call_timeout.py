@@ -1,4 +1,4 @@
-"""The timer for the timeout of a call that does its work in a thread or in another process."""
+"""A timeout for calls that run in a thread or in another process."""
 
 from __future__ import annotations
 
@@ -7,34 +7,36 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-#: A timer that fires so many seconds late was held up; an answer that has waited as well needs as long to arrive.
-MOMENT = 0.05
-#: How often in a row a timer waits for that.
-WAITS = 5
+#: A timer that fires this late was blocked. The result may have been blocked too, and gets this long to arrive.
+_LATE_S = 0.05
+#: How many times in a row the timer is postponed for that reason.
+_MAX_POSTPONEMENTS = 5
 
 
 class CallTimeout:
-    """As ``loop.call_later(seconds, late, *args)``. But where other code has held up the loop, the call may have
-    returned in time: its answer comes first."""
+    """Like ``loop.call_later(seconds, on_timeout, *args)``, but postponed if the event loop was blocked.
 
-    __slots__ = ("_args", "_due", "_handle", "_late", "_loop")
+    The call may have finished in time while the loop was blocked, and its result should win.
+    """
+
+    __slots__ = ("_args", "_due", "_handle", "_loop", "_on_timeout")
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, seconds: float, late: Callable[..., object], *args: Any
+        self, loop: asyncio.AbstractEventLoop, seconds: float, on_timeout: Callable[..., object], *args: Any
     ) -> None:
-        self._loop, self._late, self._args = loop, late, args
-        self._set(seconds, WAITS)
+        self._loop, self._on_timeout, self._args = loop, on_timeout, args
+        self._schedule(seconds, _MAX_POSTPONEMENTS)
 
-    def _set(self, seconds: float, waits: int) -> None:
+    def _schedule(self, seconds: float, postponements: int) -> None:
         self._due = time.monotonic() + seconds
-        self._handle = self._loop.call_later(seconds, self._fire, waits)
+        self._handle = self._loop.call_later(seconds, self._fire, postponements)
 
-    def _fire(self, waits: int) -> None:
-        if waits and time.monotonic() - self._due > MOMENT:
-            self._set(MOMENT, waits - 1)
+    def _fire(self, postponements: int) -> None:
+        if postponements and time.monotonic() - self._due > _LATE_S:
+            self._schedule(_LATE_S, postponements - 1)
         else:
-            self._late(*self._args)
+            self._on_timeout(*self._args)
 
     def cancel(self) -> None:
-        """The call has ended."""
+        """Stop the timer."""
         self._handle.cancel()

@@ -1,7 +1,6 @@
-"""Draws what a call was given lazily in the thread that made the call, and not on the loop that serves it.
+"""Runs a sync client call on the event loop, but consumes its lazy iterables on the calling thread.
 
-The iterator is the caller's: it may be slow, belong to that thread as a cursor of a database does, use the mesh itself,
-or end the thread.
+The caller's iterator may be slow, be bound to its thread like a database cursor, call the mesh, or exit the thread.
 """
 
 from __future__ import annotations
@@ -16,67 +15,70 @@ from itertools import islice
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar, cast
 
-_Drawn = TypeVar("_Drawn")
+_Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
-#: A step that the caller's thread is asked to do, and the future of its result.
-_Draw = tuple[Callable[[], Any], asyncio.Future[Any]]
+#: A function to run on the calling thread, and the future for its result.
+_Request = tuple[Callable[[], Any], asyncio.Future[Any]]
 
-#: Seconds between two looks whether the loop is closed: it may close just before it begins the work.
-LOOK = 1.0
+#: How often to check whether the loop has closed, which it may do just before it would start the work.
+_POLL_INTERVAL_S = 1.0
 
-#: In a task that works for another thread: draws there.
-_elsewhere: ContextVar[Callable[[Callable[[], Any]], Awaitable[Any]] | None] = ContextVar("_elsewhere", default=None)
-
-
-async def draw(step: Callable[[], _Drawn]) -> _Drawn:
-    """The result of ``step``, which draws from what the caller has given."""
-    elsewhere = _elsewhere.get()
-    return step() if elsewhere is None else await elsewhere(step)
+#: Set in a task that works for another thread. It runs a function on that thread.
+_run_on_caller: ContextVar[Callable[[Callable[[], Any]], Awaitable[Any]] | None] = ContextVar(
+    "_run_on_caller", default=None
+)
 
 
-async def draw_some(source: Iterator[_Drawn], most: int) -> list[_Drawn]:
-    """The next items of ``source``."""
-    return await draw(lambda: list(islice(source, most))) if most else []
+async def draw(step: Callable[[], _Item]) -> _Item:
+    """Call ``step`` on the caller's thread if there is one, and otherwise directly."""
+    run_on_caller = _run_on_caller.get()
+    return step() if run_on_caller is None else await run_on_caller(step)
+
+
+async def draw_some(source: Iterator[_Item], count: int) -> list[_Item]:
+    """Return up to ``count`` items of ``source``, consumed on the caller's thread."""
+    return await draw(lambda: list(islice(source, count))) if count else []
 
 
 def wait_here(
     loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[_Result]], timeout: float | None = None
 ) -> _Result:
-    """Do ``work`` on the ``loop`` of another thread, wait for it, and draw here meanwhile. Where a draw fails, or the
-    time is over (TimeoutError), the work is cancelled. Raises the CancelledError of `concurrent.futures` where somebody
-    else cancels it, or the loop is closed.
+    """Run ``work`` on another thread's ``loop``, serving its `draw` requests until it finishes.
 
-    It takes no lock, as a future of `concurrent.futures` would: a signal handler may interrupt this thread anywhere,
-    and raise or make a call of its own. The loop would wait for that lock for ever.
+    The work is cancelled if a `draw` raises or the timeout expires (TimeoutError). Raises
+    `concurrent.futures.CancelledError` if something else cancels it or the loop is closed.
+
+    This takes no lock, unlike a `concurrent.futures` future. A signal handler may interrupt this thread anywhere and
+    raise or make another call, and the loop would then deadlock on that lock.
     """
-    events: SimpleQueue[_Draw | asyncio.Task[Any]] = SimpleQueue()
+    events: SimpleQueue[_Request | asyncio.Task[Any]] = SimpleQueue()
     tasks: list[asyncio.Task[Any]] = []
 
-    async def here(step: Callable[[], Any]) -> Any:
-        drawn = loop.create_future()
-        events.put((step, drawn))
-        return await drawn
+    async def run_on_caller(step: Callable[[], Any]) -> Any:
+        future = loop.create_future()
+        events.put((step, future))
+        return await future
 
     async def outcome() -> tuple[Any, BaseException | None]:
-        _elsewhere.set(here)
+        _run_on_caller.set(run_on_caller)
         try:
             return await work(), None
         except (SystemExit, KeyboardInterrupt) as error:
-            # They would end the loop.
+            # These would stop the event loop.
             return None, error
 
-    def begin() -> None:
+    def start() -> None:
         tasks.append(asyncio.Task(outcome(), loop=loop))
         tasks[0].add_done_callback(events.put)
 
-    ends = None if timeout is None else time.monotonic() + timeout
+    deadline = None if timeout is None else time.monotonic() + timeout
     try:
-        _call_on(loop, begin)
-        while isinstance(event := _next(events, ends, loop), tuple):
-            step, drawn = event
-            _call_on(loop, _hand_over, drawn, step())
+        _call_on(loop, start)
+        while isinstance(event := _next_event(events, deadline, loop), tuple):
+            step, future = event
+            _call_on(loop, _set_result, future, step())
     except BaseException:
-        _call_on(loop, _give_up, tasks)
+        _call_on(loop, _cancel, tasks)
         raise
     if event.cancelled():
         raise CancelledError
@@ -87,28 +89,28 @@ def wait_here(
 
 
 def _call_on(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *args: Any) -> None:
-    # `_next` sees that the loop is closed.
+    # `_next_event` detects a closed loop.
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(function, *args)
 
 
-def _hand_over(drawn: asyncio.Future[Any], found: Any) -> None:
-    if not drawn.done():
-        drawn.set_result(found)
+def _set_result(future: asyncio.Future[Any], value: Any) -> None:
+    if not future.done():
+        future.set_result(value)
 
 
-def _give_up(tasks: list[asyncio.Task[Any]]) -> None:
+def _cancel(tasks: list[asyncio.Task[Any]]) -> None:
     for task in tasks:
         task.cancel()
-        task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
 
 
-def _next(events: SimpleQueue[_Drawn], ends: float | None, loop: asyncio.AbstractEventLoop) -> _Drawn:
+def _next_event(events: SimpleQueue[_Item], deadline: float | None, loop: asyncio.AbstractEventLoop) -> _Item:
     while not (loop.is_closed() and events.empty()):
-        left = LOOK if ends is None else max(0.0, ends - time.monotonic())
+        left = _POLL_INTERVAL_S if deadline is None else max(0.0, deadline - time.monotonic())
         try:
-            return events.get(timeout=min(left, LOOK))
+            return events.get(timeout=min(left, _POLL_INTERVAL_S))
         except Empty:
-            if left < LOOK:
-                raise TimeoutError("the work on the loop took longer than its timeout, and is cancelled") from None
+            if left < _POLL_INTERVAL_S:
+                raise TimeoutError("the call timed out and was cancelled") from None
     raise CancelledError

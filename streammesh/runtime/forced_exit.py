@@ -1,7 +1,7 @@
-"""Ends an agent's process: closes its loop, and lets nothing that handlers left running keep the process alive.
+"""Exits an agent process even if handlers have left threads, child processes or asyncio tasks running.
 
-At its end Python waits for every thread, child and task, for ever if need be. By then the agent has left the mesh: its
-work is settled or handed back, and nobody waits for the threads and tasks that a handler has left.
+At exit, Python waits for these indefinitely. By then the agent has settled or released its work and left the mesh, so
+nothing needs their results.
 """
 
 from __future__ import annotations
@@ -29,25 +29,25 @@ from streammesh.runtime.protected_tasks import agent_loop
 from streammesh.runtime.to_thread_executor import LoopThreads
 from streammesh.wire.error_text import error_text, exc_info
 
-#: Seconds that tasks on the loop get to end when they are cancelled, and threads when the program is over.
+#: How long cancelled asyncio tasks, and threads at exit, get to finish.
 LAST = 1.0
-#: Seconds in which the idle threads of a closed pool end.
-MOMENT = 0.1
-#: Seconds for the functions that the application has registered with `atexit`, such as one that sends its log.
-GOODBYE = 2.0
-#: Seconds after which a loop that does not respond counts as blocked, once the grace is over.
-SILENT = 5.0
+#: How long the idle threads of a closed pool take to exit.
+IDLE_EXIT_S = 0.1
+#: How long the application's `atexit` functions get, for example to flush logs.
+ATEXIT_TIMEOUT_S = 2.0
+#: After the grace period, an event loop that does not respond for this long counts as blocked.
+UNRESPONSIVE_S = 5.0
 
-#: The exit code of a process whose loop stands still.
+#: The exit code for a blocked event loop.
 STILL = 70
-#: The signal that ends a process whose interpreter is blocked; None where the platform has no timer of CPU time.
+#: The signal that kills a process in which C code holds the GIL. None if the platform has no CPU timer.
 HELD: signal.Signals | None = getattr(signal, "SIGVTALRM", None)
 
 _log = logging.getLogger("streammesh.agent")
 
 
 class Joinable(Protocol):
-    """A thread, or a child process of `multiprocessing`."""
+    """A thread or a `multiprocessing` child process."""
 
     name: str
 
@@ -56,126 +56,125 @@ class Joinable(Protocol):
 
 
 def at_work() -> frozenset[Joinable]:
-    """The threads and children for which Python would wait at its end, except the current thread."""
-    threads = (one for one in threading.enumerate() if not one.daemon and one is not threading.current_thread())
+    """Return the threads and children that Python would wait for at exit, except the current thread."""
+    threads = (
+        thread for thread in threading.enumerate() if not thread.daemon and thread is not threading.current_thread()
+    )
     return frozenset([*threads, *_children()])
 
 
 def watch(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> Callable[[], None]:
-    """End the process with ``code`` when its loop stands still after ``grace`` seconds:
-    a handler blocks it, and it cannot drain. Returns a function to call when the loop is closed."""
-    over, turned = threading.Event(), threading.Event()
+    """Exit with ``code`` if the loop is blocked after ``grace`` seconds and so cannot drain.
+
+    Returns a function to call once the loop is closed.
+    """
+    stopped, responded = threading.Event(), threading.Event()
 
     def wait() -> None:
-        over.wait(grace)
+        stopped.wait(grace)
         while not loop.is_closed():
-            turned.clear()
+            responded.clear()
             with suppress(RuntimeError):
-                loop.call_soon_threadsafe(turned.set)
-                if not turned.wait(SILENT) and not loop.is_closed():
+                loop.call_soon_threadsafe(responded.set)
+                if not responded.wait(UNRESPONSIVE_S) and not loop.is_closed():
                     _log.critical(
-                        "a handler holds the event loop, which cannot drain: the process ends, leases run out by "
-                        "themselves"
+                        "a handler is blocking the event loop, so the agent cannot drain; exiting, and its leases "
+                        "will expire"
                     )
                     end_now(code)
-            over.wait(0.2)
+            stopped.wait(0.2)
 
     def stop() -> None:
-        # A thread that holds the loop holds the application's modules: Python would not close their files.
-        over.set()
-        turned.set()
-        watching.join(LAST)
+        # A thread that references the loop keeps the application's modules alive, so their files stay unflushed.
+        stopped.set()
+        responded.set()
+        watchdog.join(LAST)
 
-    watching = threading.Thread(target=wait, name="watch the end", daemon=True)
-    watching.start()
+    watchdog = threading.Thread(target=wait, name="drain watchdog", daemon=True)
+    watchdog.start()
     return stop
 
 
 def held_for(lease: float) -> float:
-    """How long, in seconds, code in C may hold the interpreter of an agent: three leases, 10 s at least."""
+    """Return how many seconds C code may hold the GIL in an agent."""
     return max(10.0, 3 * lease)
 
 
 def end_when_held(seconds: float) -> Callable[[], None]:
-    """End the process, with the tracebacks of all threads on stderr,
-    when it computes for ``seconds`` and no Python thread gets a turn.
+    """Kill the process, and dump all tracebacks to stderr, if one thread holds the GIL for ``seconds`` of CPU time.
 
-    A call in C that keeps the interpreter, such as a regular expression, stops the heartbeat too, and no
-    Python code could end it. So the kernel does, by a signal that needs no Python. Its timer counts CPU time,
-    not time that passes: a process that was stopped or suspended does not end when it goes on. Children have
-    no timer. Returns a function that stops the timer. Does nothing where the application uses that signal, or
-    the platform does not have it.
+    A C call that holds the GIL, such as a slow regular expression, also stops the heartbeat, and no Python code can
+    interrupt it. The kernel therefore sends a signal. The timer counts CPU time, so a suspended process is not killed
+    when it resumes. Child processes do not inherit the timer.
+
+    Returns a function that stops the timer. Does nothing if the signal is unavailable or the application uses it.
     """
     if HELD is None or signal.getsignal(HELD) is not signal.SIG_DFL or signal.getitimer(signal.ITIMER_VIRTUAL)[0]:
         return lambda: None
-    # Threads that compute in C without the interpreter count as well:
-    # they use up to a second of each core between two turns.
-    limit, here, over = seconds + (os.cpu_count() or 1), os.getpid(), threading.Event()
+    # Threads that have released the GIL also use CPU time: up to one second per core between two resets.
+    limit, pid, stopped = seconds + (os.cpu_count() or 1), os.getpid(), threading.Event()
     with suppress(OSError, ValueError, RuntimeError):
-        # After the tracebacks the signal has its default effect: it ends the process.
+        # chain=True applies the signal's default action after the dump, which kills the process.
         faulthandler.register(HELD, file=2, all_threads=True, chain=True)
 
-    def beat() -> None:
-        while not over.wait(1.0):
+    def reset_timer() -> None:
+        while not stopped.wait(1.0):
             signal.setitimer(signal.ITIMER_VIRTUAL, limit)
 
     def stop() -> None:
-        over.set()
-        if os.getpid() == here:
-            beating.join(SILENT)
+        stopped.set()
+        if os.getpid() == pid:
+            watchdog.join(UNRESPONSIVE_S)
             signal.setitimer(signal.ITIMER_VIRTUAL, 0.0)
             faulthandler.unregister(HELD)
 
     signal.setitimer(signal.ITIMER_VIRTUAL, limit)
-    beating = threading.Thread(target=beat, name="interpreter", daemon=True)
-    beating.start()
+    watchdog = threading.Thread(target=reset_timer, name="GIL watchdog", daemon=True)
+    watchdog.start()
     return stop
 
 
 def still_for(lease: float) -> float:
-    """How long, in seconds, the loop of an agent may stand still: twelve leases, 30 s at least.
-    After six the others no longer rely on it."""
+    """Return how many seconds an agent's event loop may be blocked. Other agents give up on it after six leases."""
     return max(30.0, 12 * lease)
 
 
 def end_when_still(loop: asyncio.AbstractEventLoop, seconds: float, pause: float = 1.0) -> Callable[[], None]:
-    """End the process, with a line in the log, when its loop has stood still for ``seconds``:
-    its supervisor starts it again.
+    """Log and exit if the loop is blocked for ``seconds``, so that a supervisor restarts the process.
 
-    Seconds in which the process was stopped do not count. Returns a function that ends this check.
+    Time during which the process is suspended does not count. Returns a function that stops the watchdog.
     """
-    over, turned, here = threading.Event(), threading.Event(), os.getpid()
+    stopped, responded, pid = threading.Event(), threading.Event(), os.getpid()
 
-    def turn() -> None:
-        # While another loop is set as the running one, this loop cannot work either.
+    def respond() -> None:
+        # The loop cannot work while another loop is set as the running one.
         if asyncio._get_running_loop() is loop:
-            turned.set()
+            responded.set()
 
-    def look() -> None:
-        still = 0.0
-        while not over.wait(pause):
-            still = 0.0 if turned.is_set() else still + pause
-            if still >= seconds and os.getpid() == here:
+    def check() -> None:
+        blocked_s = 0.0
+        while not stopped.wait(pause):
+            blocked_s = 0.0 if responded.is_set() else blocked_s + pause
+            if blocked_s >= seconds and os.getpid() == pid:
                 _log.critical(
-                    "the event loop has stood still for %.0f s: the process ends, and its work goes to others", still
+                    "the event loop has been blocked for %.0f s; exiting, so that other agents take over", blocked_s
                 )
                 end_now(STILL)
-            if still == 0.0:
-                turned.clear()
+            if blocked_s == 0.0:
+                responded.clear()
                 with suppress(RuntimeError):
-                    loop.call_soon_threadsafe(turn)
+                    loop.call_soon_threadsafe(respond)
 
-    turned.set()
-    threading.Thread(target=look, name="loop", daemon=True).start()
-    return over.set
+    responded.set()
+    threading.Thread(target=check, name="loop watchdog", daemon=True).start()
+    return stopped.set
 
 
 def through(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any]) -> Any:
-    """Run ``work`` on ``loop`` to its end, even if something else stops the loop meanwhile.
+    """Run ``work`` on ``loop`` until it completes, restarting the loop if something else stops it.
 
-    A SystemExit or KeyboardInterrupt in any task or callback, also in those that a handler made itself, leaves
-    asyncio's loop. It ends only the task that raised it; the agent goes on. Signals to the process do not
-    arrive as a KeyboardInterrupt.
+    A SystemExit or KeyboardInterrupt in any task or callback propagates out of an asyncio loop. Here it ends only the
+    task that raised it. Signals are handled separately and never arrive as KeyboardInterrupt.
     """
     task = loop.create_task(work)
     while True:
@@ -185,70 +184,68 @@ def through(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any]) -> 
             if task.done() or loop.is_closed():
                 raise
             _log.error(
-                "what a handler began on the loop stopped the loop, which goes on: %s",
+                "a task or callback started by a handler stopped the event loop; restarting the loop: %s",
                 error_text(error),
                 exc_info=exc_info(error),
             )
 
 
 def keep_threads(loop: asyncio.AbstractEventLoop) -> None:
-    """Keep code that runs in an agent from ending the threads and async generators of ``loop``:
-    `asyncio.to_thread` would fail for all from then on, and so would the agent's own generators.
+    """Prevent handlers from shutting down the loop's default executor and async generators.
 
-    Many programs end with `loop.shutdown_asyncgens()` and `loop.shutdown_default_executor()`; in a handler these do
-    nothing. The code that runs the loop ends them. A pool that a handler gives to the loop and closes is replaced.
+    Many programs end with `loop.shutdown_asyncgens()` and `loop.shutdown_default_executor()`. In a handler, they would
+    break `asyncio.to_thread` and the agent's own generators, so there they do nothing. If a handler sets a default
+    executor and shuts it down, it is replaced.
     """
-    if getattr(loop.shutdown_default_executor, "__name__", "") == "unless_at_work":
+    if getattr(loop.shutdown_default_executor, "__name__", "") == "unless_in_handler":
         return
 
-    def outside(end: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Coroutine[Any, Any, None]]:
-        async def unless_at_work(*args: Any, **options: Any) -> None:
+    def guard(shutdown: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Coroutine[Any, Any, None]]:
+        async def unless_in_handler(*args: Any, **options: Any) -> None:
             if agent_loop.get() is not loop:
-                await end(*args, **options)
+                await shutdown(*args, **options)
 
-        return unless_at_work
+        return unless_in_handler
 
     run = loop.run_in_executor
 
-    def with_threads(executor: Executor | None, function: Any, *args: Any) -> Any:
+    def run_in_executor(executor: Executor | None, function: Any, *args: Any) -> Any:
         try:
             return run(executor, function, *args)
         except RuntimeError as error:
             if executor is not None or "after shutdown" not in str(error) or agent_loop.get() is not loop:
                 raise
-            _log.error("a handler ended the threads that it gave to the loop (set_default_executor): it gets others")
+            _log.error("a handler shut down the executor that it passed to set_default_executor(); replacing it")
             loop.set_default_executor(LoopThreads())
             return run(executor, function, *args)
 
     with suppress(AttributeError):
-        # A loop of another library may allow no new attributes.
-        loop.shutdown_default_executor = outside(loop.shutdown_default_executor)  # type: ignore[method-assign]
-        loop.shutdown_asyncgens = outside(loop.shutdown_asyncgens)  # type: ignore[method-assign]
-        loop.run_in_executor = with_threads  # type: ignore[method-assign, assignment]
+        # Third-party loops may not allow new attributes.
+        loop.shutdown_default_executor = guard(loop.shutdown_default_executor)  # type: ignore[method-assign]
+        loop.shutdown_asyncgens = guard(loop.shutdown_asyncgens)  # type: ignore[method-assign]
+        loop.run_in_executor = run_in_executor  # type: ignore[method-assign, assignment]
 
 
 def closed(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
-    """Close a loop that has ended, without waiting for its threads; returns the tasks that swallowed their
-    cancellation.
-    """
+    """Close a stopped loop without waiting for its threads. Return the tasks that ignored cancellation."""
 
     async def cancel_all() -> set[asyncio.Task[Any]]:
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        end = loop.time() + LAST
-        while left and loop.time() < end:
-            for task in left:
+        pending = asyncio.all_tasks() - {asyncio.current_task()}
+        deadline = loop.time() + LAST
+        while pending and loop.time() < deadline:
+            for task in pending:
                 task.cancel()
-            _, left = await asyncio.wait(left, timeout=0.1)
-        return left
+            _, pending = await asyncio.wait(pending, timeout=0.1)
+        return pending
 
-    async def last() -> set[asyncio.Task[Any]]:
-        if left := await cancel_all():
-            return left
+    async def shut_down() -> set[asyncio.Task[Any]]:
+        if pending := await cancel_all():
+            return pending
         await asyncio.wait({loop.create_task(loop.shutdown_asyncgens())}, timeout=LAST)
         return await cancel_all()
 
     try:
-        return list(through(loop, last()))
+        return list(through(loop, shut_down()))
     finally:
         loop.close()
 
@@ -256,104 +253,111 @@ def closed(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
 def end_with(
     code: int, grace: float, before: Collection[Joinable] = (), tasks: Iterable[asyncio.Task[Any]] = ()
 ) -> None:
-    """When the program is over, let no thread or child that is at work now keep its process alive, but for those of
-    ``before``; those that the program begins later do. It ends with the code of the program's own SystemExit then, else
-    with ``code``. The functions that are registered with `atexit` have ``grace`` seconds, GOODBYE at least.
+    """Arrange that the threads and children running now, except ``before``, do not delay the program's exit.
 
-    ``tasks`` swallow their cancellation. They are kept: if Python collected them, they would
-    go on in their own ``except``.
+    Those that start later are waited for as usual. A forced exit uses the code of the program's SystemExit, or else
+    ``code``. The `atexit` functions get ``grace`` seconds, and at least ATEXIT_TIMEOUT_S.
+
+    ``tasks`` have ignored cancellation. They stay referenced, because garbage collection would resume their ``except``
+    blocks.
     """
-    here, swallowing, left = os.getpid(), list(tasks), _left_behind(before)
-    pools = [one for one in _idle_process_pools() if one not in before]
-    exit_code = _followed(code) if left or swallowing else lambda: code
+    pid, stuck_tasks, leftovers = os.getpid(), list(tasks), _leftovers(before)
+    pools = [pool for pool in _idle_process_pools() if pool not in before]
+    exit_code = _track_exit_code(code) if leftovers or stuck_tasks else lambda: code
 
-    def hurry() -> None:
-        _begun.wait()
-        _cut_off(max(grace, GOODBYE), exit_code)
+    def limit_atexit() -> None:
+        _atexit_started.wait()
+        _exit_after_timeout(max(grace, ATEXIT_TIMEOUT_S), exit_code)
 
-    def end_the_rest(own: Iterable[Joinable]) -> None:
-        for one in own:
-            one.join()
-        # Idle threads end by themselves now, as those of an executor do.
+    def exit_after(others: Iterable[Joinable]) -> None:
+        for worker in others:
+            worker.join()
+        # Idle executor threads exit by themselves during this time.
         time.sleep(LAST)
-        _leave(exit_code(), [one.name for one in left if one.is_alive()])
+        _exit(exit_code(), [worker.name for worker in leftovers if worker.is_alive()])
 
-    def over() -> None:
-        # In the main thread, before Python begins to wait.
-        if os.getpid() != here:
+    def on_exit() -> None:
+        # Runs in the main thread, before Python starts to join threads.
+        if os.getpid() != pid:
             return
-        going = [one.name for one in left if one.is_alive()]
-        # Now, to be the first of those functions.
-        atexit.register(_begin_goodbyes)
-        # Begun here, since a thread cannot begin any more when they run.
-        threading.Thread(target=hurry, name="goodbye", daemon=True).start()
-        if swallowing:
-            _leave(exit_code(), [*going, *(task.get_name() for task in swallowing)])
+        running = [worker.name for worker in leftovers if worker.is_alive()]
+        # Register now, so that it runs before all other atexit functions.
+        atexit.register(_start_atexit)
+        # Threads cannot be started once the atexit functions are running.
+        threading.Thread(target=limit_atexit, name="atexit watchdog", daemon=True).start()
+        if stuck_tasks:
+            _exit(exit_code(), [*running, *(task.get_name() for task in stuck_tasks)])
         for pool in pools:
-            threading.Thread(target=_end_after_its_work, args=(pool,), daemon=True).start()
-        if going:
-            threading.Thread(target=end_the_rest, args=(at_work() - left,), daemon=True).start()
+            threading.Thread(target=_terminate_when_idle, args=(pool,), daemon=True).start()
+        if running:
+            threading.Thread(target=exit_after, args=(at_work() - leftovers,), daemon=True).start()
 
-    # As concurrent.futures does for its threads.
-    threading._register_atexit(over)  # type: ignore[attr-defined]
-    # Python may close a file before its buffer, where the collector frees the application's module.
+    # The same hook that concurrent.futures uses.
+    threading._register_atexit(on_exit)  # type: ignore[attr-defined]
+    # When it collects the application's modules, Python may close a raw file before flushing its buffer.
     atexit.unregister(flush_files)
     atexit.register(flush_files)
-    atexit.register(_bound_finalizers, max(grace, GOODBYE) + SILENT)
+    atexit.register(_limit_finalizers, max(grace, ATEXIT_TIMEOUT_S) + UNRESPONSIVE_S)
 
 
-def _bound_finalizers(seconds: float) -> None:
-    """When Python frees the modules, no thread of ours runs any more, and a `__del__` or a `finally` may wait for ever.
-    A thread in C ends the process then, with the code 1 and the tracebacks."""
+def _limit_finalizers(seconds: float) -> None:
+    """Exit with code 1 and a traceback dump if a `__del__` or `finally` hangs during module teardown.
+
+    No Python thread runs at that stage, so this uses faulthandler's C thread.
+    """
     with suppress(Exception):
         faulthandler.dump_traceback_later(seconds, exit=True, file=2)
 
 
-def _left_behind(before: Collection[Joinable]) -> frozenset[Joinable]:
-    """All that is `at_work` but for ``before``, and does not end in a moment, as the threads of a closed pool do."""
-    left, until = set[Joinable](), time.monotonic() + MOMENT
-    # Several looks: a thread may begin another one meanwhile.
+def _leftovers(before: Collection[Joinable]) -> frozenset[Joinable]:
+    """Return the threads and children, except ``before``, that are busy and do not exit within a moment."""
+    leftovers, deadline = set[Joinable](), time.monotonic() + IDLE_EXIT_S
+    # Repeat, because a thread may start another one meanwhile.
     for _ in range(3):
-        found = at_work().difference(before, left, _idle())
-        left |= found
-        for one in found:
-            if isinstance(one, threading.Thread):
-                # Threads that it begins, as a timer that sets the next one, are daemons then.
-                one._daemonic = True  # type: ignore[attr-defined]
-        for one in found:
-            one.join(max(0.0, until - time.monotonic()))
-    return frozenset(one for one in left if one.is_alive())
+        found = at_work().difference(before, leftovers, _idle())
+        leftovers |= found
+        for worker in found:
+            if isinstance(worker, threading.Thread):
+                # Its child threads, such as a timer that reschedules itself, then inherit the daemon flag.
+                worker._daemonic = True  # type: ignore[attr-defined]
+        for worker in found:
+            worker.join(max(0.0, deadline - time.monotonic()))
+    return frozenset(worker for worker in leftovers if worker.is_alive())
 
 
 def _idle() -> set[Joinable]:
-    """The threads and children of pools that wait for work: they end with the program, and until then it may give them
-    its own."""
+    """Return idle pool threads and processes. They exit with the program, which may still submit work to them."""
     frames = sys._current_frames()
     waiting = {ident for ident, frame in frames.items() if frame.f_code is pool_thread._worker.__code__}
-    idle: set[Joinable] = {one for one in threading.enumerate() if one.ident in waiting}
+    idle: set[Joinable] = {thread for thread in threading.enumerate() if thread.ident in waiting}
     return idle.union(*([pool, *pool.processes.values()] for pool in _idle_process_pools()))
 
 
 def _idle_process_pools() -> list[Any]:
-    """Of each ProcessPoolExecutor that has no work the thread that manages it."""
+    """Return the manager thread of each idle ProcessPoolExecutor."""
     pools = [*getattr(sys.modules.get("concurrent.futures.process"), "_threads_wakeups", ())]
-    return [one for one in pools if one.is_alive() and not one.pending_work_items and not one.is_shutting_down()]
+    return [pool for pool in pools if pool.is_alive() and not pool.pending_work_items and not pool.is_shutting_down()]
 
 
-def _end_after_its_work(pool: Any) -> None:
-    """The children of a pool end when their work is done, also where a handler's job has left a thread there."""
+def _terminate_when_idle(pool: Any) -> None:
+    """Terminate a pool's children once its work is done, even if a job has left a thread running in one."""
     while pool.is_alive() and pool.pending_work_items:
-        pool.join(MOMENT)
+        pool.join(IDLE_EXIT_S)
     pool.join(LAST)
     for child in [*pool.processes.values()] if pool.is_alive() else ():
-        _log.warning("still at work, and ended with the process: %s", child.name)
+        warn_abandoned_at_exit([child.name])
         child.terminate()
 
 
-def _followed(code: int) -> Callable[[], int]:
-    """Tells the code of the last SystemExit that has reached the top of the program, else ``code``.
+def warn_abandoned_at_exit(names: Iterable[str]) -> None:
+    """Log the threads, processes or asyncio tasks that the process does not wait for."""
+    _log.warning("still running at exit and abandoned: %s", ", ".join(names))
 
-    Python tells that to no function that runs at its end, so the outermost frame is traced, unless a debugger does.
+
+def _track_exit_code(code: int) -> Callable[[], int]:
+    """Return a function that gives the code of the last SystemExit to reach the top-level frame, or ``code``.
+
+    Python does not pass the exit code to exit hooks, so this traces the outermost frame unless a debugger is active.
     """
     codes = [code]
 
@@ -370,88 +374,90 @@ def _followed(code: int) -> Callable[[], int]:
 
 
 def code_of(error: BaseException | None, code: int) -> int:
-    """The code with which Python ends a program that ``error`` leaves; ``code`` where there is none."""
+    """Return the exit code of a program that ends with ``error``, or ``code`` if there is no error."""
     if isinstance(error, SystemExit):
         return error.code if isinstance(error.code, int) else int(error.code is not None)
     return code if error is None else 1
 
 
 def _children() -> list[Any]:
-    """Child processes of `multiprocessing`, where it is in use, for which Python would wait."""
-    made: Any = sys.modules.get("multiprocessing.process")
-    return [child for child in made.active_children() if not child.daemon] if made else []
+    """Return the `multiprocessing` children that Python would wait for, without importing that package."""
+    module: Any = sys.modules.get("multiprocessing.process")
+    return [child for child in module.active_children() if not child.daemon] if module else []
 
 
-#: Set when a thread begins to call the functions that are registered with `atexit`; it keeps the lock.
-_begun, _goodbyes = threading.Event(), threading.RLock()
+#: The first thread to run the atexit functions sets the event and never releases the lock.
+_atexit_started, _atexit_lock = threading.Event(), threading.RLock()
 
 
-def _begin_goodbyes() -> None:
-    """A second thread waits here until the process ends: it would call them again, or end them in the middle."""
-    _goodbyes.acquire()
-    _begun.set()
+def _start_atexit() -> None:
+    """Block any second thread forever, because it would rerun or interrupt the atexit functions."""
+    _atexit_lock.acquire()
+    _atexit_started.set()
 
 
-def _cut_off(seconds: float, code: Callable[[], int]) -> None:
+def _exit_after_timeout(seconds: float, code: Callable[[], int]) -> None:
     time.sleep(seconds)
-    # Not in this thread: that function may hold a lock of the log.
-    said = "a function that is registered with atexit goes on after %.0f s: the process ends without it and the rest"
-    teller = threading.Thread(target=_log.warning, args=(said, seconds), daemon=True)
+    # Log from another thread, because the hanging function may hold a logging lock.
+    message = "an atexit function is still running after %.0f s; exiting without waiting for it or running the rest"
+    log_thread = threading.Thread(target=_log.warning, args=(message, seconds), daemon=True)
     try:
-        teller.start()
-        teller.join(LAST)
+        log_thread.start()
+        log_thread.join(LAST)
     except RuntimeError:
-        # From Python 3.12 on no thread begins while the interpreter ends.
-        _log.warning(said, seconds)
+        # Since Python 3.12, threads cannot start during interpreter shutdown.
+        _log.warning(message, seconds)
     os._exit(code())
 
 
 def flush_files() -> None:
-    """Write what open files hold back, as the usual end of a program does: tasks that have succeeded wrote it."""
+    """Flush all open files, as a normal exit would. Tasks that have succeeded may have buffered output."""
     gc.unfreeze()
-    for one in gc.get_objects():
-        if issubclass(type(one), (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
+    for obj in gc.get_objects():
+        if issubclass(type(obj), (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
             with suppress(Exception):
-                # No pipe or socket: its reader may never read.
-                if one.writable() and one.seekable():
-                    one.flush()
+                # Skip pipes and sockets, whose reader may never read.
+                if obj.writable() and obj.seekable():
+                    obj.flush()
 
 
 def finish_files() -> None:
-    """The last act of a process that ends by `os._exit`: a compressed file cannot be read unless it was closed."""
+    """Flush files before `os._exit`, and close compressed files, which are unreadable unless closed."""
     flush_files()
     known = (("gzip", "GzipFile"), ("bz2", "BZ2File"), ("lzma", "LZMAFile"), ("zipfile", "ZipFile"))
     kinds = tuple(kind for module, name in known if (kind := getattr(sys.modules.get(module), name, None)))
-    if found := [one for one in gc.get_objects() if issubclass(type(one), kinds)]:
-        texts = (one for one in gc.get_objects() if issubclass(type(one), io.TextIOWrapper))
-        for one in texts:
+    if found := [obj for obj in gc.get_objects() if issubclass(type(obj), kinds)]:
+        texts = (obj for obj in gc.get_objects() if issubclass(type(obj), io.TextIOWrapper))
+        for obj in texts:
             with suppress(Exception):
-                if isinstance(one.buffer, kinds):
-                    one.flush()
-        for one in found:
+                if isinstance(obj.buffer, kinds):
+                    obj.flush()
+        for obj in found:
             with suppress(Exception):
-                one.close()
+                obj.close()
         flush_files()
 
 
 def end_now(code: int) -> None:
-    """End the process now; the functions that the application registered with `atexit` have GOODBYE seconds."""
-    threading.Thread(target=_cut_off, args=(GOODBYE, lambda: code), name="goodbye", daemon=True).start()
-    _leave(code, ())
+    """Exit immediately, after giving the `atexit` functions up to ATEXIT_TIMEOUT_S."""
+    threading.Thread(
+        target=_exit_after_timeout, args=(ATEXIT_TIMEOUT_S, lambda: code), name="atexit watchdog", daemon=True
+    ).start()
+    _exit(code, ())
 
 
-def _leave(code: int, left: Sequence[str]) -> None:
-    """End the process without the threads, children and tasks ``left``, after the functions of `atexit`."""
-    if left:
-        _log.warning("still at work, and ended with the process: %s", ", ".join(left))
+def _exit(code: int, abandoned: Sequence[str]) -> None:
+    """Run the `atexit` functions and exit without waiting for the ``abandoned`` threads, children and tasks."""
+    if abandoned:
+        warn_abandoned_at_exit(abandoned)
     for child in _children():
         child.terminate()
-    _begin_goodbyes()
+    _start_atexit()
     with suppress(Exception):
         atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()
     finish_files()
-    # If an error ended the program, exit code 1 says more than the agent's own.
+    # An uncaught exception takes precedence over the agent's exit code.
     os._exit(1 if getattr(sys, "last_value", None) is not None else code)

@@ -1,4 +1,4 @@
-"""`contextlib.asynccontextmanager` for blocks that hold a user's code."""
+"""A variant of `contextlib.asynccontextmanager` for blocks that run user code."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ T = TypeVar("T")
 
 
 def generator_context(function: Callable[P, AsyncIterator[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
-    """As `asynccontextmanager`, which sets the traceback of an error that passes: of a frozen dataclass it cannot, and
-    its own FrozenInstanceError would take the place of that error."""
+    """Like `asynccontextmanager`, but lets frozen dataclass exceptions propagate.
+
+    The original assigns ``__traceback__``, and the resulting FrozenInstanceError would replace the user's exception.
+    """
     make = asynccontextmanager(function)
-    return lambda *args, **kwargs: _Passing(make(*args, **kwargs))
+    return lambda *args, **kwargs: _FrozenSafeContext(make(*args, **kwargs))
 
 
-class _Passing(Generic[T]):
+class _FrozenSafeContext(Generic[T]):
     def __init__(self, inner: AbstractAsyncContextManager[T]) -> None:
         self._inner = inner
 
@@ -27,7 +29,7 @@ class _Passing(Generic[T]):
     async def __aexit__(self, kind: Any, error: BaseException | None, traceback: Any) -> bool | None:
         try:
             return await self._inner.__aexit__(kind, error, traceback)
-        except AttributeError as fault:
-            if error is None or fault is error or "__traceback__" not in str(fault):
+        except AttributeError as exit_error:
+            if error is None or exit_error is error or "__traceback__" not in str(exit_error):
                 raise
             return False

@@ -1,4 +1,4 @@
-"""Lets other work on the loop go on beside one that has everything at hand, such as the replay of a long journal."""
+"""Makes CPU-bound work, such as replaying a long journal, yield to the event loop."""
 
 from __future__ import annotations
 
@@ -6,45 +6,47 @@ import asyncio
 import time
 from collections.abc import Iterator
 
-#: Seconds after which such work pauses.
-SLICE = 0.01
-#: Seconds that all such works together may have in one turn of the loop.
-TURN = 0.1
+#: How long such work runs before it yields.
+_SLICE_S = 0.01
+#: How long all such work together may run in one iteration of the event loop.
+LOOP_BUDGET_S = 0.1
 
 
 async def give_way(since: float) -> float:
-    """Pause for other work where the last pause is long ago (``since``); returns the time of the last pause."""
-    if time.monotonic() - since <= SLICE:
+    """Yield if the last yield, at ``since``, was more than a time slice ago. Return the time of the last yield."""
+    if time.monotonic() - since <= _SLICE_S:
         return since
-    # Long enough for an answer to arrive: other activations wait for several in a row.
+    # Long enough for a Redis reply to arrive, because other activations need several round trips in a row.
     await asyncio.sleep(0.001)
     return time.monotonic()
 
 
 class Pieces:
-    """The same for many such works, which may all be ready in the same turn of the loop: their time counts together.
-    Else the loop would stand still until the last of them had its first piece."""
+    """Shares one time budget among many CPU-bound jobs.
+
+    They may all become ready in the same loop iteration, and would block the loop until each had run its first piece.
+    """
 
     def __init__(self) -> None:
         self._spent = 0.0
 
     async def work(self, pieces: Iterator[None]) -> None:
-        """Do the pieces one after the other."""
+        """Exhaust ``pieces``, yielding to the loop between them as needed."""
         since = time.monotonic()
         while True:
-            while self._spent > TURN:
+            while self._spent > LOOP_BUDGET_S:
                 await asyncio.sleep(0.001)
                 since = time.monotonic()
             if not self._spent:
-                asyncio.get_running_loop().call_soon(self._turned)
-            began = time.monotonic()
+                asyncio.get_running_loop().call_soon(self._reset)
+            started = time.monotonic()
             try:
                 next(pieces)
             except StopIteration:
                 return
             finally:
-                self._spent += time.monotonic() - began
+                self._spent += time.monotonic() - started
             since = await give_way(since)
 
-    def _turned(self) -> None:
+    def _reset(self) -> None:
         self._spent = 0.0

@@ -1,10 +1,9 @@
-"""Calls users' functions, which may raise anything: each error is caught here, and carried as an ordinary one.
+"""Calls user functions and wraps whatever they raise in an ordinary exception, `Raised`.
 
-asyncio and futures treat some errors specially: a SystemExit or KeyboardInterrupt in a task goes through the loop and
-ends the program, a CancelledError looks like a cancellation, a StopIteration never arrives. So every call of a user's
-function goes through this module, and gives its result, or a `Raised` with its error.
+asyncio treats some exceptions specially. SystemExit and KeyboardInterrupt stop the loop, CancelledError looks like a
+cancellation, and a future cannot hold StopIteration. Every call of user code therefore goes through this module.
 
-A function that forks returns twice. The fork is not an agent, but holds the agent's connections: it ends here.
+A function that forks returns twice. The child is not an agent but shares its connections, so it exits here.
 """
 
 from __future__ import annotations
@@ -27,51 +26,33 @@ from streammesh.runtime.task_control_exceptions import Refuse
 from streammesh.wire.error_text import error_text
 from streammesh.wire.text_checks import truncated
 
-#: Seconds in which code has to end after it was asked to stop; then nobody waits for it any longer.
+#: How long cancelled code gets to finish before it is abandoned.
 UNWINDS = 1.0
-#: Seconds for which an agent that can start no thread or process takes no more tasks that need one.
+#: How long an agent that cannot start a thread or process stops claiming tasks that need one.
 FULL = 10.0
-#: The longest text of an error, in characters, that the error keeps itself.
-LONGEST_TEXT = 1_000_000
-_UNASKED = "nobody asked for it: the code cancelled itself"
+#: An exception with a longer message is truncated in place.
+_MAX_MESSAGE_CHARS = 1_000_000
+_SELF_CANCELLED_NOTE = "nobody asked for it: the code cancelled itself"
 
 
 class Raised(Exception):
-    """Carries ``error``, which a user's function raised."""
+    """Wraps ``error``, which a user function raised."""
 
     def __init__(self, error: BaseException) -> None:
         super().__init__()
-        self.error = error = looked_at(error)
-        if isinstance(error, asyncio.CancelledError) and _UNASKED not in getattr(error, "__notes__", ()):
-            error.add_note(_UNASKED)
+        self.error = error
+        if isinstance(error, asyncio.CancelledError) and _SELF_CANCELLED_NOTE not in getattr(error, "__notes__", ()):
+            error.add_note(_SELF_CANCELLED_NOTE)
         _shorten(error)
 
     def __str__(self) -> str:
         return error_text(self.error)
 
 
-def looked_at(error: BaseException) -> BaseException:
-    """``error``, or another one in its place where its own methods raise."""
-    try:
-        _look(error)
-    except BaseException:
-        return RuntimeError(f"it raised an error that cannot be looked at: {object.__repr__(error)}")
-    return error
-
-
-def _look(error: BaseException) -> None:
-    """Read an error as later code does. Its class is the user's, and may raise at each access."""
-    if error.__class__ is not type(error):
-        raise TypeError("it says that it is of another class")
-    single_error(error)
-    getattr(error, "args", None), getattr(error, "__notes__", None)
-
-
 def _shorten(error: BaseException) -> None:
-    """Let an error that carries thousands of rows carry the beginning of their text: that text is made here, in the
-    handler's thread if it has one, and not several times on the agent's loop."""
+    """Truncate a huge message once, in the handler's thread, so the agent's loop does not format it repeatedly."""
     with suppress(BaseException):
-        if len(text := str(error)) > LONGEST_TEXT:
+        if len(text := str(error)) > _MAX_MESSAGE_CHARS:
             error.args = (truncated(text),)
 
 
@@ -79,38 +60,40 @@ def _shorten(error: BaseException) -> None:
 
 
 class ThreadCall:
-    """``work`` for a pool of threads; ``thread`` is the one that does it now."""
+    """A call submitted to a thread pool. ``thread`` is the thread that is running it, if any."""
 
-    __slots__ = ("_given_up", "_work", "thread")
+    __slots__ = ("_abandoned", "_work", "thread")
 
     def __init__(self, work: Callable[[], Any]) -> None:
         self._work = work
-        self._given_up = False
+        self._abandoned = False
         self.thread: threading.Thread | None = None
 
     def __call__(self) -> Any:
         self.thread = threading.current_thread()
         try:
-            return None if self._given_up else self._work()
+            return None if self._abandoned else self._work()
         finally:
             self.thread = None
             abandoned.discard(self)
 
     def abandon(self) -> None:
-        """Nobody waits for it any more: it does not begin, or is in `abandoned` until it ends."""
-        self._given_up = True
+        """Stop waiting for the call. It either never starts, or stays in `abandoned` until it returns."""
+        self._abandoned = True
         abandoned.add(self)
         if self.thread is None:
             abandoned.discard(self)
 
 
-#: Calls that run though nobody waits for them. Threads belong to the process, and so does this set.
+#: Calls that are still running although nothing waits for them. Process-wide, like the threads.
 abandoned: set[ThreadCall] = set()
 
 
 def own_decimals() -> None:
-    """Let what follows change how decimals are rounded, such as by ``getcontext().prec = 3``, for itself alone. That
-    context is changed in place: the copy of the context variables that each asyncio task has would share it."""
+    """Give the current context a private copy of the decimal context.
+
+    Code such as ``getcontext().prec = 3`` mutates an object that asyncio tasks would otherwise share.
+    """
     decimal.setcontext(decimal.getcontext().copy())
 
 
@@ -119,58 +102,54 @@ async def call_function(
     *args: Any,
     threads: Executor | None = None,
     left: Callable[[], bool] | None = None,
-    finish: Callable[[Any], Any] = lambda answer: answer,
+    finish: Callable[[Any], Any] = lambda result: result,
 ) -> Any:
-    """Call a user's function: an ``async def`` on the loop, any other in a thread (of ``threads``; ``left`` as in
-    `in_thread`). ``finish`` is called with its answer at the same place, since a large one takes long to write; returns
-    what that returns.
+    """Call an ``async def`` on the loop, or any other function in one of ``threads``.
 
-    Raises Raised, or CancelledError where the current task is being cancelled.
+    Returns ``finish(result)``. It runs in the same place as the function, because serializing a large result is slow.
+    See `in_thread` for ``left``. Raises Raised, or CancelledError if the current task is being cancelled.
     """
 
-    async def awaited(answer: Awaitable[Any]) -> Any:
-        return finish(await answer)
+    async def awaited(result: Awaitable[Any]) -> Any:
+        return finish(await result)
 
     def called() -> tuple[bool, Any]:
-        answer = function(*args)
-        # Such as a lambda that calls an async def.
-        return (True, answer) if inspect.isawaitable(answer) else (False, finish(answer))
+        result = function(*args)
+        # For example, a lambda that calls an async def.
+        return (True, result) if inspect.isawaitable(result) else (False, finish(result))
 
     if inspect.iscoroutinefunction(function):
         return await on_loop(lambda: awaited(function(*args)))
-    waits, answer = await in_thread(called, threads, left and (lambda _: left()))
-    return await on_loop(awaited, answer) if waits else answer
+    is_awaitable, result = await in_thread(called, threads, left and (lambda _: left()))
+    return await on_loop(awaited, result) if is_awaitable else result
 
 
 async def on_loop(function: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any) -> Any:
-    """Call and await a user's ``async def``, whose parameters may have any name. Raises Raised, or CancelledError where
-    the current task is being cancelled.
-    """
-    me, here, decimals = asyncio.current_task(), os.getpid(), decimal.getcontext()
+    """Call and await a user's ``async def``. Raises Raised, or CancelledError if the task is being cancelled."""
+    task, pid, decimals = asyncio.current_task(), os.getpid(), decimal.getcontext()
     own_decimals()
     try:
         result = await function(*args, **kwargs)
     except BaseException as error:
-        end_a_fork(here, error)
-        # Not by isinstance, which reads the error's own `__class__`.
-        kind = type(error)
-        asked = issubclass(kind, asyncio.CancelledError) and me is not None and me.cancelling()
-        # If another task runs, the function did not raise this GeneratorExit: the coroutine is being closed.
-        closed = issubclass(kind, GeneratorExit) and _running() is not me
-        if asked or closed or issubclass(kind, Raised):
+        end_a_fork(pid, error)
+        cancelled = isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling()
+        # A GeneratorExit that arrives outside this task means that the coroutine is being closed.
+        closed = isinstance(error, GeneratorExit) and _current_task() is not task
+        if cancelled or closed or isinstance(error, Raised):
             raise
         raise Raised(error) from None
     finally:
-        # Its caller goes on in the same context.
+        # The caller continues in the same context.
         decimal.setcontext(decimals)
-    end_a_fork(here)
+    end_a_fork(pid)
     return result
 
 
 async def in_own_task(work: Coroutine[Any, Any, Any]) -> Any:
-    """Await ``work``, such as a `call_function`, in a task of its own, so that it cannot cancel the waiting task. When
-    the waiting task is cancelled, ``work`` has UNWINDS seconds to end; then nobody waits for it any longer. Raises the
-    errors of ``work``, and Raised where ``work`` cancels itself.
+    """Await ``work`` in a separate task, so that it cannot cancel the caller.
+
+    If the caller is cancelled, ``work`` gets UNWINDS seconds to finish and is then abandoned. Exceptions from ``work``
+    propagate. Raises Raised if ``work`` cancels itself.
     """
     task = unlisted(work)
     try:
@@ -192,31 +171,31 @@ async def in_own_task(work: Coroutine[Any, Any, Any]) -> Any:
 async def in_thread(
     work: Callable[[], Any], threads: Executor | None = None, left: Callable[[Future[Any]], bool] | None = None
 ) -> Any:
-    """Run a user's ``work`` in a thread, with the context of the caller. Raises Raised.
+    """Run ``work`` in a thread with the caller's context variables. Raises Raised.
 
-    A thread cannot be stopped. When the current task is cancelled meanwhile, ``left`` is called, if given, with the
-    future of the thread: when it returns True, the cancellation goes on only after the thread has ended.
+    A thread cannot be stopped. If the current task is cancelled, ``left`` is called with the thread's future. If it
+    returns True, the cancellation propagates only after the thread has finished.
     """
-    here = contextvars.copy_context()
+    context = contextvars.copy_context()
     loop = asyncio.get_running_loop()
     if threads is None:
-        return await loop.run_in_executor(None, here.run, _caught, work)
-    call = ThreadCall(partial(_caught, work))
+        return await loop.run_in_executor(None, context.run, _call_guarded, work)
+    call = ThreadCall(partial(_call_guarded, work))
     try:
-        future = threads.submit(here.run, call)
+        future = threads.submit(context.run, call)
     except RuntimeError as error:
         if "new thread" not in str(error):
             raise
-        # The call stays in the queue of the threads that are there, and is not to begin.
+        # The call is still in the pool's queue, and must not start later.
         call.abandon()
-        raise Raised(Refuse(f"{error}, as this process or machine has too many", retry_after=FULL)) from None
+        raise Raised(Refuse(f"{error}: this process or machine has too many threads", retry_after=FULL)) from None
     try:
-        answer = asyncio.wrap_future(future)
-        if answer.done():
-            # Python 3.14 goes on at once where the thread is done: its chunks and its progress still wait on the loop.
-            answer.exception()
+        result = asyncio.wrap_future(future)
+        if result.done():
+            # Python 3.14 would not yield here, but the thread's chunks and progress are still queued on the loop.
+            result.exception()
             await asyncio.sleep(0)
-        return await answer
+        return await result
     except asyncio.CancelledError:
         call.abandon()
         if left is not None and not future.done() and not future.cancel() and left(future):
@@ -224,25 +203,24 @@ async def in_thread(
         raise
 
 
-def _caught(work: Callable[[], Any]) -> Any:
-    here = os.getpid()
+def _call_guarded(work: Callable[[], Any]) -> Any:
+    pid = os.getpid()
     own_decimals()
     try:
         result = work()
     except BaseException as error:
-        end_a_fork(here, error)
+        end_a_fork(pid, error)
         raise Raised(error) from None
-    end_a_fork(here)
+    end_a_fork(pid)
     return result
 
 
-def end_a_fork(here: int, error: BaseException | None = None) -> None:
-    """End this process at once unless its id is ``here``, where a user's function was called:
-    else it is a fork that returned.
+def end_a_fork(pid: int, error: BaseException | None = None) -> None:
+    """Exit immediately if this process is not ``pid``, which means that a user function forked and returned.
 
-    It ends as any program does: with the code of a SystemExit, or with 1 and a traceback on stderr.
+    The exit follows Python's rules: the code of a SystemExit, or 1 and a traceback for another ``error``.
     """
-    if os.getpid() == here:
+    if os.getpid() == pid:
         return
     code: object = 0
     with suppress(BaseException):
@@ -260,21 +238,19 @@ def end_a_fork(here: int, error: BaseException | None = None) -> None:
 
 
 async def end_of(future: Future[Any]) -> None:
-    """Wait for the end of a thread's work, whatever its outcome is."""
+    """Wait for a thread's future to finish, ignoring its outcome."""
     ended, loop = asyncio.Event(), asyncio.get_running_loop()
 
-    def tell(_: Future[Any]) -> None:
-        try:
+    def notify(_: Future[Any]) -> None:
+        # If the loop is closed, nothing is waiting.
+        with suppress(RuntimeError):
             loop.call_soon_threadsafe(ended.set)
-        except RuntimeError:
-            # The loop is closed: nobody waits any more.
-            return
 
-    future.add_done_callback(tell)
+    future.add_done_callback(notify)
     await ended.wait()
 
 
-def _running() -> asyncio.Task[Any] | None:
+def _current_task() -> asyncio.Task[Any] | None:
     try:
         return asyncio.current_task()
     except RuntimeError:
@@ -285,7 +261,7 @@ def _running() -> asyncio.Task[Any] | None:
 
 
 def single_error(error: BaseException) -> BaseException:
-    """The one error in a group that holds no other, however deep; else ``error`` itself."""
+    """Unwrap nested exception groups that hold a single exception."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error

@@ -1,7 +1,7 @@
-"""The end of an application that serves agents itself, as by ``await agent.serve(mesh)``.
+"""Handles the exit of an application that embeds agents with ``await agent.serve(mesh)``.
 
-When the main thread ends, Python closes all pools of threads, and then waits for their threads. So an agent in another
-thread drains before that, and nobody waits for a thread that a handler has left behind.
+When the main thread ends, Python shuts down all thread pools and joins their threads. Agents in other threads must
+drain before that, and threads abandoned by handlers must not be joined.
 """
 
 from __future__ import annotations
@@ -19,136 +19,145 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from streammesh.errors import ConfigError
-from streammesh.runtime.forced_exit import LAST, MOMENT, SILENT, flush_files
+from streammesh.runtime.forced_exit import IDLE_EXIT_S, LAST, UNRESPONSIVE_S, flush_files, warn_abandoned_at_exit
 from streammesh.runtime.guarded_call import abandoned
 from streammesh.runtime.protected_tasks import agent_loop
 
-_CURE = "join the agent's thread in the main thread, or call agent.run() there"
+_HINT = "join the agent's thread in the main thread, or call agent.run() there"
 
 _log = logging.getLogger("streammesh.agent")
 
 
-class _Serving(NamedTuple):
+class _ServingAgent(NamedTuple):
     name: str
     grace: float
     stop: Callable[[], None]
     loop: asyncio.AbstractEventLoop
     thread: threading.Thread
-    left: threading.Event
+    stopped: threading.Event
 
 
-#: The agents that serve now. The end of the main thread belongs to the process, and so does this set.
-_agents: set[_Serving] = set()
-#: Threads that nobody waits for any more.
+#: The agents that are serving in this process.
+_agents: set[_ServingAgent] = set()
+#: Abandoned threads that Python no longer joins.
 _detached: set[threading.Thread] = set()
 
 
 @contextmanager
 def serving(name: str, grace: float, stop: Callable[[], None]) -> Iterator[None]:
-    """The agent ``name`` serves meanwhile, on the running loop; ``stop`` lets it drain, within ``grace`` seconds.
+    """Register an agent that serves on the running loop. ``stop`` must drain it within ``grace`` seconds.
 
-    Raises ConfigError where the main thread has ended, or threads cannot work.
+    Raises ConfigError if the main thread has ended or threads cannot work.
     """
     if patched_by_gevent("queue") and not patched_by_gevent("threading"):
         raise ConfigError(
-            f"agent {name!r} needs threads, and gevent has patched their queues, as `import grequests` does: tasks "
-            "would wait for ever; keep that import out of the modules that the agent imports"
+            f"agent {name!r} needs threads, but gevent has patched their queues (`import grequests` does this), so "
+            "tasks would hang; remove that import from the modules that the agent loads"
         )
     loop = asyncio.get_running_loop()
-    one = _Serving(name, grace, stop, loop, threading.current_thread(), threading.Event())
-    _agents.add(one)
+    agent = _ServingAgent(name, grace, stop, loop, threading.current_thread(), threading.Event())
+    _agents.add(agent)
     try:
         if hasattr(loop, "hosts_agents"):
-            _watch_the_end()
+            _register_exit_hook()
         if threading._SHUTTING_DOWN:  # type: ignore[attr-defined]
-            raise ConfigError(f"the main thread has ended, and Python has no threads for agent {name!r} now; {_CURE}")
+            raise ConfigError(f"agent {name!r} cannot start threads, because the main thread has ended; {_HINT}")
         yield
     finally:
-        _agents.discard(one)
-        one.left.set()
+        _agents.discard(agent)
+        agent.stopped.set()
 
 
 def patched_by_gevent(module: str) -> bool:
-    """Whether gevent has replaced parts of that module of the standard library."""
+    """Return whether gevent has monkey-patched a standard library module."""
     return (gevent := sys.modules.get("gevent.monkey")) is not None and bool(gevent.is_module_patched(module))
 
 
 def serves(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether an agent serves on ``loop``."""
-    return any(one.loop is loop for one in [*_agents])
+    """Return whether an agent is serving on ``loop``."""
+    return any(agent.loop is loop for agent in [*_agents])
 
 
 @cache
-def _watch_the_end() -> None:
-    # These run in reverse order, so this one before `concurrent.futures` closes its pools.
+def _register_exit_hook() -> None:
+    # These hooks run in reverse order, so this one runs before `concurrent.futures` shuts down its pools.
     with suppress(RuntimeError):
-        threading._register_atexit(_end)  # type: ignore[attr-defined]
+        threading._register_atexit(_drain_at_exit)  # type: ignore[attr-defined]
 
 
-def _end() -> None:
-    began, me = time.monotonic(), threading.current_thread()
-    agents = [one for one in [*_agents] if one.thread is not me and one.thread.is_alive() and one.loop.is_running()]
-    for one in agents:
-        _log.warning("agent=%s drains, as the main thread has ended; to keep it at work, %s", one.name, _CURE)
-        one.stop()
-    for one in agents:
-        one.left.wait(max(0.0, began + one.grace + SILENT - time.monotonic()))
+def _drain_at_exit() -> None:
+    started, current = time.monotonic(), threading.current_thread()
+    agents = [
+        agent
+        for agent in [*_agents]
+        if agent.thread is not current and agent.thread.is_alive() and agent.loop.is_running()
+    ]
+    for agent in agents:
+        _log.warning(
+            "agent=%s is draining because the main thread has ended; to keep it running, %s", agent.name, _HINT
+        )
+        agent.stop()
+    for agent in agents:
+        agent.stopped.wait(max(0.0, started + agent.grace + UNRESPONSIVE_S - time.monotonic()))
     detach_abandoned()
 
 
-def _of_anyio() -> list[threading.Thread]:
-    """The threads in which anyio does the work of a handler."""
+def _anyio_threads() -> list[threading.Thread]:
+    """Return the anyio worker threads that still run code for the handlers of a stopped agent."""
     kind = getattr(sys.modules.get("anyio._backends._asyncio"), "WorkerThread", None)
     frames, found = sys._current_frames(), []
     for thread in threading.enumerate():
         if type(thread) is kind and thread.ident in frames:
-            runs = [one for one, _ in traceback.walk_stack(frames[thread.ident]) if one.f_code is kind.run.__code__]
+            runs = [
+                frame for frame, _ in traceback.walk_stack(frames[thread.ident]) if frame.f_code is kind.run.__code__
+            ]
             context = runs[0].f_locals.get("context") if runs else None
             if context is not None and (loop := context.get(agent_loop)) is not None and not serves(loop):
                 found.append(thread)
     return found
 
 
-def _left_behind() -> list[threading.Thread]:
-    threads = [*(call.thread for call in [*abandoned]), *_of_anyio()]
+def _abandoned_threads() -> list[threading.Thread]:
+    threads = [*(call.thread for call in [*abandoned]), *_anyio_threads()]
     return [thread for thread in threads if thread is not None and thread not in _detached]
 
 
 def detach_abandoned() -> None:
-    """Give abandoned calls LAST seconds; then nobody waits for their threads, as for daemons."""
-    until = time.monotonic() + LAST
-    while _left_behind() and time.monotonic() < until:
+    """Give abandoned calls a moment to finish, then stop Python from joining their threads."""
+    deadline = time.monotonic() + LAST
+    while _abandoned_threads() and time.monotonic() < deadline:
         time.sleep(0.01)
-    threads: list[Any] = _left_behind()
+    threads: list[Any] = _abandoned_threads()
     _detached.update(threads)
     if threads:
-        names = ", ".join(sorted(thread.name for thread in threads))
-        _log.warning("still at work, and ended with the process: %s", names)
-        # Such a thread keeps the application's modules, and Python does not close their files.
+        warn_abandoned_at_exit(sorted(thread.name for thread in threads))
+        # These threads keep the application's modules alive, so Python does not flush their files.
         atexit.register(flush_files)
         atexit.register(_interrupt, threads)
         if hasattr(threading, "_thread_shutdown"):
-            # Since 3.13 Python has a list of its own, and would wait for these though they count as done.
+            # Since 3.13, Python joins threads from a separate list, even if they are marked as done.
             threading._thread_shutdown = _join_the_rest
     for thread in threads:
-        # Python has no public way to make a daemon of a thread that runs. These are the ways of 3.14, 3.13, and before.
+        # There is no public way to make a running thread a daemon. These work on 3.14, 3.13 and older versions.
         with suppress(AttributeError, RuntimeError):
             handle = getattr(thread, "_os_thread_handle", None) or getattr(thread, "_handle", None)
             (handle._set_done if handle is not None else thread._tstate_lock.release)()
 
 
 def _join_the_rest() -> None:
-    """Wait for the threads that are no daemons, as Python does at its end."""
-    me = threading.current_thread()
-    while rest := [one for one in threading.enumerate() if one is not me and not one.daemon and one.is_alive()]:
+    """Join all non-daemon threads, as Python does at exit."""
+    current = threading.current_thread()
+    while rest := [
+        thread for thread in threading.enumerate() if thread is not current and not thread.daemon and thread.is_alive()
+    ]:
         rest[0].join()
 
 
 def _interrupt(threads: list[threading.Thread]) -> None:
-    """Raise SystemExit in those that still run Python: it aborts at its end where it stops a thread that prints."""
+    """Raise SystemExit in abandoned threads. Python aborts at exit if it stops a thread that is printing."""
     with suppress(ImportError, AttributeError):
         import ctypes
 
         for thread in threads:
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(SystemExit))
-        time.sleep(MOMENT)
+        time.sleep(IDLE_EXIT_S)

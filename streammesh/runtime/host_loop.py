@@ -1,15 +1,14 @@
-"""Protects the application whose event loop serves an agent, as by ``await agent.serve(mesh)``, from handlers.
+"""Protects an application that embeds an agent with ``await agent.serve(mesh)`` from the agent's handlers.
 
-Under `agent.run()` the agent owns the loop, and `forced_exit` does this work. Here asyncio would end the application at
-a SystemExit in any task of a handler, and would wait for ever for a task that swallows its cancellation. In the other
-direction, the application's own exit at a signal is no failure of the handler that it interrupts.
+Without this, a SystemExit in a handler's task would end the application, and a task that ignores cancellation would
+block its exit. Conversely, an exit raised by the application's signal handler must not fail the task that it
+interrupts. With `agent.run()`, the agent owns the loop and `forced_exit` does this job.
 """
 
 from __future__ import annotations
 
 import asyncio
 import atexit
-import logging
 import signal
 import threading
 import traceback
@@ -20,23 +19,21 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from streammesh.runtime.forced_exit import LAST, MOMENT, flush_files
+from streammesh.runtime.forced_exit import IDLE_EXIT_S, LAST, flush_files, warn_abandoned_at_exit
 from streammesh.runtime.guarded_call import Raised, ThreadCall, abandoned
 from streammesh.runtime.host_exit import detach_abandoned, serves
 from streammesh.runtime.protected_tasks import AgentCoroutine, agent_loop, in_workflow, unlist
-from streammesh.runtime.to_thread_executor import warn_of_left
+from streammesh.runtime.to_thread_executor import warn_abandoned_calls
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
-_log = logging.getLogger("streammesh.agent")
-
 
 def protect(loop: asyncio.AbstractEventLoop) -> None:
-    """Protect the application of ``loop``, from now on. Tasks and threads that no agent has begun stay as they are."""
+    """Wrap the methods of ``loop``. Tasks and threads that were not started by an agent are unaffected."""
     if hasattr(loop, "outlives_exits") or hasattr(loop, "hosts_agents"):
         return
     create, run, shut_down = loop.create_task, loop.run_in_executor, loop.shutdown_default_executor
-    until = loop.run_until_complete
+    run_until = loop.run_until_complete
 
     def create_task(coro: Any, **options: Any) -> asyncio.Task[Any]:
         if agent_loop.get() is not loop or not asyncio.iscoroutine(coro):
@@ -44,7 +41,7 @@ def protect(loop: asyncio.AbstractEventLoop) -> None:
         guarded: Any = _without_exit(coro)
         guarded.__qualname__ = getattr(coro, "__qualname__", guarded.__qualname__)
         task: asyncio.Task[Any] = create(AgentCoroutine(guarded), **options)
-        # A task that is cancelled before its first step never awaits the coroutine, and Python would warn of that.
+        # A task cancelled before its first step never awaits the coroutine, which would cause a RuntimeWarning.
         task.add_done_callback(lambda _: guarded.cr_frame or coro.close())
         return task
 
@@ -62,57 +59,56 @@ def protect(loop: asyncio.AbstractEventLoop) -> None:
         await shut_down(*args, **options)
 
     def run_until_complete(future: Any) -> Any:
-        # So `asyncio.run` and its like end a loop: they cancel all tasks, and then wait for them.
+        # Detect the teardown of `asyncio.run`, which cancels all tasks and then waits for them.
         tasks = asyncio.all_tasks(loop) if asyncio.isfuture(future) and not loop.is_running() else set()
         if not tasks or not all(task.cancelling() for task in tasks):
-            return until(future)
-        ending = asyncio.Task(_end_left_tasks(loop), loop=loop)
-        unlist(ending)
+            return run_until(future)
+        cleanup = asyncio.Task(_end_remaining_tasks(loop), loop=loop)
+        unlist(cleanup)
         try:
-            result = until(future)
+            result = run_until(future)
             if not serves(loop):
-                until(ending)
+                run_until(cleanup)
             return result
         finally:
-            if ending.cancel():
+            if cleanup.cancel():
                 with suppress(asyncio.CancelledError):
-                    until(ending)
+                    run_until(cleanup)
 
-    # A loop of another library may allow no new attributes.
+    # Third-party loops may not allow new attributes.
     with suppress(AttributeError):
-        for one in (create_task, run_in_executor, shutdown_default_executor, run_until_complete):
-            setattr(loop, one.__name__, one)
+        for wrapper in (create_task, run_in_executor, shutdown_default_executor, run_until_complete):
+            setattr(loop, wrapper.__name__, wrapper)
         loop.hosts_agents = True  # type: ignore[attr-defined]
 
 
 def _abandon(call: ThreadCall) -> None:
     call.abandon()
     if call in abandoned:
-        warn_of_left(len(abandoned))
+        warn_abandoned_calls(len(abandoned))
 
 
-async def _end_left_tasks(loop: asyncio.AbstractEventLoop) -> None:
-    """When the agents of a loop that ends have left, give the tasks of their handlers LAST seconds. Drop the rest."""
+async def _end_remaining_tasks(loop: asyncio.AbstractEventLoop) -> None:
+    """At loop teardown, wait for the agents to stop, then cancel their handlers' tasks and drop any that remain."""
     while serves(loop):  # noqa: ASYNC110
-        await asyncio.sleep(MOMENT / 10)
+        await asyncio.sleep(IDLE_EXIT_S / 10)
 
-    def left() -> dict[asyncio.Task[Any], AgentCoroutine]:
+    def remaining() -> dict[asyncio.Task[Any], AgentCoroutine]:
         return {task: work for task in asyncio.all_tasks() if isinstance(work := task.get_coro(), AgentCoroutine)}
 
-    if tasks := left():
+    if tasks := remaining():
         for task in tasks:
-            # A second cancellation would cut its clean-up.
+            # A second cancellation would interrupt its cleanup.
             if not task.cancelling():
                 task.cancel()
         await asyncio.wait(tasks, timeout=LAST)
-    if tasks := left():
-        names = ", ".join(sorted(work.__qualname__ for work in tasks.values()))
-        _log.warning("still at work, and ended with the process: %s", names)
+    if tasks := remaining():
+        warn_abandoned_at_exit(sorted(work.__qualname__ for work in tasks.values()))
         for task in tasks:
             task.cancel()
-        await asyncio.wait(tasks, timeout=MOMENT)
-    if tasks := left():
-        # They keep the application's modules, and Python does not close their files.
+        await asyncio.wait(tasks, timeout=IDLE_EXIT_S)
+    if tasks := remaining():
+        # Dropped tasks keep the application's modules alive, so Python does not flush their files.
         atexit.register(flush_files)
         for task, work in tasks.items():
             work.drop()
@@ -124,15 +120,15 @@ async def _without_exit(work: Coroutine[Any, Any, Any]) -> Any:
     try:
         return await work
     except (SystemExit, KeyboardInterrupt) as error:
-        if _is_of_a_signal(error):
+        if _raised_by_signal_handler(error):
             raise
         raise Raised(error) from error
 
 
-def _is_of_a_signal(error: BaseException) -> bool:
-    """Whether the application's handler of a signal has raised it, which has only interrupted this task."""
+def _raised_by_signal_handler(error: BaseException) -> bool:
+    """Return whether ``error`` came from the application's signal handler, which merely interrupted this task."""
     handlers = (signal.getsignal(number) for number in _SIGNALS)
-    codes = [getattr(getattr(one, "func", one), "__code__", None) for one in handlers]
+    codes = [getattr(getattr(handler, "func", handler), "__code__", None) for handler in handlers]
     return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
@@ -140,30 +136,32 @@ def _is_of_a_signal(error: BaseException) -> bool:
 
 
 class _DeferredExit:
-    """The application's ``handler`` of a signal. Where it interrupts an agent's code, its SystemExit or
-    KeyboardInterrupt is raised by the next turn of ``loop``, and so ends the application. Where the loop does not come
-    so far, a second signal raises at once."""
+    """Wraps the application's signal handler.
+
+    If it raises SystemExit or KeyboardInterrupt while agent code runs, the exception is re-raised from the next loop
+    iteration, where it ends the application. If the loop is blocked, a second signal raises immediately.
+    """
 
     def __init__(self, handler: Callable[..., Any], loop: asyncio.AbstractEventLoop) -> None:
         self.__wrapped__ = handler
         self.loop = loop
-        self._waits = False
+        self._pending = False
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         try:
             self.__wrapped__(number, frame)
         except (SystemExit, KeyboardInterrupt) as error:
-            if self._waits or not self.loop.is_running() or not (agent_loop.get() is self.loop or in_workflow()):
+            if self._pending or not self.loop.is_running() or not (agent_loop.get() is self.loop or in_workflow()):
                 raise
-            self._waits = True
+            self._pending = True
             self.loop.call_soon_threadsafe(self._raise, error)
 
     def _raise(self, error: BaseException) -> None:
-        self._waits = False
+        self._pending = False
         raise error
 
     def __getattr__(self, name: str) -> Any:
-        """Libraries find their server by the `__self__` of its handler."""
+        """Forward attributes, because some libraries find their server through the handler's `__self__`."""
         return getattr(self.__wrapped__, name)
 
 
@@ -172,11 +170,11 @@ def _gets_signals(loop: asyncio.AbstractEventLoop) -> bool:
 
 
 def defer_exits(loop: asyncio.AbstractEventLoop) -> None:
-    """Wrap the handlers that the application has now for SIGINT and SIGTERM, until `restore_exits`."""
+    """Wrap the application's current SIGINT and SIGTERM handlers until `restore_exits` is called."""
     for number in _SIGNALS if _gets_signals(loop) else ():
         handler = signal.getsignal(number)
         module = getattr(getattr(handler, "func", handler), "__module__", None) or ""
-        # Those of event loops do their work on the loop, and look whether they are still in their place.
+        # The handlers of event loops already defer their work, and check that they are still installed.
         if (
             callable(handler)
             and not isinstance(handler, _DeferredExit)
@@ -186,7 +184,7 @@ def defer_exits(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def restore_exits(loop: asyncio.AbstractEventLoop) -> None:
-    """Give the application its handlers back, unless another agent serves on ``loop``."""
+    """Restore the application's signal handlers, unless another agent is serving on ``loop``."""
     for number in _SIGNALS if _gets_signals(loop) and not serves(loop) else ():
         if isinstance(handler := signal.getsignal(number), _DeferredExit):
             signal.signal(number, handler.__wrapped__)

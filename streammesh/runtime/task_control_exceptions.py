@@ -1,4 +1,4 @@
-"""Exceptions that a handler raises to decide what happens to its task: Retry, Reject, Refuse, Defer, Throttled."""
+"""Exceptions that a handler raises to decide what happens to its task."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from streammesh.wire import duration_checks
 
 
 class Retry(Exception):
-    """Raised by a handler: run this task again ``after`` seconds (or a timedelta), without counting a failure.
+    """Raise in a handler to run the task again later, without counting a failure.
 
-    Any other value, also a negative number or an infinity, raises ConfigError; the same
-    is true of `Refuse` and `Defer`.
+    ``after`` is the delay, in seconds or as a timedelta. A negative, infinite or non-numeric delay raises
+    `ConfigError`, here and in `Refuse`, `Defer` and `Throttled`.
     """
 
     __reduce__ = as_it_is
@@ -23,7 +23,7 @@ class Retry(Exception):
 
 
 class Reject(Exception):
-    """Raised by a handler: this task is refused for good; ``reason`` is the answer."""
+    """Raise in a handler to fail the task permanently, without retries. The caller receives ``reason``."""
 
     __reduce__ = as_it_is
 
@@ -33,9 +33,11 @@ class Reject(Exception):
 
 
 class Refuse(Exception):
-    """Raised by a handler before it did anything, or given by ``can_handle``: another agent should do
-    this (a task goes to another agent, a request ends as `Refused`); this agent may be asked again
-    after ``retry_after`` seconds."""
+    """Pass the work to another agent.
+
+    Raise it in a handler that has not done anything yet, or use it in ``can_handle``. A task goes to another agent, and
+    a request fails with `Refused`. This agent may be offered the work again after ``retry_after`` seconds.
+    """
 
     __reduce__ = as_it_is
 
@@ -48,8 +50,10 @@ class Refuse(Exception):
 
 
 class Defer(Exception):
-    """Raised by a handler before it did anything, or given by ``can_handle``:
-    not now, but again in ``seconds``, by any agent."""
+    """Postpone the task by ``seconds``, after which any agent may run it.
+
+    Raise it in a handler that has not done anything yet, or use it in ``can_handle``.
+    """
 
     __reduce__ = as_it_is
 
@@ -59,9 +63,11 @@ class Defer(Exception):
 
 
 class Throttled(Exception):
-    """Raised by a handler whose request was turned away, such as by a 429: run this task again ``after`` seconds, and
-    let nothing else begin under ``limit`` until then; where each key has a limit of its own, nothing of this key. No
-    failure is counted."""
+    """Raise in a handler when an external service throttles it, for example with HTTP 429.
+
+    The task runs again after ``after`` seconds, and no failure is counted. Until then, no other task starts under
+    ``limit``. With a per-key limit, only tasks with the same key are paused.
+    """
 
     __reduce__ = as_it_is
 

@@ -51,7 +51,7 @@ def _first_alike(kinds: tuple[Any, ...]) -> str:
         complete = all(name in given for name, (required, _) in known.items() if required)
         if complete and all(name in known and known[name][1] == rule for name, (_, rule) in given.items()):
             return (
-                f"nothing in JSON tells {other.__name__} from {first.__name__}, so it would arrive as that; give each "
+                f"{other.__name__} has the same JSON as {first.__name__} and would be deserialized as that; give each "
                 "class a field such as kind: Literal[…]"
             )
     return ""

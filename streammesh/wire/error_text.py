@@ -1,10 +1,10 @@
-"""Errors as text, in the form in which they are sent and kept."""
+"""Formats exceptions for storage, replies and logs."""
 
 from __future__ import annotations
 
 import re
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future
 from enum import Enum
 from types import TracebackType
@@ -12,25 +12,21 @@ from typing import Any
 
 from streammesh.wire.text_checks import LONGEST_ERROR, truncated, utf8_safe
 
-#: The most characters of one error in a group, and of one note.
-LONGEST_PART = 600
-#: The most characters of a traceback that are kept.
-LONGEST_DETAIL = 16384
-#: The most errors of a group, and notes of an error, that the text shows.
-TOLD = 5
-#: The most errors in groups and causes of which a traceback is made.
-WALKED = 2000
+#: Maximum characters for one member of an exception group, or for one note.
+_MAX_PART_CHARS = 600
+#: Maximum characters of a stored traceback.
+_MAX_TRACEBACK_CHARS = 16384
+#: How many group members and notes are shown.
+MAX_PARTS_SHOWN = 5
+#: An exception with more group members and causes than this gets a simplified traceback.
+_MAX_LINKED_ERRORS = 2000
 
-#: The name of a class, also where its metaclass overrides ``__name__``.
-_name: Callable[[type], str] = type.__dict__["__name__"].__get__
-#: The traceback of an error, also where its class overrides ``__traceback__``.
-traceback_of: Callable[[BaseException], Any] = BaseException.__dict__["__traceback__"].__get__
-#: A class name at the start of a text by `error_text`, in any alphabet; its text, its notes or nothing follows.
-_KIND = re.compile(r"([^\W\d]\w*)(?::| \(note: |\Z)")
+#: Matches the class name, in any alphabet, at the start of an `error_text`.
+_CLASS_NAME = re.compile(r"([^\W\d]\w*)(?::| \(note: |\Z)")
 
 
 def message_of(error: BaseException) -> str:
-    """The text of an error, '' where it has none. Raises nothing, even if the error's `str` does."""
+    """Return the truncated message of an exception. Never raises, even if its ``__str__`` does."""
     try:
         return truncated(str(error))
     except BaseException:
@@ -38,107 +34,112 @@ def message_of(error: BaseException) -> str:
 
 
 def error_text(error: BaseException) -> str:
-    """The class and text of an error, with its notes, and the errors in a group.
-    Raises nothing, even if the error's `str` does."""
+    """Return the class name, message, notes and group members of an exception. Never raises."""
     try:
-        text = _told(error)
+        text = _describe(error)
         if isinstance(error, BaseExceptionGroup):
             inner = list(leaves_of(error))
-            parts = [truncated(_told(one), LONGEST_PART) for one in inner[:TOLD]]
-            parts += [f"and {len(inner) - TOLD} more"] if len(inner) > TOLD else []
-            text = f"{truncated(text, LONGEST_PART)}: {'; '.join(parts)}"
+            parts = [truncated(_describe(member), _MAX_PART_CHARS) for member in inner[:MAX_PARTS_SHOWN]]
+            parts += [f"and {len(inner) - MAX_PARTS_SHOWN} more"] if len(inner) > MAX_PARTS_SHOWN else []
+            text = f"{truncated(text, _MAX_PART_CHARS)}: {'; '.join(parts)}"
         return truncated(text)
     except BaseException:
-        return f"{_name(type(error))}: its text cannot be told"
+        return f"{type(error).__name__}: its text cannot be told"
 
 
-def _told(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     text = message_of(error)
-    attempt = getattr(error, "last_attempt", None)
+    attempt = vars(error).get("last_attempt")
     if isinstance(attempt, Future) and isinstance(inner := attempt.exception(0), BaseException):
-        # tenacity's RetryError: its own text is an address of the attempt.
-        text = f"the last attempt ended with {_told(inner)}"
-    text = f"{_name(type(error))}: {text}" if text else _name(type(error))
-    notes = getattr(error, "__notes__", ())
+        # The message of tenacity's RetryError is only the repr of a future.
+        text = f"the last attempt ended with {_describe(inner)}"
+    text = f"{type(error).__name__}: {text}" if text else type(error).__name__
+    notes = vars(error).get("__notes__", ())
     if isinstance(notes, list | tuple) and notes:
         text = truncated(text, LONGEST_ERROR // 2)
-        text += "".join(f" (note: {truncated(note, LONGEST_PART)})" for note in notes[:TOLD] if isinstance(note, str))
+        text += "".join(
+            f" (note: {truncated(note, _MAX_PART_CHARS)})" for note in notes[:MAX_PARTS_SHOWN] if isinstance(note, str)
+        )
     return text
 
 
 def leaves_of(group: BaseExceptionGroup[Any]) -> Iterator[BaseException]:
-    """The errors in a group and in the groups in it, in their order; a group that several others hold counts once.
-    Not recursive: groups may be nested to any depth."""
-    waiting: list[BaseException] = [group]
+    """Yield the non-group exceptions of a group in order, visiting each nested group once.
+
+    This is iterative, because groups may be nested deeper than the recursion limit.
+    """
+    pending: list[BaseException] = [group]
     seen = set[int]()
-    while waiting:
-        one = waiting.pop()
-        if not isinstance(one, BaseExceptionGroup):
-            yield one
-        elif id(one) not in seen:
-            seen.add(id(one))
-            waiting += reversed(one.exceptions)
+    while pending:
+        current = pending.pop()
+        if not isinstance(current, BaseExceptionGroup):
+            yield current
+        elif id(current) not in seen:
+            seen.add(id(current))
+            pending += reversed(current.exceptions)
 
 
 def _check_extent(error: BaseException) -> None:
-    """Raises ValueError for an error with more than WALKED others in it. Python formats a group once for each way
-    that leads to it: millions of times, where each node of a graph raises the errors of those before it."""
-    waiting, causes = [error], set[int]()
-    for _ in range(WALKED):
-        if not waiting:
+    """Raise ValueError if ``error`` links to too many exceptions to format.
+
+    Python formats a group once per path that leads to it. That can be millions of times if each node of a graph raises
+    the errors of its predecessors.
+    """
+    pending, causes = [error], set[int]()
+    for _ in range(_MAX_LINKED_ERRORS):
+        if not pending:
             return
-        one = waiting.pop()
-        waiting += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
-        for cause in (one.__cause__, one.__context__):
+        current = pending.pop()
+        pending += current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+        for cause in (current.__cause__, current.__context__):
             if cause is not None and id(cause) not in causes:
                 causes.add(id(cause))
-                waiting.append(cause)
+                pending.append(cause)
     raise ValueError("too many errors for a traceback")
 
 
 def traceback_text(error: BaseException, longest_line: int = LONGEST_ERROR) -> str:
-    """The traceback of an error, with those of its causes;
-    only the end of it, where it is longer than LONGEST_DETAIL."""
+    """Return the traceback of an exception and its causes, truncated to its last _MAX_TRACEBACK_CHARS characters."""
     try:
         _check_extent(error)
         lines = traceback.format_exception(error)
     except BaseException:
-        # Python calls methods of the error and of its causes here, such as `__bool__`, and the loader of the module for
-        # its source. They may raise.
-        lines = [*_places(traceback_of(error)), error_text(error)]
-    # Each line is cut, so that a long error text does not push out file and line.
-    return utf8_safe("".join(truncated(line, longest_line) for line in lines)[-LONGEST_DETAIL:])
+        # Formatting reads source code through the module's loader, which may raise, as for templates.
+        lines = [*_frame_lines(error.__traceback__), error_text(error)]
+    # Truncate each line, so that a long message does not push out the file names and line numbers.
+    return utf8_safe("".join(truncated(line, longest_line) for line in lines)[-_MAX_TRACEBACK_CHARS:])
 
 
-def _places(came: TracebackType | None) -> Iterator[str]:
-    """The lines of a traceback without any source."""
-    for frame, line in traceback.walk_tb(came):
+def _frame_lines(tb: TracebackType | None) -> Iterator[str]:
+    """Yield traceback lines without source code."""
+    for frame, line in traceback.walk_tb(tb):
         yield f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
 
 
 def exc_info(error: BaseException | None) -> tuple[type[BaseException], BaseException, TracebackType | None] | None:
-    """``error`` for the log, as ``exc_info``. Where its traceback cannot be formatted, for example because its
-    `__bool__` raises, another error with the same text takes its place: the log may use any formatter.
+    """Return ``error`` as a logging ``exc_info`` tuple that any formatter can handle.
+
+    If its traceback cannot be formatted, a RuntimeError with the same text takes its place.
     """
     if error is None:
         return None
-    came: TracebackType | None = traceback_of(error)
+    tb = error.__traceback__
     try:
         _check_extent(error)
-        for _ in traceback.TracebackException(type(error), error, came, lookup_lines=False).format_exception_only():
+        for _ in traceback.TracebackException(type(error), error, tb, lookup_lines=False).format_exception_only():
             pass
     except BaseException:
         error = RuntimeError(error_text(error))
     try:
-        traceback.format_tb(came)
+        traceback.format_tb(tb)
     except BaseException:
-        # The loader of a module may raise where its source is read.
-        error, came = RuntimeError("".join([error_text(error), "\n", *_places(came)])), None
-    return type(error), error, came
+        # A module's loader may raise when asked for source code.
+        error, tb = RuntimeError("".join([error_text(error), "\n", *_frame_lines(tb)])), None
+    return type(error), error, tb
 
 
 def reason_text(reason: object, otherwise: str = "no reason was given") -> str:
-    """A reason as text, from a value of any type."""
+    """Convert a reason of any type to a truncated string."""
     if isinstance(reason, BaseException):
         return error_text(reason)
     try:
@@ -149,6 +150,6 @@ def reason_text(reason: object, otherwise: str = "no reason was given") -> str:
 
 
 def error_type_of(text: str) -> str:
-    """The class name at the start of a text by `error_text`; '' where the text does not begin with one."""
-    found = _KIND.match(text)
+    """Return the class name at the start of an `error_text`, or '' if there is none."""
+    found = _CLASS_NAME.match(text)
     return found[1] if found else ""

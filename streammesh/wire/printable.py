@@ -1,7 +1,7 @@
-"""Makes text from others safe: no control character, bidi mark or newline of it reaches a terminal or a log.
+"""Escapes untrusted text, so that no control character, bidi mark or newline reaches a terminal or a log.
 
-Payloads, errors, ids and names of fields come from anybody who may write to the server. A terminal executes control
-characters, and a newline would let a message forge a line of a log.
+Payloads, errors, IDs and field names come from anyone who can write to Redis. Terminals execute control characters, and
+a newline would let a message forge a log record.
 """
 
 from __future__ import annotations
@@ -16,16 +16,15 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any
 
-#: A line of an agent's log.
+#: The format of an agent's log records.
 LINE = "%(asctime)s %(levelname)s %(message)s"
-#: The most characters of one line of a traceback in a log, and of all of them.
-LONGEST_LINE = 4096
-LONGEST_TRACE = 65536
+#: Maximum characters of one traceback line, and of a whole traceback, in a log.
+_MAX_LINE_CHARS = 4096
+_MAX_TRACEBACK_CHARS = 65536
 
 
 def clean(value: Any, *, lines: bool = False) -> str:
-    """The text, with an escape for everything that is not printable;
-    a newline becomes ⏎, or stays with ``lines``. '' for None."""
+    """Escape unprintable characters. A newline becomes ⏎ unless ``lines`` is true, and None becomes ''."""
     text = value if isinstance(value, str) else "" if value is None else str(value)
     if text.isprintable():
         return text
@@ -33,8 +32,7 @@ def clean(value: Any, *, lines: bool = False) -> str:
 
 
 def json_text(value: Any, *, indent: int | None = None) -> str:
-    """JSON, readable in any language;
-    characters that are not printable become \\u escapes, so that it means the same when parsed."""
+    """Return JSON that keeps non-ASCII text readable and uses Unicode escapes only for unprintable characters."""
     text = json.dumps(value, ensure_ascii=False, indent=indent, default=str)
     if text.isprintable():
         return text
@@ -42,16 +40,15 @@ def json_text(value: Any, *, indent: int | None = None) -> str:
 
 
 class OneLine(logging.Formatter):
-    """Writes a record as one line. The lines of a traceback follow, each indented, so that none looks like a record."""
+    """Formats a record as one line. Traceback lines are indented, so that they cannot be mistaken for records."""
 
     def format(self, record: logging.LogRecord) -> str:
-        # Another handler may have cached its own text of the traceback in the record:
-        # it is ignored here, and kept for the others.
-        theirs, record.exc_text = record.exc_text, None
+        # Another handler may have cached its own traceback text in the record. Ignore it, and restore it afterwards.
+        cached, record.exc_text = record.exc_text, None
         try:
             return super().format(record)
         finally:
-            record.exc_text = theirs
+            record.exc_text = cached
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         return clean(super().formatMessage(record))
@@ -61,10 +58,9 @@ class OneLine(logging.Formatter):
     ) -> str:
         try:
             text = super().formatException(ei)
-        except BaseException as fault:
-            # Python calls methods of the error and of its causes here.
-            # The classes may be the user's, and the methods may raise.
-            text = f"{object.__repr__(ei[1])}, whose traceback cannot be written ({type(fault).__qualname__})"
+        except Exception as error:
+            # For example, a `__getattr__` that raises KeyError for `__notes__`.
+            text = f"{type(ei[1]).__name__}: formatting its traceback raised {type(error).__name__}"
         return indented(text)
 
     def formatStack(self, stack_info: str) -> str:
@@ -72,93 +68,94 @@ class OneLine(logging.Formatter):
 
 
 def indented(text: str) -> str:
-    """The lines of a traceback, safe to show, and indented, so that none looks like a record."""
-    lines = "\n".join(f"  {line[:LONGEST_LINE]}" for line in text.split("\n"))
-    return clean(lines[-LONGEST_TRACE:], lines=True)
+    """Escape, truncate and indent a traceback."""
+    lines = "\n".join(f"  {line[:_MAX_LINE_CHARS]}" for line in text.split("\n"))
+    return clean(lines[-_MAX_TRACEBACK_CHARS:], lines=True)
 
 
-class _Words(logging.Filter):
-    """Turns each text that a record quotes into one line, for every formatter of the application."""
+class _EscapeArguments(logging.Filter):
+    """Escapes the arguments of each record, whichever formatter the application uses."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         if isinstance(record.args, tuple):
-            record.args = tuple(map(_word, record.args))
+            record.args = tuple(map(_escape_argument, record.args))
         return True
 
 
-def _word(said: object) -> object:
-    if isinstance(said, str):
-        return clean(said)
-    if isinstance(said, BaseException):
+def _escape_argument(arg: object) -> object:
+    if isinstance(arg, str):
+        return clean(arg)
+    if isinstance(arg, BaseException):
         try:
-            return clean(str(said))
+            return clean(str(arg))
         except BaseException:
-            return type(said).__name__
-    return said
+            return type(arg).__name__
+    return arg
 
 
-#: By default `logging.config` disables every existing logger that it does not name.
-#: Ours stay on; to silence one, set its level.
+#: By default, `logging.config` disables every existing logger that it does not name. These loggers stay enabled. To
+#: silence one, set its level.
 _ALWAYS_ON = property(lambda _: False, lambda _, value: None)
 
 
-def _interrupted(fault: BaseException) -> bool:
-    """Whether it may be a Ctrl-C, and not an error of the application's logging. Agents handle that signal in another
-    way."""
+def _is_ctrl_c(error: BaseException) -> bool:
+    """Return whether ``error`` may be a real Ctrl-C. Agents install their own SIGINT handler."""
     return (
-        isinstance(fault, KeyboardInterrupt)
+        isinstance(error, KeyboardInterrupt)
         and threading.current_thread() is threading.main_thread()
         and signal.getsignal(signal.SIGINT) is signal.default_int_handler
     )
 
 
-def _handled(handle: Callable[[logging.Logger, logging.LogRecord], None]) -> Callable[..., None]:
-    """As `logging.Logger.handle`. A handler or filter of the application that raises anything, a SystemExit too, costs
-    that line of the log, and not the work that writes it."""
+def _guard_handle(handle: Callable[[logging.Logger, logging.LogRecord], None]) -> Callable[..., None]:
+    """Wrap `Logger.handle`, so that a log handler or filter that raises loses the record but not the task."""
 
-    def handled(self: logging.Logger, record: logging.LogRecord) -> None:
+    def safe_handle(self: logging.Logger, record: logging.LogRecord) -> None:
         try:
             handle(self, record)
-        except BaseException as fault:
-            if _interrupted(fault):
+        except BaseException as error:
+            if _is_ctrl_c(error):
                 raise
             with suppress(BaseException):
-                said = f"{record.levelname} {record.getMessage()} (the log could not take this: {type(fault).__name__})"
-                sys.stderr.write(clean(said) + "\n")
+                line = f"{record.levelname} {record.getMessage()} (logging failed with {type(error).__name__})"
+                sys.stderr.write(clean(line) + "\n")
 
-    return handled
+    return safe_handle
 
 
-def _made(make: Callable[..., logging.LogRecord]) -> Callable[..., logging.LogRecord]:
-    """As `logging.Logger.makeRecord`. Where the application's own factory of records raises, the record is a plain
-    one."""
+def _guard_make_record(make: Callable[..., logging.LogRecord]) -> Callable[..., logging.LogRecord]:
+    """Wrap `Logger.makeRecord`, so that it falls back to a plain record if a custom record factory raises."""
 
-    def made(self: logging.Logger, *about: Any, **more: Any) -> logging.LogRecord:
+    def safe_make(self: logging.Logger, *fields: Any, **kwargs: Any) -> logging.LogRecord:
         try:
-            return make(self, *about, **more)
-        except BaseException as fault:
-            if _interrupted(fault):
+            return make(self, *fields, **kwargs)
+        except BaseException as error:
+            if _is_ctrl_c(error):
                 raise
-            name, level, path, line, message, args, exc_info, *_ = about
+            name, level, path, line, message, args, exc_info, *_ = fields
             return logging.LogRecord(name, level, path, line, message, args, exc_info)
 
-    return made
+    return safe_make
 
 
 def logger(name: str) -> logging.Logger:
-    """The logger of that name, with records that are one line each; a traceback may follow."""
+    """Return the named logger, set up to escape its arguments and to survive `logging.config` and failing handlers."""
     found = logging.getLogger(name)
     kind = type(found)
     if getattr(kind, "disabled", None) is not _ALWAYS_ON:
-        ours = {"disabled": _ALWAYS_ON, "handle": _handled(kind.handle), "makeRecord": _made(kind.makeRecord)}
-        found.__class__ = type(kind.__name__, (kind,), ours)
-    if not any(isinstance(one, _Words) for one in found.filters):
-        found.addFilter(_Words())
+        overrides = {
+            "disabled": _ALWAYS_ON,
+            "handle": _guard_handle(kind.handle),
+            "makeRecord": _guard_make_record(kind.makeRecord),
+        }
+        found.__class__ = type(kind.__name__, (kind,), overrides)
+    if not any(isinstance(log_filter, _EscapeArguments) for log_filter in found.filters):
+        found.addFilter(_EscapeArguments())
     return found
 
 
 def to_stderr(level: str, form: str = LINE) -> None:
-    """Send the log to stderr from ``level`` on; changes nothing where the application has configured logging."""
+    """Log to stderr at ``level`` and above, unless the application has configured logging."""
     handler = logging.StreamHandler()
     handler.setFormatter(OneLine(form, datefmt="%H:%M:%S"))
     root = logging.getLogger()
@@ -168,8 +165,10 @@ def to_stderr(level: str, form: str = LINE) -> None:
 
 
 def is_set_up(log: logging.Logger) -> bool:
-    """Whether ``log``, or a logger above it, has a handler. Some libraries give the root a NullHandler: that counts
-    only where somebody has set its level too."""
+    """Return whether ``log`` or an ancestor has a handler.
+
+    Some libraries add a NullHandler to the root logger. It counts only if the root level was changed too.
+    """
     if log.parent is None:
-        return any(type(one) is not logging.NullHandler or log.level != logging.WARNING for one in log.handlers)
+        return any(type(handler) is not logging.NullHandler or log.level != logging.WARNING for handler in log.handlers)
     return bool(log.handlers) or (log.propagate and is_set_up(log.parent))

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from streammesh.runtime.give_way import TURN, Pieces
+from streammesh.runtime.give_way import LOOP_BUDGET_S, Pieces
 
 pytestmark = pytest.mark.anyio
 
@@ -19,7 +19,7 @@ async def test_works_that_are_ready_together_leave_turns_to_others() -> None:
 
     def long(name: str) -> Iterator[None]:
         for _ in range(2):
-            ends = time.monotonic() + 1.1 * TURN
+            ends = time.monotonic() + 1.1 * LOOP_BUDGET_S
             while time.monotonic() < ends:
                 pass
             seen.append(name)

@@ -119,7 +119,7 @@ stop()
 def test_a_loop_that_stands_still_ends_the_process_in_words(then: str, code: int) -> None:
     done = subprocess.run([sys.executable, "-c", STILL.format(then)], capture_output=True, text=True, timeout=30)
     assert (done.returncode, done.stdout) == (code, "moved\n")
-    assert ("has stood still for" in done.stderr) == bool(code)
+    assert ("has been blocked for" in done.stderr) == bool(code)
 
 
 APP = """

@@ -295,7 +295,7 @@ async def test_a_log_handler_that_raises_costs_its_line_and_no_work(
             await mesh.call("fails", timeout=10)
     finally:
         logging.getLogger().removeHandler(chat)
-    assert f"(the log could not take this: {kind.__name__})" in capsys.readouterr().err
+    assert f"(logging failed with {kind.__name__})" in capsys.readouterr().err
 
 
 async def test_a_null_handler_of_the_root_does_not_hide_the_log(

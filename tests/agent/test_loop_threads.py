@@ -31,4 +31,4 @@ async def test_each_call_that_is_left_behind_brings_a_thread(
             assert await asyncio.wait_for(loop.run_in_executor(pool, int), 10) == 0
         finally:
             go.set()
-    assert "4 calls in threads" in caplog.text
+    assert "4 cancelled asyncio.to_thread calls" in caplog.text

@@ -45,36 +45,16 @@ class Leaving(Exception):
     __repr__ = __str__
 
 
-class Unseen(Exception):
-    def __getattribute__(self, name: str) -> Any:
-        raise SystemExit(5)
+class Proxying(Exception):
+    """Exposes the fields of an API response as attributes, so a missing attribute raises KeyError."""
 
-
-class Hollow(ExceptionGroup[Exception]):
-    @property
-    def exceptions(self) -> Any:
-        raise KeyboardInterrupt
-
-
-class Posing(Exception):
-    @property  # type: ignore[misc]
-    def __class__(self) -> Any:
-        raise SystemExit(6)
+    def __getattr__(self, name: str) -> Any:
+        return {"code": 503}[name]
 
 
 class Truthless(Exception):
     def __bool__(self) -> bool:
         raise ValueError("the truth of this is ambiguous")
-
-
-class Nameless(type):
-    @property
-    def __name__(cls) -> str:  # type: ignore[override]
-        raise SystemExit(7)
-
-
-class Anonymous(Exception, metaclass=Nameless):
-    pass
 
 
 class Odd(Exception):
@@ -136,14 +116,8 @@ WAYS: dict[str, tuple[Callable[[], BaseException], str]] = {
     "lines": (lambda: ValueError("one\ntwo\x1b[31m\x00"), "ValueError: one.two"),
     "odd": (lambda: Odd(503, object()), "Odd: "),
     "noted": (noted, "ValueError: boom .*while order 17 was packed"),
-    "unseen": (lambda: Unseen("x"), "RuntimeError: it raised an error that cannot be looked at: .*Unseen"),
-    "hollow": (
-        lambda: Hollow("x", [ValueError()]),
-        "RuntimeError: it raised an error that cannot be looked at: .*Hollow",
-    ),
-    "posing": (lambda: Posing("x"), "RuntimeError: it raised an error that cannot be looked at: .*Posing"),
+    "proxying": (lambda: Proxying("x"), "Proxying: x"),
     "truthless": (lambda: Truthless("x"), "Truthless: x"),
-    "anonymous": (lambda: Anonymous("x"), "Anonymous: x"),
     "circular": (circular, "ValueError: first"),
     "group": (
         lambda: ExceptionGroup("several", [ValueError("a"), ExceptionGroup("more", [Wordless(), TypeError("b")])]),
@@ -155,8 +129,6 @@ WAYS: dict[str, tuple[Callable[[], BaseException], str]] = {
     ),
     "deep group": (lambda: deep(60), "BaseExceptionGroup: level 59 .*KeyboardInterrupt: down here"),
 }
-#: Of these not even the traceback may be looked at.
-UNSEEN = {"unseen", "hollow", "posing"}
 EXPECTED = {way: re.compile(said, re.DOTALL) for way, (_, said) in WAYS.items()}
 
 
@@ -236,7 +208,7 @@ async def test_handlers(mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogC
         record = await task.record()
         assert (record.fields["reason"], record.fields["error"]) == ("failed", str(dead.value))
         assert len(record.fields["error"]) <= LONGEST_ERROR, way
-        assert "test_raised.py" in record.fields["error_detail"] or way in UNSEEN, way
+        assert "test_raised.py" in record.fields["error_detail"], way
         (line,) = [one for one in caplog.records if one.levelno >= logging.ERROR]
         assert line.exc_info, way
         assert task.id in line.getMessage(), way
@@ -552,7 +524,7 @@ def test_every_error_has_words_and_a_traceback(way: str) -> None:
     said, detail = error_text(error), traceback_text(error)
     assert EXPECTED[way].search(said)
     assert len(said.encode()) <= 4 * LONGEST_ERROR
-    assert "test_raised.py" in detail or way in UNSEEN
+    assert "test_raised.py" in detail
     assert len(detail) <= 16384
 
 

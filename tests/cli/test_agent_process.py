@@ -115,7 +115,7 @@ def test_threads_that_a_module_has_started_keep_no_command_alive(spawn: Spawner,
     )
     process = spawn("agent", "--app", "pushing:agent", cwd=tmp_path)
     assert process.ends() == 2
-    assert "ended with the process: metrics" in process.err
+    assert "abandoned: metrics" in process.err
 
 
 def test_an_app_that_gevent_has_patched_is_served_with_a_warning(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:

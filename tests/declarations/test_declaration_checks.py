@@ -115,9 +115,7 @@ def test_a_generator_that_cannot_work_is_refused(function: Any, options: dict[st
 
 @pytest.mark.parametrize("decorator", ["capability", "workflow", "on", "votes", "bids", "can_handle"])
 def test_a_decorator_without_its_name_is_refused(decorator: str) -> None:
-    with pytest.raises(
-        ConfigError, match=rf"@agent\.{decorator} was written without its name, over double; write @agent"
-    ):
+    with pytest.raises(ConfigError, match=rf"@agent\.{decorator} on double needs a name; write @agent"):
         getattr(Agent("confused"), decorator)(double)
 
 

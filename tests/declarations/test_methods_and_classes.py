@@ -133,7 +133,7 @@ async def test_an_object_that_would_arrive_as_another_is_refused(mesh: Mesh, cap
         # The work is done: callers by name get all of its result, and the log names what the others miss.
         assert await mesh.call("make", timeout=10) == {"name": "c", "radius": 2.5}
         assert await (await mesh.start("build")).result(10) == [{"name": "c", "radius": 2.5}]
-        assert caplog.text.count("returns another class than it declares: a Circle would arrive as Shape") == 2
+        assert caplog.text.count("returns a different class than it declares: a Circle would arrive as Shape") == 2
 
 
 German = Annotated[

@@ -203,14 +203,14 @@ def finds_no_next() -> None:
     next(iter(()))
 
 
-class Unseen(Exception):
-    def __getattribute__(self, name: str) -> Any:
-        raise SystemExit(5)
+class Proxying(Exception):
+    def __getattr__(self, name: str) -> Any:
+        return {"code": 503}[name]
 
 
-@deed(dead("an error that cannot be looked at"))
-def raises_what_cannot_be_looked_at() -> None:
-    raise Unseen
+@deed(dead("^Proxying: unavailable"))
+def raises_an_error_that_proxies_attributes() -> None:
+    raise Proxying("unavailable")
 
 
 class Hasty(Reject):

@@ -63,7 +63,7 @@ def burst(url: str, namespace: str, folder: Path, tasks: int = 1, **given: objec
 
 ENDS = {
     "slow": ({"takes": 2.5}, "uploaded [1]"),
-    "too-slow": ({"takes": 600, "grace": 0.5}, "registered with atexit goes on"),
+    "too-slow": ({"takes": 600, "grace": 0.5}, "atexit function is still running"),
     "thread-of-the-task": ({"deed": "hang()"}, "uploaded [1]"),
     "program": (
         {"deed": "import subprocess; atexit.register(subprocess.Popen('sleep 2; expr 99 + 7000', shell=True).wait)"},
@@ -102,7 +102,7 @@ def test_atexit_of_an_agent_has_the_grace_whatever_is_left(url: str, namespace: 
 @pytest.mark.full
 def test_atexit_of_an_agent_is_cut_off_with_a_word(url: str, namespace: str, tmp_path: Path) -> None:
     said = burst(url, namespace, tmp_path, isolation="thread", takes=600, grace=0.5, deed="hang()")
-    assert (said.count("registered with atexit goes on"), said[-11:]) == (1, "exit code 0"), said
+    assert (said.count("atexit function is still running"), said[-11:]) == (1, "exit code 0"), said
 
 
 @pytest.mark.full

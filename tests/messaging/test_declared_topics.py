@@ -106,7 +106,7 @@ async def test_a_message_that_may_start_nothing_more_holds_up_no_other_one(mesh:
 
 def test_it_stands_above_the_function_that_it_starts() -> None:
     agent = Agent("a")
-    with pytest.raises(ConfigError, match=r"@agent.topic is over a function that is neither .* put it above"):
+    with pytest.raises(ConfigError, match=r"@agent.topic was applied to a function that is not .* put it above"):
 
         @agent.topic("orders")
         async def bill(order: str) -> None: ...

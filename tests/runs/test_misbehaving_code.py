@@ -38,18 +38,6 @@ class Truthless(Exception):
         raise ValueError("the truth of this is ambiguous")
 
 
-class Posing(Exception):
-    @property  # type: ignore[misc]
-    def __class__(self) -> Any:
-        raise SystemExit(6)
-
-
-class Traceless(Exception):
-    @property
-    def __traceback__(self) -> Any:  # type: ignore[override]
-        raise SystemExit(7)
-
-
 def from_elsewhere() -> BaseException:
     """Raises in a folder whose name is no UTF-8."""
     FunctionType(compile("raise ValueError('here')", "caf\udce9/app.py", "exec"), {"__name__": "app"})()
@@ -67,9 +55,7 @@ WORST: dict[str, Callable[[], BaseException]] = {
     "Abort": lambda: Abort("no"),
     "Mute": Mute,
     "Truthless": Truthless,
-    "Posing": Posing,
     "BaseExceptionGroup": lambda: BaseExceptionGroup("many", [asyncio.CancelledError(), Abort()]),
-    "Traceless": Traceless,
     "from elsewhere": from_elsewhere,
     "half an emoji": lambda: ValueError("\ud83d"),
     "no UTF-8": lambda: FileNotFoundError("caf\udce9"),

@@ -97,10 +97,6 @@ class Hasty(Reject):
 
 
 async def test_whatever_a_function_raises_is_the_answer_and_the_next_one_is_given(mesh: Mesh, serve: Serve) -> None:
-    class Unseen(Exception):
-        def __getattribute__(self, name: str) -> str:
-            raise RuntimeError(name)
-
     agent = Agent("shop")
     raised: list[tuple[BaseException, str]] = [
         (Reject({"a": 1}), "{'a': 1}"),  # type: ignore[arg-type]
@@ -108,7 +104,6 @@ async def test_whatever_a_function_raises_is_the_answer_and_the_next_one_is_give
         (GeneratorExit("x"), "GeneratorExit: x"),
         (SystemExit(3), "SystemExit: 3"),
         (asyncio.CancelledError("leaked"), "CancelledError: leaked"),
-        (Unseen(), "RuntimeError: it raised an error that cannot be looked at"),
     ]
 
     @agent.workflow("odd")

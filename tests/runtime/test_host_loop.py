@@ -92,7 +92,7 @@ def test_code_that_is_left_behind_does_not_keep_the_application(
     code, out, err = run(script, url, namespace, leave="pass", handler=HANGS[way], runner=runner)
     assert code == 7, err
     assert "took longer than" in out
-    assert "still at work, and ended with the process" in err
+    assert "still running at exit and abandoned" in err
     assert (tmp_path / "program0.py.out").read_text() == "kept"
 
 
@@ -207,7 +207,7 @@ async def test_no_agent_begins_after_the_main_thread(script: Script, mesh: Mesh)
     task = await mesh.enqueue("it")
     wait = "begun.set(); threading.main_thread().join()"
     _, _, err = ended(script(BACKGROUND.format(daemon=False, wait=wait, end="begun.wait()")))
-    assert "ConfigError: the main thread has ended" in err
+    assert "cannot start threads, because the main thread has ended" in err
     assert (await task.record()).state == "queued"
 
 
@@ -215,7 +215,7 @@ def test_the_log_counts_calls_that_are_left_in_the_pool_of_the_loop(script: Scri
     handler = "async def it(): await asyncio.gather(*(asyncio.to_thread(time.sleep, 600) for _ in range(4)))"
     code, _, err = run(script, url, namespace, leave="pass", handler=handler, runner="asyncio")
     assert code == 7, err
-    assert "4 calls in threads" in err
+    assert "4 cancelled asyncio.to_thread calls" in err
 
 
 def test_a_second_signal_raises_at_once_in_a_handler_that_holds_the_loop(

@@ -282,7 +282,7 @@ def test_a_script_goes_on_after_a_burst_and_its_own_end_is_bounded(
         mesh.enqueue("leave")
     code, out, err = ended(script(AGENT.format(handler=LEAVES["a thread"], options=", burst=True")))
     assert (code, out.strip()) == (0, "after 0 True"), err
-    assert "still at work, and ended with the process" in err
+    assert "still running at exit and abandoned" in err
 
 
 def test_what_the_application_set_for_signals_is_set_again(script: Callable[..., subprocess.Popen[str]]) -> None:

@@ -59,7 +59,7 @@ DISTINCT: dict[str, tuple[Fields, Fields]] = {
 @pytest.mark.parametrize("case", ALIKE)
 def test_it_is_refused(make: Callable[[str, Fields], Any], place: str, case: str) -> None:
     first, other = map(make, ("Approved", "Declined"), ALIKE[case])
-    with pytest.raises(ConfigError, match="nothing in JSON tells Declined from Approved"):
+    with pytest.raises(ConfigError, match="Declined has the same JSON as Approved"):
         declare(place, make_dataclass("Report", [("events", list[first | other | None])]))  # type: ignore[valid-type]
 
 
@@ -90,7 +90,7 @@ async def test_the_type_of_a_signal_gets_a_warning(url: str, namespace: str, cap
         run = await mesh.start("decide")
         await run.signal("answer", {"by": "ada"})
         assert await run.result(timeout=20) == "Yes"
-    assert "the payload of signal 'answer': nothing in JSON tells No from Yes" in caplog.text
+    assert "the payload of signal 'answer': No has the same JSON as Yes" in caplog.text
 
 
 class Item(TypedDict):

@@ -172,8 +172,8 @@ Parcel.__annotations__["due"] = "unknown.Day"
 async def test_the_log_names_a_result_that_stays_json(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
     agent = Agent("shop")
     # Each is said once in a process.
-    signature._tell_once.cache_clear()
-    signature._warn.cache_clear()
+    signature._warn_once.cache_clear()
+    signature._warn_unresolved.cache_clear()
 
     @agent.capability("count-words")
     def count() -> tuple[Decimal, Counter[str]]:
@@ -192,7 +192,7 @@ async def test_the_log_names_a_result_that_stays_json(mesh: Mesh, caplog: pytest
         run = await mesh.start(ships)
         await run.signal("sent", pack())
         await run.result(10)
-    assert "the whole result of count-words arrives as plain JSON, since nothing in JSON stands for" in caplog.text
+    assert "the whole result of count-words arrives as plain JSON, because nothing in JSON stands for" in caplog.text
     assert "function 'pack': the annotation Parcel.due: unknown.Day" in caplog.text
     assert "signal 'sent': the annotation Parcel.due: unknown.Day" in caplog.text
 
@@ -212,7 +212,7 @@ Rights = Flag("Rights", "READ WRITE")
 
 async def test_the_log_names_a_part_that_arrives_as_another_class(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
     agent = Agent("shop")
-    signature._tell_once.cache_clear()
+    signature._warn_once.cache_clear()
 
     @agent.capability("speak")
     async def speak() -> AsyncIterator[Said | Thought]:

@@ -271,9 +271,8 @@ async def test_one_name_that_is_not_there_does_not_switch_the_others_off(
 
     assert [record.getMessage() for record in caplog.records if record.name == "streammesh"] == [
         (
-            "capability 'beside': the annotation Fraction | None of 'price' names something that cannot be found at "
-            "run time (is it imported for type checkers alone, or defined further down?); it gets JSON as it is, and "
-            "nothing is built of it"
+            "capability 'beside': the annotation Fraction | None of 'price' cannot be resolved at run time (is a name "
+            "imported only for type checking, or defined later?); the value stays plain JSON"
         )
     ]
     async with Mesh.connect(url, namespace=namespace) as mesh:

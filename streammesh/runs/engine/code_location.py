@@ -10,7 +10,7 @@ from traceback import walk_tb
 from types import CodeType, CoroutineType, FrameType
 from typing import Any
 
-from streammesh.wire.error_text import traceback_of, traceback_text
+from streammesh.wire.error_text import traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
 _OURS, _PYTHONS = str(Path(__file__).parents[2]) + "/", str(Path(asyncio.__file__).parents[1]) + "/"
@@ -65,7 +65,7 @@ def own_frames(frame: FrameType | None) -> Iterator[FrameType]:
 
 def raised_at(error: BaseException) -> str:
     """Return the file and line of the innermost workflow code in an error's traceback, or ''."""
-    found, at = "", traceback_of(error)
+    found, at = "", error.__traceback__
     while at is not None:
         if _own(at.tb_frame.f_code):
             found = _line(at.tb_frame.f_code, at.tb_lineno)
@@ -78,7 +78,7 @@ def end_of_traceback(error: BaseException, most: int) -> str:
     text = traceback_text(error, most // 2)
     if len(text) <= most:
         return text
-    frames = [(frame.f_code, line) for frame, line in walk_tb(traceback_of(error)) if _own(frame.f_code)]
+    frames = [(frame.f_code, line) for frame, line in walk_tb(error.__traceback__) if _own(frame.f_code)]
     own = [one for one in frames if "-packages/" not in one[0].co_filename][-1:] or frames[:1]
     first = "".join(f'  File "{code.co_filename}", line {line}, in {code.co_name}\n' for code, line in own)
     first = "" if first in text[-most:].partition("\n")[2] or len(first) > most // 2 else f"{utf8_safe(first)}  ...\n"

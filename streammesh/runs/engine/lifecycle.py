@@ -14,7 +14,7 @@ from streammesh.runs.engine.code_location import place
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, missed_cancellation
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.replay_cursor import ReplayCursor
-from streammesh.runtime.guarded_call import Raised, looked_at
+from streammesh.runtime.guarded_call import Raised
 from streammesh.wire.error_text import error_text, leaves_of
 from streammesh.wire.text_checks import truncated
 
@@ -188,6 +188,6 @@ class Lifecycle:
         except NonDeterminism:
             raise
         except BaseException as error:
-            self.failure = looked_at(error)
+            self.failure = error
         again = asked_again(self.failure)
         return ("failed", error_text(self.failure)) if again is None else ("again", again.fields)
