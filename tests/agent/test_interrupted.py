@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-import time
 from typing import Any
 
 import anyio
@@ -69,7 +68,7 @@ async def test_a_message_of_a_cancelled_reader_is_for_the_next_one_at_once(url: 
         opened, got = asyncio.Event(), asyncio.Event()
 
         async def read() -> None:
-            async with mesh.subscribe("news", group="readers", lease=20.0) as news:
+            async with mesh.subscribe("news", group="readers", lease=600.0) as news:
                 opened.set()
                 async for _ in news:
                     got.set()
@@ -81,10 +80,8 @@ async def test_a_message_of_a_cancelled_reader_is_for_the_next_one_at_once(url: 
             await mesh.publish("news", "a word")
             await asyncio.wait_for(got.wait(), 10)
             group.cancel_scope.cancel()
-        begun = time.monotonic()
         async with mesh.subscribe("news", group="readers") as news:
-            assert (await anext(news)).payload == "a word"
-        assert time.monotonic() - begun < 5
+            assert (await asyncio.wait_for(anext(news), 30)).payload == "a word"  # not after the lease
 
 
 async def test_a_mesh_drains_its_agents_before_it_closes(url: str, namespace: str) -> None:

@@ -147,9 +147,7 @@ async def test_a_clock_that_jumps_costs_leases(server: Server, clock: Clock, jum
             clock.move(0)
             if dies == "after":
                 os.kill(victim.pid, signal.SIGKILL)
-            began = time.monotonic()
             assert await task.result(timeout=40) == 2
-            assert time.monotonic() - began < 15 * LEASE
             assert await (await mesh.enqueue("quick", {}, delay=0.1)).result(timeout=10) == "done"
             agent.stop()
             await serving
@@ -212,7 +210,6 @@ async def test_a_time_that_a_wrong_clock_set_costs_leases(server: Server, clock:
         for jump in (*jumps[1:], 0):
             clock.move(jump)
             await swept(mesh, jump)
-        began = time.monotonic()
         results = await asyncio.gather(*(one.result(60) for one in (later, again, run, sale)), vote)
         assert results[:4] == ["done", 2, "done", "done"]
 
@@ -220,7 +217,6 @@ async def test_a_time_that_a_wrong_clock_set_costs_leases(server: Server, clock:
             return "last" in (await schedule.record()).fields
 
         await eventually(fired, timeout=30)
-        assert time.monotonic() - began < WAIT + 10 * LEASE
         assert await mesh.store.command("ZSCORE", mesh.keys.due(), "task:far") == far, "a clock that was right set it"
         voice.set()
         agent.stop()

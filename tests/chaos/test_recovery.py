@@ -1,8 +1,6 @@
-"""How long the work of a killed agent stands still: until its lease has ended, and about a second more."""
+"""Another agent takes over the tasks of a killed agent. `ops/bench/run crash` measures how long that takes."""
 
 from __future__ import annotations
-
-import time
 
 import pytest
 
@@ -14,8 +12,8 @@ TASKS = 100
 
 
 @pytest.mark.timeout(90)
-@pytest.mark.parametrize(("lease", "limit"), [(2.0, 3.0), pytest.param(10.0, 11.0, marks=pytest.mark.slow)])
-async def test_a_hundred_running_tasks_of_a_killed_agent_run_again_within_a_lease_and_a_second(tmp_path, lease, limit):
+@pytest.mark.parametrize("lease", [2.0, pytest.param(10.0, marks=pytest.mark.slow)])
+async def test_a_hundred_running_tasks_of_a_killed_agent_run_again(tmp_path, lease):
     async with Stage(tmp_path, seats=1, slots=TASKS, lease=lease) as stage:
         mesh = stage.inspector
         ids = [f"t{n}" for n in range(TASKS)]
@@ -37,9 +35,5 @@ async def test_a_hundred_running_tasks_of_a_killed_agent_run_again_within_a_leas
             return len(await mesh.agents()) == 2
 
         await eventually(both_here, timeout=20)
-        killed = time.monotonic()
         first.kill()
-        await eventually(lambda: all_with(second, "2"), timeout=limit + 10, what="the second agent runs them all")
-        took = time.monotonic() - killed
-        print(f"lease {lease:g} s: {TASKS} tasks run again {took:.2f} s after the SIGKILL")  # noqa: T201
-        assert took <= limit
+        await eventually(lambda: all_with(second, "2"), timeout=lease + 20, what="the second agent runs them all")

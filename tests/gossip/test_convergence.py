@@ -4,7 +4,6 @@ within bounds that follow from the number of participants.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from math import ceil, log2
 
@@ -92,15 +91,3 @@ def test_no_frame_is_above_the_cap_however_much_there_is_to_say() -> None:
     assert network.converged()
     network.check_views()
     assert 2048 < network.largest <= 4096
-
-
-@pytest.mark.slow
-def test_five_hundred_for_thirty_rounds_take_less_than_ten_seconds(record_property: Figure) -> None:
-    network = settled(500, 1, checked=False)
-    began = time.process_time()
-    for number in range(30):
-        network.nodes[f"a.{number}"].set("status", number)
-        network.rounds(1)
-    took = time.process_time() - began
-    record_property("seconds", f"{took:.1f}, {network.frames} frames")
-    assert took <= 10

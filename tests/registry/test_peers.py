@@ -5,7 +5,6 @@ kept by the feed of who comes and goes.
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 
@@ -79,9 +78,8 @@ async def test_looking_at_the_peers_costs_no_read(mesh: Mesh, serve: Serve) -> N
     for _ in range(3):
         await serve(reader())
     await mesh.peers(fresh=True)
-    took = []
     for _ in range(1000):
-        began = time.perf_counter()
-        assert len(await mesh.peers("read")) == 3
-        took.append(time.perf_counter() - began)
-    assert sorted(took)[989] <= 0.001, f"p99 of a cached look is {sorted(took)[989] * 1000:.3f} ms"
+        # A read from Redis would suspend the coroutine.
+        with pytest.raises(StopIteration) as returned:
+            mesh.peers("read").send(None)
+        assert len(returned.value.value) == 3

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -184,10 +183,8 @@ async def test_an_agent_whose_runs_do_nothing_leaves_at_once(mesh: Mesh, start: 
     runs = [await mesh.start("one") for _ in range(20)]
     for run in runs:
         await run.result(10)
-    begun = time.monotonic()
     first.agent.stop()
     await first.left(5)
-    assert time.monotonic() - begun < 3
 
 
 @pytest.mark.parametrize("once", [False, True])

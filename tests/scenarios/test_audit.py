@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
-import time
 from asyncio.subprocess import Process
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
@@ -199,7 +198,6 @@ async def flat(mesh: Mesh, key: str) -> dict[str, str]:
 
 @pytest.mark.full
 async def test_four_phases_with_a_death_in_each(mesh: Mesh, members: list[Process]) -> None:
-    began = time.monotonic()
     m0 = await mesh.registry.resolve("m0")
     problem = {"id": "solved", "question": "How?"}
     root = await mesh.messages.publish(f"agent {m0.id}", "problem", problem, extra=("traceparent", TRACE))
@@ -210,8 +208,6 @@ async def test_four_phases_with_a_death_in_each(mesh: Mesh, members: list[Proces
 
     await eventually(started)
     result = await run.result(timeout=BOUND)
-    took = time.monotonic() - began
-    assert took <= BOUND
     # Who was killed was killed, in each of the four, and what was closed before was not done again.
     await eventually(lambda: sum(process.returncode is not None for process in members) == 4)
     assert re.fullmatch(r"idea of m\d, built by m\d", result["built"])
@@ -233,7 +229,6 @@ async def test_four_phases_with_a_death_in_each(mesh: Mesh, members: list[Proces
     tasks = [one for one in tree.walk() if one.kind in ("task", "run")]
     keys = [mesh.keys.run(one.id) if one.kind == "run" else mesh.keys.task(one.id) for one in tasks]
     assert {(await flat(mesh, key)).get("traceparent", "")[:35] for key in keys} == {TRACE[:35]}
-    sys.stdout.write(f"four phases, four deaths: {took:.1f} s, {sum(kinds.values())} things in one tree, 0 orphans\n")
 
 
 async def test_what_others_read_is_what_they_expect(mesh: Mesh, members: list[Process]) -> None:

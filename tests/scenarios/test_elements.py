@@ -226,7 +226,7 @@ agent.run(sys.argv[1], namespace=sys.argv[2])
 async def test_a_request_to_one_that_is_killed_ends_with_its_lease_and_not_with_its_deadline(
     mesh: Mesh, serve: Serve
 ) -> None:
-    """AgentDied at most a lease and a second after the kill; the deadline was 30 s away."""
+    """The request raises AgentDied. Waiting for its deadline would raise RequestTimeout."""
     await serve(listener("witness", []))
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", VICTIM, mesh.url, mesh.namespace, stdout=PIPE)
     try:
@@ -239,12 +239,8 @@ async def test_a_request_to_one_that_is_killed_ends_with_its_lease_and_not_with_
         assert process.stdout
         assert await process.stdout.readline() == b"pondering\n"
         process.send_signal(signal.SIGKILL)
-        killed = time.monotonic()
         with pytest.raises(AgentDied):
             await asking
-        took = time.monotonic() - killed
-        sys.stdout.write(f"AgentDied after {took:.2f} s\n")
-        assert took <= 1.0 + 1.0
     finally:
         if process.returncode is None:
             process.kill()

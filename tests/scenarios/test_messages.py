@@ -63,14 +63,8 @@ async def quiet(mesh: Mesh, count: Callable[[], int]) -> int:
 
 
 async def test_a_request_that_nobody_can_answer_fails_at_once(mesh: Mesh) -> None:
-    took = []
-    for _ in range(100):
-        began = time.monotonic()
-        with pytest.raises(NoCapableAgent):
-            await mesh.request("sing", timeout=30)
-        took.append(time.monotonic() - began)
-    # It waits for nothing: half of them take some ms, also on a busy machine.
-    assert sorted(took)[50] < 1.0
+    with pytest.raises(NoCapableAgent):
+        await asyncio.wait_for(mesh.request("sing", timeout=3600), 30)
 
 
 async def test_an_answer_that_comes_too_late_is_dropped_and_counted_once(mesh: Mesh, serve: Serve) -> None:

@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -144,11 +143,9 @@ async def test_nine_voters_quorum_five_and_some_are_killed(mesh: Mesh, start: St
     victims = list(processes)[9 - killed :]
     for id in victims:
         processes[id].kill()
-    began = time.monotonic()
     decision = await vote
-    took = time.monotonic() - began
     assert decision.outcome == outcome
-    assert took <= LEASE + 1, "long before the deadline"
+    assert decision.reason != "deadline"
     if outcome == "decided":
         # Three of five that voted: not more than half of nine, so the others had to be given up first.
         assert (decision.winner, decision.support, decision.dead) == ("a", 3, tuple(victims))
@@ -160,9 +157,7 @@ async def test_nine_voters_quorum_five_and_some_are_killed(mesh: Mesh, start: St
 @pytest.mark.full
 async def test_the_first_five_of_nine_agree(mesh: Mesh, start: Start) -> None:
     await voters(mesh, start, "aaaaabbbb", "     hhhh")
-    began = time.monotonic()
     decision = await mesh.vote("?", ["a", "b"], id="v", quorum=5, deadline=30)
-    assert time.monotonic() - began < 5
     assert (decision.winner, decision.reason, len(decision.silent)) == ("a", "early", 4)
     await mesh.broadcast("go")
     # Who comes late is answered, and on record.

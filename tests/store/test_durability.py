@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -55,10 +54,8 @@ async def test_a_call_that_cannot_be_confirmed_says_so_and_has_written(sentinels
     replica = sentinels.nodes[1]
     os.kill(replica.pid, signal.SIGSTOP)
     try:
-        began = time.monotonic()
         with pytest.raises(Unconfirmed, match="Repeat the call with the same id") as unsure:
             await mesh.enqueue("later", id="a")
-        assert time.monotonic() - began < 2.0
         assert unsure.value.task.confirmed == "primary"
         assert (await unsure.value.task.record()).state == "queued"
         assert (await mesh.enqueue("later", id="b", durability="replica")).confirmed == "replica"

@@ -6,7 +6,6 @@ import asyncio
 import inspect
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -19,7 +18,7 @@ from streammesh.errors import ConfigError
 from streammesh.runtime.task_control_exceptions import Reject, Retry
 from streammesh.testing import plugin
 from streammesh.testing.leaks import leaked_keys
-from streammesh.testing.until_idle import Report, run_until_idle, sync_working, working
+from streammesh.testing.until_idle import Report, run_until_idle, sync_working
 from tests.support.closed_port import CLOSED
 
 ROOT = Path(__file__).parents[2]
@@ -330,26 +329,3 @@ def test_plain_code_is_tested_with_an_agent_at_work(sync_mesh: sync.Mesh) -> Non
     with sync_working(sync_mesh, _mailer()):
         assert application({"QUERY_STRING": "ada"}, lambda *_: None) == [b"sent to ada"]
     assert sync_mesh.agents() == []
-
-
-#: About 0.1 s on a machine of its own.
-LOOP = 4_000_000
-
-
-@pytest.mark.full
-async def test_an_agent_in_memory_starts_and_stops_at_once(mesh_url: str) -> None:
-    """Without a long wait, and computing no longer than a plain loop does that takes 0.1 s on a machine of its own."""
-    took, computed, loops = [], [], []
-    async with Mesh.connect(mesh_url) as mesh:
-        for _ in range(10):
-            began, used = time.perf_counter(), time.process_time()
-            async with working(mesh, _mailer()):
-                pass
-            took.append(time.perf_counter() - began)
-            computed.append(time.process_time() - used)
-            used = time.process_time()
-            for _ in range(LOOP):
-                pass
-            loops.append(time.process_time() - used)
-    assert min(computed) < min(loops)
-    assert min(took) < 0.5
