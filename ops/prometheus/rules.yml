@@ -8,8 +8,8 @@ groups:
         for: 2m
         labels: { severity: "critical" }
         annotations:
-          summary: "Tasks of {{ $labels.capability }} wait, and no live agent offers it"
-          cure: "start an agent that offers it; streammesh info"
+          summary: "Tasks are waiting for {{ $labels.capability }}, but no live agent offers it"
+          cure: "start an agent that offers the capability; see streammesh info"
       - alert: StreammeshBacklogGrows
         expr: |
           max by (mesh, capability) (deriv(streammesh_tasks_waiting{mesh="mesh"}[15m])) > 0
@@ -18,8 +18,8 @@ groups:
         for: 15m
         labels: { severity: "warning" }
         annotations:
-          summary: "More than half an hour of work waits for {{ $labels.capability }}, and it grows"
-          cure: "start more agents, or look which limit holds them back; streammesh limits ls"
+          summary: "The backlog of {{ $labels.capability }} exceeds 30 minutes of work and is growing"
+          cure: "start more agents, or check for a full limit with streammesh limits ls"
       - alert: StreammeshTasksFail
         expr: |
           sum by (mesh, capability) (max by (mesh, capability, outcome) (
@@ -29,7 +29,7 @@ groups:
         for: 10m
         labels: { severity: "warning" }
         annotations:
-          summary: "More than 5 % of the tasks of {{ $labels.capability }} fail"
+          summary: "More than 5% of {{ $labels.capability }} tasks are failing"
           cure: "streammesh dead ls -c {{ $labels.capability }}"
       - alert: StreammeshDeadLetters
         expr: |
@@ -37,23 +37,23 @@ groups:
         for: 0m
         labels: { severity: "warning" }
         annotations:
-          summary: "Tasks of {{ $labels.capability }} have become dead letters"
-          cure: "streammesh dead ls -c {{ $labels.capability }}; run them again when the cause is gone"
+          summary: "{{ $labels.capability }} has new dead letters"
+          cure: "streammesh dead ls -c {{ $labels.capability }}; replay them after fixing the cause"
       - alert: StreammeshAgentsDie
         expr: |
           max by (mesh, capability) (increase(streammesh_tasks_reclaimed_total{mesh="mesh"}[10m])) > 10
         for: 0m
         labels: { severity: "warning" }
         annotations:
-          summary: "Agents die with tasks of {{ $labels.capability }}"
-          cure: "streammesh agents members; look whether the system kills them for their memory"
+          summary: "Agents are crashing while running {{ $labels.capability }} tasks"
+          cure: "streammesh agents members; check for out-of-memory kills"
       - alert: StreammeshHeartbeatsLate
         expr: |
           max by (mesh) (streammesh_agent_heartbeat_age_seconds{mesh="mesh"}) > 60
         for: 2m
         labels: { severity: "warning" }
         annotations:
-          summary: "An agent was not heard for more than a minute"
+          summary: "An agent has sent no heartbeat for more than a minute"
           cure: "streammesh agents ls; streammesh doctor"
       - alert: StreammeshPausedForLong
         expr: |
@@ -62,7 +62,7 @@ groups:
         for: 1h
         labels: { severity: "warning" }
         annotations:
-          summary: "{{ $labels.capability }} has been paused for an hour, and tasks wait"
+          summary: "{{ $labels.capability }} has been paused for an hour with tasks waiting"
           cure: "streammesh caps resume {{ $labels.capability }}"
       - alert: StreammeshRunsStuck
         expr: |
@@ -70,8 +70,8 @@ groups:
         for: 5m
         labels: { severity: "warning" }
         annotations:
-          summary: "Runs are stuck: a person has to look"
-          cure: "streammesh run ls --state stuck, and explain one of them"
+          summary: "Runs are stuck and need an operator"
+          cure: "streammesh run ls --state stuck, then streammesh run explain ID"
       - alert: StreammeshLimitStarves
         expr: |
           max by (mesh, limit) (streammesh_limit_waiting{mesh="mesh"}) > 0
@@ -81,8 +81,8 @@ groups:
         for: 5m
         labels: { severity: "warning" }
         annotations:
-          summary: "Tasks wait for the limit {{ $labels.limit }}, and none has started under it for 15 minutes"
-          cure: "streammesh limits show {{ $labels.limit }}: it may be closed, or its agents are gone"
+          summary: "Tasks are waiting for the limit {{ $labels.limit }}, and none has started in 15 minutes"
+          cure: "streammesh limits show {{ $labels.limit }}; the limit may be 0 or throttled, or no agent may be running"
       - alert: StreammeshQuestionsWait
         expr: |
           max by (mesh) (streammesh_question_oldest_age_seconds{mesh="mesh"}) > 86400
@@ -97,7 +97,7 @@ groups:
         for: 5m
         labels: { severity: "warning" }
         annotations:
-          summary: "Keys of the mesh hold another type than they should"
+          summary: "Some Redis keys of the mesh have the wrong type"
           cure: "streammesh doctor"
       - alert: StreammeshNoNumbers
         expr: |
@@ -105,13 +105,13 @@ groups:
         for: 5m
         labels: { severity: "critical" }
         annotations:
-          summary: "Nobody exports the numbers of the mesh: no other alert can fire"
-          cure: "look at the console (streammesh web), and at the target in Prometheus"
+          summary: "The mesh's metrics are missing, so no other alert can fire"
+          cure: "check the console (streammesh web) and the Prometheus scrape target"
       - alert: StreammeshTasksLate
         expr: |
           max by (mesh, capability) (streammesh_task_oldest_age_seconds{mesh="mesh"}) > 300
         for: 2m
         labels: { severity: "warning" }
         annotations:
-          summary: "A task of {{ $labels.capability }} has waited for more than 5m00s"
-          cure: "streammesh task ls -c {{ $labels.capability }} --state queued, and explain one of them"
+          summary: "A {{ $labels.capability }} task has waited for more than 5m00s"
+          cure: "streammesh task ls -c {{ $labels.capability }} --state queued, then streammesh task explain ID"

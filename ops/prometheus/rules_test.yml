@@ -51,8 +51,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, mesh: mesh, capability: read }
             exp_annotations:
-              summary: "Tasks of read wait, and no live agent offers it"
-              cure: "start an agent that offers it; streammesh info"
+              summary: "Tasks are waiting for read, but no live agent offers it"
+              cure: "start an agent that offers the capability; see streammesh info"
   - name: StreammeshBacklogGrows fires
     interval: 1m
     input_series:
@@ -64,8 +64,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh, capability: read }
             exp_annotations:
-              summary: "More than half an hour of work waits for read, and it grows"
-              cure: "start more agents, or look which limit holds them back; streammesh limits ls"
+              summary: "The backlog of read exceeds 30 minutes of work and is growing"
+              cure: "start more agents, or check for a full limit with streammesh limits ls"
   - name: StreammeshTasksFail fires
     interval: 1m
     input_series:
@@ -77,7 +77,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh, capability: read }
             exp_annotations:
-              summary: "More than 5 % of the tasks of read fail"
+              summary: "More than 5% of read tasks are failing"
               cure: "streammesh dead ls -c read"
   - name: StreammeshDeadLetters fires
     interval: 1m
@@ -89,8 +89,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh, capability: read }
             exp_annotations:
-              summary: "Tasks of read have become dead letters"
-              cure: "streammesh dead ls -c read; run them again when the cause is gone"
+              summary: "read has new dead letters"
+              cure: "streammesh dead ls -c read; replay them after fixing the cause"
   - name: StreammeshAgentsDie fires
     interval: 1m
     input_series:
@@ -101,8 +101,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh, capability: read }
             exp_annotations:
-              summary: "Agents die with tasks of read"
-              cure: "streammesh agents members; look whether the system kills them for their memory"
+              summary: "Agents are crashing while running read tasks"
+              cure: "streammesh agents members; check for out-of-memory kills"
   - name: StreammeshHeartbeatsLate fires
     interval: 1m
     input_series:
@@ -113,7 +113,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh }
             exp_annotations:
-              summary: "An agent was not heard for more than a minute"
+              summary: "An agent has sent no heartbeat for more than a minute"
               cure: "streammesh agents ls; streammesh doctor"
   - name: StreammeshPausedForLong fires
     interval: 1m
@@ -126,7 +126,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh, capability: read }
             exp_annotations:
-              summary: "read has been paused for an hour, and tasks wait"
+              summary: "read has been paused for an hour with tasks waiting"
               cure: "streammesh caps resume read"
   - name: StreammeshRunsStuck fires
     interval: 1m
@@ -138,8 +138,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh }
             exp_annotations:
-              summary: "Runs are stuck: a person has to look"
-              cure: "streammesh run ls --state stuck, and explain one of them"
+              summary: "Runs are stuck and need an operator"
+              cure: "streammesh run ls --state stuck, then streammesh run explain ID"
   - name: StreammeshLimitStarves fires
     interval: 1m
     input_series:
@@ -154,8 +154,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh, limit: openai }
             exp_annotations:
-              summary: "Tasks wait for the limit openai, and none has started under it for 15 minutes"
-              cure: "streammesh limits show openai: it may be closed, or its agents are gone"
+              summary: "Tasks are waiting for the limit openai, and none has started in 15 minutes"
+              cure: "streammesh limits show openai; the limit may be 0 or throttled, or no agent may be running"
   - name: StreammeshQuestionsWait fires
     interval: 1m
     input_series:
@@ -178,7 +178,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh }
             exp_annotations:
-              summary: "Keys of the mesh hold another type than they should"
+              summary: "Some Redis keys of the mesh have the wrong type"
               cure: "streammesh doctor"
   - name: StreammeshNoNumbers fires
     interval: 1m
@@ -190,8 +190,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, mesh: mesh }
             exp_annotations:
-              summary: "Nobody exports the numbers of the mesh: no other alert can fire"
-              cure: "look at the console (streammesh web), and at the target in Prometheus"
+              summary: "The mesh's metrics are missing, so no other alert can fire"
+              cure: "check the console (streammesh web) and the Prometheus scrape target"
   - name: StreammeshTasksLate fires
     interval: 1m
     input_series:
@@ -202,5 +202,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh, capability: read }
             exp_annotations:
-              summary: "A task of read has waited for more than 5m00s"
-              cure: "streammesh task ls -c read --state queued, and explain one of them"
+              summary: "A read task has waited for more than 5m00s"
+              cure: "streammesh task ls -c read --state queued, then streammesh task explain ID"

@@ -1,7 +1,7 @@
-"""Roles in the server's ACL: the commands that each may call, and the keys that it may write or read.
+"""Redis ACL roles: the commands that each role may call, and the keys that it may read or write.
 
-A script runs with the rights of the user who calls it. A refusal in its middle leaves what it wrote before, so a role
-has every right that its scripts may need.
+A script runs with its caller's permissions. A denial in the middle of a script does not roll back earlier writes, so a
+role must include every permission that its scripts can need.
 """
 
 from __future__ import annotations
@@ -17,14 +17,13 @@ from streammesh.store.server_errors import forbidden
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-__all__ = ["ROLES", "Role", "acl_rule", "examine_roles"]
-
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """``about`` says who has it. It calls the ``scripts`` (empty: all), and ``commands`` in them or by itself.
+    """The permissions of a role. `about` describes what its users do.
 
-    ``writes`` and ``reads`` are what follows the prefix of a mesh in the keys that it may write, or only read.
+    The role calls `scripts` (empty means all) and needs `commands`, directly or inside scripts. `writes` and `reads`
+    are key patterns without the mesh prefix.
     """
 
     about: str
@@ -34,11 +33,11 @@ class Role:
     reads: tuple[str, ...] = ()
 
 
-#: Every connection calls these: to say its name, to find the server of a key, and to judge that server.
+#: Every connection uses these to identify itself, route keys and check the server.
 _CONNECTION = ("client|id", "client|setinfo", "client|setname", "cluster|info", "cluster|slots", "info", "select")
-#: Who writes may ask for a level of durability.
+#: Any writer may request a durability level.
 _DURABILITY = ("set", "wait", "waitaof")
-#: Servers before version 7.2 do not know these, and refuse a rule that names them.
+#: Servers older than 7.2 reject a rule that names these commands.
 _SINCE_7_2 = ("client|setinfo", "waitaof")
 
 _PRODUCER_SCRIPTS = ("task_enqueue", "task_deduplicate", "task_cancel", "task_wait", "run_start", "run_deliver")
@@ -61,8 +60,8 @@ hlen scard sismember srandmember xclaim xgroup|delconsumer xinfo|consumers xinfo
 zremrangebyscore
 """
 _CALLER_KEYS = "ballots:* broadcast dead:* letters sent:* topic:* topics vote-audit:* votes"
-#: Lists and numbers are made by a script that only reads.
-_LOOKS = ("eval_ro", "evalsha_ro")
+#: Lists and statistics come from read-only scripts.
+_READ_ONLY_EVAL = ("eval_ro", "evalsha_ro")
 _OBSERVER_COMMANDS = """
 exists get hget hgetall hkeys hlen hmget hvals llen lrange pttl scan scard sismember smembers smismember srandmember
 sscan time type xinfo|consumers xinfo|groups xinfo|stream xlen xpending xrange xread xrevrange zcard zcount zlexcount
@@ -71,92 +70,100 @@ zrange zscore
 
 
 def _names(commands: Iterable[str]) -> tuple[str, ...]:
-    """Commands as an ACL writes them."""
+    """Convert command names to ACL syntax."""
     return tuple(command.lower().replace(" ", "|") for command in commands)
 
 
-_OF_PRODUCERS = (*_PRODUCER_COMMANDS.split(), *_DURABILITY, *_LOOKS)
-_OF_AGENTS = (*_names(RIGHTS), "client|list", "client|unblock", *_DURABILITY)
+_PRODUCER_PERMISSIONS = (*_PRODUCER_COMMANDS.split(), *_DURABILITY, *_READ_ONLY_EVAL)
+_AGENT_PERMISSIONS = (*_names(RIGHTS), "client|list", "client|unblock", *_DURABILITY)
 _READ_BY_CLIENTS = ("agent:*", "agents", "cap:*", "limit:*", "members", "meta", "weights:*")
 
 ROLES = {
-    "observer": Role("looks, and changes nothing", ("look",), (*_OBSERVER_COMMANDS.split(), *_LOOKS), (), ("*",)),
+    "observer": Role("has read-only access", ("look",), (*_OBSERVER_COMMANDS.split(), *_READ_ONLY_EVAL), (), ("*",)),
     "producer": Role(
         "enqueues tasks, starts and signals runs, waits for results",
         _PRODUCER_SCRIPTS,
-        _OF_PRODUCERS,
+        _PRODUCER_PERMISSIONS,
         tuple(_PRODUCER_KEYS.split()),
         _READ_BY_CLIENTS,
     ),
     "caller": Role(
-        "a producer that also sends messages, publishes, subscribes, answers questions, opens votes and auctions",
+        "is a producer that also sends messages, publishes, subscribes, answers questions, opens votes and auctions",
         (*_PRODUCER_SCRIPTS, *_CALLER_SCRIPTS),
-        (*_OF_PRODUCERS, *_CALLER_COMMANDS.split()),
+        (*_PRODUCER_PERMISSIONS, *_CALLER_COMMANDS.split()),
         (*_PRODUCER_KEYS.split(), *_CALLER_KEYS.split()),
         (*_READ_BY_CLIENTS, "rate:*"),
     ),
-    "agent": Role("works", (), _OF_AGENTS, ("*",)),
-    "operator": Role("steers and repairs the mesh", (), (*_OF_AGENTS, *_names(LOOKING)), ("*",)),
+    "agent": Role("runs tasks and workflows", (), _AGENT_PERMISSIONS, ("*",)),
+    "operator": Role("administers and repairs the mesh", (), (*_AGENT_PERMISSIONS, *_names(LOOKING)), ("*",)),
 }
 
 
 def acl_rule(role: str, namespace: str, version: tuple[int, ...] = (7, 2)) -> str:
-    """The rule that gives a user exactly the rights of ``role`` in a mesh, for ACL SETUSER or an ACL file.
+    """Build the rule for `ACL SETUSER` or an ACL file that grants exactly the permissions of `role` in a mesh.
 
-    ``version`` is the server's as Redis counts.
+    `version` is the server's `redis_version`.
     """
-    one = ROLES[role]
-    new = _SINCE_7_2 if version < (7, 2) else ()
-    commands = sorted({*_CONNECTION, *one.commands} - set(new))
-    words = ["resetkeys", "resetchannels", "clearselectors", "-@all", *(f"+{command}" for command in commands)]
-    # The prefix alone is the first key of every script.
-    words += _patterns("~", namespace, one.writes if "*" in one.writes or not one.writes else ("", *one.writes))
-    words += _patterns("%R~", namespace, one.reads)
-    if "*" in one.writes:
-        # Writes of workflows (`run.redis`) may use more commands, on their own keys.
+    grant = ROLES[role]
+    unsupported = _SINCE_7_2 if version < (7, 2) else ()
+    commands = sorted({*_CONNECTION, *grant.commands} - set(unsupported))
+    rule = ["resetkeys", "resetchannels", "clearselectors", "-@all", *(f"+{command}" for command in commands)]
+    # The bare prefix is the first key of every script.
+    rule += _patterns("~", namespace, grant.writes if "*" in grant.writes or not grant.writes else ("", *grant.writes))
+    rule += _patterns("%R~", namespace, grant.reads)
+    if "*" in grant.writes:
+        # `run.redis` may use more commands, but only on user keys.
         own = " ".join([*(f"+{name}" for name in sorted(_names(COMMANDS))), *_patterns("~", namespace, ("user:*",))])
-        words.append(f"({own})")
-    return " ".join(words)
+        rule.append(f"({own})")
+    return " ".join(rule)
 
 
-def _patterns(kind: str, namespace: str, words: Iterable[str]) -> list[str]:
-    """Patterns of keys, for the first shard and for all others."""
-    return [f"{kind}{{{tag}}}:{word}" for word in words for tag in (namespace, f"{namespace}/*")]
+def _patterns(kind: str, namespace: str, suffixes: Iterable[str]) -> list[str]:
+    """Build key patterns for the first shard and for all other shards."""
+    return [f"{kind}{{{tag}}}:{suffix}" for suffix in suffixes for tag in (namespace, f"{namespace}/*")]
 
 
 async def examine_roles(store: Store, keys: Keys) -> list[Finding]:
-    """For which roles the rights of this user are enough. Tries each right by a call that changes nothing."""
+    """Report which roles the current user can perform. Each permission is probed with a call that changes nothing."""
     prefixes = [keys.prefix(shard) for shard in range(min(keys.shards, 2))]
     commands = {**RIGHTS, **LOOKING}
     refused = {
         name
-        for name, said in zip(_names(commands), await _refusals(store, calls(prefixes[0], commands)), strict=True)
-        if said and "access" not in said
+        for name, error in zip(_names(commands), await _refusals(store, calls(prefixes[0], commands)), strict=True)
+        if error and "access" not in error
     }
-    words = {word for one in ROLES.values() for word in (*one.writes, *one.reads)}
-    tries = {
-        (kind, f"{prefix}{word}"): [*how, f"{prefix}{word.replace('*', 'nothing')}", *more]
+    words = {word for role in ROLES.values() for word in (*role.writes, *role.reads)}
+    probes = {
+        (kind, f"{prefix}{word}"): [*command, f"{prefix}{word.replace('*', 'nothing')}", *arguments]
         for word in sorted(words)
         for prefix in prefixes
-        for kind, how, more in (("~", ("EVAL", "return 1", 1), ()), ("%R~", ("HGET",), ("x",)))
+        for kind, command, arguments in (("~", ("EVAL", "return 1", 1), ()), ("%R~", ("HGET",), ("x",)))
     }
-    closed = {one for one, said in zip(tries, await _refusals(store, tries.values()), strict=True) if "access" in said}
+    denied = {
+        probe for probe, error in zip(probes, await _refusals(store, probes.values()), strict=True) if "access" in error
+    }
     found = []
     for name, role in ROLES.items():
-        lacks = [f"+{command}" for command in role.commands if command in refused]
-        for kind, some in (("~", role.writes), ("%R~", role.reads)):
-            lacks += [
-                f"{kind}{prefix}{word}" for word in some for prefix in prefixes if (kind, f"{prefix}{word}") in closed
+        missing = [f"+{command}" for command in role.commands if command in refused]
+        for kind, suffixes in (("~", role.writes), ("%R~", role.reads)):
+            missing += [
+                f"{kind}{prefix}{word}"
+                for word in suffixes
+                for prefix in prefixes
+                if (kind, f"{prefix}{word}") in denied
             ]
-        text = f"this user lacks {', '.join(lacks[:8])}" + (f" and {len(lacks) - 8} more" if len(lacks) > 8 else "")
-        cure = f"streammesh acl --role {name} prints the whole rule"
-        found.append(Finding(name, "note", text, cure) if lacks else Finding(name, "ok", f"this user {role.about}"))
-    if all(one.verdict == "note" for one in found):
-        found.append(Finding("rights", "fault", "this user has the rights of no role", "ask who made it"))
+        text = f"this user lacks {', '.join(missing[:8])}" + (
+            f" and {len(missing) - 8} more" if len(missing) > 8 else ""
+        )
+        cure = f"streammesh acl --role {name} prints the full rule"
+        found.append(Finding(name, "note", text, cure) if missing else Finding(name, "ok", f"this user {role.about}"))
+    if all(finding.verdict == "note" for finding in found):
+        cure = "ask your Redis administrator to apply a rule from streammesh acl"
+        found.append(Finding("rights", "fault", "this user's permissions are not enough for any role", cure))
     return found
 
 
 async def _refusals(store: Store, commands: Iterable[Sequence[Any]]) -> list[str]:
-    """For each command why this user may not call it; '' where it may."""
+    """Return the permission error for each command, or an empty string if the command is allowed."""
     replies = await store.commands(commands, strict=False)
     return [str(reply) if isinstance(reply, Exception) and forbidden(reply) else "" for reply in replies]

@@ -1,4 +1,4 @@
-"""Alerts for Prometheus over the metrics of a mesh: when somebody should look, and what at."""
+"""Prometheus alerting rules for the metrics of a mesh."""
 
 from __future__ import annotations
 
@@ -10,14 +10,17 @@ from typing import Any
 
 from streammesh.wire.times import duration
 
-#: Seconds that a task may wait, where its capability has no bound of its own.
-LATE = 300.0
+#: How long a task may wait if its capability has no threshold of its own.
+DEFAULT_MAX_WAIT_S = 300.0
 
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """``expr`` is PromQL; ``{}`` and ``{mesh,…}`` in it choose the mesh. It takes the highest of equal numbers, which
-    several consoles may export. ``lasts``: for how long it has to be true."""
+    """An alert that fires when the PromQL `expr` has been true for `lasts`.
+
+    `{}` and `{mesh,…}` in `expr` are placeholders for the mesh selector. Expressions use `max by`, because several
+    consoles may export the same series.
+    """
 
     name: str
     expr: str
@@ -25,11 +28,11 @@ class Alert:
     severity: str
     summary: str
     cure: str
-    #: Where it is for one alone: rules of one name have to differ.
+    #: Set for a per-capability rule, because rules with the same name need different labels.
     capability: str = ""
 
     def rule(self, mesh: str) -> dict[str, Any]:
-        """The rule for a mesh, as Prometheus reads it."""
+        """Build the Prometheus rule for `mesh`."""
         own = {"capability": self.capability} if self.capability else {}
         return {
             "alert": self.name,
@@ -47,8 +50,8 @@ ALERTS = (
         "and max by (mesh, capability) (streammesh_capability_agents{}) == 0",
         "2m",
         "critical",
-        "Tasks of {{ $labels.capability }} wait, and no live agent offers it",
-        "start an agent that offers it; streammesh info",
+        "Tasks are waiting for {{ $labels.capability }}, but no live agent offers it",
+        "start an agent that offers the capability; see streammesh info",
     ),
     Alert(
         "StreammeshBacklogGrows",
@@ -57,8 +60,8 @@ ALERTS = (
         "  > 1800 * max by (mesh, capability) (rate(streammesh_entries_finished_total{}[15m]))",
         "15m",
         "warning",
-        "More than half an hour of work waits for {{ $labels.capability }}, and it grows",
-        "start more agents, or look which limit holds them back; streammesh limits ls",
+        "The backlog of {{ $labels.capability }} exceeds 30 minutes of work and is growing",
+        "start more agents, or check for a full limit with streammesh limits ls",
     ),
     Alert(
         "StreammeshTasksFail",
@@ -68,7 +71,7 @@ ALERTS = (
         "  rate(streammesh_tasks_finished_total{}[10m])))",
         "10m",
         "warning",
-        "More than 5 % of the tasks of {{ $labels.capability }} fail",
+        "More than 5% of {{ $labels.capability }} tasks are failing",
         "streammesh dead ls -c {{ $labels.capability }}",
     ),
     Alert(
@@ -76,23 +79,23 @@ ALERTS = (
         'max by (mesh, capability) (increase(streammesh_tasks_finished_total{mesh,outcome="dead"}[10m])) > 0',
         "0m",
         "warning",
-        "Tasks of {{ $labels.capability }} have become dead letters",
-        "streammesh dead ls -c {{ $labels.capability }}; run them again when the cause is gone",
+        "{{ $labels.capability }} has new dead letters",
+        "streammesh dead ls -c {{ $labels.capability }}; replay them after fixing the cause",
     ),
     Alert(
         "StreammeshAgentsDie",
         "max by (mesh, capability) (increase(streammesh_tasks_reclaimed_total{}[10m])) > 10",
         "0m",
         "warning",
-        "Agents die with tasks of {{ $labels.capability }}",
-        "streammesh agents members; look whether the system kills them for their memory",
+        "Agents are crashing while running {{ $labels.capability }} tasks",
+        "streammesh agents members; check for out-of-memory kills",
     ),
     Alert(
         "StreammeshHeartbeatsLate",
         "max by (mesh) (streammesh_agent_heartbeat_age_seconds{}) > 60",
         "2m",
         "warning",
-        "An agent was not heard for more than a minute",
+        "An agent has sent no heartbeat for more than a minute",
         "streammesh agents ls; streammesh doctor",
     ),
     Alert(
@@ -101,7 +104,7 @@ ALERTS = (
         "and max by (mesh, capability) (streammesh_tasks_waiting{}) > 0",
         "1h",
         "warning",
-        "{{ $labels.capability }} has been paused for an hour, and tasks wait",
+        "{{ $labels.capability }} has been paused for an hour with tasks waiting",
         "streammesh caps resume {{ $labels.capability }}",
     ),
     Alert(
@@ -109,8 +112,8 @@ ALERTS = (
         'max by (mesh) (streammesh_runs{mesh,state="stuck"}) > 0',
         "5m",
         "warning",
-        "Runs are stuck: a person has to look",
-        "streammesh run ls --state stuck, and explain one of them",
+        "Runs are stuck and need an operator",
+        "streammesh run ls --state stuck, then streammesh run explain ID",
     ),
     Alert(
         "StreammeshLimitStarves",
@@ -121,8 +124,8 @@ ALERTS = (
         "  and on (mesh, capability) increase(streammesh_tasks_started_total{}[15m]) > 0)",
         "5m",
         "warning",
-        "Tasks wait for the limit {{ $labels.limit }}, and none has started under it for 15 minutes",
-        "streammesh limits show {{ $labels.limit }}: it may be closed, or its agents are gone",
+        "Tasks are waiting for the limit {{ $labels.limit }}, and none has started in 15 minutes",
+        "streammesh limits show {{ $labels.limit }}; the limit may be 0 or throttled, or no agent may be running",
     ),
     Alert(
         "StreammeshQuestionsWait",
@@ -137,7 +140,7 @@ ALERTS = (
         "max by (mesh) (streammesh_unreadable_keys{}) > 0",
         "5m",
         "warning",
-        "Keys of the mesh hold another type than they should",
+        "Some Redis keys of the mesh have the wrong type",
         "streammesh doctor",
     ),
     Alert(
@@ -145,20 +148,20 @@ ALERTS = (
         "absent(streammesh_agents{})",
         "5m",
         "critical",
-        "Nobody exports the numbers of the mesh: no other alert can fire",
-        "look at the console (streammesh web), and at the target in Prometheus",
+        "The mesh's metrics are missing, so no other alert can fire",
+        "check the console (streammesh web) and the Prometheus scrape target",
     ),
 )
 
 
 def alert_rules(mesh: str, late: Mapping[str, float]) -> dict[str, Any]:
-    """A file of rules for one mesh. ``late``: capability -> seconds that its tasks may wait."""
-    rules = [alert.rule(mesh) for alert in (*ALERTS, *_late(late))]
+    """Build the rules file for a mesh. `late` maps a capability to the seconds that its tasks may wait."""
+    rules = [alert.rule(mesh) for alert in (*ALERTS, *_wait_time_alerts(late))]
     return {"groups": [{"name": f"streammesh {mesh}", "rules": rules}]}
 
 
 def rules_text(file: Mapping[str, Any]) -> str:
-    """The same in YAML, for people: every text is as in JSON, but the expressions."""
+    """Format a rules file as YAML, with JSON-quoted strings and expressions as literal blocks."""
     lines = ["groups:"]
     for group in file["groups"]:
         lines += (f"  - name: {json.dumps(group['name'])}", "    rules:")
@@ -171,17 +174,17 @@ def rules_text(file: Mapping[str, Any]) -> str:
     return "\n".join([*lines, ""])
 
 
-def _late(late: Mapping[str, float]) -> Iterator[Alert]:
-    """Tasks that wait for too long: one alert for each capability with a bound of its own, and one for all others."""
+def _wait_time_alerts(late: Mapping[str, float]) -> Iterator[Alert]:
+    """Yield a wait-time alert for each capability in `late`, and one for all other capabilities."""
     others = ",capability!~" + json.dumps("|".join(map(re.escape, late))) if late else ""
     own = {name: f",capability={json.dumps(name)}" for name in late}
-    for labels, name, seconds in ((others, "", LATE), *((own[name], name, late[name]) for name in late)):
+    for labels, name, seconds in ((others, "", DEFAULT_MAX_WAIT_S), *((own[name], name, late[name]) for name in late)):
         yield Alert(
             "StreammeshTasksLate",
             f"max by (mesh, capability) (streammesh_task_oldest_age_seconds{{mesh{labels}}}) > {seconds:g}",
             "2m",
             "warning",
-            f"A task of {{{{ $labels.capability }}}} has waited for more than {duration(seconds)}",
-            "streammesh task ls -c {{ $labels.capability }} --state queued, and explain one of them",
+            f"A {{{{ $labels.capability }}}} task has waited for more than {duration(seconds)}",
+            "streammesh task ls -c {{ $labels.capability }} --state queued, then streammesh task explain ID",
             name,
         )

@@ -1,4 +1,4 @@
-"""All records of one kind, page by page: for acts on everything that matches, where a list would be bounded."""
+"""Scans all task or run records for bulk actions, which cannot use a bounded list."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from streammesh.wire.keys import Keys
 
 
 async def matching(
-    store: Store, keys: Keys, kind: str, names: Sequence[str], fits: Callable[[Mapping[str, Any]], bool]
+    store: Store, keys: Keys, kind: str, names: Sequence[str], matches: Callable[[Mapping[str, Any]], bool]
 ) -> AsyncIterator[list[tuple[str, dict[str, str]]]]:
-    """Id and the fields ``names`` of each task or run (``kind``) that ``fits``, in no order, some at a time.
+    """Yield the ID and the fields `names` of each matching `task` or `run`, in unordered batches.
 
-    The server does other work between two pages. ``fits`` gets a mapping that is empty where a key is no record.
+    The scan is paged so that it does not block Redis. `matches` receives an empty mapping if a key has the wrong type.
     """
     for shard in range(keys.shards):
-        prefix, cursor, had = f"{keys.prefix(shard)}{kind}:", "0", set[str]()
+        prefix, cursor, seen = f"{keys.prefix(shard)}{kind}:", "0", set[str]()
         while True:
             cursor, found = await store.command("SCAN", cursor, "MATCH", f"{prefix}*", "COUNT", 1000)
             replies = await store.commands([("HMGET", key, *names) for key in found])
             page = []
             for key, reply in zip(found, replies, strict=True):
                 record = dict(zip(names, list_of(reply), strict=False))
-                if key not in had and fits(record):
-                    had.add(key)
+                if key not in seen and matches(record):
+                    seen.add(key)
                     page.append((key.removeprefix(prefix), {name: text for name, text in record.items() if text}))
             yield page
             if cursor == "0":

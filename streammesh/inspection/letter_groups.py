@@ -1,4 +1,4 @@
-"""Dead letters by cause: those of one capability whose errors differ in numbers and ids only are one group."""
+"""Groups a capability's dead letters by cause, ignoring the numbers and IDs in their errors."""
 
 from __future__ import annotations
 
@@ -6,22 +6,27 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha1
+from http import HTTPStatus
 
 from streammesh.tasks.dead_letters import DeadLetter
 
-#: Words with a digit: numbers, ids, addresses, times.
+#: Words that contain a digit, such as numbers, IDs, addresses and times.
 _VARYING = re.compile(r"[\w.:~/@-]*\d[\w.:~/@-]*")
+#: An HTTP status code is part of the cause. It is recognized by a label before it or a reason phrase after it.
+_HTTP_STATUS = re.compile(
+    r"(?i:\bHTTP(?:/[\d.]+| ?Error)?|\bstatus(?:[ _]?code)?|\berror code|ResponseError)['\"]?[:= ]{1,3}[1-5]\d\d\b(?!\.\d)"
+    r"|(?<![\w.:~/@-])(?:[45]\d\d (?:Client|Server) Error|"
+    + "|".join(f"{status.value} {re.escape(status.phrase)}" for status in HTTPStatus if status >= 300)
+    + r")\b"
+)
 _SPECIAL = re.compile(r"[\\.^$*+?{}()|\[\]]")
-#: The most characters of an error that are compared.
-COMPARED = 400
+#: How much of an error is compared.
+COMPARED_CHARS = 400
 
 
 @dataclass(frozen=True, slots=True)
 class LetterGroup:
-    """Dead letters of one cause, oldest first. ``cause`` is their reason and error, with ``…`` in place of what varies.
-
-    ``id`` is the same for the same capability and cause, in any mesh.
-    """
+    """Dead letters with the same cause, oldest first. `id` depends only on the capability and the cause."""
 
     id: str
     capability: str
@@ -38,22 +43,27 @@ class LetterGroup:
 
 
 def cause_of(letter: DeadLetter) -> str:
-    """Reason and error, with ``…`` in place of what varies."""
-    return _VARYING.sub("…", f"{letter.reason}: {letter.error}"[:COMPARED])
+    """Return the reason and error, with `…` in place of numbers and IDs. HTTP status codes are kept."""
+    text = f"{letter.reason}: {letter.error}"[:COMPARED_CHARS]
+    parts, start = [], 0
+    for status in _HTTP_STATUS.finditer(text):
+        parts += [_VARYING.sub("…", text[start : status.start()]), status[0]]
+        start = status.end()
+    return "".join(parts) + _VARYING.sub("…", text[start:])
 
 
 def pattern_of(cause: str) -> str:
-    """A regular expression that finds the letters of a cause, as `streammesh dead --error` takes it."""
+    """Build a regular expression for `streammesh dead --error` that matches the dead letters with this cause."""
     return "^" + ".*".join(_SPECIAL.sub(r"\\\g<0>", part) for part in cause.split("…"))
 
 
 def grouped(letters: Iterable[DeadLetter]) -> list[LetterGroup]:
-    """The groups of ``letters``, which come oldest first; the largest group is the first."""
+    """Group `letters`, which must be sorted oldest first. The largest group comes first."""
     groups: dict[tuple[str, str], list[DeadLetter]] = {}
-    for one in letters:
-        groups.setdefault((one.capability, cause_of(one)), []).append(one)
+    for letter in letters:
+        groups.setdefault((letter.capability, cause_of(letter)), []).append(letter)
     found = [
-        LetterGroup(sha1(" ".join(key).encode(errors="replace")).hexdigest()[:12], *key, tuple(some))
-        for key, some in groups.items()
+        LetterGroup(sha1(" ".join(key).encode(errors="replace")).hexdigest()[:12], *key, tuple(members))
+        for key, members in groups.items()
     ]
     return sorted(found, key=lambda group: -len(group.letters))

@@ -1,4 +1,4 @@
-"""Why a queued task of a capability with limits has not begun: the limit, who holds it, and its place in the line."""
+"""Explains which limit holds a queued task back, who holds that limit, and how many tasks are ahead."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from streammesh.tasks.record import TaskRecord
 from streammesh.wire.keys import Keys
 from streammesh.wire.times import duration
 
-__all__ = ["Holder", "explain_line", "holders_of"]
-
-#: Holders of a slot of which the oldest is named.
-LOOKED_AT = 100
-#: Keys whose tasks are counted.
-MOST_KEYS = 1000
+#: How many holders of a limit are sampled to find the oldest.
+SAMPLED_HOLDERS = 100
+#: How many keys are included when counting the tasks ahead.
+MAX_COUNTED_KEYS = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A task that has a slot of a limit: it runs, or keeps its turn while it is delayed, queued or dead. ``since`` is
-    when its last attempt began, in ms, 0 where that is not known."""
+    """A task that holds a slot of a limit. It is running, or it keeps its turn while delayed, queued or dead.
+
+    `since` is the Unix time in ms at which its last attempt started, or 0 if unknown.
+    """
 
     id: str
     key: str
@@ -33,83 +33,86 @@ class Holder:
 
 
 async def explain_line(store: Store, keys: Keys, record: TaskRecord, now: int) -> str:
-    """In words what the task waits for; it is in a line, and has no entry."""
+    """Explain a task that is in a limit's wait queue and has no stream entry yet."""
     key = record.fields.get("key") or "-"
     lane = record.fields.get("priority", "normal")
     gates = await store.look("HGET", keys.gated, record.capability)
     fair = str(gates).startswith("fair")
-    waiting = list_of(await store.look("ZRANGE", keys.turns(record.capability, lane), 0, MOST_KEYS))
+    waiting = list_of(await store.look("ZRANGE", keys.turns(record.capability, lane), 0, MAX_COUNTED_KEYS))
     line, place = keys.wait(record.capability, lane), record.fields.get("place", "")
-    # Without turns, tasks of all keys begin as they came.
+    # Without fair scheduling, tasks start in arrival order across all keys.
     counted = [key] if fair else waiting
-    found = await store.commands([("ZLEXCOUNT", line, f"[{one} ", f"({one} {place} ") for one in counted])
+    found = await store.commands([("ZLEXCOUNT", line, f"[{other} ", f"({other} {place} ") for other in counted])
     before = sum(map(whole, found))
-    ahead = f"{before} {'task' if before == 1 else 'tasks'} before it"
+    ahead = f"{before} {'task' if before == 1 else 'tasks'} ahead of it"
     if fair:
         ahead += f" with key {key}" + (f", which takes turns with {len(waiting) - 1} others" if waiting[1:] else "")
     for name in str(gates or "").split()[1:]:
-        said = await _shut(store, keys, name, key, record, now)
-        if said:
-            return f"it waits for limit {said}, {ahead}"
-    return f"its limits have room, and its turn comes, {ahead}"
+        reason = await _blocking_reason(store, keys, name, key, record, now)
+        if reason:
+            return f"it waits for limit {reason}, {ahead}"
+    return f"its limits have capacity and it is waiting for its turn, {ahead}"
 
 
-async def _shut(store: Store, keys: Keys, name: str, key: str, record: TaskRecord, now: int) -> str:
-    """The limit and why it lets this task not begin; '' where it does."""
-    most, each, rate, per, burst = (
+async def _blocking_reason(store: Store, keys: Keys, name: str, key: str, record: TaskRecord, now: int) -> str:
+    """Describe why limit `name` blocks the task, or return an empty string if it does not."""
+    concurrency, each, rate, per, burst = (
         list_of(await store.look("HMGET", keys.limit(name), "concurrency", "each", "rate", "per", "burst"))
         or [None] * 5
     )
     bucket = f"{name}:{key}" if each == "key" else name
     shown = f"{name} of key {key}" if each == "key" else name
     used = int(number(await store.look("SCARD", keys.slots(bucket))))
-    if most and used >= number(most):
-        return f"{shown}: {used} of {most} in use{await _oldest(store, keys, bucket, now)}"
-    gap = 1000 * number(per) / number(rate) if number(rate) else 0.0
-    size = number(burst, 1)
+    if concurrency and used >= number(concurrency):
+        return f"{shown}: {used} of {concurrency} in use{await _oldest(store, keys, bucket, now)}"
+    interval_ms = 1000 * number(per) / number(rate) if number(rate) else 0.0
+    capacity = number(burst, 1)
     full = number(await store.look("GET", keys.rate(bucket)))
-    left = full + (min(number(record.fields.get("cost"), 1), size) - size) * gap - now
+    left = full + (min(number(record.fields.get("cost"), 1), capacity) - capacity) * interval_ms - now
     paused, tickets = _bucket_state(await store.look("GET", keys.bucket(bucket)))
     if paused > now:
-        return f"{shown} (closed by a task), which lets the next one begin in {duration((paused - now) / 1000)}"
+        return f"{shown} (throttled by a task), which allows the next start in {duration((paused - now) / 1000)}"
     if left <= 0:
         others = [task for task in tickets if task != record.id]
         return f"{shown}, where it takes turns with task {others[0]}" if others and record.id in tickets else ""
-    what = f"{rate} in {number(per):g} s" if gap else "closed by a task"
-    return f"{shown} ({what}), which lets the next one begin in {duration(left / 1000)}"
+    what = f"{rate} in {number(per):g} s" if interval_ms else "throttled by a task"
+    return f"{shown} ({what}), which allows the next start in {duration(left / 1000)}"
 
 
 def _bucket_state(stored: object) -> tuple[float, list[str]]:
-    """The end of a bucket's pause in ms, and the tasks that have a ticket. lua/lib/buckets.lua has the format."""
+    """Return the end of a bucket's pause in ms and the tasks with a ticket. See lua/lib/buckets.lua for the format."""
     head, *tickets = str(stored or "").split("\n")
     return number(head.partition(" ")[0]), [line.rpartition(" ")[2] for line in tickets]
 
 
 async def _oldest(store: Store, keys: Keys, bucket: str, now: int) -> str:
-    """The task that has had a slot for longest, in brackets."""
-    held = await holders_of(store, keys, list_of(await store.look("SRANDMEMBER", keys.slots(bucket), LOOKED_AT)))
+    """Describe the task that has held a slot the longest."""
+    held = await holders_of(store, keys, list_of(await store.look("SRANDMEMBER", keys.slots(bucket), SAMPLED_HOLDERS)))
     if not held:
         return ""
-    one = held[0]
-    if one.state == "dead":
-        # A step is done again by a fork of its run.
-        retry = "" if await store.look("HGET", keys.task(one.id), "run") else f"streammesh task retry {one.id}, or "
-        return f" ({one.id} is dead, and holds up its key: {retry}streammesh limits skip {bucket.replace(':', ' ', 1)})"
-    since = f" for {duration(max(0.0, (now - one.since) / 1000))}" if one.since else ""
-    running = one.state == "running"
-    return f" (oldest {one.id} on {one.agent}{since})" if running else f" ({one.id} is {one.state}, and keeps its turn)"
+    holder = held[0]
+    if holder.state == "dead":
+        # A workflow step cannot be retried as a task.
+        retry = (
+            "" if await store.look("HGET", keys.task(holder.id), "run") else f"streammesh task retry {holder.id}, or "
+        )
+        return f" ({holder.id} is dead and blocks its key: {retry}streammesh limits skip {bucket.replace(':', ' ', 1)})"
+    since = f" for {duration(max(0.0, (now - holder.since) / 1000))}" if holder.since else ""
+    if holder.state == "running":
+        return f" (oldest {holder.id} on {holder.agent}{since})"
+    return f" ({holder.id} is {holder.state}, and keeps its turn)"
 
 
 async def holders_of(store: Store, keys: Keys, ids: Sequence[str]) -> list[Holder]:
-    """The tasks ``ids``, which have slots of a limit: first the one that has had its slot for longest."""
-    asked = ("key", "state", "agent", "started_at")
-    records = await store.commands([("HMGET", keys.task(id), *asked) for id in ids])
+    """Read the tasks `ids`, which hold slots of a limit, oldest holder first."""
+    names = ("key", "state", "agent", "started_at")
+    records = await store.commands([("HMGET", keys.task(id), *names) for id in ids])
     found = []
     for id, record in zip(ids, records, strict=True):
         if any(list_of(record)):
-            key, state, agent, at = (str(word or "") for word in record)
+            key, state, agent, at = (str(value or "") for value in record)
             found.append(Holder(id, key or "-", state, agent, _ms(at)))
-    return sorted(found, key=lambda one: (one.since, one.id))
+    return sorted(found, key=lambda holder: (holder.since, holder.id))
 
 
 def _ms(at: str) -> float:

@@ -1,4 +1,4 @@
-"""The state of the mesh, read-only: numbers for every capability, and one screen about the whole mesh."""
+"""Reads the current state of a mesh: its agents, and queue statistics for each capability."""
 
 from __future__ import annotations
 
@@ -17,22 +17,23 @@ from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-#: Timers of a shard that one script call looks up. With more, it takes a sample of that size.
+#: How many timers per shard one script call reads. If there are more, it takes a sample of this size.
 DELAYED_SEEN = 1000
-#: The most script calls per shard that `MeshOverview.delayed` makes.
+#: The maximum number of script calls per shard in `MeshOverview.delayed`.
 DELAYED_CALLS = 10
-#: Capabilities that one overview reads, unless the caller says otherwise.
+#: The default number of capabilities in an overview.
 PAGE = 500
 
 
 @dataclass(frozen=True, slots=True)
 class CapabilityStatus:
-    """The work of one capability, over all shards and lanes. ``oldest`` is the age of the oldest waiting entry in
-    seconds.
+    """Queue statistics for one capability, across all shards and priorities.
 
-    ``waiting`` is exact: entries of the streams that no agent has read. ``agents`` counts the live ones that take new
-    work; ``paused_by`` names who paused it ('' when it is not). ``entered`` and ``left`` count entries since the
-    streams were made: two overviews make a rate.
+    - `waiting`: the exact number of tasks that no agent has claimed.
+    - `oldest`: the age of the oldest waiting task in seconds.
+    - `agents`: the number of live agents that accept new work.
+    - `paused_by`: who paused the capability, or an empty string.
+    - `entered` and `left`: the entries added and removed since the queue was created. Use them to compute rates.
     """
 
     capability: str
@@ -52,14 +53,13 @@ class CapabilityStatus:
 
     @property
     def idle(self) -> bool:
-        """It has no work and no agent."""
+        """Whether the capability has no tasks and no agents, and is not paused."""
         return not (self.waiting or self.running or self.delayed or self.dead or self.agents or self.paused_by)
 
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """Entries a second between two overviews: ``entered`` came in, ``left`` were finished (retries are counted as
-    both)."""
+    """Tasks per second that entered and left a queue between two overviews. A retry counts as both."""
 
     entered: float
     left: float
@@ -67,11 +67,17 @@ class Rates:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """The state of a mesh at one moment. ``now_ms`` is the server's clock, ``next_due`` seconds until the next delayed
-    task, ``inboxes`` entries that wait in inboxes of agents, ``unsorted`` delayed tasks whose capability was estimated
-    from a sample, ``refused`` how often each limit of flows (hops, messages, tasks, fan_out, cycle, deadline) refused
-    something, ``unreadable`` keys that hold another type than they should. ``known`` is the number of capabilities,
-    approximate where there are more than in ``capabilities``: then those that live agents offer come first."""
+    """The state of a mesh at one moment.
+
+    - `now_ms`: the server's clock.
+    - `next_due`: the seconds until the next delayed task is due.
+    - `unsorted`: the number of delayed tasks whose capability was estimated from a sample.
+    - `inboxes`: the number of entries waiting in agent inboxes.
+    - `refused`: rejections by each flow limit (`hops`, `messages`, `tasks`, `fan_out`, `cycle`, `deadline`).
+    - `unreadable`: the keys that have the wrong Redis type.
+    - `known`: the total number of capabilities. If they do not all fit in `capabilities`, the total is approximate
+      and capabilities with live agents are preferred.
+    """
 
     now_ms: int
     agents: tuple[AgentInfo, ...]
@@ -85,20 +91,20 @@ class Overview:
     known: int = 0
 
     def states(self) -> dict[str, int]:
-        """State -> number of agents."""
+        """Count the agents in each state."""
         return dict(Counter(agent.state for agent in self.agents))
 
     def rates(self, earlier: Overview) -> dict[str, Rates]:
-        """Entries per second since an earlier overview, by capability."""
+        """Compute each capability's rates since an earlier overview."""
         seconds = max(0.001, (self.now_ms - earlier.now_ms) / 1000)
-        before = {one.capability: one for one in earlier.capabilities}
+        before = {status.capability: status for status in earlier.capabilities}
         return {
-            one.capability: Rates(
-                max(0, one.entered - before[one.capability].entered) / seconds,
-                max(0, one.left - before[one.capability].left) / seconds,
+            status.capability: Rates(
+                max(0, status.entered - before[status.capability].entered) / seconds,
+                max(0, status.left - before[status.capability].left) / seconds,
             )
-            for one in self.capabilities
-            if one.capability in before
+            for status in self.capabilities
+            if status.capability in before
         }
 
 
@@ -111,7 +117,7 @@ class MeshOverview:
         self._registry = Registry(store, keys)
 
     async def names(self) -> list[str]:
-        """Every capability that was ever used, without the inboxes."""
+        """List every capability that was ever used, excluding agent inboxes."""
         found: set[str] = set()
         for reply in await self._store.commands(
             [("SMEMBERS", self._keys.caps(shard)) for shard in range(self._keys.shards)]
@@ -120,48 +126,52 @@ class MeshOverview:
         return sorted(found - {"inbox"})
 
     async def page(self, limit: int = PAGE, agents: Iterable[AgentInfo] | None = None) -> tuple[list[str], int]:
-        """Up to ``limit`` capabilities, sorted, and about how many are known. Where there are more, those that live
-        ``agents`` offer come first."""
+        """Return up to `limit` sorted capability names and the approximate total.
+
+        If there are more, capabilities that the live `agents` offer are preferred.
+        """
         found: dict[str, None] = {}
-        whole_of_it = True
+        complete = True
         shards = range(self._keys.shards)
         for shard in shards:
             cursor, size = "0", len(found)
             while len(found) - size <= limit:
                 reply = await self._store.look("SSCAN", self._keys.caps(shard), cursor, "COUNT", limit)
-                cursor, some = reply or ("0", [])
-                found.update(dict.fromkeys(some))
+                cursor, batch = reply or ("0", [])
+                found.update(dict.fromkeys(batch))
                 if cursor == "0":
                     break
-            whole_of_it = whole_of_it and cursor == "0"
+            complete = complete and cursor == "0"
         found.pop("inbox", None)
-        if whole_of_it and len(found) <= limit:
+        if complete and len(found) <= limit:
             return sorted(found), len(found)
         alive = agents if agents is not None else await self._registry.seen()
         offered = list(dict.fromkeys(name for agent in alive for name in agent.capabilities))[:limit]
-        there = await self._store.commands([("SISMEMBER", self._keys.caps(), name) for name in offered])
-        first = [name for name, known in zip(offered, there, strict=True) if known == 1]
+        registered = await self._store.commands([("SISMEMBER", self._keys.caps(), name) for name in offered])
+        first = [name for name, known in zip(offered, registered, strict=True) if known == 1]
         sizes = await self._store.commands([("SCARD", self._keys.caps(shard)) for shard in shards])
         listed = list(dict.fromkeys([*first, *found]))[:limit]
         return sorted(listed), max(len(found), *map(whole, sizes))
 
     async def existing(self, streams: Sequence[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-        """The existing ones of ``streams`` (their keys come second): most lanes of most capabilities do not exist."""
-        there = await self._store.commands([("EXISTS", one[1]) for one in streams])
-        return [one for one, known in zip(streams, there, strict=True) if known]
+        """Keep the tuples whose second item is an existing key. Most priority streams are never created."""
+        exists = await self._store.commands([("EXISTS", stream[1]) for stream in streams])
+        return [stream for stream, known in zip(streams, exists, strict=True) if known]
 
     async def now_ms(self) -> int:
-        """The mesh's clock: the server's, except in meshes under test."""
+        """Return the server's time in ms, plus the offset of a test clock."""
         seconds, micros = await self._store.command("TIME")
         return int(seconds) * 1000 + int(micros) // 1000 + await self._store.ahead(self._keys.clock())
 
     async def capabilities(self) -> list[CapabilityStatus]:
-        """Numbers for each capability of a page."""
+        """Return statistics for the first page of capabilities."""
         return list((await self.overview()).capabilities)
 
     async def delayed(self) -> Counter[str]:
-        """Delayed tasks by capability, from up to ten times as many records as in `overview`. One call after the other,
-        so that Redis serves other clients in between."""
+        """Count delayed tasks per capability from up to ten times as many records as `overview` reads.
+
+        The calls are sequential, so that Redis can serve other clients in between.
+        """
         replies = []
         for shard in range(self._keys.shards):
             size = whole(await self._store.look("ZCARD", self._keys.due(shard)))
@@ -171,11 +181,11 @@ class MeshOverview:
         return _delayed(replies)
 
     async def overview(self, limit: int = PAGE) -> Overview:
-        """Numbers for everything, and for up to ``limit`` capabilities: one call for each shard."""
+        """Read the mesh totals and up to `limit` capabilities, with one call per shard."""
         names, known = ([], 0) if self._keys.shards == 1 else await self.page(limit)
         shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
         replies = await asyncio.gather(
-            *(self._store.view("numbers", one, limit, DELAYED_SEEN, *names) for one in shards)
+            *(self._store.view("numbers", shard, limit, DELAYED_SEEN, *names) for shard in shards)
         )
         now = int(replies[0][0])
         agents = tuple(_agent(card, now) for card in reversed(replies[0][2]))
@@ -201,15 +211,15 @@ class MeshOverview:
         )
 
 
-def _agent(card: Sequence[Any], now: int) -> AgentInfo:
-    """A live agent: its id, ms of its last beat, and its card."""
-    id, beat, flat = card
+def _agent(row: Sequence[Any], now: int) -> AgentInfo:
+    """Parse a live agent's ID, last heartbeat time and registry fields."""
+    id, heartbeat, flat = row
     fields = fields_of(flat) or {"state": "unreadable"}
-    return AgentInfo.of(id, fields, max(0.0, (now - number(beat)) / 1000), whole_card=True)
+    return AgentInfo.of(id, fields, max(0.0, (now - number(heartbeat)) / 1000), whole_card=True)
 
 
 def _delayed(replies: Iterable[Sequence[Any]]) -> Counter[str]:
-    """The sum of several replies of the script's `count_delayed`."""
+    """Add up several replies of the Lua function `count_delayed`."""
     found = Counter[str]()
     for _, _, *counts in replies:
         found.update(dict(zip(counts[::2], counts[1::2], strict=True)))
@@ -219,23 +229,23 @@ def _delayed(replies: Iterable[Sequence[Any]]) -> Counter[str]:
 def _capabilities(
     shards: Iterable[Sequence[Sequence[Any]]], delayed: Counter[str], offered: Counter[str], now: int
 ) -> tuple[CapabilityStatus, ...]:
-    """The numbers of each capability, over all shards, by name."""
+    """Combine the per-shard rows into one status per capability, sorted by name."""
     sums: dict[str, list[int]] = {}
     paused: dict[str, str] = {}
     oldest: dict[str, float] = {}
     for name, by, *counts, first, first_in_line in (row for rows in shards for row in rows):
-        sums[name] = [had + more for had, more in zip(sums.get(name, [0] * 5), counts, strict=True)]
+        sums[name] = [total + count for total, count in zip(sums.get(name, [0] * 5), counts, strict=True)]
         paused[name] = paused.get(name) or by
         if first:
             oldest[name] = max(oldest.get(name, 0.0), (now - number(first)) / 1000)
-        # Empty without a line. A raw XADD may have put any string there.
+        # Empty if no task waits for a limit. A raw XADD may have put any string there.
         with contextlib.suppress(ValueError, OverflowError):
             since = datetime.fromisoformat(first_in_line).timestamp()
             oldest[name] = max(oldest.get(name, 0.0), round(now / 1000 - since, 3))
     found = []
     for name in sorted(sums):
         dead, waiting, running, entered, left = sums[name]
-        ages = oldest.get(name)
-        numbers = (waiting, running, delayed[name], dead, ages, offered[name], paused[name], entered, left)
+        age = oldest.get(name)
+        numbers = (waiting, running, delayed[name], dead, age, offered[name], paused[name], entered, left)
         found.append(CapabilityStatus(name, *numbers))
     return tuple(found)

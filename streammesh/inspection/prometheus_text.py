@@ -1,4 +1,4 @@
-"""The numbers of a mesh in the text format of Prometheus: one target for all agents."""
+"""Exports the metrics of a whole mesh in the Prometheus text format, as a single scrape target."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 
-from streammesh.inspection.overview import CapabilityStatus, MeshOverview, Overview
+from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_listing import RunNumbers
 from streammesh.inspection.runnable_work import RunnableWork, read_runnable_work
 from streammesh.inspection.task_statistics import TaskStatistics
@@ -18,35 +18,35 @@ from streammesh.wire.printable import clean
 from streammesh.wire.task_statistics import BOUNDS, ENDS, bucket_names
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-#: The most capabilities that have numbers of their own; the others are one, ``other``.
+#: How many capabilities get their own series. The rest are folded into the capability `other`.
 LISTED = 200
 
-#: Of each capability: name, type, meaning, and the number.
-_CAPABILITY: tuple[tuple[str, str, str, Callable[[CapabilityStatus], float | None]], ...] = (
-    ("tasks_waiting", "gauge", "Tasks that no agent has begun.", lambda one: one.waiting),
-    ("tasks_in_flight", "gauge", "Tasks that an agent holds.", lambda one: one.running),
-    ("tasks_delayed", "gauge", "Tasks that wait for their time, or for their next attempt.", lambda one: one.delayed),
-    ("tasks_dead", "gauge", "Dead letters.", lambda one: one.dead),
-    ("task_oldest_age_seconds", "gauge", "Age of the oldest task that waits; 0 without one.", lambda one: one.oldest),
-    ("capability_agents", "gauge", "Live agents that take its tasks.", lambda one: one.agents),
-    ("capability_paused", "gauge", "1 while it is paused.", lambda one: one.paused),
-    ("entries_added_total", "counter", "Tasks that came; a retry is one more.", lambda o: o.entered),
-    ("entries_finished_total", "counter", "Tasks that have left its queue; a retry is one more.", lambda one: one.left),
-)  # fmt: skip
-#: The same of what agents count: name, meaning, and the name in ``{mesh}:totals:<capability>``.
+#: Per-capability metrics: name, type, help text and the `CapabilityStatus` attribute.
+_CAPABILITY = (
+    ("tasks_waiting", "gauge", "Tasks that no agent has claimed.", "waiting"),
+    ("tasks_in_flight", "gauge", "Tasks that an agent holds.", "running"),
+    ("tasks_delayed", "gauge", "Tasks waiting for their scheduled time or their next attempt.", "delayed"),
+    ("tasks_dead", "gauge", "Dead letters.", "dead"),
+    ("task_oldest_age_seconds", "gauge", "Age of the oldest waiting task, or 0 if there is none.", "oldest"),
+    ("capability_agents", "gauge", "Live agents that accept the capability's tasks.", "agents"),
+    ("capability_paused", "gauge", "1 while the capability is paused.", "paused"),
+    ("entries_added_total", "counter", "Tasks added to the queue, including retries.", "entered"),
+    ("entries_finished_total", "counter", "Tasks removed from the queue, including retries.", "left"),
+)
+#: Counters that agents report: name, help text and the field in `{mesh}:totals:<capability>`.
 _COUNTED = (
-    ("tasks_started_total", "Attempts that began.", "started"),
-    ("task_retries_total", "Attempts that another one follows.", "retried"),
+    ("tasks_started_total", "Attempts started.", "started"),
+    ("task_retries_total", "Attempts that were followed by a retry.", "retried"),
     ("tasks_reclaimed_total", "Attempts that took over the task of a dead agent.", "reclaimed"),
-    ("tasks_fenced_total", "Outcomes that came when another attempt owned the task.", "stale"),
+    ("tasks_fenced_total", "Outcomes discarded because another attempt owned the task.", "stale"),
 )
 _TIMES = (
-    ("task_wait_seconds", "From when a task is queued until an attempt begins.", "wait"),
-    ("task_duration_seconds", "How long an attempt takes.", "run"),
+    ("task_wait_seconds", "Time from queueing a task to the start of an attempt.", "wait"),
+    ("task_duration_seconds", "Duration of an attempt.", "run"),
 )
-#: The highest of them is the number of several capabilities; all others are added up.
+#: These metrics are folded by taking the maximum. All others are summed.
 _HIGHEST = frozenset(("task_oldest_age_seconds", "capability_paused"))
-#: A missing sample is an error for KEDA.
+#: KEDA treats a missing sample as an error.
 _NEVER_FOLDED = frozenset(("tasks_runnable", "limit_capability"))
 
 Sample = tuple[Mapping[str, str], float]
@@ -54,9 +54,10 @@ Sample = tuple[Mapping[str, str], float]
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One metric with its samples: labels and value. Labels are capabilities, limits and states, never ids.
+    """A metric and its samples. Labels are capabilities, limits and states, never IDs.
 
-    That of a histogram has three kinds of samples: ``suffix`` is `_bucket`, `_sum` or `_count`, else ''.
+    A sample is a name suffix, labels and a value. The suffix is `_bucket`, `_sum` or `_count` for a histogram, and
+    empty otherwise.
     """
 
     name: str
@@ -65,115 +66,117 @@ class Metric:
     samples: tuple[tuple[str, Mapping[str, str], float], ...]
 
 
-async def read_metrics(store: Store, keys: Keys, seen: Overview, runs: RunNumbers) -> list[Metric]:
-    """The metrics of a mesh, of which the state was just ``seen``."""
-    totals = await TaskStatistics(store, keys).totals(one.capability for one in seen.capabilities)
-    if seen.unsorted:
+async def read_metrics(store: Store, keys: Keys, overview: Overview, runs: RunNumbers) -> list[Metric]:
+    """Read the remaining data for a scrape, and combine it with `overview` and `runs`."""
+    totals = await TaskStatistics(store, keys).totals(status.capability for status in overview.capabilities)
+    if overview.unsorted:
         delayed = await MeshOverview(store, keys).delayed()
-        counted = tuple(replace(one, delayed=delayed[one.capability]) for one in seen.capabilities)
-        seen = replace(seen, capabilities=counted)
+        counted = tuple(replace(status, delayed=delayed[status.capability]) for status in overview.capabilities)
+        overview = replace(overview, capabilities=counted)
     limits = await Limits(store, keys).all()
-    found = metrics_of(seen, runs, totals, limits, await read_runnable_work(store, keys, seen, runs, limits))
-    return [*found, *await _questions(store, keys, seen.now_ms)]
+    found = metrics_of(overview, runs, totals, limits, await read_runnable_work(store, keys, overview, runs, limits))
+    return [*found, *await _questions(store, keys, overview.now_ms)]
 
 
 async def _questions(store: Store, keys: Keys, now_ms: int) -> list[Metric]:
     asks = [keys.asks(shard) for shard in range(keys.shards)]
     counts = await store.commands([("ZCARD", key) for key in asks])
     first = await store.commands([("ZRANGE", key, 0, 0, "WITHSCORES") for key in asks])
-    oldest = min((number(one[1]) for one in map(list_of, first) if one), default=now_ms)
-    said = (
-        ("questions_open", "Questions that wait for a person.", sum(map(whole, counts))),
-        ("question_oldest_age_seconds", "Age of the oldest of them; 0 without one.", max(0, now_ms - oldest) / 1000),
+    oldest = min((number(entry[1]) for entry in map(list_of, first) if entry), default=now_ms)
+    gauges = (
+        ("questions_open", "Questions waiting for an answer.", sum(map(whole, counts))),
+        ("question_oldest_age_seconds", "Age of the oldest open question, or 0.", max(0, now_ms - oldest) / 1000),
     )
-    return [_metric(name, "gauge", about, [("", {}, float(value))]) for name, about, value in said]
+    return [_metric(name, "gauge", help_text, [("", {}, float(value))]) for name, help_text, value in gauges]
 
 
 def metrics_of(
-    seen: Overview,
+    overview: Overview,
     runs: RunNumbers,
     totals: Mapping[str, Mapping[str, int]],
     limits: Sequence[LimitState],
     work: RunnableWork | None = None,
 ) -> list[Metric]:
-    """The metrics of one look at the mesh. ``totals``: capability -> what was counted of it."""
-    ranked = sorted(seen.capabilities, key=lambda one: (-one.waiting - one.running - one.agents, one.capability))
-    names = sorted(one.capability for one in seen.capabilities)
+    """Build the metrics from data that was already read. `totals` holds each capability's lifetime counters."""
+    ranked = sorted(
+        overview.capabilities, key=lambda status: (-status.waiting - status.running - status.agents, status.capability)
+    )
+    names = sorted(status.capability for status in overview.capabilities)
     # Gauges fold the idlest capabilities. Counters fold by name: `other` would decrease whenever a capability left it.
-    folded = {"gauge": _beyond([one.capability for one in ranked]), "counter": _beyond(names)}
-    if seen.known > len(names):
+    folded = {"gauge": _beyond([status.capability for status in ranked]), "counter": _beyond(names)}
+    if overview.known > len(names):
         # Not all capabilities were read, and the next read may get different ones.
         names = names[:LISTED]
     found: list[Metric] = []
 
-    def add(name: str, kind: str, about: str, samples: Iterable[tuple[Mapping[str, str], float | None]]) -> None:
-        said = [(labels, float(value or 0)) for labels, value in samples]
+    def add(name: str, kind: str, help_text: str, samples: Iterable[tuple[Mapping[str, str], float | None]]) -> None:
+        values = [(labels, float(value or 0)) for labels, value in samples]
         if name not in _NEVER_FOLDED:
-            said = list(_fold(said, folded[kind], max if name in _HIGHEST else sum))
-        found.append(_metric(name, kind, about, [("", *one) for one in said]))
+            values = list(_fold(values, folded[kind], max if name in _HIGHEST else sum))
+        found.append(_metric(name, kind, help_text, [("", *sample) for sample in values]))
 
     counted = set(names)
-    for name, kind, about, read in _CAPABILITY:
-        some = (one for one in seen.capabilities if kind == "gauge" or one.capability in counted)
-        add(name, kind, about, (({"capability": one.capability}, read(one)) for one in some))
+    for name, kind, help_text, attribute in _CAPABILITY:
+        statuses = (status for status in overview.capabilities if kind == "gauge" or status.capability in counted)
+        add(name, kind, help_text, (({"capability": s.capability}, getattr(s, attribute)) for s in statuses))
     _add_work(add, work or RunnableWork())
-    for name, about, count in _COUNTED:
-        add(name, "counter", about, (({"capability": one}, totals[one].get(count)) for one in names))
-    ends = (({"capability": one, "outcome": end}, totals[one].get(end)) for one in names for end in ENDS)
+    for name, help_text, count in _COUNTED:
+        add(name, "counter", help_text, (({"capability": c}, totals[c].get(count)) for c in names))
+    ends = (({"capability": c, "outcome": end}, totals[c].get(end)) for c in names for end in ENDS)
     add("tasks_finished_total", "counter", "Tasks that have ended.", ends)
-    for name, about, what in _TIMES:
-        found.append(_histogram(name, about, what, totals, names, folded["counter"]))
+    for name, help_text, what in _TIMES:
+        found.append(_histogram(name, help_text, what, totals, names, folded["counter"]))
     _add_limits(add, limits)
-    _add_mesh(add, seen, runs)
-    add("metrics_folded", "gauge", "Capabilities that are counted as one, `other`.", [({}, len(ranked[LISTED:]))])
+    _add_mesh(add, overview, runs)
+    add("metrics_folded", "gauge", "Capabilities folded into `other`.", [({}, len(ranked[LISTED:]))])
     return found
 
 
 def _beyond(names: Sequence[str]) -> set[str]:
-    """The capabilities to fold. A real capability named `other` joins them, or its series would appear twice."""
+    """Choose the capabilities to fold. A real capability named `other` is included to avoid a duplicate series."""
     return {*names[LISTED:], "other"} if names[LISTED:] else set()
 
 
 def _add_work(add: Callable[..., None], work: RunnableWork) -> None:
     tasks = (({"capability": name}, count) for name, count in sorted(work.tasks.items()))
-    add("tasks_runnable", "gauge", "Tasks that are running or could start now: scale agents by it.", tasks)
+    add("tasks_runnable", "gauge", "Tasks that are running or could start now. Use it for autoscaling.", tasks)
     runs = (({"workflow": name}, count) for name, count in sorted(work.runs.items()))
-    add("runs_runnable", "gauge", "Runs that are executing or could continue now: scale agents by it.", runs)
-    about = "1 if no agent is alive while a timer is overdue, a run is queued or an inbox has entries."
-    add("wakeup_needed", "gauge", about, [({}, work.wakeup)])
+    add("runs_runnable", "gauge", "Runs that are executing or could continue now. Use it for autoscaling.", runs)
+    help_text = "1 if no agent is alive while a timer is overdue, a run is queued or an inbox has entries."
+    add("wakeup_needed", "gauge", help_text, [({}, work.wakeup)])
 
 
 def _add_limits(add: Callable[..., None], limits: Iterable[LimitState]) -> None:
-    known = [({"limit": one.name}, one) for one in limits]
-    bounded = [(labels, one) for labels, one in known if one.concurrency is not None and not one.each]
-    add("limit_slots", "gauge", "Tasks that may run at once.", ((labels, one.concurrency) for labels, one in bounded))
-    used = ((labels, len(one.holders)) for labels, one in known)
-    add("limit_slots_used", "gauge", "Tasks that run under the limit.", used)
-    waiting = ((labels, one.waiting) for labels, one in known)
-    add("limit_waiting", "gauge", "Tasks in the lines of its capabilities.", waiting)
-    pairs = (({**labels, "capability": name}, 1) for labels, one in known for name in one.capabilities)
-    add("limit_capability", "gauge", "1 for each capability that has the limit.", pairs)
+    known = [({"limit": limit.name}, limit) for limit in limits]
+    slots = [(labels, limit.concurrency) for labels, limit in known if limit.concurrency is not None and not limit.each]
+    add("limit_slots", "gauge", "Tasks that may run concurrently.", slots)
+    used = ((labels, len(limit.holders)) for labels, limit in known)
+    add("limit_slots_used", "gauge", "Tasks running under the limit.", used)
+    waiting = ((labels, limit.waiting) for labels, limit in known)
+    add("limit_waiting", "gauge", "Tasks waiting in the capabilities that use the limit.", waiting)
+    pairs = (({**labels, "capability": name}, 1) for labels, limit in known for name in limit.capabilities)
+    add("limit_capability", "gauge", "1 for each capability that uses the limit.", pairs)
 
 
-def _add_mesh(add: Callable[..., None], seen: Overview, runs: RunNumbers) -> None:
-    states = {"starting": 0, "ready": 0, "draining": 0, **seen.states()}
+def _add_mesh(add: Callable[..., None], overview: Overview, runs: RunNumbers) -> None:
+    states = {"starting": 0, "ready": 0, "draining": 0, **overview.states()}
     add("agents", "gauge", "Live agents.", (({"state": state}, count) for state, count in states.items()))
-    add("agent_slots", "gauge", "Slots of all live agents.", [({}, sum(one.slots for one in seen.agents))])
-    add("agent_slots_busy", "gauge", "Those in use.", [({}, sum(one.busy for one in seen.agents))])
-    oldest = max((one.age for one in seen.agents), default=0.0)
-    add("agent_heartbeat_age_seconds", "gauge", "Age of the oldest last beat of a live agent.", [({}, oldest)])
+    add("agent_slots", "gauge", "Slots of all live agents.", [({}, sum(agent.slots for agent in overview.agents))])
+    add("agent_slots_busy", "gauge", "Slots in use.", [({}, sum(agent.busy for agent in overview.agents))])
+    oldest = max((agent.age for agent in overview.agents), default=0.0)
+    add("agent_heartbeat_age_seconds", "gauge", "Longest time since a live agent's last heartbeat.", [({}, oldest)])
     add("runs", "gauge", "Open runs.", (({"state": state}, count) for state, count in runs.states.items()))
-    refused = seen.refused.items()
-    add("flow_limits_refused_total", "counter", "Refused by limits of flows.", (({"limit": n}, c) for n, c in refused))
-    add("unreadable_keys", "gauge", "Keys that hold another type than they should.", [({}, len(seen.unreadable))])
+    refused = overview.refused.items()
+    add("flow_limits_refused_total", "counter", "Rejections by flow limits.", (({"limit": n}, c) for n, c in refused))
+    add("unreadable_keys", "gauge", "Keys with the wrong Redis type.", [({}, len(overview.unreadable))])
 
 
-def _metric(name: str, kind: str, about: str, samples: Iterable[tuple[str, Mapping[str, str], float]]) -> Metric:
-    return Metric(f"streammesh_{name}", kind, about, tuple(samples))
+def _metric(name: str, kind: str, help_text: str, samples: Iterable[tuple[str, Mapping[str, str], float]]) -> Metric:
+    return Metric(f"streammesh_{name}", kind, help_text, tuple(samples))
 
 
 def _fold(samples: Sequence[Sample], folded: set[str], together: Callable[[list[float]], float]) -> Iterator[Sample]:
-    """The samples, with those of the capabilities in ``folded`` as one, whose capability is ``other``."""
+    """Yield the samples, combining the capabilities in `folded` into the capability `other`."""
     others: dict[tuple[tuple[str, str], ...], list[float]] = {}
     for labels, value in samples:
         if labels.get("capability") in folded:
@@ -185,29 +188,34 @@ def _fold(samples: Sequence[Sample], folded: set[str], together: Callable[[list[
 
 
 def _histogram(
-    name: str, about: str, what: str, totals: Mapping[str, Mapping[str, int]], names: Iterable[str], folded: set[str]
+    name: str,
+    help_text: str,
+    what: str,
+    totals: Mapping[str, Mapping[str, int]],
+    names: Iterable[str],
+    folded: set[str],
 ) -> Metric:
-    """Each class of times also counts all shorter ones, as Prometheus wants it."""
+    """Build a histogram with cumulative buckets, as Prometheus requires."""
     buckets, sums, counts = [], [], []
-    for one in names:
-        steps = list(accumulate(totals[one].get(bucket, 0) for bucket in bucket_names(what)))
+    for capability in names:
+        cumulative = list(accumulate(totals[capability].get(bucket, 0) for bucket in bucket_names(what)))
         bounds = [*(f"{bound:g}" for bound in BOUNDS), "+Inf"]
-        buckets += [({"capability": one, "le": le}, float(n)) for le, n in zip(bounds, steps, strict=True)]
-        sums.append(({"capability": one}, totals[one].get(f"{what}_ms", 0) / 1000))
-        counts.append(({"capability": one}, float(steps[-1])))
+        buckets += [({"capability": capability, "le": le}, float(n)) for le, n in zip(bounds, cumulative, strict=True)]
+        sums.append(({"capability": capability}, totals[capability].get(f"{what}_ms", 0) / 1000))
+        counts.append(({"capability": capability}, float(cumulative[-1])))
     parts = (("_bucket", buckets), ("_sum", sums), ("_count", counts))
-    samples = [(suffix, *one) for suffix, some in parts for one in _fold(some, folded, sum)]
-    return _metric(name, "histogram", about, samples)
+    samples = [(suffix, *sample) for suffix, series in parts for sample in _fold(series, folded, sum)]
+    return _metric(name, "histogram", help_text, samples)
 
 
 def prometheus_text(metrics: Iterable[Metric], mesh: str) -> str:
-    """One scrape. Every sample has the name of the ``mesh``: one Prometheus may have several."""
+    """Render a scrape. Every sample has a `mesh` label, because one Prometheus may monitor several meshes."""
     lines: list[str] = []
-    for one in metrics:
-        lines += (f"# HELP {one.name} {one.about}", f"# TYPE {one.name} {one.kind}")
-        for suffix, labels, value in one.samples:
-            said = ",".join(f'{label}="{_escaped(text)}"' for label, text in {"mesh": mesh, **labels}.items())
-            lines.append(f"{one.name}{suffix}{{{said}}} {value:.15g}")
+    for metric in metrics:
+        lines += (f"# HELP {metric.name} {metric.about}", f"# TYPE {metric.name} {metric.kind}")
+        for suffix, labels, value in metric.samples:
+            label_text = ",".join(f'{label}="{_escaped(text)}"' for label, text in {"mesh": mesh, **labels}.items())
+            lines.append(f"{metric.name}{suffix}{{{label_text}}} {value:.15g}")
     return "\n".join([*lines, ""])
 
 

@@ -1,4 +1,4 @@
-"""Are this server and this process fit for a mesh? Findings, each with its cure. Read-only."""
+"""Read-only checks of the Redis server and this process for `streammesh doctor`."""
 
 from __future__ import annotations
 
@@ -14,16 +14,9 @@ from streammesh.store.server_fitness import doubts
 from streammesh.store.store import Store
 from streammesh.wire.durability import Durability
 
-__all__ = [
-    "Finding",
-    "examine_client",
-    "examine_server",
-]
-
 Verdict = Literal["ok", "note", "fault"]
 
-
-#: The settings that are judged, where the server tells them.
+#: The settings that are checked if the server allows `CONFIG GET`.
 SETTINGS = (
     "appendfsync",
     "timeout",
@@ -38,7 +31,7 @@ SETTINGS = (
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The thing that was checked, its state (`note`: should be known, `fault`: must be repaired), and the cure."""
+    """The result of one check. A `note` is informational and a `fault` needs fixing. `cure` suggests the fix."""
 
     subject: str
     verdict: Verdict
@@ -47,7 +40,7 @@ class Finding:
 
 
 def examine_client() -> list[Finding]:
-    """This process: interpreter and libraries."""
+    """Check the Python version and the installed libraries."""
     found = [Finding("python", "ok", platform.python_version())]
     client = metadata.version("redis")
     major = int(client.split(".")[0])
@@ -56,27 +49,32 @@ def examine_client() -> list[Finding]:
         if major == 8
         else Finding("redis-py", "fault", f"{client} is not tested", "pip install 'redis[hiredis]>=8.1,<9'")
     )
-    for name, verdict, lack, cure in (
+    for name, verdict, if_missing, cure in (
         ("hiredis", "note", "not installed: replies are parsed in Python, several times slower", "pip install hiredis"),
-        ("uvloop", "ok", "not installed: agents use asyncio's own loop", "pip install '/path/to/streammesh[fast]'"),
+        (
+            "uvloop",
+            "ok",
+            "not installed: agents use the default asyncio loop",
+            "pip install '/path/to/streammesh[fast]'",
+        ),
     ):
         try:
             found.append(Finding(name, "ok", metadata.version(name)))
         except metadata.PackageNotFoundError:
-            found.append(Finding(name, "note" if verdict == "note" else "ok", lack, cure))
+            found.append(Finding(name, "note" if verdict == "note" else "ok", if_missing, cure))
     return found
 
 
 async def examine_server(store: Store, *, brief: bool = False) -> list[Finding]:
-    """The servers: version, role, memory, durability, clients, clock, latency.
+    """Check each server's version, role, memory, durability, connections, clock and latency.
 
-    ``brief`` asks for INFO alone, which everybody may: without settings, clock and latency.
+    `brief` skips the clock and latency, and reads settings only if `INFO` suggests a problem.
     """
     if not store.genuine:
-        return [Finding("server", "note", f"{store.where} lives in this process only", "use it for tests")]
+        return [Finding("server", "note", f"{store.where} exists only in this process", "use it only for tests")]
     found: list[Finding] = []
     servers = await store.about()
-    # Whether a server without an append-only file is at fault depends on whether CONFIG is available.
+    # The verdict on a server without an append-only file depends on whether CONFIG is available.
     unsure = any(info.get("aof_enabled") != "1" or _evicts(info) for info in servers.values())
     settings = {} if brief and not unsure else await store.settings(*SETTINGS)
     for server, info in servers.items():
@@ -93,14 +91,14 @@ def _evicts(info: dict[str, str]) -> bool:
 
 
 def _how_to_set(config: dict[str, str], name: str, value: str) -> str:
-    """The fix for a setting. ``config`` is empty if CONFIG is unavailable, as on most hosted servers."""
+    """Describe how to change a setting. `config` is empty if CONFIG is unavailable, as on most hosted servers."""
     if config:
         return f"CONFIG SET {name} {value}"
     return f"set {name} to {value} in your provider's settings (parameter group), or in the server's configuration file"
 
 
 async def _confirmations(store: Store) -> list[Finding]:
-    """Whether the servers can confirm the URL's durability level."""
+    """Check that the servers can confirm the URL's durability level."""
     try:
         await store.confirmations.able(store.confirmations.own)
     except Forbidden as error:
@@ -112,21 +110,21 @@ async def _confirmations(store: Store) -> list[Finding]:
 
 
 def _version(info: dict[str, str], where: str, *, alone: bool) -> list[Finding]:
-    flavour = "valkey" if "valkey_version" in info else "redis"
+    product = "valkey" if "valkey_version" in info else "redis"
     version = info.get("valkey_version") or info.get("redis_version", "0")
-    floor = 8 if flavour == "valkey" else 7
-    text = f"{flavour} {version} at {where}"
+    minimum = 8 if product == "valkey" else 7
+    text = f"{product} {version} at {where}"
     text += "" if alone else ", one of several primaries"
     found = [
         Finding("server", "ok", text)
-        if int(version.split(".")[0]) >= floor
+        if int(version.split(".")[0]) >= minimum
         else Finding("server", "fault", f"{text} is too old", "upgrade to Redis 7.0 or Valkey 8, or newer")
     ]
     if "role" not in info:
         found.append(Finding("role", "note", "unknown: the server does not report whether it is a primary"))
     elif info["role"] != "master":
         found.append(
-            Finding("role", "fault", f"it is a {info.get('role')}: writes are refused", "give the URL of the primary")
+            Finding("role", "fault", f"the server is a {info.get('role')} and rejects writes", "use the primary's URL")
         )
     if info.get("loading", "0") != "0":
         found.append(Finding("loading", "fault", "the server is still loading its data", "wait until it is done"))
@@ -152,8 +150,8 @@ def _memory(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
             Finding(
                 "memory",
                 "note",
-                f"{shown} used, no limit: a full machine would kill the server",
-                "CONFIG SET maxmemory, to what the machine can spare"
+                f"{shown} used, no limit: the server is killed if the machine runs out of memory",
+                "CONFIG SET maxmemory to the amount that the machine can spare"
                 if config
                 else _how_to_set(config, "maxmemory", "a limit"),
             )
@@ -170,7 +168,7 @@ def _memory(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
             Finding(
                 "client eviction",
                 "note",
-                f"maxmemory-clients {config['maxmemory-clients']}: the server may cut agents off to save memory",
+                f"maxmemory-clients {config['maxmemory-clients']}: the server may disconnect agents to save memory",
                 "CONFIG SET maxmemory-clients 0",
             )
         )
@@ -186,7 +184,7 @@ def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
         text = "no append-only file: " + (
             "the data survives only while a replica does"
             if replicated
-            else "a crash of the server loses what came after its last snapshot"
+            else "a server crash loses all writes since the last snapshot"
         )
         fix = "turn on persistence (appendonly) or add a replica in your provider's settings"
         # A provider may hide its replicas, too.
@@ -197,8 +195,8 @@ def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
             Finding(
                 "durability",
                 "fault",
-                "no append-only file: a crash of the server loses what came after its last snapshot",
-                "CONFIG SET appendonly yes, and in its configuration file",
+                "no append-only file: a server crash loses all writes since the last snapshot",
+                "CONFIG SET appendonly yes, and add it to the server's configuration file",
             )
         ]
     else:
@@ -228,15 +226,15 @@ def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
                 Finding(
                     "disk",
                     "fault",
-                    f"the last {what} failed: the server refuses writes then (MISCONF)",
-                    "make room on the server's disk, and look at its log; then it goes on by itself",
+                    f"the last {what} failed, so the server rejects writes (MISCONF)",
+                    "free disk space on the server and check its log; writes resume automatically",
                 )
             )
     return found
 
 
 def _replicas(info: dict[str, str], wanted: Durability) -> list[Finding]:
-    """How many replicas can confirm a write; nothing where there are none and none are needed."""
+    """Check that enough replicas are connected for the durability level."""
     if "connected_slaves" not in info and wanted.replicas:
         return [Finding("replicas", "note", "unknown: the server does not report its replicas")]
     count = int(info.get("connected_slaves", 0))
@@ -246,7 +244,7 @@ def _replicas(info: dict[str, str], wanted: Durability) -> list[Finding]:
                 "replicas",
                 "fault",
                 f"{count} connected, and durability={wanted.name} needs {wanted.replicas}: calls raise Unconfirmed",
-                "bring the missing ones back",
+                "reconnect the missing replicas",
             )
         ]
     return (
@@ -255,14 +253,14 @@ def _replicas(info: dict[str, str], wanted: Durability) -> list[Finding]:
 
 
 def _clients(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
-    now, most = info.get("connected_clients"), config.get("maxclients") or info.get("maxclients")
-    crowded = bool(now and most and int(now) > 0.8 * int(most))
+    connected, maximum = info.get("connected_clients"), config.get("maxclients") or info.get("maxclients")
+    nearly_full = bool(connected and maximum and int(connected) > 0.8 * int(maximum))
     found = [
         Finding(
             "clients",
-            "note" if crowded or not (now and most) else "ok",
-            f"{now or 'unknown'} of {most or 'unknown'} connections",
-            "raise maxclients, or choose a plan with more connections" if crowded else "",
+            "note" if nearly_full or not (connected and maximum) else "ok",
+            f"{connected or 'unknown'} of {maximum or 'unknown'} connections",
+            "raise maxclients, or choose a plan with more connections" if nearly_full else "",
         )
     ]
     if config.get("timeout", "0") not in ("0", ""):
@@ -270,7 +268,7 @@ def _clients(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
             Finding(
                 "idle timeout",
                 "note",
-                f"the server cuts idle connections after {config['timeout']} s; agents connect anew each time",
+                f"the server closes idle connections after {config['timeout']} s, which forces agents to reconnect",
                 "CONFIG SET timeout 0",
             )
         )
@@ -283,7 +281,7 @@ def _clients(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
             Finding(
                 "access",
                 "note",
-                "no password, and it listens beyond this machine: whoever reaches the port may do anything",
+                "no password, and the server listens beyond loopback: anyone who can reach the port has full access",
                 "CONFIG SET requirepass, or bind 127.0.0.1",
             )
         )
@@ -293,9 +291,9 @@ def _clients(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
 async def _clock(store: Store) -> list[Finding]:
     trips, offsets = [], []
     for _ in range(11):
-        sent, began = time.time(), time.perf_counter()
+        sent, started = time.time(), time.perf_counter()
         seconds, micros = await store.command("TIME")
-        trip = time.perf_counter() - began
+        trip = time.perf_counter() - started
         trips.append(trip)
         offsets.append(int(seconds) + int(micros) / 1e6 - (sent + trip / 2))
     trip, offset = statistics.median(trips), statistics.median(offsets)
@@ -305,13 +303,13 @@ async def _clock(store: Store) -> list[Finding]:
         Finding(
             "clock",
             "note" if far else "ok",
-            f"the server's is {abs(offset):.3f} s {'ahead' if offset > 0 else 'behind'}",
-            "synchronise clocks (NTP): times given by --at and at= are judged by the server's" if far else "",
+            f"the server's clock is {abs(offset):.3f} s {'ahead' if offset > 0 else 'behind'}",
+            "synchronize the clocks with NTP; --at and at= use the server's clock" if far else "",
         ),
         Finding(
             "latency",
             "note" if slow else "ok",
-            f"{trip * 1000:.2f} ms there and back",
-            "move agents nearer to the server" if slow else "",
+            f"{trip * 1000:.2f} ms round trip",
+            "move agents closer to the server" if slow else "",
         ),
     ]

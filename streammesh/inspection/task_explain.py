@@ -1,4 +1,4 @@
-"""Why a task is not running, or how it ended: one line with the cause, from the server's current data."""
+"""Explains in one line why a task is not running, or how it ended."""
 
 from __future__ import annotations
 
@@ -22,17 +22,20 @@ from streammesh.wire.keys import GROUP, LANES, Keys
 from streammesh.wire.names import known_id, raw_tag
 from streammesh.wire.times import duration
 
-#: How many events of the members feed, and how many entries before a task, are read.
-BACK = 1000
-AHEAD = 100
+#: How many recent membership or control events are searched.
+EVENTS_SEARCHED = 1000
+#: The number of queue entries ahead of a task at which counting stops.
+MAX_COUNTED_AHEAD = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """``word`` is stable and for programs, ``text`` is for people, ``state`` the task's.
+    """The reason for a task's state. `word` is a stable code for programs, and `text` is the explanation for people.
 
-    Words: finished rejected dead cancelled expired · running lease_lost cancelling · due delayed retry · paused nobody
-    draining limited busy inbox soon.
+    - An ended task: `finished`, `rejected`, `dead`, `cancelled` or `expired`.
+    - A running task: `running`, `lease_lost` or `cancelling`.
+    - A delayed task: `due`, `delayed` or `retry`.
+    - A queued task: `paused`, `nobody`, `draining`, `limited`, `busy`, `inbox` or `soon`.
     """
 
     id: str
@@ -51,34 +54,34 @@ class TaskExplainer:
         self._status = MeshOverview(store, keys)
 
     async def explain(self, id: str) -> Cause:
-        """The cause of the task's state. Raises TaskNotFound."""
+        """Return the reason for the task's state. Raises `TaskNotFound`."""
         flat, now = await asyncio.gather(
             self._store.command("HGETALL", self._keys.task(known_id(id, "task id"))), self._status.now_ms()
         )
         fields: Mapping[str, str] = fields_of(flat) or await self._unclaimed(id)
         if not fields:
             raise TaskNotFound(
-                f"there is no task {id}: never enqueued in this mesh, or finished longer ago than its retention", id=id
+                f"there is no task {id}: it was never enqueued in this mesh, or its retention period has passed", id=id
             )
         record = TaskRecord(id, fields)
         if record.state.final:
             word, text = _finished(record, now)
             if record.state is TaskState.DEAD:
-                text += await self._again(record)
+                text += await self._replay_hint(record)
         elif record.state is TaskState.RUNNING:
             word, text = await self._running(record, now)
         elif record.state is TaskState.DELAYED:
             if work := await self._forwarded(record):
                 cause = await self.explain(work)
-                text = f"its limits are in another shard, where task {work} does its work; that one is {cause.state}: "
+                text = f"forwarded to the shard of its limits as task {work}, which is {cause.state}: "
                 return Cause(id, record.state, cause.word, text + cause.text)
             word, text = await self._delayed(record, now)
         else:
             word, text = await self._queued(record, now)
-        return Cause(id, record.state, word, text + _expires(record, now) + await self._goes_on(record))
+        return Cause(id, record.state, word, text + _expires(record, now) + await self._abandoned_note(record))
 
     async def _unclaimed(self, id: str) -> dict[str, Any]:
-        """A task that came by a bare XADD has no record before it is claimed: look for its entry."""
+        """Look up the stream entry of a task from a raw `XADD`, which has no record until it is claimed."""
         tag, _, entry = id.partition("~")
         for name in await self._status.names() if entry else ():
             for lane, shard in product(LANES, range(self._keys.shards)):
@@ -88,7 +91,7 @@ class TaskExplainer:
                 try:
                     got = await self._store.command("XRANGE", stream, entry, entry)
                 except Exception:
-                    # The text behind the mark is no entry id, so it is no such task either.
+                    # The part after `~` is not a valid entry ID.
                     continue
                 if got:
                     return {
@@ -99,48 +102,47 @@ class TaskExplainer:
                     }
         return {}
 
-    async def _goes_on(self, record: TaskRecord) -> str:
-        """Says that the code of its last attempt still runs, though the attempt is over."""
+    async def _abandoned_note(self, record: TaskRecord) -> str:
+        """Mention it if the handler of the last attempt was abandoned and is still running."""
         behind = record.agent and await self._store.command("HGET", self._keys.agent(record.agent), "behind")
         if record.id not in (behind or "").split():
             return ""
-        return f"; that attempt is over, but its code goes on, and takes a slot of {record.agent} until it ends"
+        return f"; the attempt has ended, but its handler is still running and holds a slot on {record.agent}"
 
-    async def _again(self, record: TaskRecord) -> str:
-        """Says how a dead task runs again: its letter may have been removed."""
+    async def _replay_hint(self, record: TaskRecord) -> str:
+        """Suggest the command that reruns a dead task, which depends on whether its dead letter still exists."""
         entry, letters = record.fields.get("letter"), self._keys.dead(record.capability, self._keys.shard_of(record.id))
         if entry and list_of(await self._store.look("XRANGE", letters, entry, entry)):
             return f", kept for `streammesh dead replay {record.id}`"
-        return f"; its dead letter was removed, and `streammesh task retry {record.id}` runs it again all the same"
-
-    # -- running
+        return f"; its dead letter was removed, but `streammesh task retry {record.id}` can still rerun it"
 
     async def _running(self, record: TaskRecord, now: int) -> tuple[str, str]:
         holder = record.agent
         key = self._keys.agent(holder)
-        left, beat = map(number, await self._store.commands([("PTTL", key), ("ZSCORE", self._keys.agents, holder)]))
-        for_long = duration(_age(record, "started_at", now))
-        if left > 0:
-            silent = f", last beat {duration((now - beat) / 1000)} ago" if beat else ""
-            text = f"on {holder} for {for_long} (attempt {record.attempt}{silent})"
+        lease_ms, heartbeat = map(
+            number, await self._store.commands([("PTTL", key), ("ZSCORE", self._keys.agents, holder)])
+        )
+        last_seen = f"{duration((now - heartbeat) / 1000)} ago" if heartbeat else "long ago"
+        if lease_ms > 0:
+            elapsed = duration(_age(record, "started_at", now))
+            text = f"on {holder} for {elapsed} (attempt {record.attempt}, last heartbeat {last_seen})"
             if record.fields.get("cancel"):
-                return "cancelling", f"{text}; asked to stop by {record.fields['cancel']}"
-            text += f"; its lease is renewed as long as {holder} beats, else held for {duration(left / 1000)}"
-            return "running", text + await self._caused(record, now)
-        others = await self._able(record)
-        then = "the next sweep gives it to another agent" if others else f"and {await self._nobody(record, now)}"
-        silent = f" {duration((now - beat) / 1000)} ago" if beat else ""
+                return "cancelling", f"{text}; cancellation requested by {record.fields['cancel']}"
+            text += f"; its lease expires in {duration(lease_ms / 1000)} unless a heartbeat renews it"
+            return "running", text + await self._queued_child_note(record, now)
+        others = await self._capable_agents(record)
+        outlook = "another agent will take over the task" if others else await self._no_agent(record, now)
         return (
             "lease_lost",
-            f"lease lost: {holder}, which ran it (attempt {record.attempt}), beat last{silent or ' long ago'}; {then}",
+            f"lease lost: {holder} (attempt {record.attempt}) sent its last heartbeat {last_seen}; {outlook}",
         )
 
-    async def _caused(self, record: TaskRecord, now: int) -> str:
-        """Says why a task that it enqueued, and perhaps waits for, does not run."""
-        flow = record.fields.get("correlation") or record.id
-        keys = [self._keys.flow(flow, shard) for shard in range(self._keys.shards)]
-        stories = await self._store.commands([("LRANGE", key, -BACK // 10, -1) for key in keys])
-        lines = [codec.decode(line) for story in stories if isinstance(story, list) for line in story]
+    async def _queued_child_note(self, record: TaskRecord, now: int) -> str:
+        """Explain a queued task that this task enqueued and may be waiting for."""
+        correlation = record.fields.get("correlation") or record.id
+        keys = [self._keys.flow(correlation, shard) for shard in range(self._keys.shards)]
+        traces = await self._store.commands([("LRANGE", key, -EVENTS_SEARCHED // 10, -1) for key in keys])
+        lines = [codec.decode(line) for trace in traces if isinstance(trace, list) for line in trace]
         ids = [line["id"] for line in lines if "task" in line and line.get("causation") == record.id]
         records = await self._store.commands([("HGETALL", self._keys.task(id)) for id in ids])
         for id, flat in zip(ids, records, strict=True):
@@ -148,14 +150,12 @@ class TaskExplainer:
             if child.fields.get("state") == TaskState.QUEUED:
                 kind, why = await self._queued(child, now)
                 if kind == "busy":
-                    why += "; a task keeps its slot while it waits for another one, a workflow does not"
+                    why += "; a task keeps its slot while it waits for another task, but a workflow does not"
                 return f"; {child.capability} {id}, which it enqueued, is {why}"
         return ""
 
-    # -- delayed
-
     async def _forwarded(self, record: TaskRecord) -> str:
-        """The task that does its work in the shard of its limits; '' where there is none."""
+        """Return the ID of the task that does this task's work in the shard of its limits, or an empty string."""
         if not self._keys.shard_of(record.id):
             return ""
         work = self._keys.work_of(record.id, record.fields.get("retried", ""))
@@ -164,17 +164,15 @@ class TaskExplainer:
     async def _delayed(self, record: TaskRecord, now: int) -> tuple[str, str]:
         due = number(record.fields.get("due"), now)
         retry = "failures" in record.fields or record.error
-        why = f"after error in attempt {record.attempt}: {record.error}" if retry else "as it was asked to"
+        why = f"after error in attempt {record.attempt}: {record.error}" if retry else "as requested"
         if due <= now and (previous := record.fields.get("debounce_after")):
             return "delayed", f"waits for task {previous}, which has the same debounce key and has not ended"
         if due <= now:
-            anybody = await self._registry.seen()
-            who = "an agent is about to queue it" if anybody else "but no live agent is there to queue it"
-            return "due", f"is due since {duration((now - due) / 1000)}, {who}; {why}"
+            agents = await self._registry.seen()
+            outlook = "an agent is about to queue it" if agents else "but there is no live agent to queue it"
+            return "due", f"overdue by {duration((now - due) / 1000)}, {outlook}; {why}"
         what = "next attempt in" if retry else "starts in"
         return "retry" if retry else "delayed", f"{what} {duration((due - now) / 1000)}, {why}"
-
-    # -- queued
 
     async def _queued(self, record: TaskRecord, now: int) -> tuple[str, str]:
         waited = f"waiting {duration(_age(record, 'enqueued_at', now))}: "
@@ -182,7 +180,7 @@ class TaskExplainer:
         if to:
             return "inbox", waited + await self._in_inbox(to, record)
         paused, able = await asyncio.gather(
-            self._store.look("HGET", self._keys.cap(capability), "paused"), self._able(record)
+            self._store.look("HGET", self._keys.cap(capability), "paused"), self._capable_agents(record)
         )
         if paused and isinstance(paused, str):
             return (
@@ -190,45 +188,46 @@ class TaskExplainer:
                 waited + f"capability {capability} is paused by {paused}{await self._since(capability, now)}",
             )
         if not able:
-            return "nobody", waited + await self._nobody(record, now)
-        open_ones = [agent for agent in able if agent.state == "ready"]
-        if not open_ones:
+            return "nobody", waited + await self._no_agent(record, now)
+        ready = [agent for agent in able if agent.state == "ready"]
+        if not ready:
             names = ", ".join(sorted(agent.id for agent in able)[:4])
-            return "draining", waited + f"only agents that take no new work offer {capability}: {names}"
+            return "draining", waited + f"no agent that offers {capability} is accepting new work: {names}"
         if record.fields.get("entry") == "":
             return "limited", waited + await explain_line(self._store, self._keys, record, now)
-        busy, slots = sum(agent.busy for agent in open_ones), sum(agent.slots for agent in open_ones)
+        busy, slots = sum(agent.busy for agent in ready), sum(agent.slots for agent in ready)
         ahead = await self._ahead(record)
         if busy >= slots:
-            who = f"all {len(open_ones)} agents are" if len(open_ones) > 1 else f"its one agent {open_ones[0].id} is"
-            behind = [id for agent in open_ones for id in agent.behind]
-            stuck = f", {len(behind)} of them by code that goes on after its attempt: {', '.join(behind[:4])}"
-            return "busy", waited + f"{who} busy ({busy} of {slots} slots{stuck if behind else ''}), {ahead} before it"
-        return "soon", waited + f"{slots - busy} of {slots} slots are free, {ahead} before it; it should start at once"
-
-    async def _in_inbox(self, to: str, record: TaskRecord) -> str:
-        agent = next((one for one in await self._registry.seen() if one.id == to), None)
-        if agent is None:
-            return f"it is for {to}, which is gone; a sweep moves it to another agent that offers {record.capability}"
-        if agent.busy >= agent.slots:
-            return f"it is for {to}, which is busy ({agent.busy} of {agent.slots} slots)"
+            who = f"all {len(ready)} agents are" if len(ready) > 1 else f"its only agent {ready[0].id} is"
+            abandoned = [id for agent in ready for id in agent.behind]
+            note = f", {len(abandoned)} held by abandoned handlers: {', '.join(abandoned[:4])}" if abandoned else ""
+            return "busy", waited + f"{who} busy ({busy} of {slots} slots{note}), {ahead} ahead of it"
         return (
-            f"it is for {to}, which is {agent.state} with {agent.slots - agent.busy} free slots; it should start at "
-            "once"
+            "soon",
+            waited + f"{slots - busy} of {slots} slots are free, {ahead} ahead of it; it should start shortly",
         )
 
-    async def _able(self, record: TaskRecord) -> list[AgentInfo]:
+    async def _in_inbox(self, to: str, record: TaskRecord) -> str:
+        agent = next((agent for agent in await self._registry.seen() if agent.id == to), None)
+        if agent is None:
+            return f"addressed to {to}, which is gone; it will move to another agent that offers {record.capability}"
+        if agent.busy >= agent.slots:
+            return f"addressed to {to}, which is busy ({agent.busy} of {agent.slots} slots)"
+        free = agent.slots - agent.busy
+        return f"addressed to {to}, which is {agent.state} with {free} free slots; it should start shortly"
+
+    async def _capable_agents(self, record: TaskRecord) -> list[AgentInfo]:
         return [agent for agent in await self._registry.seen() if record.capability in agent.capabilities]
 
     async def _since(self, capability: str, now: int) -> str:
-        acts = await self._store.look("XREVRANGE", self._keys.control, "+", "-", "COUNT", BACK)
-        for entry, act in entries_of(acts):
-            if act.get("type") == "pause" and act.get("capability") == capability:
+        actions = await self._store.look("XREVRANGE", self._keys.control, "+", "-", "COUNT", EVENTS_SEARCHED)
+        for entry, action in entries_of(actions):
+            if action.get("type") == "pause" and action.get("capability") == capability:
                 return f" {duration((now - number(entry.partition('-')[0])) / 1000)} ago"
         return ""
 
     async def _ahead(self, record: TaskRecord) -> str:
-        """How many entries wait before this one, in its lane."""
+        """Describe how many tasks of the same priority are ahead of this one."""
         shard = self._keys.shard_of(record.id)
         stream = self._keys.tasks(record.capability, record.fields.get("priority", "normal"), shard)
         groups = await self._store.look("XINFO", "GROUPS", stream)
@@ -237,41 +236,37 @@ class TaskExplainer:
             "0-0",
         )
         found = await self._store.look(
-            "XRANGE", stream, f"({last}", f"({record.fields.get('entry', last)}", "COUNT", AHEAD
+            "XRANGE", stream, f"({last}", f"({record.fields.get('entry', last)}", "COUNT", MAX_COUNTED_AHEAD
         )
-        before = list_of(found)
-        return (
-            f"more than {AHEAD - 1} tasks"
-            if len(before) >= AHEAD
-            else f"{len(before)} tasks"
-            if len(before) != 1
-            else "1 task"
-        )
+        count = len(list_of(found))
+        if count >= MAX_COUNTED_AHEAD:
+            return f"more than {MAX_COUNTED_AHEAD - 1} tasks"
+        return "1 task" if count == 1 else f"{count} tasks"
 
-    async def _nobody(self, record: TaskRecord, now: int) -> str:
-        """Says that no live agent offers it, and how the last one that did was lost."""
+    async def _no_agent(self, record: TaskRecord, now: int) -> str:
+        """Report that no live agent offers the capability, and what happened to the last one that did."""
         capability = record.capability
         text = f"no live agent offers {capability}"
         index = ("SMEMBERS", self._keys.cap_agents(capability))
         (members, scores), feed = await asyncio.gather(
             self._store.each(index, ("ZSCORE", self._keys.agents, "*")),
-            self._store.look("XREVRANGE", self._keys.members, "+", "-", "COUNT", BACK),
+            self._store.look("XREVRANGE", self._keys.members, "+", "-", "COUNT", EVENTS_SEARCHED),
         )
         silent = [(number(score), member) for member, (score,) in zip(members, scores, strict=True) if number(score)]
         if silent:
-            # Live agents remove dead ones from the registry; nobody removes the last one to die.
-            beat, member = max(silent)
-            return f"{text} (last: {member}, silent for {duration((now - beat) / 1000)})"
-        without: dict[str, str] = {}
+            # Only live agents remove dead ones from the registry, so the last agent to crash is still listed.
+            heartbeat, member = max(silent)
+            return f"{text} (last: {member}, silent for {duration((now - heartbeat) / 1000)})"
+        withdrawn: dict[str, str] = {}
         for entry, event in entries_of(feed):
             agent, ago = event.get("agent", ""), duration((now - int(entry.partition("-")[0])) / 1000)
             if capability in event.get("capabilities", "").split():
                 if event.get("type") in ("died", "left"):
                     return f"{text} (last: {agent}, {event['type']} {ago} ago)"
-                if agent in without:
-                    return f"{text} (last: {agent}, which withdrew it {without[agent]} ago)"
+                if agent in withdrawn:
+                    return f"{text} (last: {agent}, which withdrew it {withdrawn[agent]} ago)"
             elif event.get("type") == "changed":
-                without[agent] = ago
+                withdrawn[agent] = ago
         return text
 
 
@@ -293,22 +288,21 @@ def _finished(record: TaskRecord, now: int) -> tuple[str, str]:
             took = f" after {duration(began - ended)}" if began is not None and ended is not None else ""
             return "finished", f"{ago}{on}{took} (attempt {record.attempt})"
         case TaskState.FAILED:
-            return "rejected", f"its handler rejected it {ago}{on}: {record.error}"
+            return "rejected", f"rejected by its handler {ago}{on}: {record.error}"
         case TaskState.CANCELLED:
             return "cancelled", f"{record.error or 'cancelled'}, {ago}"
         case TaskState.EXPIRED:
             return "expired", f"{record.error or 'its deadline passed'}, {ago}"
         case _:
-            word = record.fields.get("reason", "dead")
+            code = record.fields.get("reason", "dead")
             failures = whole(record.fields.get("failures"))
-            reason = {"attempts": f"it failed {failures} times", "failed": "it failed, and is not to be retried"}.get(
-                word, word.replace("_", " ")
-            )
+            reasons = {"attempts": f"it failed {failures} times", "failed": "it failed with a non-retryable error"}
+            reason = reasons.get(code, code.replace("_", " "))
             return "dead", f"{reason}: {record.error}; {ago}"
 
 
 def _age(record: TaskRecord, name: str, now: int) -> float | None:
-    """Seconds since the point in time in that field."""
+    """Return the seconds since the timestamp in field `name`, or None if it is missing or invalid."""
     text = record.fields.get(name, "")
     try:
         ms = float(text) if text.isdigit() else datetime.fromisoformat(text).timestamp() * 1000

@@ -1,7 +1,7 @@
-"""Shows one flow as one tree: every task, message, run, vote and auction that one call caused, directly or not.
+"""Builds the trace of a flow: a tree of every task, message, run, vote and auction that one call caused.
 
-Read-only, from the data that is kept: the story of the flow (a day), records (their retention), journals, and the
-events. Where a part is gone, the things that it caused hang under the root instead: a trace is always one tree.
+The sources are the flow's log (kept for a day), task records, journals and events. If a node has expired, its children
+are attached to the root, so a trace is always a single tree.
 """
 
 from __future__ import annotations
@@ -18,18 +18,17 @@ from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import known_id
 
-#: Events of each shard that are searched.
-EVENTS = 10_000
-#: The most things in one trace.
-LARGEST = 20_000
+#: How many recent events are searched per shard.
+EVENTS_SEARCHED = 10_000
+#: The size at which a trace stops following child runs.
+MAX_NODES = 20_000
 
 
 @dataclass(slots=True)
 class Traced:
-    """One thing in a flow. ``kind``: task, message, run, step, vote, auction, or flow (the root, where nothing is known
-    of it).
+    """A node of a trace. `kind` is `task`, `message`, `run`, `step`, `vote`, `auction`, or `flow` for an unknown root.
 
-    ``by`` is the sender or starter, ``agents`` are those that ran or received it; times are ISO-8601.
+    `by` is the sender or starter, and `agents` are the agents that ran or received it. Times are in ISO 8601 format.
     """
 
     kind: str
@@ -46,22 +45,22 @@ class Traced:
     children: list[Traced] = field(default_factory=list)
 
     def walk(self) -> Iterator[Traced]:
-        """This one and all below it, a parent before its children."""
+        """Yield this node and its descendants, parents first."""
         stack = [self]
         while stack:
-            one = stack.pop()
-            yield one
-            stack += reversed(one.children)
+            node = stack.pop()
+            yield node
+            stack += reversed(node.children)
 
     def json(self) -> dict[str, Any]:
-        """All of it as JSON, without the empty fields."""
+        """Return the subtree as JSON-compatible data, omitting empty fields."""
         names = ("kind", "id", "name", "state", "by", "to", "at", "ended", "causation", "error", "agents")
         flat = {name: getattr(self, name) for name in names if getattr(self, name)}
         return flat | {"children": [child.json() for child in self.children]}
 
 
 class Traces:
-    """Reads the flows of one mesh."""
+    """Reads the flows of node mesh."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
@@ -69,7 +68,7 @@ class Traces:
         self._steps = RunHistory(store, keys)
 
     async def read(self, id: str) -> Traced:
-        """The tree of the flow that ``id`` began, or belongs to (a task's or run's id). Raises TaskNotFound."""
+        """Return the trace that the task, run or correlation `id` belongs to. Raises `TaskNotFound`."""
         known_id(id, "correlation id")
         fields = await self._hash(self._keys.task(id)) or await self._hash(self._keys.run(id))
         root = fields.get("correlation") or id
@@ -77,19 +76,19 @@ class Traces:
         flows, seen = [root], {root}
         for flow in flows:
             await self._flow(flow, found)
-            fresh = [one for one in list(found.values()) if one.kind == "run" and one.id not in seen]
+            fresh = [node for node in list(found.values()) if node.kind == "run" and node.id not in seen]
             if flow not in found and await self._exists(flow):
                 fresh += [found[flow]] if (await self._root(flow, found)).kind == "run" else []
             for run in fresh:
                 seen.add(run.id)
                 flows.append(run.id)
                 await self._run(run, found)
-            if len(found) > LARGEST:
+            if len(found) > MAX_NODES:
                 break
         await self._events(seen, found)
         await self._records(found)
         if not found and not await self._exists(root):
-            raise TaskNotFound(f"nothing is known of a flow {id}: never in this mesh, or longer ago than it is kept")
+            raise TaskNotFound(f"no trace found for {id}: it never existed in this mesh, or it has expired")
         return _tree(root, found)
 
     async def _hash(self, key: str) -> dict[str, str]:
@@ -106,7 +105,7 @@ class Traces:
         return found[id]
 
     async def _flow(self, flow: str, found: dict[str, Traced]) -> None:
-        """The lines that the scripts wrote into the story of the flow."""
+        """Add the nodes that the Lua scripts recorded in the flow's log."""
         heard = []
         for shard in range(self._keys.shards):
             for text in list_of(await self._store.look("LRANGE", self._keys.flow(flow, shard), 0, -1)):
@@ -114,7 +113,7 @@ class Traces:
                 if "heard" in line:
                     heard.append(line)
                     continue
-                kind = next((word for word in ("message", "task", "run") if word in line), "")
+                kind = next((key for key in ("message", "task", "run") if key in line), "")
                 if not line["id"] or not kind:
                     continue
                 found.setdefault(
@@ -131,43 +130,43 @@ class Traces:
                     ),
                 )
         for line in heard:
-            one = found.get(line["id"])
-            if one is not None:
-                one.state, one.ended, one.error = (
+            node = found.get(line["id"])
+            if node is not None:
+                node.state, node.ended, node.error = (
                     line.get("state", "replied"),
                     line.get("at", ""),
                     line.get("error", ""),
                 )
-                if line["heard"] not in ("", *one.agents):
-                    one.agents.append(line["heard"])
+                if line["heard"] not in ("", *node.agents):
+                    node.agents.append(line["heard"])
 
     async def _run(self, run: Traced, found: dict[str, Traced]) -> None:
-        """The tasks, children and steps of a run."""
+        """Add a run's tasks, child runs and local steps."""
         try:
-            story = await self._steps.read(run.id)
+            history = await self._steps.read(run.id)
         except RunNotFound:
             return
         except MeshError as error:
             run.error = run.error or str(error)
             return
-        head = story.head.fields
+        head = history.head.fields
         run.name, run.state, run.error = head.get("capability", ""), head.get("state", ""), head.get("error", "")
         run.at, run.ended = head.get("started_at", ""), head.get("finished_at", "")
         run.causation = run.causation or head.get("parent") or head.get("causation", "")
-        for step in story.steps:
+        for step in history.steps:
             kind = {"call": "task", "child": "run"}.get(step.what, step.what)
             if kind in ("task", "run") and step.id:
-                one = found.setdefault(step.id, Traced(kind, step.id, step.name))
-                one.causation = run.id
+                node = found.setdefault(step.id, Traced(kind, step.id, step.name))
+                node.causation = run.id
             elif kind == "step":
                 id = f"{run.id}:{step.path}"
                 found[id] = Traced("step", id, step.name, step.state, error=step.error, causation=run.id)
 
     async def _events(self, flows: set[str], found: dict[str, Traced]) -> None:
-        """Votes and auctions, whose events name their flow."""
+        """Add votes and auctions, whose events carry the correlation ID."""
         for shard in range(self._keys.shards):
             entries = entries_of(
-                await self._store.look("XREVRANGE", self._keys.events(shard), "+", "-", "COUNT", EVENTS)
+                await self._store.look("XREVRANGE", self._keys.events(shard), "+", "-", "COUNT", EVENTS_SEARCHED)
             )
             for _, event in reversed(entries):
                 kind, _, what = event.get("type", "").partition(".")
@@ -176,38 +175,38 @@ class Traces:
                     continue
                 cause = event.get("causation", "")
                 name = event.get("question") or event.get("capability", "")
-                one = found.setdefault(id, Traced(kind, id, name, at=event.get("at", "")))
-                if not one.causation and cause != id:
-                    one.causation = cause
-                one.state = event.get("outcome") or event.get("state") or what
-                if event.get("agent") and event["agent"] not in one.agents:
-                    one.agents.append(event["agent"])
+                node = found.setdefault(id, Traced(kind, id, name, at=event.get("at", "")))
+                if not node.causation and cause != id:
+                    node.causation = cause
+                node.state = event.get("outcome") or event.get("state") or what
+                if event.get("agent") and event["agent"] not in node.agents:
+                    node.agents.append(event["agent"])
 
     async def _records(self, found: dict[str, Traced]) -> None:
-        """The facts from the records of the tasks."""
-        tasks = [one for one in found.values() if one.kind == "task"]
+        """Fill in task nodes from their records."""
+        tasks = [node for node in found.values() if node.kind == "task"]
         names = ("capability", "state", "agent", "error", "enqueued_at", "finished_at", "causation")
         for start in range(0, len(tasks), 1000):
-            some = tasks[start : start + 1000]
-            replies = await self._store.commands([("HMGET", self._keys.task(one.id), *names) for one in some])
-            for one, reply in zip(some, replies, strict=True):
+            batch = tasks[start : start + 1000]
+            replies = await self._store.commands([("HMGET", self._keys.task(node.id), *names) for node in batch])
+            for node, reply in zip(batch, replies, strict=True):
                 if not list_of(reply) or not reply[1]:
-                    one.state = one.state or "gone"
+                    node.state = node.state or "gone"
                     continue
                 capability, state, agent, error, at, ended, cause = (text or "" for text in reply)
-                one.name, one.state, one.error, one.at, one.ended = (
-                    capability or one.name,
+                node.name, node.state, node.error, node.at, node.ended = (
+                    capability or node.name,
                     state,
                     error,
-                    at or one.at,
+                    at or node.at,
                     ended,
                 )
-                one.agents = [agent] if agent else []
-                one.causation = one.causation or cause
+                node.agents = [agent] if agent else []
+                node.causation = node.causation or cause
 
 
 def _line(text: str) -> dict[str, str]:
-    """One parsed line of a story; nothing where the text is no such line."""
+    """Parse a line of a flow's log. An invalid line gives an empty dict."""
     try:
         return {name: value for name, value in codec.decode_object(text).items() if isinstance(value, str)}
     except PayloadError:
@@ -215,15 +214,15 @@ def _line(text: str) -> dict[str, str]:
 
 
 def _tree(root: str, found: dict[str, Traced]) -> Traced:
-    """Everything under one root: things without a known cause, or that are their own cause, hang under the root."""
+    """Link the nodes into a tree. Nodes with an unknown or cyclic cause are attached to the root."""
     top = found.pop(root, None) or Traced("flow", root)
-    ordered: Sequence[Traced] = sorted(found.values(), key=lambda one: (one.at or "9", one.id))
+    ordered: Sequence[Traced] = sorted(found.values(), key=lambda node: (node.at or "9", node.id))
     known = {root: top, **found}
-    for one in ordered:
-        parent = known.get(one.causation, top)
-        above: Traced | None = parent
+    for node in ordered:
+        parent = known.get(node.causation, top)
+        ancestor: Traced | None = parent
         steps = 0
-        while above is not None and above is not top and above is not one and steps <= len(known):
-            above, steps = known.get(above.causation, top), steps + 1
-        (parent if above is top else top).children.append(one)
+        while ancestor is not None and ancestor is not top and ancestor is not node and steps <= len(known):
+            ancestor, steps = known.get(ancestor.causation, top), steps + 1
+        (parent if ancestor is top else top).children.append(node)
     return top

@@ -92,7 +92,7 @@ async def test_an_agent_that_hears_nothing_says_so(
             await eventually(lambda: "all 64 message slots are occupied by handlers of ask" in caplog.text)
             assert "of type ask is still being handled" in caplog.text
             (said,) = await eventually(faults)
-            assert "hears none: all slots for them are taken, by handlers of ask" in said
+            assert "all its message slots are used by handlers of ask" in said
         finally:
             hanging.ended.set()
         assert await mesh.request("ok", to="hanging", timeout=10) == "heard"

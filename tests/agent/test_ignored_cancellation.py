@@ -82,8 +82,8 @@ async def the_slot_is_taken(mesh: Mesh, one: Stubborn, id: str) -> None:
             await TaskExplainer(mesh.store, mesh.keys).explain(id),
             await TaskExplainer(mesh.store, mesh.keys).explain(waiting.id),
         )
-        assert "its code goes on, and takes a slot of stubborn." in mine.text
-        return f"1 of them by code that goes on after its attempt: {id}" in its.text
+        assert "still running and holds a slot on stubborn." in mine.text
+        return f"1 held by abandoned handlers: {id}" in its.text
 
     await eventually(said)
     (fault,) = [one for one in await examine_mesh(mesh.store, mesh.keys) if one.subject == "slots"]
@@ -95,7 +95,7 @@ async def the_slot_is_taken(mesh: Mesh, one: Stubborn, id: str) -> None:
     await eventually(lambda: (len(claims.behind), claims.running) == (0, 0))
 
     async def unsaid() -> bool:
-        return "goes on" not in (await TaskExplainer(mesh.store, mesh.keys).explain(id)).text
+        return "still running" not in (await TaskExplainer(mesh.store, mesh.keys).explain(id)).text
 
     await eventually(unsaid)
 

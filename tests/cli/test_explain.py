@@ -26,12 +26,12 @@ def test_what_has_ended(shop: Cli) -> None:
     shop("call", "refuse", "--id", "refused")
     state, word, text = explained(shop, "refused")
     assert (state, word) == ("failed", "rejected")
-    assert "its handler rejected it" in text
+    assert "rejected by its handler" in text
     assert text.endswith("the shop is closed")
     shop("call", "broken", "--id", "dead")
     state, word, text = explained(shop, "dead")
     assert (state, word) == ("dead", "dead")
-    assert "it failed, and is not to be retried: ValueError: cannot do this" in text
+    assert "it failed with a non-retryable error: ValueError: cannot do this" in text
     assert "streammesh dead replay dead" in text
     shop("call", "greet", "wrong=1", "--id", "invalid")
     assert "invalid payload" in explained(shop, "invalid")[2]
@@ -99,12 +99,12 @@ def test_all_slots_are_busy_and_an_inbox_waits(shop: Cli) -> None:
     eventually_sync(lambda: explained(shop, "busy3")[1] == "busy")
     state, word, text = explained(shop, "busy3")
     assert (state, word) == ("queued", "busy")
-    assert "its one agent shop.1 is busy (2 of 2 slots), 1 task before it" in text
+    assert "its only agent shop.1 is busy (2 of 2 slots), 1 task ahead of it" in text
     assert "it is for shop.1, which is busy (2 of 2 slots)" in explained(shop, "mine")[2]
     state, word, text = explained(shop, "busy0")
     assert (state, word) == ("running", "running")
     assert "on shop.1 for " in text
-    assert "(attempt 1, last beat " in text
+    assert "(attempt 1, last heartbeat " in text
     shop("task", "cancel", "busy0", "busy1", "busy2", "busy3", "mine")
 
 
@@ -117,14 +117,14 @@ def test_the_lease_of_a_dead_agent(cli: Cli, spawn: Spawner) -> None:
     eventually_sync(lambda: explained(cli, "t")[1] == "lease_lost")
     state, _, text = explained(cli, "t")
     assert state == "running"
-    assert "lease lost: shop.1, which ran it (attempt 1), beat last " in text
+    assert "lease lost: shop.1 (attempt 1) sent its last heartbeat " in text
     assert "no live agent offers hold (last: shop.1, silent for " in text
 
 
 def test_what_is_due_while_nobody_is_there(cli: Cli) -> None:
     cli.ok("enqueue", "greet", "--id", "t", "--in", "50ms")
     eventually_sync(lambda: explained(cli, "t")[1] == "due")
-    assert "but no live agent is there to queue it" in explained(cli, "t")[2]
+    assert "but there is no live agent to queue it" in explained(cli, "t")[2]
 
 
 def test_it_would_start_at_once(cli: Cli) -> None:
@@ -137,7 +137,7 @@ def test_it_would_start_at_once(cli: Cli) -> None:
     cli.redis("ZADD", f"{prefix}agents", f"{now}000", "ghost.9")
     state, word, text = explained(cli, "t")
     assert (state, word) == ("queued", "soon")
-    assert "3 of 4 slots are free, 0 tasks before it" in text
+    assert "3 of 4 slots are free, 0 tasks ahead of it" in text
     cli.redis("HSET", f"{prefix}agent:ghost.9", "state", "draining")
     assert explained(cli, "t")[1] == "draining"
     cli.redis("DEL", f"{prefix}agent:ghost.9")

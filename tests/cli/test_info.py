@@ -198,7 +198,7 @@ def test_work_that_nobody_will_do(cli: Cli, spawn: Spawner) -> None:
     assert code == 1
     assert found["nobody"][:2] == ("fault", "1 waiting for greet, which no live agent offers")
     assert found["agents"][0] == "note"
-    assert f"{{{cli.namespace}}}:tasks:typo belongs to no capability" in found["stream"][1]
+    assert f"{{{cli.namespace}}}:tasks:typo belongs to a capability that no agent" in found["stream"][1]
     agent = spawn("agent", "--app", APP)
     agent.says(" ready ")
     cli.ok("enqueue", "hold", "seconds:=60", "--id", "t")

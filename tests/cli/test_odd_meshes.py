@@ -38,7 +38,7 @@ def test_a_disk_that_is_full_is_said_with_its_cure(tmp_path: Path) -> None:
         (disk,) = [one for one in cli("doctor", "--json").json["findings"] if one["subject"] == "disk"]
         assert disk["verdict"] == "fault"
         assert "MISCONF" in disk["text"]
-        assert "make room on the server's disk" in disk["cure"]
+        assert "free disk space on the server" in disk["cure"]
         assert cli.ok("task", "ls", "-q").lines == ["before"]
     finally:
         # It would not go before it has saved.

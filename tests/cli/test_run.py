@@ -315,7 +315,7 @@ def test_ls_shows_states_workflows_and_versions(press: Cli) -> None:
     assert "the newest 2; use --limit" in press.ok("run", "ls", "--limit", "2").err
     state, word, text = explained(press, "ls-queued")
     assert (state, word) == ("queued", "nobody")
-    assert "no live agent has version 2 of page (there is version 1 on press.1)" in text
+    assert "no live agent has version 2 of page (available: version 1 on press.1)" in text
     screen = press.ok("info", "--sample", "0").out
     assert "runs: 0 running · 1 parked · 2 queued (! 2 page@2, which no live agent has) · 0 stuck" in screen
     numbers = press.ok("info", "--sample", "0", "--json").json["runs"]

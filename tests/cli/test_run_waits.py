@@ -83,8 +83,8 @@ def test_a_misspelt_signal_is_told_when_it_is_sent_and_afterwards(desk: Cli) -> 
         "run cork is waiting for paid, signed; sgined is buffered until the workflow reads it\n",
     )
     assert desk.ok("run", "signal", "cork", "paid").err == ""
-    eventually_sync(lambda: "waits for signal signed since" in desk.ok("run", "explain", "cork").out)
-    assert "; unread: signal sgined (it asks for signed now)\n" in desk.ok("run", "explain", "cork").out
+    eventually_sync(lambda: "waits for signal signed (for " in desk.ok("run", "explain", "cork").out)
+    assert "; unread: signal sgined (expected: signed)\n" in desk.ok("run", "explain", "cork").out
     assert signals(desk, "cork") == {"sgined": "unread", "paid": "received"}
     desk.ok("run", "signal", "cork", "signed")
     desk.ok("run", "wait", "cork", "--timeout", "10s")

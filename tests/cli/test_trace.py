@@ -91,7 +91,7 @@ def test_everything_that_a_task_caused_is_one_tree(cli: Cli) -> None:
     assert len(cli.ok("trace", "root", "-q").lines) == len(text) == 9
     missing = cli("trace", "nothing-like-it")
     assert (missing.code, missing.out) == (4, "")
-    assert "nothing is known of a flow nothing-like-it" in missing.err
+    assert "no trace found for nothing-like-it" in missing.err
 
 
 def test_events_by_type_and_flow(cli: Cli) -> None:

@@ -48,8 +48,10 @@ async def test_garbage_that_was_set_aside_is_told_with_its_cure(mesh: Mesh) -> N
     await mesh.store.command(*add)
     await run_until_idle(mesh, agent)
     (due,) = await told(mesh, "due.set_aside")
-    assert re.match(r"3 elements of .* within an hour; the last \S+ ago: member .*: what was due is none of ours", due)
-    assert due.endswith("find who writes to that key")
+    assert re.match(
+        r"3 members of .* in the last hour; most recently \S+ ago: member .*: what was due is none of ours", due
+    )
+    assert due.endswith("find the client that writes to that key")
     (stream,) = await told(mesh, "stream.unusable")
     assert f"stream {mesh.keys.dead('note')} task r" in stream
     assert "DEL it" in stream
@@ -66,7 +68,7 @@ async def test_the_tail_is_read_bounded_and_not_beyond_an_hour(mesh: Mesh) -> No
             [("XADD", events, "*", "type", "clock.went_back", "ms", start + n) for n in range(2_000)]
         )
     (line,) = await told(mesh, "clock.went_back")
-    assert line.startswith("10000 times that the server's clock went back within an hour")
+    assert line.startswith("10000 backward jumps of the server's clock in the last hour")
     assert ": ms 11999 -> " in line
 
 

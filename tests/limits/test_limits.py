@@ -126,7 +126,7 @@ async def test_an_operator_skips_a_dead_task_that_holds_up_its_key(mesh: Mesh) -
         with pytest.raises(TaskDead):
             await tasks[0].result()
         cause = await TaskExplainer(mesh.store, mesh.keys).explain("t1")
-        assert "t0 is dead, and holds up its key: streammesh task retry t0, or streammesh limits skip" in cause.text
+        assert "t0 is dead and blocks its key: streammesh task retry t0, or streammesh limits skip" in cause.text
         found = [one for one in await examine_mesh(mesh.store, mesh.keys) if one.subject == "limit"]
         assert [one.cure for one in found] == ["streammesh task retry t0, or streammesh limits skip chat ada"]
         assert begun == [0]
@@ -153,7 +153,7 @@ async def test_a_limit_that_one_task_holds_for_long_is_told_of(mesh: Mesh, monke
         await begun.wait()
         second = await mesh.enqueue("book", id="t1")
         assert await told() == []
-        monkeypatch.setattr(doctor, "LONG", -1)
+        monkeypatch.setattr(doctor, "LONG_HOLD_MS", -1)
         assert await told() == [("ledger: 1 task waits for t0", "streammesh task explain t0")]
         go_on.set()
         await mesh.results([first, second])
@@ -171,10 +171,8 @@ async def test_keys_that_wait_behind_many_tasks_of_another_one_are_told_of(mesh:
         tasks = await mesh.enqueue_many("ask", [{}] * 102, key="acme")
         tasks += await mesh.enqueue_many("ask", [{}], key="bob")
         found = [one for one in await examine_mesh(mesh.store, mesh.keys) if one.subject == "starving keys"]
-        assert [one.cure for one in found] == ["declare the capability with fair=True: keys take turns"]
-        assert re.search(
-            r"10\d tasks of key acme wait for ask, and behind them those of other keys \(1\)", found[0].text
-        )
+        assert [one.cure for one in found] == ["declare the capability with fair=True, so that keys take turns"]
+        assert re.search(r"10\d tasks of key acme wait for ask, ahead of the tasks of other keys \(1\)", found[0].text)
         go_on.set()
         await mesh.results(tasks)
 
@@ -315,7 +313,7 @@ async def test_explain_names_a_pause_and_the_previous_debounced_task(mesh: Mesh)
     first = await mesh.enqueue("ask", debounce=0.001)
     await eventually(lambda: _fire_and_read(mesh, first.id, "place"))
     second = await mesh.enqueue("ask", debounce=0.001)
-    assert "api (closed by a task)" in await explain_line(mesh.store, mesh.keys, await first.record(), 0)
+    assert "api (throttled by a task)" in await explain_line(mesh.store, mesh.keys, await first.record(), 0)
 
     async def names_the_first() -> bool:
         return f"waits for task {first.id}" in str(await TaskExplainer(mesh.store, mesh.keys).explain(second.id))

@@ -121,7 +121,7 @@ async def test_doctor_names_messages_that_nobody_reads(mesh: Mesh) -> None:
         await eventually(lambda: _groups(mesh, 2))
     assert await told() == []
     await mesh.publish("orders", {"order": "lamp"})
-    waiting = "1 message waits in topic orders for the group {}, of which no member is there"
+    waiting = "1 message waits in topic orders for the group {}, which has no live member"
     assert sorted(await told()) == [waiting.format("bill"), waiting.format("ship")]
     await mesh.store.command("XGROUP", "DESTROY", mesh.keys.topic("orders"), "ship")
     assert await told() == [waiting.format("bill")]

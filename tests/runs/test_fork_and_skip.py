@@ -262,7 +262,7 @@ async def test_a_run_may_begin_later(mesh: Mesh, serve: Serve) -> None:
         await never.result(10)
     assert await soon.result(10) == "tea"
     assert (await later.head()).state == "parked"
-    assert "it begins in 1d23h" in (await RunExplainer(mesh.store, mesh.keys).explain("later")).text
+    assert "starts in 1d23h" in (await RunExplainer(mesh.store, mesh.keys).explain("later")).text
     assert begun == ["soon"]
     await later.terminate()
 
