@@ -152,6 +152,12 @@ def make_agent(name: str, *, stalled: bool = False, slots: int = 64) -> Agent:
         found = [await run.child("child", value=1), await run.child("child", id="named", value=2)]
         return [*found, await run.child("child", id="named", value=2)]
 
+    @agent.workflow("parked-parent")
+    async def parked_parent(run: Run) -> list[int]:
+        first = await run.child("child", value=1)
+        await run.signal("go")
+        return [first, await run.child("child", value=2)]
+
     @agent.workflow("sleeper")
     async def sleeper(run: Run) -> str:
         await run.sleep(3600)

@@ -113,6 +113,7 @@ async def _runs_have_ended(mesh: Mesh) -> bool:
 
 
 async def _check_the_rest(mesh: Mesh) -> None:
+    assert "generation" not in (await mesh.run("parent:named").head()).fields, "the child was started twice"
     assert (await mesh.votes.decision("closed")).winner == "tea"
     assert (await mesh.votes.recount("closed")).agrees
     decided = await mesh.votes.decision("open")

@@ -105,8 +105,9 @@ def test_a_layout_1_agent_blocks_the_migration_and_cannot_come_back(url: str, tm
 
 
 async def test_agents_of_53baeb4f_and_main_serve_one_mesh(url: str, tmp_path: Path) -> None:
-    workflows = ("steps", "concurrent", "failed-undo", "again", "decisions", "saga", "parent", "busy")
-    waiting = workflows[:4]
+    waiting = ("steps", "concurrent", "failed-undo", "again", "parked-parent")
+    workflows = (*waiting, "decisions", "saga", "parent", "busy")
+    expected = RUNS | {"parked-parent": [1, 4]}
 
     async def agents(mesh: Mesh, count: int) -> None:
         async def alive() -> bool:
@@ -128,7 +129,7 @@ async def test_agents_of_53baeb4f_and_main_serve_one_mesh(url: str, tmp_path: Pa
         for workflow in waiting:
             await mesh.run(f"{workflow}-{batch}").signal("go")
         results = {workflow: await mesh.run(f"{workflow}-{batch}").result(30) for workflow in workflows}
-        assert results == {workflow: RUNS[workflow] for workflow in workflows}
+        assert results == {workflow: expected[workflow] for workflow in workflows}
 
     async with Mesh.connect(url, namespace=NAMESPACE, shards=3) as mesh:
         async with serving(mesh):
