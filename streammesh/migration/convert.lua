@@ -141,7 +141,9 @@ function CONVERT.task(old)
     return
   end
 
-  if string.find(task.deadline or '', '^%d+$') then redis.call('ZADD', target .. 'due', task.deadline, 'deadline ' .. id) end
+  if string.find(task.deadline or '', '^%d+$') then
+    redis.call('ZADD', target .. 'due', task.deadline, 'deadline ' .. id)
+  end
   -- The agent that the task was addressed to has stopped, and agent IDs are never reused.
   redis.call('HDEL', key, 'to', 'chosen')
   if task.state == 'delayed' then return move_member('due', 'task:' .. old, 'task:' .. id) end

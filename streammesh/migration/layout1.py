@@ -20,7 +20,7 @@ IN_PROGRESS = "102"
 #: Keys with these words belong to one ID. All other keys are shared by their shard.
 _RECORDS = frozenset(("task", "run", "vote", "auction", "schedule"))
 _RAW_ID = re.compile(r"r[0-9a-f]{4}(?:\.(\d+))?-\d+-\d+")
-#: What a summary counts, and the name of the one key that each of them has.
+#: The kinds of object in a summary. Each object has exactly one key that matches.
 _COUNTED = {
     "tasks": re.compile(r"task:.+"),
     "runs": re.compile(r"run:.+:journal"),

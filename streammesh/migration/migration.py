@@ -34,7 +34,7 @@ class AgentsAlive(MeshError):
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What is left to convert: the number of ``keys``, and the ``counts`` of tasks, runs and so on among them."""
+    """The remaining work: the number of ``keys``, and the ``counts`` of tasks, runs and so on among them."""
 
     shards: int
     keys: int

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import socket
+import tempfile
 from collections.abc import Iterator
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -220,6 +224,20 @@ def test_an_embedded_folder_is_migrated(tmp_path: Path) -> None:
     cli.ok("migrate", "--yes")
     assert not server.alive()
     assert "sleeper" in cli.ok("run", "ls", "-q").lines
+
+
+def test_no_second_server_starts_in_a_folder_that_the_old_release_has_open(tmp_path: Path) -> None:
+    folder = tmp_path.resolve() / ("long" * 30)
+    digest = sha256(str(folder).encode()).hexdigest()[:16]
+    path = Path(tempfile.gettempdir()) / f"streammesh-{os.getuid()}-{digest}.sock"
+    with socket.socket(socket.AF_UNIX) as old_server:
+        old_server.bind(str(path))
+        try:
+            old_server.listen()
+            assert "server is still running" in Cli(f"embedded://{folder}", NAMESPACE)("migrate", "--yes").err
+        finally:
+            path.unlink()
+    assert not folder.exists()
 
 
 def test_it_works_on_redis(redis_server: Server) -> None:
