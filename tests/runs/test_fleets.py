@@ -217,6 +217,8 @@ async def test_a_commit_of_any_size_is_written_in_parts(
 
 async def test_a_replay_gives_way(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("streammesh.runs.engine.execution.RECORDS_PER_SLICE", 10)
+    for module in ("execution", "cpython.event_loop"):
+        monkeypatch.setattr(f"streammesh.runs.engine.{module}.SLICE_S", 3_600)
     gone = [{"what": "start", "workflow": "w", "version": 1, "input": {}, "at": "2026-01-01T00:00:00.000Z"}]
     gone += [{"what": "signal", "name": "s", "payload": n, "at": "2026-01-01T00:00:00.000Z"} for n in range(100)]
 

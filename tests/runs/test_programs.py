@@ -24,11 +24,11 @@ SUITE = ("test_loop", "test_dropping", "test_waits", "test_given", "test_outside
 WITH_SERVER = (
     "runs/test_laws.py",
     "runs/test_crash_points.py",
-    "guide/test_runs_cancel_put_off.py",
-    "guide/test_lazy_annotations.py",
+    "runs/test_deferred_cancellation.py",
+    "declarations/test_lazy_annotations.py",
     "agent/test_quick_threads.py",
-    "faults/test_process_end.py::test_a_script_ends_whose_client_is_first_used_at_exit",
-    "faults/test_host_loop.py::test_code_that_is_left_behind_does_not_keep_the_application[def-asyncio]",
+    "runtime/test_process_end.py::test_a_script_ends_whose_client_is_first_used_at_exit",
+    "runtime/test_host_loop.py::test_code_that_is_left_behind_does_not_keep_the_application[def-asyncio]",
 )
 
 
