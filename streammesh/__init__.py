@@ -1,4 +1,4 @@
-"""streammesh: durable tasks and runs for plain Python processes, on nothing but Redis Streams.
+"""Durable tasks and workflows for Python, on Redis Streams.
 
 The packages, lowest layer first. A package imports only from those above it in this list:
 
@@ -19,7 +19,7 @@ The packages, lowest layer first. A package imports only from those above it in 
     web                               the web console
     testing cli                       the pytest plugin; the command line
 
-The names below are loaded when they are first used, so that `streammesh --version` need not wait for a Redis client.
+Public names are imported on first use, so that `streammesh --version` does not have to load the Redis client.
 """
 
 import typing as _typing
@@ -115,7 +115,7 @@ __all__ = [
 
 __version__ = "0.1.0"
 
-#: Public name -> the module that it comes from.
+#: Public name -> the module that defines it.
 _HOMES = {
     "Agent": "agent.agent",
     "AgentInfo": "registry.agent_info",

@@ -1,76 +1,7 @@
-"""Every error of streammesh, in one tree.
+"""The exceptions that streammesh raises. All derive from `MeshError`.
 
-MeshError
-  ConfigError                 an option, a name or a URL that cannot work
-    InvalidName               a name or id outside its alphabet
-    InvalidURL                a server URL with a typo
-    InvalidVote               a vote or a collection that cannot end in a result as it is defined
-    ServerUnfit               a server that would lose work: too old, evicting, a replica
-    MeshMismatch              another layout, or another number of shards
-    Forbidden                 the server's user lacks a right
-    InvalidSchedule           a cron expression, time zone or policy that cannot work
-  StoreUnavailable            the server cannot be reached, or refuses for now
-    ServerFull                the server is out of memory; nothing was written
-    Unconfirmed               written, but not yet where the level of durability says
-  PayloadError                a payload, result or message that cannot be carried
-    InvalidPayload            not JSON, not an object, or not what the handler takes
-    PayloadTooLarge           over the limit of bytes
-  PayloadConflict             a known id came again with another payload
-  TaskError                   a task gives no result; the subclass says why
-    TaskFailed                the handler rejected it
-    TaskDead                  it could not be done; it is kept as a dead letter
-    TaskCancelled             somebody cancelled it
-    TaskExpired               its deadline passed
-    TaskNotFound              no record: never enqueued, or past its retention
-    ResultTimeout             no outcome yet; the task goes on
-  LeaseLost                   this attempt is no longer the task's owner
-  WorkerDied                  the process that ran a handler ended before the handler did
-  RqJobFailed                 the job of RQ that did a task's work failed, was stopped, or is gone
-  RunError                    an error of a run, or of a step in it
-    StepFailed                a step's task could not be done, or its function raised
-    StepInDoubt               a step that may run once at most had begun when its agent died
-    RunFailed                 the workflow raised
-    RunCancelled              the run was cancelled or terminated
-    RunNotFound               no run of that id
-    StepNotFound              the run has no step, or no open one, at that path
-    QuestionNotFound          no run has put such a question to people
-    QuestionClosed            somebody else has answered it, or it is no longer asked
-    UpdateFailed              the workflow refused an update, or ended without an answer
-    RunConflict               a run of that id is there already, and on_conflict="fail"
-    NonDeterminism            the workflow's code does not fit its journal
-    HistoryFull               the journal is longer than allowed
-    WorkflowRunaway           a workflow runs on without ever waiting for anything
-  ScheduleNotFound            no schedule of that name
-  AuctionError                an auction gives no result; the subclass says why
-    NoBids                    nobody took the work: no bids, all refused, none acceptable or confirmed
-    AuctionFailed             the work was awarded, and failed
-    AuctionCancelled          the auction was cancelled
-    AuctionExpired            its deadline passed
-    AuctionNotFound           no auction of that id
-  VoteError                   a vote, or a ballot in it
-    VoteNotFound              no vote of that id
-    VoteConflict              another vote has that id
-    BallotRefused             not a voter, voted already, or the vote is closed
-  MessageError                messages and requests between agents
-    NoCapableAgent            no live agent offers what was asked for
-      NoVoters                no live agent votes on that topic, or answers that type
-    TooFewAnswers             fewer answers were collected than were needed
-    StreamGap                 chunks of a task or run were dropped before their reader came to them
-    BroadcastGap              the reader was too slow: messages were dropped before it read them
-    UnknownAgent              no live agent has that id or name
-    AgentDied                 the agent died before it answered the request
-    NotUnderstood             the agent has no handler for that type
-    RemoteError               the handler of the request raised
-    Backpressure              too many messages wait for the agent; nothing was sent
-    Refused                   the agent looked at the request and declined; nothing was done
-    RequestTimeout            no answer before the deadline; outcome unknown
-  BoundaryError               a flow of tasks and messages reached a boundary; nothing was sent
-    HopLimit                  too many in a row, each caused by the one before
-    Cycle                     a message forwarded to an agent that already had it
-    BudgetExceeded            too many messages or tasks in one flow, or caused by one message
-    DeadlinePassed            the deadline of the task or request that this belongs to has passed
-
-Retry, Reject, Refuse, Defer, Throttled  raised by handlers, caught by the agent
+docs/reference/errors.md shows them as a tree. The exceptions that handlers raise (`Retry`, `Reject`, `Refuse`, `Defer`
+and `Throttled`) are in `runtime.task_control_exceptions`.
 """
 
 from __future__ import annotations
@@ -155,66 +86,68 @@ __all__ = [
 
 
 def as_it_is(error: BaseException) -> tuple[Any, ...]:
-    """``__reduce__`` of an exception, which may leave a process pool of the user. Python's own calls the class with
-    the text alone: that fails where it takes other arguments, and the pool breaks."""
-    return _blank, (type(error),), {"args": error.args, **vars(error)}
+    """Implement ``__reduce__`` without calling the constructor, so that an exception can leave a user's process pool.
+
+    The default calls the class with the message alone. That fails if it takes other arguments, and breaks the pool.
+    """
+    return _uninitialized, (type(error),), {"args": error.args, **vars(error)}
 
 
-def _blank(kind: type[BaseException]) -> BaseException:
+def _uninitialized(kind: type[BaseException]) -> BaseException:
     return kind.__new__(kind)
 
 
 class MeshError(Exception):
-    """The base class of every error that streammesh itself raises."""
+    """The base class of all errors that streammesh raises."""
 
     __reduce__ = as_it_is
 
 
 class ConfigError(MeshError):
-    """An option, a name or a URL that cannot work; nothing was sent."""
+    """An option, name or URL is invalid. Nothing was sent."""
 
 
 class InvalidName(ConfigError):
-    """A name or id outside its alphabet; ``refused`` as in PayloadError."""
+    """A name or ID has invalid characters or an invalid length. See `PayloadError` for ``refused``."""
 
     refused: Mapping[int, MeshError] = MappingProxyType({})
 
 
 class InvalidURL(ConfigError):
-    """A server URL that cannot be understood. The text never holds the password."""
+    """A Redis URL cannot be parsed. The message never contains the password."""
 
 
 class InvalidVote(ConfigError):
-    """A vote or a collection that cannot end in a result as it is defined; nothing was opened."""
+    """A vote or collection, as defined, can never produce a result. Nothing was opened."""
 
 
 class ServerUnfit(ConfigError):
-    """The server answers, but would lose work: too old, evicting, read-only."""
+    """Redis responds, but could lose work because it is too old, evicts keys or is a read-only replica."""
 
 
 class Forbidden(ConfigError):
-    """The server's user lacks a right; the text names the command or the keys."""
+    """The Redis user lacks a permission. The message names the command or the keys."""
 
 
 class MeshMismatch(ConfigError):
-    """The mesh in the server has another layout or another number of shards."""
+    """The mesh in Redis has a different key layout or number of shards."""
 
 
 class InvalidSchedule(ConfigError):
-    """A cron expression, an interval, a time zone or a policy that cannot work; nothing was sent."""
+    """A cron expression, interval, time zone or policy is invalid. Nothing was sent."""
 
 
 class StoreUnavailable(MeshError):
-    """The server cannot be reached, or refuses for now. A write that raised this is *unknown*, not failed: repeat it
-    with the same id.
+    """Redis is unreachable or is temporarily rejecting commands. If a write raised this error, it may still have
+    succeeded. Repeat it with the same ID.
     """
 
 
 class Unconfirmed(StoreUnavailable):
-    """The write is at the primary, but could not be confirmed at the level of durability that was asked for: a failover
-    may lose it. The same call with the same id is safe, and confirms it.
+    """The write reached the primary but was not confirmed at the requested durability level, so a failover may lose it.
+    You can safely repeat the call with the same ID to confirm it.
 
-    ``task`` is what the call would have returned: the task, the list of tasks, or the run; None for other calls.
+    ``task`` is what the call would have returned: the task, the list of tasks or the run. For other calls it is None.
     """
 
     def __init__(self, message: str, *, written: Any = None, task: Any = None) -> None:
@@ -224,36 +157,40 @@ class Unconfirmed(StoreUnavailable):
 
 
 class ServerFull(StoreUnavailable):
-    """The server is out of memory (``OOM``); the refused call wrote nothing."""
+    """Redis is out of memory (``OOM``). The call wrote nothing."""
 
 
 class PayloadError(MeshError):
-    """A payload, result or message that cannot be carried. Of `Mesh.enqueue_many`, ``refused`` has the number and the
-    error of each item that is not enqueued."""
+    """A payload, result or message cannot be serialized or accepted. After `Mesh.enqueue_many`, ``refused`` maps the
+    index of each item that was not enqueued to its error.
+    """
 
     refused: Mapping[int, MeshError] = MappingProxyType({})
 
 
 class InvalidPayload(PayloadError):
-    """Not JSON, not an object, or not what the handler takes."""
+    """A value is not valid JSON, is not an object, or does not match the handler's parameters."""
 
 
 class PayloadTooLarge(PayloadError):
-    """More bytes than the limit allows."""
+    """A value exceeds its size limit."""
 
 
 class PayloadConflict(MeshError):
-    """An id that is known came again with another payload; nothing was changed."""
+    """An existing ID was reused with a different payload. Nothing was changed."""
 
 
 class TaskError(MeshError):
-    """A task gives no result; the subclass says why, and the text is the task's error. ``id`` is the task's.
+    """A task has no result. The subclass gives the cause, and the message is the task's error.
 
-    ``reason`` is for programs. Of a dead task it is the reason of the dead letter: failed (it was not to be
-    retried), attempts (all are used up), invalid_payload, invalid_result, boundary, no_capable_agent, poison;
-    else it is the text. ``error_type`` is the class name of the error that the task's code raised, '' where it
-    raised nothing, or a plain `Reject`; ``attempts`` is how often the task was begun, ``detail`` the traceback. A
-    value that the server no longer has is '' or 0.
+    These attributes are '' or 0 if Redis no longer has the value:
+
+    - ``id``: the task ID.
+    - ``reason``: for a dead task, one of `failed` (not retryable), `attempts` (retries exhausted), `invalid_payload`,
+      `invalid_result`, `boundary`, `no_capable_agent` and `poison`. Otherwise, the message.
+    - ``error_type``: the class name of the handler's exception. It is '' if there was none, or for a plain `Reject`.
+    - ``attempts``: how many times the task was started.
+    - ``detail``: the traceback.
     """
 
     def __init__(
@@ -266,11 +203,11 @@ class TaskError(MeshError):
 
 
 class TaskFailed(TaskError):
-    """The handler rejected the task: a final answer, not kept for replay."""
+    """The handler rejected the task. This is final, and no dead letter is kept."""
 
 
 class TaskDead(TaskError):
-    """The task could not be done (attempts used up, poison, bad payload); kept as a dead letter."""
+    """The task became a dead letter, for example because it ran out of attempts or its payload was invalid."""
 
 
 class TaskCancelled(TaskError):
@@ -282,30 +219,30 @@ class TaskExpired(TaskError):
 
 
 class TaskNotFound(TaskError):
-    """No record of that id: never enqueued here, or past its retention."""
+    """No task has this ID. It was never enqueued in this mesh, or its retention period has passed."""
 
 
 class ResultTimeout(TaskError, TimeoutError):
-    """No outcome yet. The task goes on; ask again by its id."""
+    """The wait for a result timed out. The task continues, and you can wait again by its ID."""
 
 
 class WorkerDied(MeshError):
-    """The process that ran a handler ended before the handler did; the text says by which signal or exit code."""
+    """A worker process exited while it was running a handler. The message gives the signal or exit code."""
 
 
 class RqJobFailed(MeshError):
-    """The job of RQ that did a task's work failed, was stopped, or is gone; the text is RQ's reason."""
+    """The RQ job behind a task failed, was stopped or no longer exists. The message is RQ's reason."""
 
 
 class LeaseLost(MeshError):
-    """This attempt no longer owns the task: another agent has it, or it was settled."""
+    """This attempt no longer owns the task, because another agent took it over or it was settled."""
 
 
 class RunError(MeshError):
-    """An error of a run, or of a step in it; the text says why, and so does ``reason``.
+    """An error of a run or one of its steps. ``reason`` is the message.
 
-    ``id`` is the run's, '' where the error is raised in the run itself. ``error_type`` is the class name of the error
-    that the code raised, '' where it raised nothing; ``detail`` is the traceback, '' where the server did not have it.
+    ``id`` is the run ID, or '' if the error is raised inside the workflow. ``error_type`` is the class name of the
+    original exception, or '' if there was none. ``detail`` is its traceback, or '' if Redis does not have it.
     """
 
     def __init__(self, message: str, *, id: str = "", error_type: str = "", detail: str = "") -> None:
@@ -316,8 +253,10 @@ class RunError(MeshError):
 
 
 class StepFailed(RunError):
-    """A step's task could not be done, or a local step's function raised; the text is the error. ``path`` is the
-    step's, ``attempts`` how often it was begun (0: unknown); ``detail`` is the end of its traceback.
+    """A step's task failed, or a local step's function raised. The message is the original error.
+
+    ``path`` identifies the step. ``attempts`` is how many times it was started, or 0 if unknown. ``detail`` is the end
+    of its traceback.
     """
 
     def __init__(
@@ -329,11 +268,11 @@ class StepFailed(RunError):
 
 
 class StepInDoubt(RunError):
-    """A step with ``at_most_once`` had begun when its agent died; whether it took effect is unknown."""
+    """An agent died while running an ``at_most_once`` step. The step may or may not have taken effect."""
 
 
 class RunFailed(RunError):
-    """The workflow raised; the text is its error."""
+    """The workflow raised an exception. The message is that error."""
 
 
 class RunCancelled(RunError):
@@ -341,20 +280,19 @@ class RunCancelled(RunError):
 
 
 class RunNotFound(RunError):
-    """No run of that id: never started here, or past its retention."""
+    """No run has this ID. It was never started in this mesh, or its retention period has passed."""
 
 
 class StepNotFound(RunError):
-    """The run has no step, or no open one, at that path; the text lists those that it has."""
+    """The run has no step, or no open step, at this path. The message lists the steps that it has."""
 
 
 class QuestionNotFound(RunError):
-    """No run has put such a question to people."""
+    """No run has asked this question."""
 
 
 class QuestionClosed(RunError):
-    """The question takes no answer any more. ``by`` is who has answered it; '' where nobody did: it expired, or its run
-    no longer asks."""
+    """The question no longer accepts answers. ``by`` is who answered it, or '' if it expired or was withdrawn."""
 
     def __init__(self, message: str, *, by: str = "") -> None:
         super().__init__(message)
@@ -362,33 +300,35 @@ class QuestionClosed(RunError):
 
 
 class UpdateFailed(RunError):
-    """A workflow answered an update with an error, which is the text; or its run ended, or went on as new, without an
-    answer."""
+    """The workflow's update handler raised, or the run ended or continued as new without answering the update."""
 
 
 class RunConflict(RunError):
-    """A run of that id is there already: the start said ``on_conflict="fail"``, or a fork needs an id of its own."""
+    """A run with this ID exists. Raised for ``on_conflict="fail"``, and for a fork whose ID is taken."""
 
 
 class NonDeterminism(RunError):
-    """The workflow's code does not fit its journal; the text says what was expected, what came, and where."""
+    """The workflow code does not match its journal. The message gives the location, expected step and actual step."""
 
 
 class HistoryFull(RunError):
-    """The journal is longer than allowed; end such workflows by `Run.continue_as_new` in time."""
+    """The journal reached its length limit. Call `Run.continue_as_new` before that happens."""
 
 
 class WorkflowRunaway(RunError):
-    """A workflow runs on without ever waiting for anything outside; the text says where. Its run is stuck."""
+    """A workflow keeps running without awaiting anything external, so its run is stuck. The message says where."""
 
 
 class ScheduleNotFound(MeshError):
-    """No schedule of that name: never made here, or removed."""
+    """No schedule has this name. It was never created in this mesh, or it was removed."""
 
 
 class AuctionError(MeshError):
-    """An auction gives no result; the subclass says why. ``id`` is the auction's, ``reason`` the text,
-    ``error_type`` the class name of the error that the work raised, '' where it raised nothing."""
+    """An auction has no result. The subclass gives the cause.
+
+    ``id`` is the auction ID, and ``reason`` is the message. ``error_type`` is the class name of the handler's
+    exception, or '' if there was none.
+    """
 
     def __init__(self, message: str, *, id: str = "", error_type: str = "") -> None:
         super().__init__(message)
@@ -396,15 +336,15 @@ class AuctionError(MeshError):
 
 
 class NoBids(AuctionError):
-    """No agent took the work, and the auction was not to queue it; the text holds the reason."""
+    """No agent took the work, and the auction was not set to queue it. The message gives the reason."""
 
 
 class AuctionFailed(AuctionError):
-    """The work was awarded, and failed: rejected, or dead; the text is its error."""
+    """The work was awarded, but was rejected or became a dead letter. The message is its error."""
 
 
 class AuctionCancelled(AuctionError):
-    """The auction, or the work that it had awarded, was cancelled."""
+    """The auction or its awarded work was cancelled."""
 
 
 class AuctionExpired(AuctionError):
@@ -412,23 +352,23 @@ class AuctionExpired(AuctionError):
 
 
 class AuctionNotFound(AuctionError):
-    """No auction of that id: never opened here, or past its retention."""
+    """No auction has this ID. It was never opened in this mesh, or its retention period has passed."""
 
 
 class VoteError(MeshError):
-    """A vote, or a ballot in it."""
+    """An error of a vote or ballot."""
 
 
 class VoteNotFound(VoteError):
-    """No vote of that id: never opened here, or closed longer ago than it is kept."""
+    """No vote has this ID. It was never opened in this mesh, or its retention period has passed."""
 
 
 class VoteConflict(VoteError):
-    """Another vote (another question, options or rules) has that id."""
+    """A vote with this ID exists, and has a different question, options or rules."""
 
 
 class BallotRefused(VoteError):
-    """The ballot was refused: not a voter of this vote, voted already, or the vote is closed. ``word`` says which."""
+    """The sender is not a voter or has already voted, or the vote is closed. ``word`` is the reason code."""
 
     def __init__(self, message: str, *, word: str) -> None:
         super().__init__(message)
@@ -440,8 +380,9 @@ class MessageError(MeshError):
 
 
 class NoCapableAgent(MessageError):
-    """No live agent can do it. ``reason``: none_registered, all_paused, all_draining,
-    all_suspect, all_full, all_open (their breakers), all_tried, no_subscriber."""
+    """No live agent can take the work. ``reason`` is `none_registered`, `all_paused`, `all_draining`, `all_suspect`,
+    `all_full`, `all_open` (circuit breakers), `all_tried` or `no_subscriber`.
+    """
 
     def __init__(self, message: str, *, reason: str = "none_registered") -> None:
         super().__init__(message)
@@ -449,12 +390,13 @@ class NoCapableAgent(MessageError):
 
 
 class NoVoters(NoCapableAgent):
-    """No live agent votes on that topic, or has a handler for that type."""
+    """No live agent votes on this topic or handles this message type."""
 
 
 class TooFewAnswers(MessageError):
-    """Fewer answers were collected than were needed.
-    ``silent``, ``refused`` (agent -> why) and ``dead`` name the missing agents."""
+    """Fewer answers were collected than required. ``silent``, ``refused`` (a dict of agent to reason) and ``dead`` list
+    the agents that did not answer.
+    """
 
     def __init__(
         self,
@@ -469,8 +411,9 @@ class TooFewAnswers(MessageError):
 
 
 class BroadcastGap(MessageError):
-    """A reader was too slow: ``lost`` messages (None: unknown) were dropped before it read them.
-    ``first`` is the first entry kept."""
+    """Messages were dropped before a slow reader read them. ``lost`` is their number, or None if unknown. ``first`` is
+    the oldest entry that remains.
+    """
 
     def __init__(self, message: str, *, first: str = "", lost: int | None = None) -> None:
         super().__init__(message)
@@ -478,8 +421,9 @@ class BroadcastGap(MessageError):
 
 
 class StreamGap(MessageError):
-    """``lost`` chunks (None: unknown) of a task or run were dropped before their reader came to them. It can go on from
-    ``cursor``."""
+    """Chunks of a task or run were dropped before they were read. ``lost`` is their number, or None if unknown. You can
+    resume from ``cursor``.
+    """
 
     def __init__(self, message: str, *, lost: int | None, cursor: str = "") -> None:
         super().__init__(message)
@@ -487,20 +431,21 @@ class StreamGap(MessageError):
 
 
 class UnknownAgent(MessageError):
-    """No live agent has that id or name."""
+    """No live agent has this ID or name."""
 
 
 class AgentDied(MessageError):
-    """The agent died or left before it answered the request; whether it acted is unknown."""
+    """The agent died or left before it replied. It may or may not have handled the request."""
 
 
 class NotUnderstood(MessageError):
-    """The agent has no handler for a message of that type."""
+    """The agent has no handler for this message type."""
 
 
 class RemoteError(MessageError):
-    """The handler of the request raised; the text is its error, and so is ``reason``.
-    ``agent`` is the agent that was asked, ``error_type`` the class name of the error."""
+    """The request handler raised an exception. ``reason`` is the message, ``agent`` is the agent that was asked, and
+    ``error_type`` is the exception's class name.
+    """
 
     def __init__(self, message: str, *, agent: str = "", error_type: str = "") -> None:
         super().__init__(message)
@@ -508,8 +453,9 @@ class RemoteError(MessageError):
 
 
 class Backpressure(MessageError):
-    """Too many messages wait for the agent; nothing was sent.
-    ``length`` is their number, ``retry_after`` is in seconds."""
+    """Too many messages are waiting for the agent, so nothing was sent. ``length`` is their number, and ``retry_after``
+    is a suggested delay in seconds.
+    """
 
     def __init__(self, message: str, *, length: int, retry_after: float) -> None:
         super().__init__(message)
@@ -517,7 +463,7 @@ class Backpressure(MessageError):
 
 
 class Refused(MessageError):
-    """The agent looked at the request and declined; nothing was done. ``retry_after`` in seconds, or None."""
+    """The agent declined the request without handling it. ``retry_after`` is a delay in seconds, or None."""
 
     def __init__(self, reason: str, *, retry_after: float | None = None) -> None:
         super().__init__(reason)
@@ -526,27 +472,27 @@ class Refused(MessageError):
 
 
 class RequestTimeout(MessageError, TimeoutError):
-    """No answer before the deadline; whether the agent acted is unknown."""
+    """No reply arrived before the deadline. The agent may or may not have handled the request."""
 
 
 class BoundaryError(MeshError):
-    """A flow of tasks and messages reached a boundary; nothing was sent. Trying again does not help."""
+    """A flow of tasks and messages reached one of its limits. Nothing was sent, and retrying does not help."""
 
 
 class HopLimit(BoundaryError):
-    """Too many messages and tasks in a row, each caused by the one before."""
+    """A chain of tasks and messages, each caused by the previous one, is too long."""
 
 
 class Cycle(BoundaryError):
-    """A message was to be forwarded to an agent that already had it."""
+    """A message would be forwarded to an agent that has already handled it."""
 
 
 class BudgetExceeded(BoundaryError):
-    """A flow has already sent all the messages or tasks that it may, or one message caused too many."""
+    """A flow has used its budget of messages or tasks, or one message caused too many others."""
 
 
 class DeadlinePassed(BoundaryError):
-    """The deadline of the task or request that this belongs to has passed: this was not begun."""
+    """The deadline of the parent task or request has passed, so this work was not started."""
 
 
 if not TYPE_CHECKING:  # Type checkers would otherwise accept any misspelled error name.

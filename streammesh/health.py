@@ -1,14 +1,14 @@
-"""Answers whether an agent is ready, from the file it keeps, without a Redis client.
+"""A readiness probe that reads the agent's ready file instead of connecting to Redis.
 
     python -m streammesh.health /tmp/ready [SECONDS]
 
-An agent that is started with `--ready-file PATH` rewrites that file at every heartbeat while its read loop ticks, and
-removes it when it drains. It holds one line of JSON: `{"state":"ready","at":<unix seconds>}`. The agent is ready when
-the file is there, says so, and was written at most SECONDS (15 unless given) ago: a hung agent stops writing, a killed
-one too. Exits 0 when ready and 1 when not, with one line that says why; 2 when called wrongly.
+An agent started with `--ready-file PATH` rewrites that file at every heartbeat while its read loop is running, and
+removes it when it drains. The file holds one line of JSON: `{"state":"ready","at":<unix seconds>}`. The agent is ready
+if the state is "ready" and the file is at most SECONDS old (default 15). A hung or killed agent stops writing it.
 
-A container's health check runs every few seconds in every replica, so this imports nothing of the package and nothing
-that is installed: 20 ms, where a Redis client alone would take 110.
+Exits with 0 if the agent is ready, 1 if it is not (printing the reason), and 2 for invalid arguments.
+
+Health checks run every few seconds in every replica, so this module imports only the standard library.
 """
 
 import json
@@ -19,11 +19,11 @@ MAX_AGE = 15.0  # seconds: six heartbeats of an agent with the default lease
 
 
 def judge(path: str, max_age: float = MAX_AGE, now: float | None = None) -> str:
-    """Return "" when the agent that writes `path` is ready, else the reason why it is not."""
+    """Return "" if the agent that writes `path` is ready, and otherwise the reason."""
     try:
         with open(path, encoding="utf-8") as file:
-            beat = json.loads(file.read(4096))
-        state, at = str(beat["state"]), float(beat["at"])
+            heartbeat = json.loads(file.read(4096))
+        state, at = str(heartbeat["state"]), float(heartbeat["at"])
     except FileNotFoundError:
         return "no ready file: the agent is starting, draining or gone"
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
@@ -31,13 +31,13 @@ def judge(path: str, max_age: float = MAX_AGE, now: float | None = None) -> str:
     if state != "ready":
         return f"the agent is {state}"
     age = (time.time() if now is None else now) - at
-    if not abs(age) <= max_age:  # a beat from the future tells as little as an old one: the clock was set back
-        return f"last heartbeat {age:.0f} s ago, more than {max_age:g} s: the agent hangs or has been killed"
+    if not abs(age) <= max_age:  # A heartbeat in the future means that the clock was set back, so it proves nothing.
+        return f"last heartbeat {age:.0f} s ago, more than {max_age:g} s: the agent is hung or was killed"
     return ""
 
 
 def main(arguments: list[str]) -> int:
-    """Judge the file named in `arguments`; return the exit code."""
+    """Check the file named in `arguments` and return the exit code."""
     try:
         path, max_age = arguments[0], float(arguments[1]) if len(arguments) > 1 else MAX_AGE
     except (IndexError, ValueError):

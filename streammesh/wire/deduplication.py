@@ -1,4 +1,4 @@
-"""Options of a task that is asked for more than once: one at a time, or one for many calls in a row."""
+"""The options that deduplicate tasks: `Unique` and `Debounce`."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from streammesh.wire.option_checks import one_of, seconds, switch
 
 @dataclass(frozen=True, slots=True)
 class Unique:
-    """There is one task of a capability with this ``key`` at a time: who enqueues another one gets the one that is
-    there.
+    """Allows one task per capability and ``key`` at a time. Enqueueing a duplicate returns the existing task.
 
-    Without a key that of the task counts (``key=`` of the call), else there is one in the whole capability. ``until``
-    is ``finished``, or ``started``: then one runs, and one waits at most. ``within`` seconds after it was enqueued it
-    still counts, though it has succeeded by then. ``then="replace"`` lets the newcomer win: the task that is there is
-    cancelled, or asked to stop where it runs.
+    Options:
+
+    - ``key`` defaults to the task's key (``key=`` in the call), and then to the whole capability.
+    - ``until="finished"`` holds the key until the task ends. With ``"started"``, one task may run while another waits.
+    - ``within`` keeps a succeeded task's key until this many seconds after it was enqueued.
+    - ``then="replace"`` makes the new task win. The existing task is cancelled, or asked to stop if it is running.
     """
 
     key: TaskKey | None = None
@@ -33,7 +34,7 @@ class Unique:
         self.words()
 
     def words(self) -> str:
-        """The option as `task_deduplicate` takes it, without the key. Raises ConfigError."""
+        """Encode the option, without its key, for `task_deduplicate`. Raises ConfigError."""
         until = one_of(self.until, "until", ("finished", "started"))
         within = int(seconds(self.within, "within") * 1000)
         return f"{until} {within} {one_of(self.then, 'then', ('keep', 'replace'))}"
@@ -58,7 +59,7 @@ class Debounce:
         self.words()
 
     def words(self) -> str:
-        """The option as `task_deduplicate` takes it, without the key. Raises ConfigError."""
+        """Encode the option, without its key, for `task_deduplicate`. Raises ConfigError."""
         wait = seconds(self.wait, "debounce", least=0.001)
         longest = 0.0 if self.longest is None else seconds(self.longest, "longest", least=wait)
         return f"{int(wait * 1000)} {int(longest * 1000)} {switch(self.collect, 'collect'):d}"
@@ -66,7 +67,7 @@ class Debounce:
 
 @dataclass(frozen=True, slots=True)
 class Deduplication:
-    """The option of one call: ``verb`` and ``words`` are the first pair of its task; ``key`` decides its shard."""
+    """One call's encoded option. ``verb`` and ``words`` form the task's first pair, and ``key`` selects its shard."""
 
     verb: str
     words: str
@@ -74,7 +75,7 @@ class Deduplication:
 
     @property
     def pair(self) -> tuple[str, str]:
-        """The pair as `task_deduplicate` takes it."""
+        """The name and value that `task_deduplicate` expects."""
         return self.verb, f"{self.words} {self.key}"
 
 
@@ -87,26 +88,28 @@ def deduplication(
     *,
     placed: bool = False,
 ) -> Deduplication:
-    """One of the two options of a call for ``capability`` with ``key`` and ``payload``; ``placed``: the call says which
-    id the task has, or when it begins. Raises ConfigError, InvalidName, InvalidPayload."""
+    """Validate and encode ``unique`` or ``debounce``. Raises ConfigError, InvalidName or InvalidPayload.
+
+    ``placed`` is true if the call sets the task's ID or start time.
+    """
     if unique is not None and debounce is not None:
         raise ConfigError("unique= and debounce= are both given; give one: a debounced task is one at a time, too")
     if debounce is not None and placed:
         raise ConfigError("debounce= says when the task begins, and of which call: leave id=, delay= and at= out")
-    one: Unique | Debounce
+    option: Unique | Debounce
     if debounce is not None:
-        verb, one = "debounce", debounce if isinstance(debounce, Debounce) else Debounce(debounce)
-        if one.collect:
+        kind, option = "debounce", debounce if isinstance(debounce, Debounce) else Debounce(debounce)
+        if option.collect:
             _check_list(payload)
     elif isinstance(unique, str | Unique):
-        verb, one = "unique", Unique(unique) if isinstance(unique, str) else unique
+        kind, option = "unique", Unique(unique) if isinstance(unique, str) else unique
     else:
         raise ConfigError(
             f"unique={shown(unique)} is not usable: expected a key, such as 'q3', or Unique(…); put a field of the "
             "payload that is called so into a dict"
         )
-    key = one.key if one.key is not None else key
-    return Deduplication(verb, one.words(), capability if key is None else check_key(key))
+    key = option.key if option.key is not None else key
+    return Deduplication(kind, option.words(), capability if key is None else check_key(key))
 
 
 def _check_list(payload: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Levels of durability: where a write has to be before the call that made it returns."""
+"""Durability levels: where a write must be stored before the call returns."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from streammesh.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class Durability:
-    """A level by its ``name``: on how many ``replicas`` a write has to be, and whether on ``disk`` as well.
+    """A durability level: how many ``replicas`` must have a write, and whether it must be on ``disk``.
 
-    `primary` is what the primary's own settings say; `replica` one replica; `replicas:2` two; `disk` the primary's
-    disk; `disk:1` that and the disk of one replica.
+    `primary` relies on the primary's own settings. `replica` waits for one replica and `replicas:2` for two. `disk`
+    waits for the primary's disk, and `disk:1` also for one replica's disk.
     """
 
     name: str
@@ -23,7 +23,7 @@ class Durability:
 
     @classmethod
     def named(cls, name: object) -> Self:
-        """Raises ConfigError for a name that is none."""
+        """Parse the name of a level. Raises ConfigError if it is unknown."""
         found = (
             re.fullmatch(r"primary|replica|disk|(?:replicas|disk):([1-9]\d?)", name) if isinstance(name, str) else None
         )
@@ -36,13 +36,13 @@ class Durability:
         return cls(found[0], count, found[0].startswith("disk"))
 
     def wait(self, ms: int) -> tuple[Any, ...] | None:
-        """The command that waits until all that its connection has written is there; None where nothing needs it."""
+        """Return the command that waits for the connection's writes to reach this level, or None if none is needed."""
         if self.disk:
             return "WAITAOF", 1, self.replicas, ms
         return ("WAIT", self.replicas, ms) if self.replicas else None
 
     def reached(self, reply: Any) -> bool:
-        """Whether the reply to that command says so."""
+        """Return whether the reply to the `wait` command confirms this level."""
         if self.disk:
             return bool(reply[0] >= 1 and reply[1] >= self.replicas)
         return bool(reply >= self.replicas)

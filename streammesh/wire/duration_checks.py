@@ -1,4 +1,4 @@
-"""Checks of spans in seconds, for options and for the exceptions of handlers. Imports nothing of streammesh."""
+"""Validates durations for options and control exceptions. This module imports nothing from streammesh."""
 
 from __future__ import annotations
 
@@ -7,18 +7,16 @@ from datetime import timedelta
 from numbers import Real
 from typing import Any
 
-#: The longest span that can be given, in seconds: some 31 years.
+#: The longest allowed duration in seconds, about 31 years.
 LONGEST_SPAN = 10.0**9
 
 
 def seconds(
     value: object, what: str, *, error: type[Exception], least: float = 0.0, most: float = LONGEST_SPAN
 ) -> float:
-    """A span in seconds, from a number or a timedelta. Raises ``error`` for anything else: text, NaN, a class, a bool,
-    out of bounds.
-    """
+    """Convert a number or timedelta to seconds. Raises ``error`` for other types, NaN and out-of-range values."""
     if type(value) is float:
-        # To ask whether something is a Real takes as long as all the rest.
+        # Fast path, because the isinstance check for Real is slow.
         span = value
     elif isinstance(value, timedelta):
         span = value.total_seconds()
@@ -38,14 +36,14 @@ def seconds(
 
 
 def figure(value: float) -> str:
-    """A bound, as error texts show it."""
+    """Format a bound for an error message."""
     return (
         f"{value:.0f}" if value == math.floor(value) and value < LONGEST_SPAN else f"{value:g}".replace("1e+09", "10^9")
     )
 
 
 def shown(value: object) -> str:
-    """A value, as error texts show it: at most 80 characters. Raises nothing."""
+    """Return a repr of at most 80 characters for an error message. Never raises."""
     try:
         text = repr(value)
     except Exception:
@@ -54,7 +52,7 @@ def shown(value: object) -> str:
 
 
 def kind(value: Any) -> str:
-    """The kind of a value, as error texts name it."""
+    """Describe the type of a value for an error message."""
     if isinstance(value, type):
         return f"the class {value.__name__}"
     return "a function" if callable(value) else f"a value of type {type(value).__name__}"

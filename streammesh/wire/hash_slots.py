@@ -1,4 +1,4 @@
-"""Hash slots of Redis Cluster, and hash tags that spread the shards of a mesh evenly over them."""
+"""Redis Cluster hash slots, and hash tags that spread a mesh's shards evenly across them."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ SLOTS = 16384
 
 
 def slot_of(key: str) -> int:
-    """The slot of a key: CRC16 (XMODEM) of its hash tag, or of the whole key where it has none, as the Redis Cluster
-    specification has it."""
+    """Return a key's slot: the CRC16 (XMODEM) of its hash tag, or of the whole key if it has no tag."""
     _, opened, rest = key.partition("{")
     tag, closed, _ = rest.partition("}")
     return crc_hqx((tag if opened and closed and tag else key).encode("utf-8", "surrogateescape"), 0) % SLOTS
@@ -21,26 +20,26 @@ def slot_of(key: str) -> int:
 
 @cache
 def shard_tags(namespace: str, shards: int) -> tuple[str, ...]:
-    """The hash tag of each shard: ``mesh``, ``mesh/1c``, ``mesh/2`` …
+    """Return the hash tag of each shard, such as ``mesh``, ``mesh/1c`` and ``mesh/2``.
 
-    The slots are cut into as many equal slices as there are shards. The letters behind a shard's number are the
-    shortest ones with which its slot lies in the middle half of a slice that no other shard has. So a cluster whose
-    primaries own equal ranges gives each of them the same number of shards, also when its ranges are a little uneven.
+    The slot range is divided into one equal slice per shard. Each tag gets the shortest letter suffix that puts its
+    slot in the middle half of an unused slice. Primaries with roughly equal slot ranges therefore own equally many
+    shards.
     """
     taken = {slot_of(namespace) * shards // SLOTS}
     tags = [namespace]
     for shard in range(1, shards):
         for letters in _letters():
             tag = f"{namespace}/{shard}{letters}"
-            place, rest = divmod(slot_of(tag) * shards, SLOTS)
-            if place not in taken and SLOTS <= 4 * rest < 3 * SLOTS:
-                taken.add(place)
+            slice_index, offset = divmod(slot_of(tag) * shards, SLOTS)
+            if slice_index not in taken and SLOTS <= 4 * offset < 3 * SLOTS:
+                taken.add(slice_index)
                 tags.append(tag)
                 break
     return tuple(tags)
 
 
 def _letters() -> Iterator[str]:
-    """'', a … z, aa, ab …"""
+    """Yield '', then a to z, then aa, ab and so on."""
     for length in count():
         yield from map("".join, product(ascii_lowercase, repeat=length))

@@ -1,4 +1,4 @@
-"""The options of a task that limits ask for: its key and its cost."""
+"""Validates the task options that limits use: ``key`` and ``cost``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from streammesh.wire.text_checks import plain
 #: A task's key as callers may give it. It is stored as a string.
 TaskKey = str | int | UUID
 
-#: Also in lua/lib/limits.lua, for tasks that were added by hand.
+#: Repeated in lua/lib/limits.lua for tasks that are added with a raw XADD.
 _KEY = re.compile(r"[!-z|~]{1,128}\Z")
 
 
@@ -32,6 +32,6 @@ def check_key(key: object) -> str:
 
 
 def gate_pairs(key: TaskKey | None, cost: float | None) -> tuple[str, ...]:
-    """Key and cost as pairs for the record. Raises InvalidName, ConfigError."""
+    """Return the key and cost as name-value pairs for the task record. Raises InvalidName or ConfigError."""
     pairs = () if key is None else ("key", check_key(key))
     return pairs if cost is None else (*pairs, "cost", f"{number(cost, 'cost', least=0, most=10**9):.12g}")

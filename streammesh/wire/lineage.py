@@ -1,4 +1,4 @@
-"""The fields that a task or message passes on to work that it causes: correlation, causation, hops, deadline, trace."""
+"""The context that a task or message passes to the work it causes: correlation, causation, hops, deadline, trace."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ class Lineage(NamedTuple):
 
     correlation: str
     causation: str
-    #: As it was given; see `trace`.
+    #: The traceparent as received, which may be empty. See `trace`.
     traceparent: str = ""
-    #: The number of messages and tasks from the one that began the flow to this one.
+    #: The number of tasks and messages between the start of the flow and this one.
     hops: int = 0
-    #: The agents that had this before, and the one that handles it now; separated by blanks.
+    #: The previous agents and the current one, separated by spaces.
     via: str = ""
-    #: The deadline of all the work together, in ms since 1970; for tasks and requests.
+    #: The deadline of the whole flow in Unix milliseconds. Applies to tasks and requests.
     deadline: int | None = None
-    #: The agent that handles it.
+    #: The current agent.
     agent: str = ""
 
     def pairs(self) -> tuple[Any, ...]:
-        """Names and values for the stream entry of each task or message that this causes."""
+        """Return the name-value pairs for the stream entry of a child task or message."""
         pairs: tuple[Any, ...] = ("correlation", self.correlation, "causation", self.causation, "hops", self.hops + 1)
         if self.via:
             pairs += ("via", self.via)
@@ -34,22 +34,20 @@ class Lineage(NamedTuple):
 
     @property
     def trace(self) -> str:
-        """The traceparent that is passed on: the given one, or that of the flow. Most tasks send nothing, and never ask
-        for it."""
+        """The traceparent to pass on. A missing one is derived lazily, because most tasks send nothing."""
         return self.traceparent or trace_of(self.correlation)
 
     def until(self, deadline: str) -> str:
-        """A deadline in the format of the scripts, with this lineage's deadline as its upper limit; '' for none."""
+        """Cap a deadline, in the scripts' format, at this lineage's deadline. '' means no deadline."""
         return f"{deadline} {self.deadline}".strip() if self.deadline is not None else deadline
 
     def caused_by(self, causation: str) -> Lineage:
-        """The same flow with another cause; faster than `_replace`."""
+        """Return a copy with a different cause. This is faster than `_replace`."""
         return Lineage(self.correlation, causation, self.traceparent, self.hops, self.via, self.deadline, self.agent)
 
     @staticmethod
     def of(fields: Mapping[str, str], id: str, agent: str) -> Lineage:
-        """The lineage that the task or message ``id`` passes on while ``agent`` handles it,
-        read from the fields of its entry."""
+        """Read the lineage from the entry ``fields`` of the task or message ``id``, which ``agent`` is handling."""
         hops, deadline = fields.get("hops", ""), fields.get("deadline", "")
         return Lineage(
             fields.get("correlation") or id,
@@ -63,29 +61,28 @@ class Lineage(NamedTuple):
 
 
 def trace_of(flow: str) -> str:
-    """The traceparent (W3C Trace Context) of a flow that came without one:
-    made of the flow's id, so that everybody makes the same one."""
-    words = []
+    """Derive a W3C traceparent from a flow's ID, so that every process computes the same one."""
+    parts = []
     for multiplier in (31, 131, 1313, 65599):
-        hash = multiplier
+        digest = multiplier
         for byte in flow.encode():
-            hash = (hash * multiplier + byte) % 4294967291
-        words.append(f"{hash:08x}")
-    return f"00-{''.join(words)}-{words[3]}{words[0]}-01"
+            digest = (digest * multiplier + byte) % 4294967291
+        parts.append(f"{digest:08x}")
+    return f"00-{''.join(parts)}-{parts[3]}{parts[0]}-01"
 
 
-#: The lineage of the task or message that the current handler works on, if any.
+#: The lineage of the task or message that the current handler is processing, if any.
 lineage: ContextVar[Lineage | None] = ContextVar("streammesh_lineage", default=None)
-# The workers of a process pool are forks of the task that used it first, and work for all later ones.
+# A process pool's workers are forked from the first task that uses the pool, but serve all later tasks too.
 os.register_at_fork(after_in_child=lambda: lineage.set(None))
 
 
 @contextmanager
 def new_flow() -> Iterator[None]:
-    """Tasks and messages sent within this block of a handler begin flows of their own:
-    fresh hops, budget and correlation, no deadline.
+    """Start a new flow for each task or message that a handler sends inside this block.
 
-    For work that is designed to go on for ever, such as a task that enqueues its own successor.
+    Each gets its own hop count, budget and correlation ID, and inherits no deadline. Use it for work that is meant to
+    continue indefinitely, such as a task that enqueues its successor.
     """
     token = lineage.set(None)
     try:

@@ -1,4 +1,4 @@
-"""One check for each kind of option: all calls refuse the same values, and name the option and the cure."""
+"""Shared validation of options, so that all calls reject the same values with the same messages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from streammesh.wire.names import check_id
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
 from streammesh.wire.text_checks import is_text, plain
 
-#: The words that options take, for type checkers; they are checked at run time as well.
+#: Option values for type checkers. They are also validated at run time.
 Priority = Literal["high", "normal", "low"]
 OnConflict = Literal["attach", "fail", "replace", "again"]
 Close = Literal["cancel", "terminate", "abandon"]
@@ -25,8 +25,7 @@ LONGEST_SPAN = duration_checks.LONGEST_SPAN
 
 
 def addressee(to: object) -> str:
-    """The option ``to``: the id or name of an agent.
-    Raises InvalidName, which also explains how to send a payload field named ``to``."""
+    """Validate ``to``, an agent's ID or name. The InvalidName also explains how to send a payload field named so."""
     try:
         return check_id(to, "to")
     except InvalidName as error:
@@ -45,19 +44,17 @@ def seconds(
     most: float = LONGEST_SPAN,
     error: type[MeshError] = ConfigError,
 ) -> float:
-    """A span in seconds, from a number or a timedelta. Raises ``error`` for anything else: text, NaN, a class, a bool,
-    out of bounds.
-    """
+    """Convert a number or timedelta to seconds. Raises ``error`` for other types, NaN and out-of-range values."""
     return duration_checks.seconds(value, what, least=least, most=most, error=error)
 
 
 def seconds_left(value: object, what: str, *, least: float = 0.0, error: type[MeshError] = ConfigError) -> float:
-    """As `seconds`, for the rest of a longer span, as in ``until - now``: one that is over counts as ``least``."""
+    """Like `seconds`, for remaining time such as ``until - now``. Values below ``least`` are raised to it."""
     return max(least, seconds(value, what, least=-LONGEST_SPAN, error=error))
 
 
 def number(value: object, what: str, *, least: float, most: float, error: type[MeshError] = ConfigError) -> float:
-    """A finite number. Raises ``error`` for anything else: text, NaN, a bool, out of bounds."""
+    """Return a finite number within the bounds as a float. Raises ``error`` for anything else, including bools."""
     if type(value) is not bool and isinstance(value, Real) and least <= float(value) <= most:
         return float(value)
     raise error(f"{what}={shown(value)} is not usable: expected a number from {figure(least)} to {figure(most)}")
@@ -66,7 +63,7 @@ def number(value: object, what: str, *, least: float, most: float, error: type[M
 def whole(
     value: object, what: str, *, least: int = 0, most: int | None = None, error: type[MeshError] = ConfigError
 ) -> int:
-    """A whole number. Raises ``error`` for anything else: text, a float, a bool, out of bounds."""
+    """Return an integer within the bounds. Raises ``error`` for anything else, including floats and bools."""
     if not isinstance(value, int) or isinstance(value, bool):
         raise error(
             f"{what}={shown(value)} is not usable: expected a whole number, such as {max(1, least)}; got {kind(value)}"
@@ -78,64 +75,62 @@ def whole(
 
 
 def switch(value: object, what: str, *, error: type[MeshError] = ConfigError) -> bool:
-    """True or False. Raises ``error`` for anything else, also for 1 and 'yes'."""
+    """Return a bool. Raises ``error`` for anything else, including 1 and 'yes'."""
     if isinstance(value, bool):
         return value
     raise error(f"{what}={shown(value)} is not usable: expected True or False; got {kind(value)}")
 
 
 def several(values: object, what: str, *, error: type[MeshError] = ConfigError) -> Iterable[Any]:
-    """A list of values, or another iterable.
-    Raises ``error`` for anything else, and for a single text, which would count as its letters."""
+    """Return an iterable. Raises ``error`` for anything else, and for a string, which would yield its characters."""
     if isinstance(values, Iterable) and not isinstance(values, str | bytes | bytearray):
         return values
     raise error(f"{what}={shown(values)} is not usable: expected a list, such as [{shown(values)}]; got {kind(values)}")
 
 
 def ids_in_order(ids: object) -> Iterable[str]:
-    """The ids for several payloads, one for each. Raises InvalidPayload, also for a set: it has another order in each
-    process."""
+    """Validate the IDs of a bulk call. Raises InvalidPayload, also for a set, whose order varies by process."""
     if isinstance(ids, set | frozenset) and len(ids) > 1:
-        raise InvalidPayload("ids= is a set, so nobody knows which payload gets which id; give a list, in their order")
+        raise InvalidPayload("ids= is a set, which has no order; pass a list in the same order as the payloads")
     return several(ids, "ids", error=InvalidPayload)
 
 
 def length(values: object) -> int | None:
-    """The number of values, where it is known before they are iterated; else None."""
+    """Return the length of an iterable, or None if it is unknown before iterating."""
     try:
         return len(values) if isinstance(values, Sized) else None
     except TypeError:
-        # As tqdm does around a generator.
+        # For example, tqdm around a generator.
         return None
 
 
 def known_only(
-    given: Collection[str], known: Collection[str], verb: str, *, error: type[MeshError] = ConfigError
+    given: Collection[str], known: Collection[str], method: str, *, error: type[MeshError] = ConfigError
 ) -> None:
-    """Check that only options of ``verb`` are given. Raises ``error``, which names the closest option."""
+    """Raise ``error``, suggesting the closest name, if ``given`` has an option that ``method`` does not accept."""
     for name in given:
         if name not in known:
             close = difflib.get_close_matches(name, known, n=1)
-            meant = f"; did you mean {close[0]}=?" if close else ""
-            raise error(f"{verb} takes no option {name}={meant}; it takes {', '.join(sorted(known)) or 'none'}")
+            suggestion = f"; did you mean {close[0]}=?" if close else ""
+            raise error(f"{method} takes no option {name}={suggestion}; it takes {', '.join(sorted(known)) or 'none'}")
 
 
 def one_of(value: object, what: str, known: Iterable[str], *, error: type[MeshError] = ConfigError) -> str:
-    """One of ``known`` words; a str subclass or StrEnum counts as its value. Raises ``error``."""
-    words = tuple(known)
-    if isinstance(value, str) and value in words:
+    """Return ``value`` as a plain str if it is one of ``known``. Raises ``error``."""
+    choices = tuple(known)
+    if isinstance(value, str) and value in choices:
         return plain(value)
-    raise error(f"{what}={shown(value)} is not known; expected one of {', '.join(words)}")
+    raise error(f"{what}={shown(value)} is not known; expected one of {', '.join(choices)}")
 
 
 def priority_of(value: object) -> str:
-    """The lane of a task: high, normal or low. Raises InvalidPayload."""
-    # The usual case, without a call.
+    """Validate a task's priority: high, normal or low. Raises InvalidPayload."""
+    # Fast path for the default.
     return "normal" if value == "normal" else one_of(value, "priority", LANES, error=InvalidPayload)
 
 
 def sent_headers(headers: object) -> tuple[str, ...]:
-    """Headers in the format of the wire: ``header.<name>``, value, and so on. Raises InvalidPayload, InvalidName."""
+    """Return headers as flat ``header.<name>``, value pairs. Raises InvalidPayload or InvalidName."""
     if headers is None:
         return ()
     if not isinstance(headers, Mapping):
@@ -164,6 +159,6 @@ def sent_headers(headers: object) -> tuple[str, ...]:
 
 
 def header_fields(headers: object) -> dict[str, str]:
-    """The same as fields of a record: ``header.<name>`` -> value."""
+    """Return headers as record fields, mapping ``header.<name>`` to the value."""
     sent = sent_headers(headers)
     return dict(zip(sent[::2], sent[1::2], strict=True))

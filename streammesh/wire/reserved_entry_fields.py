@@ -1,8 +1,8 @@
-"""Fields of stream entries that the wire uses itself; all others are headers."""
+"""The reserved field names of stream entries. All other fields are user headers."""
 
 from __future__ import annotations
 
-_OF_TASKS_AND_MESSAGES = frozenset(
+_COMMON = frozenset(
     [
         "id",
         "payload",
@@ -26,7 +26,7 @@ _OF_TASKS_AND_MESSAGES = frozenset(
         "type",
     ]
 )
-#: Fields of a message that the wire uses itself; they are not the user's headers.
-ENTRY_FIELDS = _OF_TASKS_AND_MESSAGES | {"request", "source"}
-#: The same of a task.
-HEADERS_TAKEN = _OF_TASKS_AND_MESSAGES | {"bounds"}
+#: Reserved fields of a message.
+ENTRY_FIELDS = _COMMON | {"request", "source"}
+#: Reserved fields of a task.
+HEADERS_TAKEN = _COMMON | {"bounds"}

@@ -1,8 +1,8 @@
-"""The limits of a flow: how far it reaches, how much it sends. The publishing scripts enforce them, never silently.
+"""Limits that stop runaway flows. The scripts that enqueue tasks and send messages enforce them.
 
-A flow is everything that one task, run or message caused, directly or not: it has one correlation id. A call
-that would exceed a boundary raises a typed error; the events report it once for each flow and guard,
-`{mesh}:refused` counts every time.
+A flow is everything that one task, run or message caused, directly or indirectly, and has one correlation ID. A call
+that would exceed a limit raises a BoundaryError. An event is written once per flow and limit, and `{mesh}:refused`
+counts every rejection.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ from streammesh.wire.lineage import Lineage
 
 @dataclass(slots=True)
 class FlowLimits:
-    """The boundaries that a client enforces on flows; change them in ``mesh.boundaries``.
+    """The limits that a client enforces on flows. Change them in ``mesh.boundaries``.
 
-    ``hops``: messages and tasks in a row, each caused by the one before. ``messages``: in one flow within an hour,
-    not counting the one that began it (after an hour of silence the count starts again). ``fan_out``: messages that
-    one task or message may cause. ``tasks``: that the handlers of one flow may enqueue; counted for each shard. Tasks
-    that clients enqueue by themselves are never counted. ``mail``: messages that may wait for one agent; the sender
-    of one more gets a Backpressure.
+    The limits are:
+
+    - ``hops``: the length of a chain of tasks and messages, each caused by the previous one.
+    - ``messages``: the messages in one flow, excluding the first. The count resets after an hour without messages.
+    - ``fan_out``: the messages that one task or message may cause.
+    - ``tasks``: the tasks that the handlers of one flow may enqueue, per shard. Tasks from clients do not count.
+    - ``mail``: the messages that may wait for one agent. Sending more raises `Backpressure`.
     """
 
     hops: int = 16
@@ -37,20 +39,20 @@ class FlowLimits:
         return f"{self.hops} {self.tasks} 0"
 
 
-def refusal(word: str, what: str, line: Lineage | None) -> Exception:
-    """The error for 'refused <guard> <limit>' on ``what`` (such as "message 'news'")."""
-    _, guard, limit = word.split(" ", 2)
-    flow = f"flow {line.correlation}" if line else "a flow of its own"
-    path = f"; it came by {' > '.join(line.via.split())}" if line and line.via else ""
-    cure = "wrap what is meant to go on for ever in `with new_flow():`"
+def refusal(reply: str, what: str, parent: Lineage | None) -> Exception:
+    """Return the error for a script's reply 'refused <guard> <limit>'. ``what`` is, for example, "message 'news'"."""
+    _, guard, limit = reply.split(" ", 2)
+    flow = f"flow {parent.correlation}" if parent else "a new flow"
+    path = f"; it came via {' > '.join(parent.via.split())}" if parent and parent.via else ""
+    hint = "wrap work that should continue indefinitely in `with new_flow():`"
     match guard:
         case "hops":
-            hops = line.hops + 1 if line else 0
+            hops = parent.hops + 1 if parent else 0
             return HopLimit(
-                f"{what} would be hop {hops} of {flow}, and {limit} are allowed{path}; end the chain, or {cure}"
+                f"{what} would be hop {hops} of {flow}, and {limit} are allowed{path}; end the chain, or {hint}"
             )
         case "cycle":
-            return Cycle(f"{what} was with {limit} before ({flow}{path}); forward it to somebody else, or answer it")
+            return Cycle(f"{what} has already visited {limit} ({flow}{path}); forward it to another agent, or reply")
         case "deadline":
             return DeadlinePassed(
                 f"{what} was not sent: the deadline of {flow} has passed{path}; work that outlives its task belongs "
@@ -64,11 +66,11 @@ def refusal(word: str, what: str, line: Lineage | None) -> Exception:
         case _:
             return BudgetExceeded(
                 f"{what} was not sent: {flow} has used up its {limit} {guard}{path}; raise mesh.boundaries.{guard}, or "
-                f"{cure}"
+                f"{hint}"
             )
 
 
-def told_refusal(said: str) -> BoundaryError:
-    """The boundary error that another agent reported, from its answer '<class> <text>'."""
-    name, _, text = said.partition(" ")
+def told_refusal(reply: str) -> BoundaryError:
+    """Rebuild the BoundaryError that another agent reported as '<class> <message>'."""
+    name, _, text = reply.partition(" ")
     return next((kind for kind in BoundaryError.__subclasses__() if kind.__name__ == name), BoundaryError)(text)

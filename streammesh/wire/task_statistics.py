@@ -1,24 +1,23 @@
-"""The names of what is counted of the tasks of a capability, in ``{mesh}:totals:<capability>``.
+"""The names of the per-capability counters in ``{mesh}:totals:<capability>``.
 
-Agents count what they do. Scripts count the tasks that end without an agent, and all dead letters.
+Agents count their own work. Scripts count all dead letters, and tasks that end without an agent.
 """
 
 from __future__ import annotations
 
-#: The upper bounds of the classes of times, in seconds. A last class has all above them.
+#: Upper bounds of the histogram buckets, in seconds. A final bucket holds everything longer.
 BOUNDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
-#: How a task ends.
+#: The final states of a task.
 ENDS = ("succeeded", "failed", "cancelled", "expired", "dead")
 
 
 def bucket_names(what: str) -> tuple[str, ...]:
-    """Those of the classes of ``what`` (`wait`, `run`): `run_to_0.1` counts what took up to 0.1 s, and longer than the
-    bound before it."""
+    """Return the bucket names for `wait` or `run`. Buckets are not cumulative: `run_to_0.1` is 0.05 to 0.1 s."""
     return (*(f"{what}_to_{bound:g}" for bound in BOUNDS), f"{what}_to_inf")
 
 
-#: The counters of agents: attempts that began, those taken over from dead agents, ends, attempts that another one
-#: follows, outcomes that came too late; waiting and running times, as a sum in ms and by classes.
+#: The counters that agents report. `reclaimed` counts attempts taken over from dead agents, and `stale` counts outcomes
+#: that arrived too late. Wait and run times are kept as a sum in ms and as a histogram.
 COUNTED = (
     *("started", "reclaimed", "succeeded", "failed", "cancelled", "expired", "retried", "stale"),
     *("wait_ms", *bucket_names("wait"), "run_ms", *bucket_names("run")),

@@ -1,4 +1,4 @@
-"""Checks of texts: UTF-8 can carry them, and they are not too long. A client's bad text is refused before sending."""
+"""Checks that strings are encodable as UTF-8 and not too long, before they are sent."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections.abc import Iterable, Mapping
 
 from streammesh.errors import InvalidPayload
 
-#: The most characters of an error that are kept.
+#: Maximum characters of a stored error message.
 LONGEST_ERROR = 4096
-#: The most characters of a name, a reason or a note that a client gives.
+#: Maximum characters of a name, reason or note from a client.
 LONGEST_TEXT = 1024
 
 
 def is_text(value: object) -> bool:
-    """Whether ``value`` is a str that UTF-8 can carry (a lone surrogate it cannot)."""
+    """Return whether ``value`` is a str that can be encoded as UTF-8, which excludes lone surrogates."""
     try:
         return isinstance(value, str) and bool(value.encode() or True)
     except UnicodeEncodeError:
@@ -21,14 +21,12 @@ def is_text(value: object) -> bool:
 
 
 def plain(text: str) -> str:
-    """``text`` as a plain str: a subclass or an enum is written by its value, not by its own `str`."""
+    """Return the value of a str subclass or StrEnum as a plain str, ignoring a custom ``__str__``."""
     return text if type(text) is str else str.__str__(text)
 
 
 def check_text(value: object, what: str) -> str:
-    """Return ``value`` if it is a text that can be sent; raise InvalidPayload otherwise. ``what`` names it in the
-    error.
-    """
+    """Return ``value`` if it is a short, encodable string. Raises InvalidPayload, naming it ``what``."""
     if not isinstance(value, str):
         raise InvalidPayload(f"{what} {repr(value)[:80]} is not usable: expected a text, got {type(value).__name__}")
     if not is_text(value):
@@ -41,18 +39,18 @@ def check_text(value: object, what: str) -> str:
     return plain(value)
 
 
-def check_sendable(words: Iterable[object]) -> None:
-    """Refuse texts among ``words`` that UTF-8 cannot carry. Raises InvalidPayload."""
-    for word in words:
-        if isinstance(word, str) and not word.isascii() and not is_text(word):
+def check_sendable(args: Iterable[object]) -> None:
+    """Raise InvalidPayload if a string among ``args`` cannot be encoded as UTF-8."""
+    for arg in args:
+        if isinstance(arg, str) and not arg.isascii() and not is_text(arg):
             raise InvalidPayload(
-                f"{word[:80]!r} cannot be sent: UTF-8 cannot carry it (a file name of os.fsdecode, or half an emoji?); "
+                f"{arg[:80]!r} cannot be sent: UTF-8 cannot carry it (a file name of os.fsdecode, or half an emoji?); "
                 "use value.encode('utf-8', 'replace').decode()"
             )
 
 
 def check_entry(fields: Mapping[str, str]) -> None:
-    """Refuse an entry of others whose bytes are not UTF-8. Raises InvalidPayload, which names the field."""
+    """Raise InvalidPayload, naming the field, if a stream entry from another client is not valid UTF-8."""
     if all(map(str.isascii, fields.values())) and all(map(str.isascii, fields)):
         return
     for name, value in fields.items():
@@ -61,10 +59,10 @@ def check_entry(fields: Mapping[str, str]) -> None:
 
 
 def truncated(text: str, most: int = LONGEST_ERROR) -> str:
-    """As `utf8_safe`, and cut to ``most`` characters; the default is the limit for errors."""
+    """Apply `utf8_safe` and truncate to ``most`` characters. The default is the limit for error messages."""
     return utf8_safe(text if len(text) <= most else text[: most - 1] + "…")
 
 
 def utf8_safe(text: str) -> str:
-    """The text, with an escape for every character that UTF-8 cannot carry."""
+    """Escape the characters that cannot be encoded as UTF-8."""
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()

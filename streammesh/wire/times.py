@@ -1,4 +1,4 @@
-"""Points in time in the formats of the wire: ISO-8601 UTC for people, ms for the server; and spans for people."""
+"""Time formats: ISO 8601 UTC for display, milliseconds for the scripts, and short durations for display."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ from functools import lru_cache
 from streammesh.errors import InvalidPayload
 from streammesh.wire.option_checks import seconds, seconds_left
 
-#: The end of the id that a schedule gives. An occurrence that an operator starts has a word more, and so has the seed
-#: of a run.
+#: The suffix of an ID that a schedule generates. A manual occurrence and the seed of a run each add one more part.
 _OCCURRENCE = re.compile(r"~(\d{8}T\d{6}Z)(\.\w+)?(~\w+)?$")
 
 
 def when(delay: float | timedelta | None, at: datetime | None) -> str:
-    """The time at which a task is to be queued, in the format of the scripts: '' for at once. Raises InvalidPayload."""
+    """Encode a task's start time for the scripts. '' means immediately. Raises InvalidPayload."""
     if delay is not None and at is not None:
         raise InvalidPayload("delay= and at= are both given; give one")
     if at is not None:
@@ -29,17 +28,17 @@ def when(delay: float | timedelta | None, at: datetime | None) -> str:
 
 
 def moment(value: object, what: str) -> str:
-    """'+ms' for seconds from now by the server's clock, ms since 1970 for a point in time (0 for one before 1970)."""
+    """Encode a duration as '+ms', relative to the Redis clock, or a datetime as Unix milliseconds."""
     if isinstance(value, datetime):
         if value.tzinfo is None:
             raise InvalidPayload(f"{what}={value.isoformat()} has no time zone; use datetime.now(UTC) or .astimezone()")
-        # Scripts and entries have no negative numbers; 0 is in the past, too.
+        # The scripts do not accept negative numbers, and 0 is also in the past.
         return str(max(0, int(value.timestamp() * 1000)))
     return _from_now(seconds_left(value, what, error=InvalidPayload))
 
 
 def scheduled_time(id: str) -> datetime | None:
-    """When a schedule wanted the task or run with that id to start; None where no schedule has made it."""
+    """Return the scheduled start time in a task or run ID, or None if no schedule generated the ID."""
     found = _OCCURRENCE.search(id)
     return datetime.strptime(found[1], "%Y%m%dT%H%M%S%z") if found else None
 
@@ -49,12 +48,12 @@ def _from_now(span: float) -> str:
 
 
 def iso_now() -> str:
-    """Now, by this machine's clock, for fields that only people read."""
+    """Return the local clock's time in UTC, for fields that are only displayed."""
     return _zulu(datetime.now(UTC))
 
 
 def iso(ms: float) -> str:
-    """ms since 1970 as ISO-8601 UTC; a number that is no valid point in time stays as it is."""
+    """Format Unix milliseconds as ISO 8601 UTC. An out-of-range number is returned as a plain string."""
     try:
         second, rest = divmod(math.floor(ms), 1000)
         return f"{_second(second)}.{rest:03}Z"
@@ -72,7 +71,7 @@ def _zulu(point: datetime) -> str:
 
 
 def duration(seconds: float | None) -> str:
-    """``0.4s 12s 3m12s 2h05m 3d4h``; '' for None."""
+    """Format seconds as ``0.4s``, ``12s``, ``3m12s``, ``2h05m`` or ``3d4h``. None gives ''."""
     if seconds is None:
         return ""
     if not math.isfinite(seconds):
@@ -90,7 +89,7 @@ def duration(seconds: float | None) -> str:
 
 
 def milliseconds(text: str) -> float:
-    """The ms of a deadline, from its text in an entry. Raises InvalidPayload."""
+    """Parse the deadline field of a stream entry. Raises InvalidPayload."""
     try:
         value = int(text) if len(text) <= 15 else -1
     except ValueError:

@@ -22,13 +22,11 @@ def rows(page: str, head: str) -> list[list[str]]:
 
 
 def test_every_error_is_in_the_table_under_its_own() -> None:
-    """And all of them in the tree at the head of their module."""
     told = {kind: re.findall(r"`(\w+)`", cell) for kind, cell in rows("errors.md", "Error")}
     for kind in vars(errors).values():
         if not inspect.isclass(kind) or not issubclass(kind, errors.MeshError) or kind is errors.MeshError:
             continue
         assert kind.__name__ in errors.__all__
-        assert re.search(rf"^ +{kind.__name__} ", errors.__doc__ or "", re.MULTILINE), kind.__name__
         branch = next(one for one in kind.__mro__ if one.__bases__[0] is errors.MeshError)
         row = next(row for row in told if f"`{branch.__name__}`" in row)
         assert kind is branch or kind.__name__ in told[row], kind.__name__
