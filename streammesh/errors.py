@@ -85,22 +85,22 @@ __all__ = [
 ]
 
 
-def as_it_is(error: BaseException) -> tuple[Any, ...]:
+def reduce_without_init(error: BaseException) -> tuple[Any, ...]:
     """Implement ``__reduce__`` without calling the constructor, so that an exception can leave a user's process pool.
 
     The default calls the class with the message alone. That fails if it takes other arguments, and breaks the pool.
     """
-    return _uninitialized, (type(error),), {"args": error.args, **vars(error)}
+    return _blank, (type(error),), {"args": error.args, **vars(error)}
 
 
-def _uninitialized(kind: type[BaseException]) -> BaseException:
+def _blank(kind: type[BaseException]) -> BaseException:
     return kind.__new__(kind)
 
 
 class MeshError(Exception):
     """The base class of all errors that streammesh raises."""
 
-    __reduce__ = as_it_is
+    __reduce__ = reduce_without_init
 
 
 class ConfigError(MeshError):

@@ -35,7 +35,7 @@ from streammesh.handlers.thread_hooks import check_hook
 from streammesh.limits.limit import Limit
 from streammesh.messaging.messages import check_type
 from streammesh.registry.membership_events import Membership
-from streammesh.runtime.protected_tasks import in_full
+from streammesh.runtime.protected_tasks import run_to_completion
 from streammesh.runtime.recycling import Recycling
 from streammesh.scheduling.schedules import ScheduleOptions
 from streammesh.serialization.annotations import name_of
@@ -195,7 +195,9 @@ class Agent:
             self.handlers[name] = replace(
                 handler, slots=batch.slots, bind_slots=batch.bind_slots, timeout=batch.timeout
             )
-            said = Declaration("capability", name, handler.skill.version, task, handler.takes, whole=batch.as_another)
+            said = Declaration(
+                "capability", name, handler.skill.version, task, handler.takes, whole=batch.describe_mismatch
+            )
             return declare(function, said)
 
         return declared
@@ -546,7 +548,7 @@ class Agent:
             await serving.serve(burst=burst)
         finally:
             try:
-                await in_full(self._close_bridges())
+                await run_to_completion(self._close_bridges())
             finally:
                 self._serving = None
 

@@ -21,7 +21,7 @@ from streammesh.runtime import forced_exit
 from streammesh.runtime.host_exit import patched_by_gevent
 from streammesh.runtime.protected_tasks import unlisted
 from streammesh.runtime.to_thread_executor import LoopThreads
-from streammesh.runtime.user_forks import not_in_forks
+from streammesh.runtime.user_forks import reset_in_forks
 from streammesh.wire.printable import logger
 
 #: These signals drain the agent.
@@ -73,7 +73,7 @@ class AgentProcess:
         #: Files that are closed when a handler has taken all others, so that the agent can hand back its work.
         self._spare = [os.open(os.devnull, os.O_RDONLY) for _ in range(SPARE)]
         self._exhausted = 0
-        self._before = forced_exit.at_work()
+        self._before = forced_exit.non_daemon_workers()
         self._loop = _loop(name)
         self._loop.set_default_executor(LoopThreads())
         self._caught, self._caught_at, self._drained = 0, 0.0, False
@@ -94,8 +94,8 @@ class AgentProcess:
         if WAKE is not None and signal.getsignal(WAKE) is signal.SIG_DFL:
             former[WAKE] = signal.signal(WAKE, waking)
         left: list[asyncio.Task[Any]] = []
-        free = forced_exit.end_when_held(forced_exit.held_for(self._lease))
-        moving = forced_exit.end_when_still(loop, forced_exit.still_for(self._lease))
+        free = forced_exit.watch_gil(forced_exit.gil_timeout(self._lease))
+        moving = forced_exit.watch_loop(loop, forced_exit.loop_timeout(self._lease))
         # Modules live as long as the process: the collector need not stop all work, for 30 ms and more, to see that.
         gc.freeze()
         try:
@@ -103,11 +103,11 @@ class AgentProcess:
             while not over:
                 # It may be cancelled before its first line.
                 with contextlib.suppress(asyncio.CancelledError):
-                    over = forced_exit.through(loop, self._main())
+                    over = forced_exit.run_until_done(loop, self._main())
                 over = over or (self._running is not None and self._running.cancelled())
         finally:
             moving()
-            left = forced_exit.closed(loop)
+            left = forced_exit.close_loop(loop)
             for number in DRAINING:
                 # The loop has taken them back.
                 signal.signal(number, self._on_signal)
@@ -118,7 +118,7 @@ class AgentProcess:
             forced_exit.end_with(forced_exit.code_of(sys.exc_info()[1], self._code), self._grace, self._before, left)
             for number, handler in former.items():
                 signal.signal(number, signal.SIG_DFL if handler is None else handler)
-        if self._code == forced_exit.STILL:
+        if self._code == forced_exit.LOOP_BLOCKED_EXIT_CODE:
             # Few scripts look at the code that `run` returns, and a supervisor has to start this one anew.
             raise SystemExit(self._code)
         return self._code
@@ -127,7 +127,7 @@ class AgentProcess:
     def _code(self) -> int:
         if self._caught:
             return 128 + self._caught
-        return forced_exit.STILL if self._exhausted >= PATIENCE else 0
+        return forced_exit.LOOP_BLOCKED_EXIT_CODE if self._exhausted >= PATIENCE else 0
 
     async def _main(self) -> bool:
         """Begin the work, and wait for its end. Handlers can find this task, as the first one of a loop, and may cancel
@@ -176,7 +176,7 @@ class AgentProcess:
                 "agent=%s this process has as many files or threads as it may (ulimit -n, -u), and something in it "
                 "does not close them: it drains, and ends with the code %d",
                 self._name,
-                forced_exit.STILL,
+                forced_exit.LOOP_BLOCKED_EXIT_CODE,
             )
             self._drain()
 
@@ -206,7 +206,7 @@ class AgentProcess:
             self._caught_at, self._caught = time.monotonic(), number
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._drain)
-            self._end_watch = forced_exit.watch(self._loop, self._grace, 128 + number)
+            self._end_watch = forced_exit.watch_drain(self._loop, self._grace, 128 + number)
 
     def _drain(self) -> None:
         self._drained = True
@@ -217,7 +217,7 @@ class AgentProcess:
         self._stop()
 
 
-not_in_forks(AgentProcess._on_signal)
+reset_in_forks(AgentProcess._on_signal)
 
 
 def _open_standard_files() -> None:
@@ -247,7 +247,7 @@ def _loop(name: str) -> asyncio.AbstractEventLoop:
         )
 
     class Loop(Kind):  # type: ignore[misc, valid-type, unused-ignore]
-        #: By `forced_exit.through`: it needs nothing of `host_loop`.
+        #: By `forced_exit.run_until_done`: it needs nothing of `host_loop`.
         outlives_exits = True
 
         def add_signal_handler(  # type: ignore[override, unused-ignore]

@@ -32,8 +32,8 @@ from streammesh.handlers.lifespan import StoppedOpening, opened
 from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import shapes
 from streammesh.runtime import forced_exit, host_exit, host_loop
-from streammesh.runtime.guarded_call import UNWINDS
-from streammesh.runtime.protected_tasks import agent_loop, in_full, listed, unlisted
+from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S
+from streammesh.runtime.protected_tasks import agent_loop, listed, run_to_completion, unlisted
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import exc_info
@@ -97,7 +97,7 @@ class AgentRuntime:
         try:
             await self._end_of(work)
         except asyncio.CancelledError:
-            await in_full(self._end(work))
+            await run_to_completion(self._end(work))
             raise
         finally:
             self._mesh.at_work.discard(self)
@@ -192,7 +192,7 @@ class AgentRuntime:
         except asyncio.CancelledError:
             if not self._stop.is_set():
                 _log.error("agent=%s a lifespan ends early: a task of its group has failed", self._declared.name)
-            await in_full(drain())
+            await run_to_completion(drain())
             if not serving.cancelled() and (error := serving.exception()):
                 _log.error("agent=%s did not end in order", self._declared.name, exc_info=exc_info(error))
             raise
@@ -205,7 +205,7 @@ class AgentRuntime:
             if not self._overdue.done():
                 self._overdue.set_result(None)
 
-        self._loop.call_later(max(1.0, self._declared.grace) + UNWINDS, give_up)
+        self._loop.call_later(max(1.0, self._declared.grace) + CANCEL_TIMEOUT_S, give_up)
 
     async def _serve(self, *, burst: bool) -> None:
         mesh, declared = self._mesh, self._declared

@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from streammesh.errors import Forbidden, MeshError, StoreUnavailable
-from streammesh.runtime.guarded_call import end_a_fork
+from streammesh.runtime.guarded_call import exit_if_forked
 
 __all__ = [
     "run_supervised",
@@ -34,7 +34,7 @@ async def run_supervised(
             raise
         except Exception as error:
             # Connections and timers of the agent fail in a fork that a handler made.
-            end_a_fork(here)
+            exit_if_forked(here)
             again = pause > 0.1 and time.monotonic() - began <= 10
             # The heartbeat itself notices an unavailable server and a missing permission.
             if keeps_failing and again and not isinstance(error, StoreUnavailable | Forbidden):

@@ -29,7 +29,7 @@ from streammesh.errors import (
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.registry import Registry
 from streammesh.runtime.guarded_call import Raised, on_loop
-from streammesh.runtime.protected_tasks import behind
+from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import entries_of, fields_of, number
 from streammesh.store.reply_listener import Answer, Replies
@@ -181,7 +181,7 @@ class Auctions:
 
     async def result(self, id: str, timeout: float | timedelta | None = None) -> Any:
         """Wait for the result, advancing the auction in the meantime. See `Auction.result`."""
-        driver = behind(self._drive(id))
+        driver = background_task(self._drive(id))
         try:
             return await self._tasks.results.result(f"auction {known_id(id, 'auction id')}", timeout)
         finally:
@@ -245,7 +245,7 @@ class Auctions:
     def _scorer(self, id: str, score: Scorer) -> Callable[[Answer], None]:
         def on_reply(answer: Answer) -> None:
             if answer.state == "nudge deciding":
-                task = behind(self._score(id, score))
+                task = background_task(self._score(id, score))
                 self._scoring.add(task)
                 task.add_done_callback(self._scoring.discard)
             else:

@@ -156,7 +156,7 @@ class Supervisor:
             child.crashes = 1 if time.monotonic() - began > QUIET else child.crashes + 1
             pause = min(BACKOFF[1], BACKOFF[0] * 2 ** (child.crashes - 1))
             how = f"was killed by signal {-code}" if code < 0 else f"ended with code {code}"
-            if forced_exit.HELD is not None and code == -forced_exit.HELD:
+            if forced_exit.GIL_WATCHDOG_SIGNAL is not None and code == -forced_exit.GIL_WATCHDOG_SIGNAL:
                 how = "was held by code in C, which never let any other code run (see the tracebacks above), and ended"
             _log.warning("%s pid=%d %s; started again in %.1f s", child.label, child.process.pid, how, pause)
             try:

@@ -9,7 +9,7 @@ from typing import Any, TypedDict
 
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshError, PayloadError, RunError, TaskError
 from streammesh.runs.step_arguments.argument_copies import as_drawn
-from streammesh.runtime.protected_tasks import behind
+from streammesh.runtime.protected_tasks import background_task
 from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.option_checks import Priority, ids_in_order, several
 
@@ -49,7 +49,7 @@ def with_ids(inputs: Iterable[Any], ids: Iterable[str] | None) -> list[tuple[Any
 
 async def gather_starts(starts: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
     """Return the result or the MeshError of each start. Any other exception is raised."""
-    outcomes = await asyncio.gather(*map(behind, starts), return_exceptions=True)
+    outcomes = await asyncio.gather(*map(background_task, starts), return_exceptions=True)
     for error in outcomes:
         if isinstance(error, BaseException) and not isinstance(error, MeshError):
             raise error
@@ -63,7 +63,7 @@ async def results_of(tasks: Iterable[Any], timeout: float | timedelta | None, *,
         if not hasattr(handle, "result") and not isinstance(handle, MeshError):
             hint = "add the missing await" if hasattr(handle, "__await__") else "for an ID, pass mesh.task(id)"
             raise ConfigError(f"results() expects task or run handles, got {handle!r:.80}; {hint}")
-    waiters = [behind(_outcome(handle, timeout)) for handle in handles]
+    waiters = [background_task(_outcome(handle, timeout)) for handle in handles]
     results: list[Any] = []
     try:
         for waiter in waiters:

@@ -25,9 +25,9 @@ from streammesh.serialization import codec
 from streammesh.serialization.annotations import name_of, resolved, with_self, with_types
 from streammesh.serialization.numpy_values import without_numpy
 from streammesh.serialization.pydantic_builder import has_serializer, serialized
-from streammesh.serialization.pydantic_models import as_another, as_shown, fields_of, holds_classes
+from streammesh.serialization.pydantic_models import as_shown, describe_mismatch, fields_of, holds_classes
 from streammesh.serialization.scalar_builders import KINDS
-from streammesh.serialization.unions import look_alikes
+from streammesh.serialization.unions import find_ambiguous_union
 from streammesh.serialization.value_builders import Shape, shape_of
 from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.wire.printable import logger
@@ -154,7 +154,7 @@ class Arguments:
             value, custom_serializer = fields.get(name), any(map(has_serializer, shape.pydantic))
             if custom_serializer or shape.unsure or holds_classes(value):
                 try:
-                    problem = as_another(
+                    problem = describe_mismatch(
                         value, shape.build(codec.decode(codec.encode(value))), custom_serializer, shape.unsure
                     )
                 except (Misfit, PayloadError):
@@ -223,7 +223,7 @@ def check_unions(where: str, function: Callable[..., Any], takes: Arguments) -> 
     signature = signature_of(function)
     named = {f"the parameter {name!r}": signature.parameters[name].annotation for name, _ in takes.shapes}
     for what, written in (named | {"its result": signature.return_annotation}).items():
-        if problem := look_alikes(annotation_of(function, written)):
+        if problem := find_ambiguous_union(annotation_of(function, written)):
             raise ConfigError(f"{where}: {what} cannot be built: {problem}")
 
 
@@ -236,7 +236,7 @@ def asked_shape(annotation: Any, what: str) -> Shape | None:
     for inner in shape.unresolved if shape is not None else ():
         _warn_unresolved(what, name_of(annotation), inner)
     # Only a warning, because open runs may already use this type.
-    if shape is not None and not shape.plain and (problem := look_alikes(annotation)):
+    if shape is not None and not shape.plain and (problem := find_ambiguous_union(annotation)):
         _warn_once(f"{what}: {problem}")
     return shape
 
@@ -309,7 +309,7 @@ def written(
                 body = codec.encode(
                     serialized(_result_annotation(function), result) if by_serializer else result, what=what
                 )
-                if not as_another(result, shape.build(codec.decode(body)), values=True):
+                if not describe_mismatch(result, shape.build(codec.decode(body)), values=True):
                     return body
     try:
         body = codec.encode(_as_declared(function, result), what=what)
@@ -324,7 +324,7 @@ def written(
     # The caller reports validation errors when it deserializes the result.
     if shape is not None and (custom_serializer or shape.unsure or holds_classes(result)):
         with suppress(Misfit):
-            if problem := as_another(result, shape.build(codec.decode(body)), custom_serializer, shape.unsure):
+            if problem := describe_mismatch(result, shape.build(codec.decode(body)), custom_serializer, shape.unsure):
                 if strict:
                     raise InvalidPayload(f"the {what} cannot be built again: {problem}")
                 name = getattr(function, "__name__", "a function")

@@ -31,12 +31,12 @@ from streammesh.handlers.context import TaskContext
 from streammesh.handlers.results import Unfit, written_result
 from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.runtime.call_timeout import CallTimeout
-from streammesh.runtime.guarded_call import UNWINDS, Raised, call_function
-from streammesh.runtime.protected_tasks import cancel_in_its_body, listed, unlisted
+from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_function
+from streammesh.runtime.protected_tasks import cancel_once_started, listed, unlisted
 from streammesh.runtime.task_control_exceptions import Refuse, Reject
 from streammesh.serialization.annotations import hints_of, is_typed_dict, members, name_of
 from streammesh.serialization.numpy_values import is_array
-from streammesh.serialization.pydantic_models import as_another, fields_of
+from streammesh.serialization.pydantic_models import describe_mismatch, fields_of
 from streammesh.serialization.value_builders import shape_of
 from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.wire import option_checks
@@ -158,10 +158,10 @@ class Batch:
         """Call ``resize`` with the number of tasks that the serving agent should hold, whenever it may have changed."""
         self.resize = resize
 
-    def as_another(self, payload: Any, fields: dict[str, Any]) -> str:
+    def describe_mismatch(self, payload: Any, fields: dict[str, Any]) -> str:
         """How a caller's ``payload``, which has these ``fields``, would arrive as another class; else ''."""
         with suppress(Misfit):
-            return as_another(payload, self.build(fields))
+            return describe_mismatch(payload, self.build(fields))
         return ""
 
     async def add(
@@ -325,7 +325,7 @@ class _Gatherer:
     def _deaf(self) -> Refuse:
         said = f"all turns of {self._batch.capability} are held by calls that go on after their time"
         # Most end soon, as after a rollback.
-        return Refuse(said, retry_after=min(DEAF, UNWINDS + self.loop.time() - self._held_since))
+        return Refuse(said, retry_after=min(DEAF, CANCEL_TIMEOUT_S + self.loop.time() - self._held_since))
 
     def _late(self, group: _Group) -> None:
         batch = self._batch
@@ -348,8 +348,8 @@ class _Gatherer:
                 self._hold(group.call)
 
         if not work.cancelling():
-            self.loop.call_later(UNWINDS, look)
-        cancel_in_its_body(work)
+            self.loop.call_later(CANCEL_TIMEOUT_S, look)
+        cancel_once_started(work)
         listed(work)
 
 

@@ -35,7 +35,7 @@ from streammesh.isolation.process_tree import end_marked, end_tree
 from streammesh.isolation.worker_context import described
 from streammesh.isolation.worker_process import FRAME, SIZES, UNHEARD, packed, wanted
 from streammesh.runtime.call_timeout import CallTimeout
-from streammesh.runtime.guarded_call import FULL
+from streammesh.runtime.guarded_call import EXHAUSTED_RETRY_S
 from streammesh.runtime.host_exit import patched_by_gevent
 from streammesh.runtime.protected_tasks import unlisted
 from streammesh.runtime.recycling import Recycling
@@ -240,7 +240,7 @@ class Workers:
                 self._me, f"{self._mark}-{secrets.token_hex(8)}", self._grace, self._program, self._recycling
             )
         except OSError as error:
-            raise Refuse(f"no process could be started: {error_text(error)}", retry_after=FULL) from None
+            raise Refuse(f"no process could be started: {error_text(error)}", retry_after=EXHAUSTED_RETRY_S) from None
         self._all.add(worker)
         worker.ended.add_done_callback(lambda _: self._all.discard(worker))
         return worker

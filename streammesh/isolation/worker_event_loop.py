@@ -16,7 +16,7 @@ from functools import cache, partial
 from typing import Any, cast
 from weakref import WeakSet
 
-from streammesh.runtime.guarded_call import UNWINDS
+from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S
 
 #: The async generators that have outlived a task.
 _kept: WeakSet[Any] = WeakSet()
@@ -32,7 +32,9 @@ def _loop() -> Any:
 def _close(loop: Any) -> None:
     if not loop.is_closed():
         with closing(loop), _InUse(loop):
-            loop.run_until_complete(asyncio.wait({loop.create_task(loop.shutdown_asyncgens())}, timeout=UNWINDS))
+            loop.run_until_complete(
+                asyncio.wait({loop.create_task(loop.shutdown_asyncgens())}, timeout=CANCEL_TIMEOUT_S)
+            )
 
 
 class _InUse:
@@ -146,18 +148,18 @@ def _of_an_earlier_task(callback: Callable[..., object], *args: Any) -> None:
 async def _end_tasks() -> bool:
     """Cancel the tasks that are left; True where there were any. Those that close an async generator may finish."""
     if ending := {task for task in asyncio.all_tasks() if type(task.get_coro()).__name__ == "async_generator_athrow"}:
-        await asyncio.wait(ending, timeout=UNWINDS)
+        await asyncio.wait(ending, timeout=CANCEL_TIMEOUT_S)
     left = asyncio.all_tasks() - {asyncio.current_task()}
     for task in left:
         task.cancel()
     if left:
-        await asyncio.wait(left, timeout=UNWINDS)
+        await asyncio.wait(left, timeout=CANCEL_TIMEOUT_S)
     return bool(left)
 
 
 def _end_threads(threads: ThreadPoolExecutor) -> None:
     threads.shutdown(wait=False)
-    end = time.monotonic() + UNWINDS
+    end = time.monotonic() + CANCEL_TIMEOUT_S
     for thread in threads._threads:
         thread.join(max(0.0, end - time.monotonic()))
         if thread.is_alive():

@@ -63,11 +63,11 @@ from streammesh.isolation.worker_event_loop import (
 from streammesh.isolation.worker_log import log_as, take_levels
 from streammesh.isolation.worker_output import flush_output, own_pipe, write_lines
 from streammesh.runtime.forced_exit import end_now, end_with, flush_files
-from streammesh.runtime.guarded_call import end_a_fork, own_decimals, single_error
+from streammesh.runtime.guarded_call import exit_if_forked, isolate_decimal_context, single_error
 from streammesh.runtime.recycling import Recycling
 from streammesh.runtime.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
 from streammesh.runtime.trace_context import continue_trace
-from streammesh.runtime.user_forks import close_in_forks, not_in_forks
+from streammesh.runtime.user_forks import close_in_forks, reset_in_forks
 from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, reason_text, traceback_text
 from streammesh.wire.printable import logger
@@ -203,14 +203,14 @@ def perform(
     """
     here = os.getpid()
     answer = contextvars.copy_context().run(_perform, handler, payload, failures, elapsed, context, scope or {})
-    end_a_fork(here)
+    exit_if_forked(here)
     return answer
 
 
 def _perform(
     handler: Handler, payload: str | bytes, failures: int, elapsed: float, context: TaskContext | None, scope: Head
 ) -> tuple[dict[str, Any], bytes]:
-    own_decimals()
+    isolate_decimal_context()
     began, here = time.monotonic(), os.getpid()
     try:
         if scope.get("trace"):
@@ -229,7 +229,7 @@ def _perform(
         except PayloadError as error:
             return {"end": "unfit", "reason": "invalid_result", "said": forgotten(result) or truncated(str(error))}, b""
     except BaseException as error:
-        end_a_fork(here, error)
+        exit_if_forked(here, error)
         cause = error
     return error_head(cause, handler, failures, elapsed + time.monotonic() - began), b""
 
@@ -330,7 +330,7 @@ def stay(number: int, frame: FrameType | None) -> None:
     """Ignores a signal to the agent's group: the agent drains, and decides when this process ends."""
 
 
-not_in_forks(stay)
+reset_in_forks(stay)
 
 
 def stay_at_signals() -> None:

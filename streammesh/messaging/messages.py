@@ -34,7 +34,7 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_id, new_id
 from streammesh.wire.option_checks import seconds_left
-from streammesh.wire.runaway_limits import FlowLimits, refusal, told_refusal
+from streammesh.wire.runaway_limits import FlowLimits, rebuild_refusal, refusal
 
 #: The approximate number of broadcasts retained for slow readers.
 BROADCAST_LENGTH = 1000
@@ -174,6 +174,6 @@ class Messages:
             case "expired":
                 raise DeadlinePassed(f"{to}: {text}; the handler for {type!r} was not started")
             case "boundary":
-                raise told_refusal(text)
+                raise rebuild_refusal(text)
             case _:
                 raise RemoteError(text, agent=to, error_type=error_type_of(text))

@@ -21,7 +21,7 @@ from typing import Any, Self
 from streammesh.errors import BroadcastGap, ConfigError, InvalidPayload, MeshError
 from streammesh.messaging.message import Message
 from streammesh.messaging.messages import Messages
-from streammesh.runtime.protected_tasks import behind, in_full
+from streammesh.runtime.protected_tasks import background_task, run_to_completion
 from streammesh.store.lenient_replies import list_of
 from streammesh.store.link import Link
 from streammesh.store.store import BLOCK, Store
@@ -180,7 +180,7 @@ class Subscription:
         else:
             self._number = int(before)
         self._tail = Tail(self._store, "topic", {self._topics.keys.topic(self.topic): cursor})
-        self._renewer = behind(self._renew_loop())
+        self._renewer = background_task(self._renew_loop())
         return self
 
     async def __aexit__(
@@ -195,7 +195,7 @@ class Subscription:
         except MeshError as failure:
             _log.warning("subscriber=%s could not acknowledge its last message: %s", self.who, failure)
         finally:
-            await in_full(self._leave())
+            await run_to_completion(self._leave())
 
     async def _leave(self) -> None:
         assert self._renewer is not None
@@ -295,8 +295,8 @@ class Subscription:
     async def _wait(self, after: str, seconds: float) -> list[tuple[str, str, list[str]]]:
         """Wait up to ``seconds`` for entries newer than ``after``. Return early if the subscription is stopped."""
         self._tail.cursors = {self._topics.keys.topic(self.topic): after}
-        read = behind(self._tail.next(100, seconds))
-        stopped = behind(self._stopping.wait())
+        read = background_task(self._tail.next(100, seconds))
+        stopped = background_task(self._stopping.wait())
         try:
             await asyncio.wait({read, stopped}, return_when=asyncio.FIRST_COMPLETED)
             if not read.done():

@@ -14,7 +14,7 @@ from dataclasses import replace
 from streammesh.errors import Forbidden, MeshError
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.membership_events import Membership
-from streammesh.runtime.protected_tasks import behind
+from streammesh.runtime.protected_tasks import background_task
 from streammesh.store.lenient_replies import fields_of, number
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail, place
@@ -62,7 +62,7 @@ class Roster:
         """Return the cached agents without waiting, and start a background refresh if the cache is stale."""
         age = time.monotonic() - self._refreshed_at
         if age > REFRESH_AFTER_S * max(1.0, len(self._peers) / 50) and self._refresh_task is None:
-            self._refresh_task = behind(self._refresh_in_background())
+            self._refresh_task = background_task(self._refresh_in_background())
         return [
             peer if (status := self._status(peer)) == peer.status else replace(peer, status=status)
             for peer in self._peers.values()

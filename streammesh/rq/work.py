@@ -44,7 +44,7 @@ from streammesh.isolation.worker_process import (
 )
 from streammesh.rq import done
 from streammesh.rq.job_authentication import proof_of
-from streammesh.runtime.forced_exit import LAST, finish_files
+from streammesh.runtime.forced_exit import EXIT_WAIT_S, finish_files
 from streammesh.serialization import codec
 from streammesh.store.connections import URLInFile
 from streammesh.store.sync_redis_client import blocking_client
@@ -247,7 +247,7 @@ def _clean_up_before_exit(task: str) -> None:
     finish_files()
     flush_output()
     end_descendants()
-    _run_with_timeout(multiprocessing_hook, LAST)
+    _run_with_timeout(multiprocessing_hook, EXIT_WAIT_S)
 
 
 def _run_with_timeout(work: Callable[[], object], seconds: float) -> None:

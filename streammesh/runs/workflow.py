@@ -25,7 +25,7 @@ from streammesh.runs.run import Run
 from streammesh.runs.step_arguments.argument_copies import content_of
 from streammesh.runs.step_arguments.named_objects import FIXED, attributes_of
 from streammesh.runs.step_arguments.shared_objects import LASTING
-from streammesh.runtime.guarded_call import own_decimals
+from streammesh.runtime.guarded_call import isolate_decimal_context
 from streammesh.serialization import codec
 from streammesh.serialization.pydantic_builder import lapsing_check
 from streammesh.serialization.pydantic_models import fields_of, makes_defaults
@@ -92,7 +92,7 @@ class Workflow:
 
     def begin(self, execution: Execution, run: Run, input: Mapping[str, Any]) -> Coroutine[Any, Any, Any]:
         """Create the coroutine of one execution. Raises InvalidPayload if the input is invalid."""
-        own_decimals()
+        isolate_decimal_context()
         given = self._bind(input)
         if makes_defaults(given) or INPUT_DEFAULTS in execution.cursor.known:
             replaced = bool(execution.cursor.fork and execution.cursor.fork.has_new_input)

@@ -30,7 +30,7 @@ from streammesh.runtime.to_thread_executor import LoopThreads
 from streammesh.wire.error_text import error_text, exc_info
 
 #: How long cancelled asyncio tasks, and threads at exit, get to finish.
-LAST = 1.0
+EXIT_WAIT_S = 1.0
 #: How long the idle threads of a closed pool take to exit.
 IDLE_EXIT_S = 0.1
 #: How long the application's `atexit` functions get, for example to flush logs.
@@ -39,9 +39,9 @@ ATEXIT_TIMEOUT_S = 2.0
 UNRESPONSIVE_S = 5.0
 
 #: The exit code for a blocked event loop.
-STILL = 70
+LOOP_BLOCKED_EXIT_CODE = 70
 #: The signal that kills a process in which C code holds the GIL. None if the platform has no CPU timer.
-HELD: signal.Signals | None = getattr(signal, "SIGVTALRM", None)
+GIL_WATCHDOG_SIGNAL: signal.Signals | None = getattr(signal, "SIGVTALRM", None)
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -55,7 +55,7 @@ class Joinable(Protocol):
     def is_alive(self) -> bool: ...
 
 
-def at_work() -> frozenset[Joinable]:
+def non_daemon_workers() -> frozenset[Joinable]:
     """Return the threads and children that Python would wait for at exit, except the current thread."""
     threads = (
         thread for thread in threading.enumerate() if not thread.daemon and thread is not threading.current_thread()
@@ -63,7 +63,7 @@ def at_work() -> frozenset[Joinable]:
     return frozenset([*threads, *_children()])
 
 
-def watch(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> Callable[[], None]:
+def watch_drain(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> Callable[[], None]:
     """Exit with ``code`` if the loop is blocked after ``grace`` seconds and so cannot drain.
 
     Returns a function to call once the loop is closed.
@@ -88,19 +88,19 @@ def watch(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> Callable[
         # A thread that references the loop keeps the application's modules alive, so their files stay unflushed.
         stopped.set()
         responded.set()
-        watchdog.join(LAST)
+        watchdog.join(EXIT_WAIT_S)
 
     watchdog = threading.Thread(target=wait, name="drain watchdog", daemon=True)
     watchdog.start()
     return stop
 
 
-def held_for(lease: float) -> float:
+def gil_timeout(lease: float) -> float:
     """Return how many seconds C code may hold the GIL in an agent."""
     return max(10.0, 3 * lease)
 
 
-def end_when_held(seconds: float) -> Callable[[], None]:
+def watch_gil(seconds: float) -> Callable[[], None]:
     """Kill the process, and dump all tracebacks to stderr, if one thread holds the GIL for ``seconds`` of CPU time.
 
     A C call that holds the GIL, such as a slow regular expression, also stops the heartbeat, and no Python code can
@@ -109,13 +109,17 @@ def end_when_held(seconds: float) -> Callable[[], None]:
 
     Returns a function that stops the timer. Does nothing if the signal is unavailable or the application uses it.
     """
-    if HELD is None or signal.getsignal(HELD) is not signal.SIG_DFL or signal.getitimer(signal.ITIMER_VIRTUAL)[0]:
+    if (
+        GIL_WATCHDOG_SIGNAL is None
+        or signal.getsignal(GIL_WATCHDOG_SIGNAL) is not signal.SIG_DFL
+        or signal.getitimer(signal.ITIMER_VIRTUAL)[0]
+    ):
         return lambda: None
     # Threads that have released the GIL also use CPU time: up to one second per core between two resets.
     limit, pid, stopped = seconds + (os.cpu_count() or 1), os.getpid(), threading.Event()
     with suppress(OSError, ValueError, RuntimeError):
         # chain=True applies the signal's default action after the dump, which kills the process.
-        faulthandler.register(HELD, file=2, all_threads=True, chain=True)
+        faulthandler.register(GIL_WATCHDOG_SIGNAL, file=2, all_threads=True, chain=True)
 
     def reset_timer() -> None:
         while not stopped.wait(1.0):
@@ -126,7 +130,7 @@ def end_when_held(seconds: float) -> Callable[[], None]:
         if os.getpid() == pid:
             watchdog.join(UNRESPONSIVE_S)
             signal.setitimer(signal.ITIMER_VIRTUAL, 0.0)
-            faulthandler.unregister(HELD)
+            faulthandler.unregister(GIL_WATCHDOG_SIGNAL)
 
     signal.setitimer(signal.ITIMER_VIRTUAL, limit)
     watchdog = threading.Thread(target=reset_timer, name="GIL watchdog", daemon=True)
@@ -134,12 +138,12 @@ def end_when_held(seconds: float) -> Callable[[], None]:
     return stop
 
 
-def still_for(lease: float) -> float:
+def loop_timeout(lease: float) -> float:
     """Return how many seconds an agent's event loop may be blocked. Other agents give up on it after six leases."""
     return max(30.0, 12 * lease)
 
 
-def end_when_still(loop: asyncio.AbstractEventLoop, seconds: float, pause: float = 1.0) -> Callable[[], None]:
+def watch_loop(loop: asyncio.AbstractEventLoop, seconds: float, pause: float = 1.0) -> Callable[[], None]:
     """Log and exit if the loop is blocked for ``seconds``, so that a supervisor restarts the process.
 
     Time during which the process is suspended does not count. Returns a function that stops the watchdog.
@@ -159,7 +163,7 @@ def end_when_still(loop: asyncio.AbstractEventLoop, seconds: float, pause: float
                 _log.critical(
                     "the event loop has been blocked for %.0f s; exiting, so that other agents take over", blocked_s
                 )
-                end_now(STILL)
+                end_now(LOOP_BLOCKED_EXIT_CODE)
             if blocked_s == 0.0:
                 responded.clear()
                 with suppress(RuntimeError):
@@ -170,7 +174,7 @@ def end_when_still(loop: asyncio.AbstractEventLoop, seconds: float, pause: float
     return stopped.set
 
 
-def through(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any]) -> Any:
+def run_until_done(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any]) -> Any:
     """Run ``work`` on ``loop`` until it completes, restarting the loop if something else stops it.
 
     A SystemExit or KeyboardInterrupt in any task or callback propagates out of an asyncio loop. Here it ends only the
@@ -226,12 +230,12 @@ def keep_threads(loop: asyncio.AbstractEventLoop) -> None:
         loop.run_in_executor = run_in_executor  # type: ignore[method-assign, assignment]
 
 
-def closed(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
+def close_loop(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
     """Close a stopped loop without waiting for its threads. Return the tasks that ignored cancellation."""
 
     async def cancel_all() -> set[asyncio.Task[Any]]:
         pending = asyncio.all_tasks() - {asyncio.current_task()}
-        deadline = loop.time() + LAST
+        deadline = loop.time() + EXIT_WAIT_S
         while pending and loop.time() < deadline:
             for task in pending:
                 task.cancel()
@@ -241,11 +245,11 @@ def closed(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
     async def shut_down() -> set[asyncio.Task[Any]]:
         if pending := await cancel_all():
             return pending
-        await asyncio.wait({loop.create_task(loop.shutdown_asyncgens())}, timeout=LAST)
+        await asyncio.wait({loop.create_task(loop.shutdown_asyncgens())}, timeout=EXIT_WAIT_S)
         return await cancel_all()
 
     try:
-        return list(through(loop, shut_down()))
+        return list(run_until_done(loop, shut_down()))
     finally:
         loop.close()
 
@@ -273,7 +277,7 @@ def end_with(
         for worker in others:
             worker.join()
         # Idle executor threads exit by themselves during this time.
-        time.sleep(LAST)
+        time.sleep(EXIT_WAIT_S)
         _exit(exit_code(), [worker.name for worker in leftovers if worker.is_alive()])
 
     def on_exit() -> None:
@@ -290,7 +294,7 @@ def end_with(
         for pool in pools:
             threading.Thread(target=_terminate_when_idle, args=(pool,), daemon=True).start()
         if running:
-            threading.Thread(target=exit_after, args=(at_work() - leftovers,), daemon=True).start()
+            threading.Thread(target=exit_after, args=(non_daemon_workers() - leftovers,), daemon=True).start()
 
     # The same hook that concurrent.futures uses.
     threading._register_atexit(on_exit)  # type: ignore[attr-defined]
@@ -314,7 +318,7 @@ def _leftovers(before: Collection[Joinable]) -> frozenset[Joinable]:
     leftovers, deadline = set[Joinable](), time.monotonic() + IDLE_EXIT_S
     # Repeat, because a thread may start another one meanwhile.
     for _ in range(3):
-        found = at_work().difference(before, leftovers, _idle())
+        found = non_daemon_workers().difference(before, leftovers, _idle())
         leftovers |= found
         for worker in found:
             if isinstance(worker, threading.Thread):
@@ -343,7 +347,7 @@ def _terminate_when_idle(pool: Any) -> None:
     """Terminate a pool's children once its work is done, even if a job has left a thread running in one."""
     while pool.is_alive() and pool.pending_work_items:
         pool.join(IDLE_EXIT_S)
-    pool.join(LAST)
+    pool.join(EXIT_WAIT_S)
     for child in [*pool.processes.values()] if pool.is_alive() else ():
         warn_abandoned_at_exit([child.name])
         child.terminate()
@@ -403,7 +407,7 @@ def _exit_after_timeout(seconds: float, code: Callable[[], int]) -> None:
     log_thread = threading.Thread(target=_log.warning, args=(message, seconds), daemon=True)
     try:
         log_thread.start()
-        log_thread.join(LAST)
+        log_thread.join(EXIT_WAIT_S)
     except RuntimeError:
         # Since Python 3.12, threads cannot start during interpreter shutdown.
         _log.warning(message, seconds)

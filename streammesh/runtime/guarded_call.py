@@ -27,9 +27,9 @@ from streammesh.wire.error_text import error_text
 from streammesh.wire.text_checks import truncated
 
 #: How long cancelled code gets to finish before it is abandoned.
-UNWINDS = 1.0
+CANCEL_TIMEOUT_S = 1.0
 #: How long an agent that cannot start a thread or process stops claiming tasks that need one.
-FULL = 10.0
+EXHAUSTED_RETRY_S = 10.0
 #: An exception with a longer message is truncated in place.
 _MAX_MESSAGE_CHARS = 1_000_000
 _SELF_CANCELLED_NOTE = "nobody asked for it: the code cancelled itself"
@@ -89,7 +89,7 @@ class ThreadCall:
 abandoned: set[ThreadCall] = set()
 
 
-def own_decimals() -> None:
+def isolate_decimal_context() -> None:
     """Give the current context a private copy of the decimal context.
 
     Code such as ``getcontext().prec = 3`` mutates an object that asyncio tasks would otherwise share.
@@ -127,11 +127,11 @@ async def call_function(
 async def on_loop(function: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any) -> Any:
     """Call and await a user's ``async def``. Raises Raised, or CancelledError if the task is being cancelled."""
     task, pid, decimals = asyncio.current_task(), os.getpid(), decimal.getcontext()
-    own_decimals()
+    isolate_decimal_context()
     try:
         result = await function(*args, **kwargs)
     except BaseException as error:
-        end_a_fork(pid, error)
+        exit_if_forked(pid, error)
         cancelled = isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling()
         # A GeneratorExit that arrives outside this task means that the coroutine is being closed.
         closed = isinstance(error, GeneratorExit) and _current_task() is not task
@@ -141,14 +141,14 @@ async def on_loop(function: Callable[..., Awaitable[Any]], /, *args: Any, **kwar
     finally:
         # The caller continues in the same context.
         decimal.setcontext(decimals)
-    end_a_fork(pid)
+    exit_if_forked(pid)
     return result
 
 
 async def in_own_task(work: Coroutine[Any, Any, Any]) -> Any:
     """Await ``work`` in a separate task, so that it cannot cancel the caller.
 
-    If the caller is cancelled, ``work`` gets UNWINDS seconds to finish and is then abandoned. Exceptions from ``work``
+    If the caller is cancelled, ``work`` gets CANCEL_TIMEOUT_S seconds to finish and is then abandoned. Exceptions from ``work``
     propagate. Raises Raised if ``work`` cancels itself.
     """
     task = unlisted(work)
@@ -158,7 +158,7 @@ async def in_own_task(work: Coroutine[Any, Any, Any]) -> Any:
         task.cancel()
         task.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
-            await asyncio.wait({task}, timeout=UNWINDS)
+            await asyncio.wait({task}, timeout=CANCEL_TIMEOUT_S)
         finally:
             listed(task)
         raise
@@ -188,7 +188,9 @@ async def in_thread(
             raise
         # The call is still in the pool's queue, and must not start later.
         call.abandon()
-        raise Raised(Refuse(f"{error}: this process or machine has too many threads", retry_after=FULL)) from None
+        raise Raised(
+            Refuse(f"{error}: this process or machine has too many threads", retry_after=EXHAUSTED_RETRY_S)
+        ) from None
     try:
         result = asyncio.wrap_future(future)
         if result.done():
@@ -205,17 +207,17 @@ async def in_thread(
 
 def _call_guarded(work: Callable[[], Any]) -> Any:
     pid = os.getpid()
-    own_decimals()
+    isolate_decimal_context()
     try:
         result = work()
     except BaseException as error:
-        end_a_fork(pid, error)
+        exit_if_forked(pid, error)
         raise Raised(error) from None
-    end_a_fork(pid)
+    exit_if_forked(pid)
     return result
 
 
-def end_a_fork(pid: int, error: BaseException | None = None) -> None:
+def exit_if_forked(pid: int, error: BaseException | None = None) -> None:
     """Exit immediately if this process is not ``pid``, which means that a user function forked and returned.
 
     The exit follows Python's rules: the code of a SystemExit, or 1 and a traceback for another ``error``.

@@ -19,7 +19,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from streammesh.errors import ConfigError
-from streammesh.runtime.forced_exit import IDLE_EXIT_S, LAST, UNRESPONSIVE_S, flush_files, warn_abandoned_at_exit
+from streammesh.runtime.forced_exit import EXIT_WAIT_S, IDLE_EXIT_S, UNRESPONSIVE_S, flush_files, warn_abandoned_at_exit
 from streammesh.runtime.guarded_call import abandoned
 from streammesh.runtime.protected_tasks import agent_loop
 
@@ -124,7 +124,7 @@ def _abandoned_threads() -> list[threading.Thread]:
 
 def detach_abandoned() -> None:
     """Give abandoned calls a moment to finish, then stop Python from joining their threads."""
-    deadline = time.monotonic() + LAST
+    deadline = time.monotonic() + EXIT_WAIT_S
     while _abandoned_threads() and time.monotonic() < deadline:
         time.sleep(0.01)
     threads: list[Any] = _abandoned_threads()

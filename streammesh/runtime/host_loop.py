@@ -19,7 +19,7 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from streammesh.runtime.forced_exit import IDLE_EXIT_S, LAST, flush_files, warn_abandoned_at_exit
+from streammesh.runtime.forced_exit import EXIT_WAIT_S, IDLE_EXIT_S, flush_files, warn_abandoned_at_exit
 from streammesh.runtime.guarded_call import Raised, ThreadCall, abandoned
 from streammesh.runtime.host_exit import detach_abandoned, serves
 from streammesh.runtime.protected_tasks import AgentCoroutine, agent_loop, in_workflow, unlist
@@ -101,7 +101,7 @@ async def _end_remaining_tasks(loop: asyncio.AbstractEventLoop) -> None:
             # A second cancellation would interrupt its cleanup.
             if not task.cancelling():
                 task.cancel()
-        await asyncio.wait(tasks, timeout=LAST)
+        await asyncio.wait(tasks, timeout=EXIT_WAIT_S)
     if tasks := remaining():
         warn_abandoned_at_exit(sorted(work.__qualname__ for work in tasks.values()))
         for task in tasks:
@@ -113,7 +113,7 @@ async def _end_remaining_tasks(loop: asyncio.AbstractEventLoop) -> None:
         for task, work in tasks.items():
             work.drop()
             task.cancel()
-        await asyncio.wait(tasks, timeout=LAST)
+        await asyncio.wait(tasks, timeout=EXIT_WAIT_S)
 
 
 async def _without_exit(work: Coroutine[Any, Any, Any]) -> Any:

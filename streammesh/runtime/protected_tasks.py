@@ -70,7 +70,7 @@ def unlisted(work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
     return task
 
 
-def cancel_in_its_body(task: asyncio.Task[Any], message: str | None = None) -> None:
+def cancel_once_started(task: asyncio.Task[Any], message: str | None = None) -> None:
     """Cancel a task, but only after its first step. Otherwise its ``finally`` would never run to free its slot."""
     work: Any = task.get_coro()
     if task.done() or work.cr_running or work.cr_suspended:
@@ -79,7 +79,7 @@ def cancel_in_its_body(task: asyncio.Task[Any], message: str | None = None) -> N
         task.get_loop().call_soon(task.cancel, message)
 
 
-def behind(work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
+def background_task(work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
     """Start a client's background task. Inside an agent it is `unlisted`. Elsewhere, loop teardown cancels it."""
     return unlisted(work) if agent_loop.get() is not None else asyncio.create_task(work)
 
@@ -95,7 +95,7 @@ def listed(task: asyncio.Task[Any]) -> None:
         tasks._register_task(task)
 
 
-async def in_full(work: Coroutine[Any, Any, _Result]) -> _Result:
+async def run_to_completion(work: Coroutine[Any, Any, _Result]) -> _Result:
     """Run ``work`` to completion even if the current task is cancelled, and re-raise the cancellation afterwards."""
     task, interrupted = unlisted(work), None
     try:

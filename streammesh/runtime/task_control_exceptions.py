@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from streammesh.errors import ConfigError, as_it_is
+from streammesh.errors import ConfigError, reduce_without_init
 from streammesh.wire import duration_checks
 
 
@@ -15,7 +15,7 @@ class Retry(Exception):
     `ConfigError`, here and in `Refuse`, `Defer` and `Throttled`.
     """
 
-    __reduce__ = as_it_is
+    __reduce__ = reduce_without_init
 
     def __init__(self, after: float | timedelta = 0.0, reason: str = "") -> None:
         self.after = duration_checks.seconds(after, "after", error=ConfigError)
@@ -25,7 +25,7 @@ class Retry(Exception):
 class Reject(Exception):
     """Raise in a handler to fail the task permanently, without retries. The caller receives ``reason``."""
 
-    __reduce__ = as_it_is
+    __reduce__ = reduce_without_init
 
     def __init__(self, reason: str = "rejected") -> None:
         super().__init__(reason)
@@ -39,7 +39,7 @@ class Refuse(Exception):
     a request fails with `Refused`. This agent may be offered the work again after ``retry_after`` seconds.
     """
 
-    __reduce__ = as_it_is
+    __reduce__ = reduce_without_init
 
     def __init__(self, reason: str = "", retry_after: float | timedelta | None = None) -> None:
         super().__init__(reason or "refused")
@@ -55,7 +55,7 @@ class Defer(Exception):
     Raise it in a handler that has not done anything yet, or use it in ``can_handle``.
     """
 
-    __reduce__ = as_it_is
+    __reduce__ = reduce_without_init
 
     def __init__(self, seconds: float | timedelta, reason: str = "") -> None:
         self.seconds = duration_checks.seconds(seconds, "seconds", error=ConfigError)
@@ -69,7 +69,7 @@ class Throttled(Exception):
     ``limit``. With a per-key limit, only tasks with the same key are paused.
     """
 
-    __reduce__ = as_it_is
+    __reduce__ = reduce_without_init
 
     def __init__(self, limit: str, after: float | timedelta, reason: str = "") -> None:
         self.limit = str(limit)

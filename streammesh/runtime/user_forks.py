@@ -26,7 +26,7 @@ _saved = threading.local()
 _agent_handlers: set[Callable[..., Any]] = set()
 
 
-def not_in_forks(handler: Callable[..., Any]) -> None:
+def reset_in_forks(handler: Callable[..., Any]) -> None:
     """Reset SIGTERM and SIGINT to their defaults in forked children if ``handler`` handles them."""
     _agent_handlers.add(handler)
 

@@ -29,7 +29,7 @@ from uuid import UUID
 import orjson
 
 from streammesh.errors import InvalidPayload, PayloadTooLarge
-from streammesh.serialization.pydantic_models import ARRAYS, check_secret, holds_no_number, way_to_write
+from streammesh.serialization.pydantic_models import ARRAYS, check_secret, has_non_finite, round_trip_options
 from streammesh.wire.error_text import message_of
 from streammesh.wire.text_checks import is_text
 
@@ -147,7 +147,7 @@ def _convert(value: Any) -> Any:
     serializer = getattr(kind, "__pydantic_serializer__", None)
     if serializer is not None:
         check_secret(value)
-        options = way_to_write(value) if hasattr(kind, "__pydantic_validator__") else {"by_alias": True}
+        options = round_trip_options(value) if hasattr(kind, "__pydantic_validator__") else {"by_alias": True}
         written = serializer.to_python(value, mode="json", **options)
         return _sort_sets(written, _as_python(value, options)) if _may_hold_sets(kind) else written
     names = _fields_of(kind)
@@ -431,7 +431,7 @@ def _has_nan(value: Any, text: bytes) -> bool:
                 pending += (vars(item), getattr(item, "__pydantic_extra__", None))
                 with suppress(Exception):
                     # Also check the output of custom serializers, such as an array converted to a list.
-                    if holds_no_number(item.__pydantic_serializer__.to_python(item, warnings=False)):
+                    if has_non_finite(item.__pydantic_serializer__.to_python(item, warnings=False)):
                         return True
     return False
 

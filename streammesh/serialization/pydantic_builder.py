@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from streammesh.errors import InvalidPayload
 from streammesh.serialization import codec
 from streammesh.serialization.annotations import hints_of, name_of
-from streammesh.serialization.pydantic_models import holds_no_number, is_table
+from streammesh.serialization.pydantic_models import has_non_finite, is_table
 from streammesh.serialization.value_errors import Misfit, Unbuildable
 from streammesh.wire.error_text import error_text, message_of
 
@@ -176,7 +176,7 @@ def _parsed_nan(adapter: Any, built: Any) -> bool:
     """Return whether Pydantic parsed a string as NaN or Infinity, unless the model writes them as strings."""
     if "'ser_json_inf_nan': 'strings'" not in str(adapter.core_schema):
         with suppress(Exception):
-            return holds_no_number(adapter.dump_python(built, exclude_unset=True, warnings=False))
+            return has_non_finite(adapter.dump_python(built, exclude_unset=True, warnings=False))
     return False
 
 
@@ -184,7 +184,7 @@ def serialized(annotation: Any, value: Any) -> Any:
     """Dump ``value`` with Pydantic. Return it unchanged if that fails or would hide a NaN."""
     with suppress(Exception):
         write = partial(_adapter(annotation).dump_python, value, by_alias=True, warnings="error")
-        return value if holds_no_number(write()) else write(mode="json")
+        return value if has_non_finite(write()) else write(mode="json")
     return value
 
 

@@ -75,7 +75,7 @@ def as_shown(value: Any) -> Any:
     """
     if hasattr(type(value), "__pydantic_validator__"):
         write = partial(type(value).__pydantic_serializer__.to_python, value, warnings=False)
-        if holds_no_number(shown := write(by_alias=False)) or _loses(value, shown):
+        if has_non_finite(shown := write(by_alias=False)) or _loses(value, shown):
             raise TypeError("a part of it would be lost")
         return write(mode="json", by_alias=True)
     if is_dataclass(value) and not isinstance(value, type) and not hasattr(value, "__post_init__"):
@@ -99,7 +99,7 @@ def _loses(value: Any, shown: Any) -> bool:
     return no_number or isinstance(value, Iterator) or hasattr(type(value), "get_secret_value")
 
 
-def way_to_write(value: Any) -> Mapping[str, bool]:
+def round_trip_options(value: Any) -> Mapping[str, bool]:
     """Return the serializer options with which a Pydantic model or dataclass round-trips unchanged.
 
     If there are none, raises a TypeError that names the field and the fix.
@@ -129,7 +129,7 @@ def way_to_write(value: Any) -> Mapping[str, bool]:
         if not changed:
             return _chosen(kind, options, lost)
         lost = changed
-    if holds_no_number(kind.__pydantic_serializer__.to_python(value, mode="json", warnings=False)):
+    if has_non_finite(kind.__pydantic_serializer__.to_python(value, mode="json", warnings=False)):
         # The caller rejects NaN and Infinity with a better message.
         return _SERIALIZER_OPTIONS[0]
     raise TypeError(lost)
@@ -171,7 +171,7 @@ def _may_hold_a_time(annotation: Any) -> bool:
     return not plain or any(map(_may_hold_a_time, get_args(annotation)))
 
 
-def as_another(value: Any, rebuilt: Any, values: bool = False, unsure: frozenset[type] = frozenset()) -> str:
+def describe_mismatch(value: Any, rebuilt: Any, values: bool = False, unsure: frozenset[type] = frozenset()) -> str:
     """Describe how the class of ``rebuilt``, deserialized from ``value``, differs. Return '' if it does not.
 
     JSON does not distinguish subclasses, or classes with the same fields. With ``values``, changed values of the same
@@ -184,19 +184,21 @@ def as_another(value: Any, rebuilt: Any, values: bool = False, unsure: frozenset
     fields = fields_of(kind)
     if fields is not None:
         if fields_of(other) is None or (hasattr(kind, "__pydantic_validator__") and _origin(other) is _origin(kind)):
-            # `way_to_write` has already checked the contents of a model.
+            # `round_trip_options` has already checked the contents of a model.
             return ""
         if other is kind:
             pairs = ((getattr(value, name, None), getattr(rebuilt, name, None)) for name in fields)
-            return next((problem for old, new in pairs if (problem := as_another(old, new, values, unsure))), "")
+            return next((problem for old, new in pairs if (problem := describe_mismatch(old, new, values, unsure))), "")
         return (
             f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give each "
             "class of a union a field that no other has, such as kind: Literal[…]"
         )
     if isinstance(value, dict) and isinstance(rebuilt, dict) and len(value) == len(rebuilt):
-        return next(filter(None, map(as_another, value.values(), rebuilt.values(), repeat(values), repeat(unsure))), "")
+        return next(
+            filter(None, map(describe_mismatch, value.values(), rebuilt.values(), repeat(values), repeat(unsure))), ""
+        )
     if isinstance(value, ARRAYS) and isinstance(rebuilt, ARRAYS):
-        return next(filter(None, map(as_another, value, rebuilt, repeat(values), repeat(unsure))), "")
+        return next(filter(None, map(describe_mismatch, value, rebuilt, repeat(values), repeat(unsure))), "")
     if values and kind is other and not same(value, rebuilt):
         return (
             f"a {kind.__name__} would arrive changed: the serializer of an Annotated is used in a pydantic model "
@@ -206,7 +208,7 @@ def as_another(value: Any, rebuilt: Any, values: bool = False, unsure: frozenset
 
 
 def _as_another_value(value: Any, rebuilt: Any) -> str:
-    """Do the same as `as_another` for classes without fields. Equal strings, as from two StrEnums, pass."""
+    """Do the same as `describe_mismatch` for classes without fields. Equal strings, as from two StrEnums, pass."""
     kind, other = type(value), type(rebuilt)
     if issubclass(kind, other) or issubclass(other, kind):
         if kind is other and not isinstance(value, Enum) and _is_changed(value, rebuilt):
@@ -304,10 +306,10 @@ def _error_summary(error: Any) -> str:
         return error_text(error).partition("\n")[0][:200]
 
 
-def holds_no_number(written: Any) -> bool:
+def has_non_finite(written: Any) -> bool:
     """Return whether a Pydantic dump contains NaN or Infinity."""
     if isinstance(written, (*_COLLECTIONS, set, frozenset)):
-        return any(map(holds_no_number, written.values() if isinstance(written, dict) else written))
+        return any(map(has_non_finite, written.values() if isinstance(written, dict) else written))
     return isinstance(written, float) and not isfinite(written)
 
 
@@ -392,7 +394,7 @@ def _check_scalar(value: Any, place: str) -> None:
 def _check_lossless(value: Any) -> None:
     """Raise TypeError if serializing ``value``, the content of an Any field, loses data."""
     if hasattr(type(value), "__pydantic_validator__"):
-        way_to_write(value)
+        round_trip_options(value)
     elif isinstance(value, dict):
         if _loses_a_key(value):
             raise TypeError(_LOST_KEY)
@@ -408,7 +410,7 @@ def _check_lossless(value: Any) -> None:
 def _loses_a_key(value: dict[Any, Any]) -> bool:
     """Return whether Pydantic would merge two keys, such as 1 and "1", or write a NaN key as "None"."""
     others = [key for key in value if not isinstance(key, str)]
-    return holds_no_number(others) or any(str(key) in value for key in others)
+    return has_non_finite(others) or any(str(key) in value for key in others)
 
 
 def fields_of(kind: Any) -> Mapping[str, Any] | None:

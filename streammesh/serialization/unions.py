@@ -27,7 +27,7 @@ _MAX_ERROR_CHARS = 600
 _cache: ContextVar[dict[tuple[Any, int], tuple[Any, Any, str]] | None] = ContextVar("streammesh_unions", default=None)
 
 
-def look_alikes(annotation: Any, seen: set[type] | None = None) -> str:
+def find_ambiguous_union(annotation: Any, seen: set[type] | None = None) -> str:
     """Describe a union in ``annotation`` with a class whose JSON always matches an earlier member, or return ''.
 
     For example, in `Approved | Declined` with identical fields, every Declined would be deserialized as Approved.
@@ -41,7 +41,7 @@ def look_alikes(annotation: Any, seen: set[type] | None = None) -> str:
     if isinstance(annotation, type) and is_dataclass(annotation) and not hasattr(annotation, "__pydantic_fields__"):
         inner = () if annotation in seen else tuple(hints_of(annotation)[0].values())
         seen.add(annotation)
-    return next(filter(None, (look_alikes(arg, seen) for arg in inner)), "")
+    return next(filter(None, (find_ambiguous_union(arg, seen) for arg in inner)), "")
 
 
 def _first_alike(kinds: tuple[Any, ...]) -> str:

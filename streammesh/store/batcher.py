@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
 
 from streammesh.errors import ConfigError, StoreUnavailable
-from streammesh.runtime.protected_tasks import behind
+from streammesh.runtime.protected_tasks import background_task
 from streammesh.store.fork_and_loop_guard import ProcessGuard
 
 Item = TypeVar("Item")
@@ -71,7 +71,7 @@ class Batch(Generic[Item, Result]):
             self._waiting.insert(0, (item, future))
         finally:
             if self._waiting:
-                self._drainer = behind(self._drain())
+                self._drainer = background_task(self._drain())
             else:
                 self._busy = False
         return await future

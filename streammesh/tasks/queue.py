@@ -23,7 +23,7 @@ from streammesh.errors import (
     Unconfirmed,
 )
 from streammesh.runtime.callers_thread import draw, draw_some
-from streammesh.runtime.protected_tasks import behind
+from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.store.batcher import Batch
 from streammesh.store.confirmations import Unsure
@@ -351,7 +351,7 @@ class Tasks:
                 self._send(shard, shard_items, level) if shard_items else asyncio.sleep(0, [])
                 for shard, shard_items in enumerate(items)
             )
-            verdicts: list[Any] = await asyncio.gather(*map(behind, sends))
+            verdicts: list[Any] = await asyncio.gather(*map(background_task, sends))
             unsure += sum(isinstance(verdict, Unsure) for replies in verdicts for verdict in replies)
             streams = [iter(replies) for replies in verdicts]
             for index, id, body, shard, pushed in order:
@@ -418,7 +418,7 @@ class Tasks:
                         capability, [payload for _, payload in batch], ids=batch_ids, wait=True, **options
                     )
                     for (index, _), task in zip(batch, tasks, strict=True):
-                        running[behind(_outcome(task))] = index
+                        running[background_task(_outcome(task))] = index
                 if not running and exhausted:
                     return
                 finished, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)

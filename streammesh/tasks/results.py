@@ -30,7 +30,7 @@ from streammesh.errors import (
     TaskNotFound,
     UpdateFailed,
 )
-from streammesh.runtime.protected_tasks import behind
+from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.store.batcher import Batch
 from streammesh.store.lenient_replies import whole
@@ -95,7 +95,7 @@ class Results:
         await self._store.run("task_wait", [prefix], [f"watched {self._replies.client}", id])
 
     async def _poll(self, ids: list[str]) -> list[Answer]:
-        answers = await asyncio.gather(*(behind(self.ask(id)) for id in ids))
+        answers = await asyncio.gather(*(background_task(self.ask(id)) for id in ids))
         with contextlib.suppress(MeshError):
             await self._warn_if_unserved([answer.id for answer in answers if answer.state == TaskState.QUEUED])
         return [answer for answer in answers if not is_open(answer.state)]

@@ -70,7 +70,7 @@ def refusal(reply: str, what: str, parent: Lineage | None) -> Exception:
             )
 
 
-def told_refusal(reply: str) -> BoundaryError:
+def rebuild_refusal(reply: str) -> BoundaryError:
     """Rebuild the BoundaryError that another agent reported as '<class> <message>'."""
     name, _, text = reply.partition(" ")
     return next((kind for kind in BoundaryError.__subclasses__() if kind.__name__ == name), BoundaryError)(text)

@@ -14,17 +14,20 @@ from pathlib import Path
 import pytest
 
 from streammesh import Mesh
-from streammesh.runtime.forced_exit import HELD
+from streammesh.runtime.forced_exit import GIL_WATCHDOG_SIGNAL
 from tests.support.eventually import eventually, eventually_sync
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(HELD is None, reason="no timers of a process's own time")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(GIL_WATCHDOG_SIGNAL is None, reason="no timers of a process's own time"),
+]
 
 #: One core more or less must not make the limit longer.
 BEGIN = """
 import hashlib, os, re, signal, sys, threading, time
 from streammesh.runtime import forced_exit
 os.cpu_count = lambda: 1
-stop = forced_exit.end_when_held(0.2)
+stop = forced_exit.watch_gil(0.2)
 print("begun", flush=True)
 """
 HOLD = """
@@ -43,10 +46,10 @@ def begin(code: str) -> subprocess.Popen[str]:
 
 
 def test_code_that_holds_the_interpreter_ends_the_process_with_its_place() -> None:
-    assert HELD is not None
+    assert GIL_WATCHDOG_SIGNAL is not None
     process = begin("hold()")
     _, said = process.communicate(timeout=30)
-    assert process.returncode == -HELD
+    assert process.returncode == -GIL_WATCHDOG_SIGNAL
     assert " in hold" in said
     assert "Current thread" in said
 
@@ -84,9 +87,9 @@ def test_a_child_has_no_timer() -> None:
 def test_a_signal_that_the_application_uses_is_left_to_it() -> None:
     code = (
         "stop()\n"
-        "signal.signal(forced_exit.HELD, signal.SIG_IGN)\n"
-        "forced_exit.end_when_held(5)()\n"
-        "print(signal.getitimer(signal.ITIMER_VIRTUAL), signal.getsignal(forced_exit.HELD) is signal.SIG_IGN, "
+        "signal.signal(forced_exit.GIL_WATCHDOG_SIGNAL, signal.SIG_IGN)\n"
+        "forced_exit.watch_gil(5)()\n"
+        "print(signal.getitimer(signal.ITIMER_VIRTUAL), signal.getsignal(forced_exit.GIL_WATCHDOG_SIGNAL) is signal.SIG_IGN, "
         "flush=True)\n"
     )
     out, said = begin(code).communicate(timeout=30)
@@ -98,7 +101,7 @@ import asyncio, logging, threading
 from streammesh.runtime import forced_exit
 logging.basicConfig()
 loop = asyncio.new_event_loop()
-stop = forced_exit.end_when_still(loop, 0.5, pause=0.05)
+stop = forced_exit.watch_loop(loop, 0.5, pause=0.05)
 async def main():
     await asyncio.sleep(1.0)
     print("moved", flush=True)
@@ -126,7 +129,7 @@ APP = """
 import re
 from streammesh import Agent, Run
 from streammesh.runtime import forced_exit
-forced_exit.held_for = lambda lease: lease / 2
+forced_exit.gil_timeout = lambda lease: lease / 2
 agent = Agent("held", lease=1.0)
 def hold():
     re.match(r"(a+)+$", "a" * 60 + "b")
@@ -144,7 +147,7 @@ async def test_a_step_that_holds_the_interpreter_makes_its_run_stuck(
     url: str, namespace: str, tmp_path: Path, kind: str
 ) -> None:
     """Whatever watches over the agent starts it again, each time."""
-    assert HELD is not None
+    assert GIL_WATCHDOG_SIGNAL is not None
     (tmp_path / "app.py").write_text(APP.replace("def hold", f"{kind} hold"))
     codes: list[int] = []
     with (tmp_path / "said").open("w+") as said:
@@ -172,6 +175,6 @@ async def test_a_step_that_holds_the_interpreter_makes_its_run_stuck(
                         process.kill()
                     codes.append(process.wait())
             head = await run.head()
-    assert codes == [-HELD] * 6 + [143], (tmp_path / "said").read_text()
+    assert codes == [-GIL_WATCHDOG_SIGNAL] * 6 + [143], (tmp_path / "said").read_text()
     assert "6 times" in head.fields["error"]
     assert "Current thread" in (tmp_path / "said").read_text()

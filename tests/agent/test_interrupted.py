@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from streammesh import Agent, Mesh
-from streammesh.runtime.protected_tasks import in_full
+from streammesh.runtime.protected_tasks import run_to_completion
 from tests.support.eventually import eventually
 
 
@@ -129,8 +129,8 @@ async def test_what_is_done_in_full_raises_the_cancellation_in_the_end() -> None
         done.append(1)
         return "done"
 
-    assert await in_full(work()) == "done"
-    waiting = asyncio.create_task(in_full(work()))
+    assert await run_to_completion(work()) == "done"
+    waiting = asyncio.create_task(run_to_completion(work()))
     while not waiting.done():
         await asyncio.sleep(0.01)
         waiting.cancel()

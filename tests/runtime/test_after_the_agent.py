@@ -15,7 +15,7 @@ SCRIPT = """
 import concurrent.futures, multiprocessing, sys, threading, time
 from streammesh import Agent
 from streammesh.runtime import forced_exit
-forced_exit.LAST, agent = 0.05, Agent("a")
+forced_exit.EXIT_WAIT_S, agent = 0.05, Agent("a")
 
 def own():
     time.sleep(0.8)

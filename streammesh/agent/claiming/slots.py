@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection, Coroutine
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import Claim, StopReason
-from streammesh.runtime.guarded_call import UNWINDS
-from streammesh.runtime.protected_tasks import cancel_in_its_body, listed, unlisted
+from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S
+from streammesh.runtime.protected_tasks import cancel_once_started, listed, unlisted
 
 __all__ = ["Slots"]
 
@@ -111,8 +111,8 @@ class Slots:
             return
         claim.stopping = reason
         claim.on_stop()
-        cancel_in_its_body(claim.work, str(reason))
-        asyncio.get_running_loop().call_later(UNWINDS, self.give_up, claim)
+        cancel_once_started(claim.work, str(reason))
+        asyncio.get_running_loop().call_later(CANCEL_TIMEOUT_S, self.give_up, claim)
 
     def give_up(self, claim: Claim) -> bool:
         """Settle an attempt that was stopped and whose code goes on: a thread cannot be stopped, an ``async def`` may

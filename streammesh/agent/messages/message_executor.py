@@ -22,7 +22,7 @@ from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.messages.message_handlers import MessageHandlers, kind_of
 from streammesh.agent.messages.message_threads import MessageThreads
 from streammesh.errors import BoundaryError, InvalidPayload, PayloadError
-from streammesh.runtime.guarded_call import UNWINDS, Raised, single_error
+from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, single_error
 from streammesh.runtime.task_control_exceptions import Refuse
 from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, exc_info, reason_text
@@ -96,7 +96,9 @@ class MessageExecutor:
         except InvalidPayload:
             return None
         # Give the handler time to notice the deadline and exit cleanly.
-        return self._loop.call_later(max(remaining_s, 0.0) + UNWINDS, self._slots.stop, held, StopReason.DEADLINE)
+        return self._loop.call_later(
+            max(remaining_s, 0.0) + CANCEL_TIMEOUT_S, self._slots.stop, held, StopReason.DEADLINE
+        )
 
     def _give_up(self, held: Claim) -> None:
         """Abandon a handler that ignored cancellation. It occupies a slot until it exits."""

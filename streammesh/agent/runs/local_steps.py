@@ -23,7 +23,7 @@ from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.outbox import StepStart
 from streammesh.runs.step_arguments.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
-from streammesh.runtime.guarded_call import UNWINDS, Raised, call_function, on_loop
+from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_function, on_loop
 from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.serialization import codec
@@ -269,7 +269,7 @@ class LocalSteps:
         """Cancel a step without waiting for it."""
         step.cancel()
         listed(step)
-        timer = step.get_loop().call_later(UNWINDS, _log.warning, _STILL_RUNNING, self._me, self._id)
+        timer = step.get_loop().call_later(CANCEL_TIMEOUT_S, _log.warning, _STILL_RUNNING, self._me, self._id)
         step.add_done_callback(lambda _: timer.cancel())
 
     def _ended(self, start: StepStart, step: asyncio.Task[None]) -> None:

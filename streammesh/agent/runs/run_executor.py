@@ -27,7 +27,7 @@ from streammesh.errors import (
 from streammesh.handlers.around import Around
 from streammesh.runs.workflow import Workflow
 from streammesh.runtime.guarded_call import Raised
-from streammesh.runtime.protected_tasks import cancel_in_its_body
+from streammesh.runtime.protected_tasks import cancel_once_started
 from streammesh.wire.error_text import error_text, exc_info
 
 #: How long an activation waits for the next answer before it parks its run.
@@ -88,7 +88,7 @@ class RunExecutor:
         if former and former.work and not former.work.done() and not former.stopping:
             # Redis lost data or declared this agent dead, so the previous activation is void.
             former.stopping = StopReason.LOST
-            cancel_in_its_body(former.work)
+            cancel_once_started(former.work)
         self._held[held.id] = held
         self.slots.begin(held, self._activate(held), partial(self._settler.forget, held))
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from streammesh.errors import ConfigError, MeshError, StoreUnavailable
-from streammesh.runtime.protected_tasks import behind, listed, unlist
+from streammesh.runtime.protected_tasks import background_task, listed, unlist
 from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.server_errors import meaning
 from streammesh.store.topology.topology_url import Address, TopologyURL
@@ -92,7 +92,7 @@ class Primaries:
                     self._view = await self._look(everybody=True)
         if self._follower is None or self._follower.done():
             # The application may have cancelled it, with all tasks that it found.
-            self._follower = behind(self._follow())
+            self._follower = background_task(self._follow())
             self.serve(self._at_work)
         found = self.owner(key)
         if found is None and self._view.unnamed:
@@ -186,7 +186,7 @@ class Primaries:
     async def _ask_all(self, servers: Sequence[Address]) -> dict[Address, View | BaseException]:
         """The view or error of each server. Once one has answered, a frozen server must not delay a failover."""
         began = time.monotonic()
-        asking = [behind(self._ask(one)) for one in servers]
+        asking = [background_task(self._ask(one)) for one in servers]
         try:
             pending = set(asking)
             while pending:
