@@ -17,7 +17,7 @@ local now = clock()
 local was = redis.call('HMGET', key, 'boot', 'state', 'capabilities', 'types', 'skills')
 local known = was[1]
 if known and known ~= boot then return {'taken', text(now)} end
-local wrong = amiss('agents', 'zset')
+local wrong = check_types('agents', 'zset')
 if wrong then return wrong end
 if not known and soft('ZSCORE', TAG .. 'vanished', 'evicted ' .. id) then return {'evicted', text(now)} end
 local said = {state = was[2], capabilities = was[3], types = was[4], skills = was[5]}

@@ -8,7 +8,7 @@
 -- Called by registry.registry.Registry.evict
 local id, now = ARGV[1], clock()
 if redis.call('EXISTS', TAG .. 'agent:' .. id) == 0 then return 'missing' end
-local wrong = amiss('agents', 'zset', 'vanished', 'zset')
+local wrong = check_types('agents', 'zset', 'vanished', 'zset')
 if wrong then return wrong end
 take_out(id, 'evicted', now)
 redis.call('ZADD', TAG .. 'vanished', text(now + 86400000), 'evicted ' .. id)

@@ -11,7 +11,7 @@
 -- Returns {ids of those found dead now, ids of the live ones, ms now, how many of these are spared, ids of those who
 -- are known to be gone, whose work need not be idle for a lease (agent_remove_disconnected, agent_evict)}
 -- Called by registry.registry.Registry.expire
-local wrong = amiss('agents', 'zset')
+local wrong = check_types('agents', 'zset')
 if wrong then return wrong end
 local now, limit = clock(), tonumber(ARGV[1])
 local gone, live, dead = {}, {}, {}

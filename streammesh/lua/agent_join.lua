@@ -7,7 +7,7 @@
 -- Returns {id, ms now}; {'unreadable', what stands there} where the last epoch is no number that another one can follow
 -- Called by registry.registry.Registry.join
 local now = clock()
-local wrong = amiss('meta', 'hash', 'agents', 'zset')
+local wrong = check_types('meta', 'hash', 'agents', 'zset')
 if wrong then return wrong end
 local before = redis.call('HGET', TAG .. 'meta', 'epoch')
 if before and (#before > 15 or string.find(before, '[^0-9]')) then return {'unreadable', before} end

@@ -5,7 +5,7 @@
 -- Returns {ms now, the newest entry of the members feed ('0-0' without one), then {id, ms of its last beat, name,
 --          epoch, capabilities, types, state, slots, busy, lease, skills} for each}
 -- Called by registry.roster.Roster.look
-local wrong = amiss('agents', 'zset')
+local wrong = check_types('agents', 'zset')
 if wrong then return wrong end
 local newest = redis.pcall('XREVRANGE', TAG .. 'members', '+', '-', 'COUNT', 1)
 local out = {text(clock()), newest[1] and newest[1][1] or '0-0'}

@@ -6,7 +6,7 @@
 -- ARGV for each: its id, the ms of its last beat when it was missed. One that has beaten since is left alone.
 -- Returns the ids of those buried now
 -- Called by registry.registry.Registry.vanish
-local wrong = amiss('agents', 'zset')
+local wrong = check_types('agents', 'zset')
 if wrong then return wrong end
 local now = clock()
 local at = iso(now)

@@ -5,7 +5,7 @@
 --      5 who asks  6 ms until an agent takes it over, unless somebody does a step before
 -- Returns how many things it has. Again, it changes nothing
 -- Called by tasks.bulk_acts.BulkActs._begin
-local wrong = amiss('due', 'zset', 'bulks', 'zset')
+local wrong = check_types('due', 'zset', 'bulks', 'zset')
 if wrong then return wrong end
 local id, now = ARGV[1], clock()
 local key, list = TAG .. 'bulk:' .. id, TAG .. 'chosen:' .. id

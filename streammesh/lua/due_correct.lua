@@ -6,7 +6,7 @@
 -- ARGV 1 cursor ('0' to begin)  2 about how many to look at
 -- Returns {the next cursor ('0' at the end), how many were set anew, schedules, whose times the caller reckons …}
 -- Called by scheduling.timers.Timers.check
-local wrong = amiss('due', 'zset')
+local wrong = check_types('due', 'zset')
 if wrong then return wrong end
 local now = clock()
 local due = TAG .. 'due'

@@ -9,7 +9,7 @@
 -- Returns {number fired, ms until the next one ('' when there is none), members that are for the caller to act on …}.
 --      Those stay, and are named again two seconds later: whoever acts on one takes it away, in its own script.
 -- Called by scheduling.timers.Timers.fire
-local wrong = amiss('due', 'zset')
+local wrong = check_types('due', 'zset')
 if wrong then return wrong end
 local now = clock()
 local OTHERS = {schedule = true, vote = true, auction = true, forwarded = true, bulk = true}
@@ -36,7 +36,7 @@ local function expire(id, member)
   if r.state == 'delayed' then
     redis.call('ZREM', due, 'task:' .. id)
   elseif r.state == 'queued' or r.state == 'running' then
-    take_away(id, r)
+    dequeue_task(id, r)
   else
     return false
   end

@@ -8,7 +8,7 @@
 --      then two for each capability: its name, and its order and the names of its limits ('' where it has none)
 -- Returns 'ok' | 'more' (call limit_act with 'reopen' for the remaining keys)
 -- Called by limits.limit_store.Limits.declare
-local wrong = amiss('gated', 'hash')
+local wrong = check_types('gated', 'hash')
 if wrong then return wrong end
 local now = clock()
 local capabilities = 3 + 7 * tonumber(ARGV[1]) - 1

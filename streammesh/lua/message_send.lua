@@ -43,7 +43,7 @@ local what = 'message ' .. (f.type or '')
 if ARGV[4] == 'forward' and string.find(' ' .. (f.via or '') .. ' ', ' ' .. name .. ' ', 1, true) then
   return refuse_publish('cycle', name, f, what, now)
 end
-local refused = bounded(f, what, now)
+local refused = check_flow(f, what, now)
 if refused then return refused end
 args[#args + 1] = 'at'
 args[#args + 1] = at

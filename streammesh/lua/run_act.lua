@@ -1,52 +1,52 @@
 #!lua flags=allow-oom
--- An operator's acts on a run.
+-- Terminates, pauses or resumes a run for an operator.
 -- Uses streams, list_updates, journal, runs
 -- KEYS 1 prefix of the shard
--- ARGV 1 run id  2 terminate | pause | resume  3 who  4 retention ms
+-- ARGV 1 run ID  2 terminate | pause | resume  3 operator name  4 retention ms
 -- Returns 'ok' | 'closed <state>' | 'unchanged <state>' | 'missing'
--- A run that is at work is paused as soon as its local steps have ended and are in its journal, or its agent has died.
+-- A running run pauses once its local steps have finished and are journaled, or when its agent dies.
 -- Called by runs.run_store.Journal.act
 local now = clock()
-local id, verb, by = ARGV[1], ARGV[2], ARGV[3]
+local id, action, by = ARGV[1], ARGV[2], ARGV[3]
 local key = TAG .. 'run:' .. id
-local r = redis.call('HMGET', key, 'state', 'entry', 'capability', 'version', 'client')
-local state = r[1]
+local run = redis.call('HMGET', key, 'state', 'entry', 'capability', 'version', 'client')
+local state = run[1]
 if not state then return 'missing' end
 if state == 'succeeded' or state == 'failed' or state == 'cancelled' then return 'closed ' .. state end
-local stream = runs_of(r[3], r[4])
+local stream = runs_of(run[3], run[4])
 local function unschedule()
-  if r[2] then
-    ack_and_delete(stream, {r[2]})
+  if run[2] then
+    ack_and_delete(stream, {run[2]})
   end
 end
-if verb == 'terminate' then
+if action == 'terminate' then
   unschedule()
   finish_run(id, 'cancelled', 'terminated by ' .. by, ARGV[4], now)
-elseif verb == 'pause' then
+elseif action == 'pause' then
   if state == 'paused' then return 'unchanged paused' end
-  local again = redis.call('HSET', key, 'paused', by) == 0
+  local already_paused = redis.call('HSET', key, 'paused', by) == 0
   if state == 'running' then
-    if r[5] then nudge(r[5], id, 'pause') end
+    if run[5] then nudge(run[5], id, 'pause') end
   else
     unschedule()
     redis.call('HSET', key, 'state', 'paused', 'agent', '')
     count_run(id, stream, state, 'paused', now)
   end
-  if again and state ~= 'stuck' then return 'unchanged paused' end
-elseif verb == 'resume' then
+  if already_paused and state ~= 'stuck' then return 'unchanged paused' end
+elseif action == 'resume' then
   if state ~= 'paused' and state ~= 'stuck' then
     return redis.call('HDEL', key, 'paused') == 1 and 'ok' or 'unchanged ' .. state
   end
   redis.call('HDEL', key, 'paused', 'error', 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried')
   local begins = finite(redis.call('HGET', key, 'begins'))
   if begins and begins > now and soft('ZADD', TAG .. 'due', text(begins), 'wake ' .. id) then
-    -- It was started for later.
+    -- The run has a delayed start.
     redis.call('HSET', key, 'state', 'parked')
     count_run(id, stream, state, 'parked', now)
   else
     redis.call('HDEL', key, 'begins')
-    wake(id, r[3], r[4], now, state)
+    wake(id, run[3], run[4], now, state)
   end
 end
-event('run.' .. verb, 'run', id, 'msg', 'by ' .. by, 'at', iso(now))
+event('run.' .. action, 'run', id, 'msg', 'by ' .. by, 'at', iso(now))
 return 'ok'

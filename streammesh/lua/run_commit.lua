@@ -1,71 +1,73 @@
 #!lua
--- Commits what executions have come to: journal records and their effects, and whether each goes on, parks or ends; for
--- each run all or none.
+-- Commits activations: the journal records, their effects, and whether the run continues, parks or ends. Each run's
+-- commit is atomic.
 -- Uses streams, list_updates, journal, questions, runaway_limits, deduplication, votes, auctions, runs, chunks
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
--- ARGV 1 agent  2 number of items, then for each: id, attempt, commit (a word that differs in each commit of the
---      attempt), seen (journal records known), the end of the last of these, then (continue | park | succeeded | failed
---      | cancelled | stuck | again), its value (for park: names of awaited signals as JSON, or ''), retention ms,
---      number of records, the records (JSON), number of effects, then for each: verb, path, number of arguments, the
---      arguments
---        task    index into KEYS, capability, task id, payload, when, then pairs; the first one may be `unique` or
---                `debounce`, as of task_deduplicate
---        timer   ms since 1970 by the run's time, and ms from now, which count: the run's time is that of its last
---                event; or '' for a timer that waits for that point in time
---        vote    vote id, then pairs as of vote_open
---        drop    target ('task <id>' | 'timer' | 'child <id>' | 'vote <id>' | 'ask' | 'wait')       wait    what for
---        stop    'task <id>': as drop, and the run is told when the task has ended
---        child   run id, workflow, version, input, close policy, 'detached' or '', a digest of the input or '',
---                bounds of a run that has none       status  JSON
---        redis   `after`, a digest of the writes, their number, then for each: number of words, the words (see
---                user_redis_writes.py)
---        unread  name of a signal -> how many of them the code has not read (JSON)
---        rested  after how many notifications the code has come to rest, with all its commands on record; and for
---                how many signals it waits there
---        suspect (no arguments) a local step goes on in which an agent may have died: this commit is no progress
---        reread  number of records: the marks of values behind them that did not fit are not committed, so the next
---                executor reads those as new
---        detail  file and line, and the traceback, of what the run failed with
---        ask     ms for which it is open (0: without end), who is meant, the question (JSON)
---        auction its id, number of terms, the terms (see auction_open), then the bidders
---        answer  id of an update, succeeded or failed, the answer (JSON) or the error
---        emit    life and generation in one word, number of the first chunk, the chunks (JSON); the number is 2^20
---                times the notifications that the workflow had got, and how many chunks it had given out since
--- Returns for each {word, records told meanwhile …}: 'ok' | 'ok <why>' (a child for which nobody waits was not started)
---      | 'more' (there is something unread: nothing was changed, read it and come again) | 'fenced' (no longer this
---      attempt's run; nothing was changed)
--- Fence: the head is running, owned by this agent, in this attempt. Safe to repeat: a commit that was applied answers
--- 'ok'.
+-- ARGV 1 agent  2 number of items, then for each item:
+--      run ID, attempt, commit token (unique within the attempt), seen (number of journal records already read), the
+--      suffix of the last seen record, next state (continue | park | succeeded | failed | cancelled | stuck | again),
+--      its value (for park: the awaited signal names as JSON, or ''), retention ms, number of records, the records
+--      (JSON), number of effects, then for each effect: type, path, number of arguments, the arguments
+--      Effect types and their arguments:
+--        task     index into KEYS, capability, task ID, payload, when, then field/value pairs. The first pair may be
+--          `unique` or `debounce`, as in task_deduplicate.
+--        timer    due time in epoch ms by the run's clock (the time of its last event), then ms from now. The second
+--          value takes precedence, and is '' for a timer with an absolute due time.
+--        vote     vote ID, then pairs as in vote_open
+--        wait     what the run waits for
+--        drop     target ('task <id>' | 'timer' | 'child <id>' | 'vote <id>' | 'ask' | 'wait')
+--        stop     'task <id>'. Like drop, but the run is notified when the task ends.
+--        child    run ID, workflow, version, input, close policy, 'detached' or '', input digest or '', default bounds
+--        status   JSON
+--        redis    `after`, digest of the writes, number of writes, then for each write: argument count, arguments (see
+--          user_redis_writes.py)
+--        unread   signal name -> number of signals that the workflow has not read (JSON)
+--        rested   the notification count at which the workflow became idle with all its commands recorded, and the
+--          number of signals that it waits for
+--        suspect  no arguments. A local step that may have crashed an agent is still running, so the commit does not
+--          count as progress.
+--        reread   a record count. Validation marks for later records are not committed, so the next executor treats
+--          those records as new.
+--        detail   file and line of the run's failure, traceback
+--        ask      timeout ms (0 for none), recipient, question (JSON)
+--        auction  auction ID, number of terms, the terms (see auction_open), then the bidders
+--        answer   update ID, succeeded or failed, the result (JSON) or the error
+--        emit     life and generation as one token, sequence number of the first chunk, the chunks (JSON). The sequence
+--          number is 2^20 times the notifications received, plus the chunks emitted since then.
+-- Returns {status, records appended since `seen`...} per item. The status is 'ok' | 'ok <reason>' (a detached child was
+--      not started) | 'more' (nothing changed: read the new records and commit again) | 'fenced' (nothing changed: this
+--      attempt no longer owns the run)
+-- Fence: the run must be running, and owned by this agent and attempt. Idempotent: repeating a commit returns 'ok'.
 -- Called by runs.run_store.Journal.commit
-local me = ARGV[1]
+local agent = ARGV[1]
 local now = clock()
 local at = iso(now)
-local out = {}
+local replies = {}
 local i = 3
--- Why a child was not started for which nobody waits: the item's last one.
+-- Why the current item's last detached child was not started.
 local unstarted
--- Whether the item's run stays a suspect; and from where its journal is read anew.
+-- The current item's `suspect` and `reread` effects.
 local suspect, reread
--- The last chunk that the item's run had given out before, and who reads them.
+-- The run's `emitted` and `waiters` fields, read once per item.
 local emitted
--- Who reads the chunks of these runs: client -> ids.
-local told = {}
--- Whether an item sets a timer, and how many were set.
+-- Chunk readers to notify: client -> IDs.
+local readers = {}
+-- Whether any item sets a timer, and the number of timers set so far.
 local timers, timers_set = false, 0
 
--- Reads one item: moves i past it and returns its head, the place of its records and of its effects.
-local function item()
-  local h = i
-  local records = tonumber(ARGV[h + 8])
-  local e = h + 9 + records
-  local effects = tonumber(ARGV[e])
-  local p = e + 1
+-- Advances `i` past one item. Returns its ARGV index, record count, first effect index and effect count.
+local function read_item()
+  local item_at = i
+  local records = tonumber(ARGV[item_at + 8])
+  local effects_at = item_at + 9 + records
+  local effects = tonumber(ARGV[effects_at])
+  local next_at = effects_at + 1
   for _ = 1, effects do
-    timers = timers or ARGV[p] == 'timer' or ARGV[p] == 'ask'
-    p = p + 3 + tonumber(ARGV[p + 2])
+    timers = timers or ARGV[next_at] == 'timer' or ARGV[next_at] == 'ask'
+    next_at = next_at + 3 + tonumber(ARGV[next_at + 2])
   end
-  i = p
-  return h, records, e + 1, effects
+  i = next_at
+  return item_at, records, effects_at + 1, effects
 end
 
 local function reply_json(value)
@@ -74,68 +76,69 @@ local function reply_json(value)
   return value and cjson.encode(value) or 'null'
 end
 
--- The exact value of a counter: Lua is exact up to 2^53 alone. `at` is the place before the words of the write.
-local function counted(value, at)
+-- Rereads a large counter as a string, because Lua numbers are exact only up to 2^53. The command follows ARGV[at].
+local function exact_reply(value, at)
   if type(value) ~= 'number' or math.abs(value) < 9007199254740992 then return reply_json(value) end
   if ARGV[at + 1] == 'HINCRBY' then return redis.call('HGET', ARGV[at + 2], ARGV[at + 3]) end
   return redis.call('GET', ARGV[at + 2])
 end
 
--- The writes that a workflow may commit, by the type of key that they want ('any': whatever is there).
+-- The commands that a workflow may commit, by required key type.
 local WRITES = {
   string = ' SET SETNX SETEX PSETEX APPEND INCR INCRBY INCRBYFLOAT DECR DECRBY ',
   hash = ' HSET HSETNX HDEL HINCRBY HINCRBYFLOAT ', list = ' LPUSH RPUSH LREM LTRIM ', set = ' SADD SREM ',
   zset = ' ZADD ZINCRBY ZREM ', stream = ' XADD ', any = ' DEL EXPIRE PEXPIRE PERSIST ',
 }
 
--- Applies a workflow's own writes; returns their journal record. The types of all keys are looked at before the first
--- of them.
-local function write(path, a)
-  local place, whys, replies = a + 3, nil, {}
-  local count = tonumber(ARGV[a + 2])
+-- Applies a workflow's Redis writes and returns their journal record. Checks all key types before the first write.
+local function apply_writes(path, args_at)
+  local place, failure, replies = args_at + 3, nil, {}
+  local count = tonumber(ARGV[args_at + 2])
   for n = 1, count do
-    local name, k = ARGV[place + 1], ARGV[place + 2]
-    local wanted, kind = nil, redis.call('TYPE', k)
+    local name, key = ARGV[place + 1], ARGV[place + 2]
+    local wanted, kind = nil, redis.call('TYPE', key)
     for wants, names in pairs(WRITES) do
       if string.find(names, ' ' .. name .. ' ', 1, true) then wanted = wants end
     end
     kind = kind.ok or kind
-    if not wanted or string.sub(k, 1, #TAG + 5) ~= TAG .. 'user:' then
-      whys = whys or name .. ' of this key is not allowed'
+    if not wanted or string.sub(key, 1, #TAG + 5) ~= TAG .. 'user:' then
+      failure = failure or name .. ' is not allowed on this key'
     elseif wanted ~= 'any' and kind ~= 'none' and kind ~= wanted and name ~= 'SET' then
-      whys = whys or 'nothing was written: ' .. name .. ' wants a ' .. wanted .. ', and ' .. k .. ' is a ' .. kind
+      failure = failure or
+        'nothing was written: ' .. name .. ' requires a ' .. wanted .. ', but ' .. key .. ' is a ' .. kind
     end
     place = place + 1 + tonumber(ARGV[place])
   end
-  place = a + 3
-  for n = 1, whys and 0 or count do
-    local words = tonumber(ARGV[place])
-    -- The workflow's own command: that it is refused, for whatever reason, is its answer.
-    local got = try(unpack(ARGV, place + 1, place + words))
-    if type(got) == 'table' and got.err then
-      whys = 'write ' .. n .. ' of ' .. count .. ' (' .. ARGV[place + 1] .. ' ' .. ARGV[place + 2] ..
-        ') was refused, those before it are done: ' .. got.err
+  place = args_at + 3
+  for n = 1, failure and 0 or count do
+    local argc = tonumber(ARGV[place])
+    -- Any error from the workflow's command, including a permission error, becomes the step's result.
+    local reply = try(unpack(ARGV, place + 1, place + argc))
+    if type(reply) == 'table' and reply.err then
+      failure = 'write ' .. n .. ' of ' .. count .. ' (' .. ARGV[place + 1] .. ' ' .. ARGV[place + 2] ..
+        ') failed; the earlier writes were applied: ' .. reply.err
       break
     end
-    replies[n] = counted(got, place)
-    place = place + 1 + words
+    replies[n] = exact_reply(reply, place)
+    place = place + 1 + argc
   end
-  return '{"what":"step","path":"' .. path .. '","name":"redis","digest":"' .. ARGV[a + 1] .. '",' ..
-    (whys and '"error":' .. cjson.encode(whys) or '"result":[' .. table.concat(replies, ',') .. ']') ..
-    ',"after":' .. ARGV[a] .. ',"at":"' .. at .. '"}'
+  return '{"what":"step","path":"' .. path .. '","name":"redis","digest":"' .. ARGV[args_at + 1] .. '",' ..
+    (failure and '"error":' .. cjson.encode(failure) or '"result":[' .. table.concat(replies, ',') .. ']') ..
+    ',"after":' .. ARGV[args_at] .. ',"at":"' .. at .. '"}'
 end
 
 -- The headers that a run passes on to its tasks and child runs.
 local TRACE_HEADERS = {'header.tracestate', 'header.baggage'}
 
--- `flow`: the run's hops, bounds and traceparent, followed by its TRACE_HEADERS.
-local function effect(id, key, p, flow)
-  local verb, path, count = ARGV[p], ARGV[p + 1], tonumber(ARGV[p + 2])
-  local a = p + 3
-  if verb == 'task' then
-    local extra, pairs_at = {'run', id, 'step', path}, a + 5
+-- Applies one effect and returns the ARGV index of the next. `flow` holds the run's hops, bounds and traceparent,
+-- followed by its TRACE_HEADERS.
+local function apply_effect(id, key, effect_at, flow)
+  local effect_type, path, count = ARGV[effect_at], ARGV[effect_at + 1], tonumber(ARGV[effect_at + 2])
+  local arg = effect_at + 3
+  if effect_type == 'task' then
+    local extra, pairs_at = {'run', id, 'step', path}, arg + 5
     if ARGV[pairs_at] == 'unique' or ARGV[pairs_at] == 'debounce' then
-      -- Others may wait for the same task, and it may be there already: no run owns it.
+      -- The task may be shared or already exist, so the run waits for it without owning it.
       extra = {ARGV[pairs_at], ARGV[pairs_at + 1], 'waiters', 'run=' .. id .. '=' .. path}
       pairs_at = pairs_at + 2
     end
@@ -143,249 +146,257 @@ local function effect(id, key, p, flow)
     for j, name in ipairs(TRACE_HEADERS) do
       if flow[3 + j] then extra[#extra + 1], extra[#extra + 2] = name, flow[3 + j] end
     end
-    for j = pairs_at, a + count - 1 do extra[#extra + 1] = ARGV[j] end
+    for j = pairs_at, arg + count - 1 do extra[#extra + 1] = ARGV[j] end
     if flow[2] then
-      for _, word in ipairs({'causation', id, 'hops', text((tonumber(flow[1]) or 0) + 1), 'bounds', flow[2]}) do
-        extra[#extra + 1] = word end
+      for _, value in ipairs({'causation', id, 'hops', text((tonumber(flow[1]) or 0) + 1), 'bounds', flow[2]}) do
+        extra[#extra + 1] = value
+      end
     end
     if flow[3] then
       extra[#extra + 1] = 'traceparent'
       extra[#extra + 1] = flow[3]
     end
-    redis.call('HSET', key, 'open ' .. path, 'task ' .. ARGV[a + 2])
-    local stream = KEYS[tonumber(ARGV[a])]
+    redis.call('HSET', key, 'open ' .. path, 'task ' .. ARGV[arg + 2])
+    local stream = KEYS[tonumber(ARGV[arg])]
     local kind = stream_kind(stream)
-    local word = kind and deduplicate(stream, kind, ARGV[a + 1], ARGV[a + 2], ARGV[a + 3], ARGV[a + 4], extra, now, at)
-    if word == 'ok' then return a + count end
-    local verdict, other = string.match(word or '', '^(%a+) (%S+)')
+    local status = kind and
+      deduplicate(stream, kind, ARGV[arg + 1], ARGV[arg + 2], ARGV[arg + 3], ARGV[arg + 4], extra, now, at)
+    if status == 'ok' then return arg + count end
+    local verdict, other = string.match(status or '', '^(%a+) (%S+)')
     if verdict == 'unique' or verdict == 'debounced' then
       wait_for_task(id, path, other, now)
     elseif verdict ~= 'replaced' then
-      -- Nothing was enqueued and nobody would ever answer: the refusal is the answer.
-      local refused = word and string.match(word, '^refused (.+)$')
-      local why = refused and 'it came to a boundary of its flow: ' .. refused or
-        kind and 'there is a task ' .. ARGV[a + 2] .. ' already: ' .. word or 'the key of its stream holds another type'
+      -- Nothing was enqueued, so fail the step instead of leaving it to wait forever.
+      local refused = status and string.match(status, '^refused (.+)$')
+      local why = refused and 'the task exceeded a limit of its flow: ' .. refused or
+        kind and 'task ' .. ARGV[arg + 2] .. ' already exists: ' .. status or
+        "the task's stream key has the wrong type"
       if refused == 'limits' then
-        why = 'its capability has limits, and a task for one agent cannot wait for them: leave to= out'
+        why = 'a task cannot be sent to a specific agent if its capability has limits; remove to='
       end
       tell_run(id, path, outcome(path, 'dead', why, at), now)
     end
-  elseif verb == 'timer' then
-    local left = tonumber(ARGV[a + 1])
-    local due = left and now + left or tonumber(ARGV[a])
+  elseif effect_type == 'timer' then
+    local left = tonumber(ARGV[arg + 1])
+    local due = left and now + left or tonumber(ARGV[arg])
     redis.call('HSET', key, 'open ' .. path, 'timer ' .. text(due) .. (left and ' ' .. text(left) or ''))
-    -- Timers of one ms fire in the order in which they were set, not in that of their names: the score tells 4,096
-    -- parts of a ms apart.
+    -- Timers due in the same ms must fire in creation order, not name order. The score has 4,096 steps per ms.
     soft('ZADD', TAG .. 'due', string.format('%.4f', due - 1 + math.min(timers_set, 4095) / 4096),
       'run ' .. id .. ' ' .. path)
     timers_set = timers_set + 1
-  elseif verb == 'ask' then
-    open_question(id, path, ARGV[a], ARGV[a + 1], ARGV[a + 2], now)
-  elseif verb == 'wait' then
-    redis.call('HSET', key, 'open ' .. path, ARGV[a])
-  elseif verb == 'child' then
-    local child, life = TAG .. 'run:' .. ARGV[a], lives(id) or ''
-    -- A run that has its name from a former life of this one, or was started by somebody else, is not the child that
-    -- is asked for.
-    local had = soft('HMGET', child, 'state', 'parent', 'life', 'path') or {'unusable'}
-    local foreign, former = had[1] and had[2] ~= id, had[1] and had[2] == id and had[3] ~= life
-    local at_work = former and had[1] ~= 'succeeded' and had[1] ~= 'failed' and had[1] ~= 'cancelled'
-    local hops, most = (tonumber(flow[1]) or 0) + 1, tonumber(string.match(flow[2] or ARGV[a + 7], '^%d+'))
-    local word = foreign and 'conflict ' .. had[1] or at_work and 'conflict ' .. had[1] ..
-      ', as a child of the run that had the id ' .. id .. ' before; give the new child another id' or
-      not had[1] and hops > most and 'refused' or
-      start_run(ARGV[a], ARGV[a + 1], ARGV[a + 2], ARGV[a + 3], former and 'replace' or 'attach', 0, 0, 0, now,
-        ARGV[a + 6])
-    local detached = ARGV[a + 5] == 'detached' and ' detached' or ''
-    redis.call('HSET', key, 'open ' .. path, 'child ' .. ARGV[a] .. ' ' .. ARGV[a + 4] .. detached)
-    local verdict = string.match(word, '^%a+')
+  elseif effect_type == 'ask' then
+    open_question(id, path, ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], now)
+  elseif effect_type == 'wait' then
+    redis.call('HSET', key, 'open ' .. path, ARGV[arg])
+  elseif effect_type == 'child' then
+    local child, life = TAG .. 'run:' .. ARGV[arg], current_life(id) or ''
+    -- A run with this ID is not the requested child if another parent, or an earlier life of this run, started it.
+    local existing = soft('HMGET', child, 'state', 'parent', 'life', 'path') or {'unusable'}
+    local foreign, former = existing[1] and existing[2] ~= id, existing[1] and existing[2] == id and existing[3] ~= life
+    local unfinished = former and existing[1] ~= 'succeeded' and existing[1] ~= 'failed' and existing[1] ~= 'cancelled'
+    local hops, max_hops = (tonumber(flow[1]) or 0) + 1, tonumber(string.match(flow[2] or ARGV[arg + 7], '^%d+'))
+    local status = foreign and 'conflict ' .. existing[1] or unfinished and 'conflict ' .. existing[1] ..
+      ', and belongs to an earlier run with the ID ' .. id .. '; give the new child another ID' or
+      not existing[1] and hops > max_hops and 'refused' or
+      start_run(ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], ARGV[arg + 3], former and 'replace' or 'attach', 0, 0, 0, now,
+        ARGV[arg + 6])
+    local detached = ARGV[arg + 5] == 'detached' and ' detached' or ''
+    redis.call('HSET', key, 'open ' .. path, 'child ' .. ARGV[arg] .. ' ' .. ARGV[arg + 4] .. detached)
+    local verdict = string.match(status, '^%a+')
     if verdict == 'conflict' or verdict == 'unusable' or verdict == 'other' or verdict == 'refused' then
-      local why = verdict == 'refused' and 'it would be hop ' .. text(hops) .. ' of its flow, and ' .. text(most) ..
-        ' are allowed (HopLimit)' or
-        verdict == 'other' and 'it is there already, with an' .. word or word
-      why = 'run ' .. ARGV[a] .. ' could not be started: ' .. why
+      local why = verdict == 'refused' and
+        'it would be hop ' .. text(hops) .. ' of its flow, but the limit is ' .. text(max_hops) .. ' (HopLimit)' or
+        verdict == 'other' and 'it already exists with an' .. status or status
+      why = 'run ' .. ARGV[arg] .. ' could not be started: ' .. why
       tell_run(id, path, outcome(path, 'failed', why, at), now)
       if detached ~= '' then
         unstarted = why
         redis.call('HSET', key, 'unstarted', why)
       end
-      return a + count
+      return arg + count
     end
-    -- One child may be asked for in two places, which both wait for it.
-    redis.call('HSET', child, 'parent', id, 'life', life, 'path', had[1] and not former and had[4] .. ' ' .. path
-      or path)
+    -- Several commands may wait for the same child.
+    redis.call('HSET', child, 'parent', id, 'life', life,
+      'path', existing[1] and not former and existing[4] .. ' ' .. path or path)
     redis.call('HSET', child, 'hops', text(hops))
     if flow[2] then redis.call('HSET', child, 'bounds', flow[2]) end
     redis.call('HSETNX', child, 'traceparent', flow[3] or trace_of(id))
     for j, name in ipairs(TRACE_HEADERS) do
       if flow[3 + j] then redis.call('HSETNX', child, name, flow[3 + j]) end
     end
-    if word ~= 'ok' then report(ARGV[a], now) end
-  elseif verb == 'auction' then
-    redis.call('HSET', key, 'open ' .. path, 'auction ' .. ARGV[a])
+    if status ~= 'ok' then notify_parent(ARGV[arg], now) end
+  elseif effect_type == 'auction' then
+    redis.call('HSET', key, 'open ' .. path, 'auction ' .. ARGV[arg])
     local terms = {run = id, step = path, traceparent = flow[3] or nil}
-    local first = a + 2 + 2 * tonumber(ARGV[a + 1])
-    for j = a + 2, first - 1, 2 do terms[ARGV[j]] = ARGV[j + 1] end
-    local word = open_auction(ARGV[a], terms, {unpack(ARGV, first, a + count - 1)}, now)
-    if word ~= 'ok' then
-      tell_run(id, path, outcome(path, 'failed', 'there is an auction ' .. ARGV[a] .. ' already: ' .. word, at), now)
+    local first = arg + 2 + 2 * tonumber(ARGV[arg + 1])
+    for j = arg + 2, first - 1, 2 do terms[ARGV[j]] = ARGV[j + 1] end
+    local status = open_auction(ARGV[arg], terms, {unpack(ARGV, first, arg + count - 1)}, now)
+    if status ~= 'ok' then
+      tell_run(id, path, outcome(path, 'failed', 'auction ' .. ARGV[arg] .. ' already exists: ' .. status, at), now)
     end
-  elseif verb == 'vote' then
-    redis.call('HSET', key, 'open ' .. path, 'vote ' .. ARGV[a])
-    local v = {run = id, step = path, traceparent = flow[3] or nil}
-    for j = a + 1, a + count - 1, 2 do v[ARGV[j]] = ARGV[j + 1] end
-    local word = open_vote(ARGV[a], v, now)[1]
-    if word ~= 'ok' then tell_run(id, path, outcome(path, 'dead', 'there is a vote ' .. ARGV[a] .. ' already', at),
-      now) end
-  elseif verb == 'redis' then
-    tell_run(id, '', write(path, a), now)
-  elseif verb == 'detail' then
-    redis.call('HSET', key, 'error_at', ARGV[a], 'error_detail', ARGV[a + 1])
-  elseif verb == 'suspect' then
+  elseif effect_type == 'vote' then
+    redis.call('HSET', key, 'open ' .. path, 'vote ' .. ARGV[arg])
+    local terms = {run = id, step = path, traceparent = flow[3] or nil}
+    for j = arg + 1, arg + count - 1, 2 do terms[ARGV[j]] = ARGV[j + 1] end
+    local status = open_vote(ARGV[arg], terms, now)[1]
+    if status ~= 'ok' then
+      tell_run(id, path, outcome(path, 'dead', 'vote ' .. ARGV[arg] .. ' already exists', at), now)
+    end
+  elseif effect_type == 'redis' then
+    tell_run(id, '', apply_writes(path, arg), now)
+  elseif effect_type == 'detail' then
+    redis.call('HSET', key, 'error_at', ARGV[arg], 'error_detail', ARGV[arg + 1])
+  elseif effect_type == 'suspect' then
     suspect = true
-  elseif verb == 'reread' then
-    reread = ARGV[a]
-  elseif verb == 'answer' then
-    answer_update(id, ARGV[a], ARGV[a + 1], ARGV[a + 2], now)
-  elseif verb == 'status' or verb == 'unread' or verb == 'rested' then
-    redis.call('HSET', key, verb, ARGV[a])
-  elseif verb == 'emit' then
-    -- A replay gives again what stands behind the last command. A commit has all that was given out up to its last
-    -- notification: what is numbered below the next one is known.
+  elseif effect_type == 'reread' then
+    reread = ARGV[arg]
+  elseif effect_type == 'answer' then
+    answer_update(id, ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], now)
+  elseif effect_type == 'status' or effect_type == 'unread' or effect_type == 'rested' then
+    redis.call('HSET', key, effect_type, ARGV[arg])
+  elseif effect_type == 'emit' then
+    -- Replay emits the chunks after the last command again. A commit includes every chunk up to its last notification,
+    -- so lower sequence numbers are duplicates.
     emitted = emitted or redis.call('HMGET', key, 'emitted', 'waiters')
     local life, known = string.match(emitted[1] or '', '^(%S+) (%d+)$')
-    local first = tonumber(ARGV[a + 1])
-    if life ~= ARGV[a] or first >= tonumber(known) then
-      local chunks = '[' .. table.concat(ARGV, ',', a + 2, a + count - 1) .. ']'
-      add_chunks('run ' .. id, emitted[2], told, 'attempt', '0', 'chunks', chunks)
-      redis.call('HSET', key, 'emitted', ARGV[a] .. ' ' .. text((math.floor(first / 1048576) + 1) * 1048576))
+    local first = tonumber(ARGV[arg + 1])
+    if life ~= ARGV[arg] or first >= tonumber(known) then
+      local chunks = '[' .. table.concat(ARGV, ',', arg + 2, arg + count - 1) .. ']'
+      add_chunks('run ' .. id, emitted[2], readers, 'attempt', '0', 'chunks', chunks)
+      redis.call('HSET', key, 'emitted', ARGV[arg] .. ' ' .. text((math.floor(first / 1048576) + 1) * 1048576))
     end
-  elseif verb == 'stop' and redis.call('HGET', key, 'open ' .. path) == ARGV[a] then
-    release_command(id, path, ARGV[a], now)
-    local r = soft('HMGET', TAG .. 'task:' .. string.sub(ARGV[a], 6), 'state', 'waiters') or {}
-    if r[1] ~= 'running' or string.find(r[2] or '', 'run=', 1, true) then
-      -- It has ended, or goes on for others.
+  elseif effect_type == 'stop' and redis.call('HGET', key, 'open ' .. path) == ARGV[arg] then
+    release_command(id, path, ARGV[arg], now)
+    local task = soft('HMGET', TAG .. 'task:' .. string.sub(ARGV[arg], 6), 'state', 'waiters') or {}
+    if task[1] ~= 'running' or string.find(task[2] or '', 'run=', 1, true) then
+      -- The task has ended, or keeps running for other waiters.
       tell_run(id, path, outcome(path, 'cancelled', 'cancelled by its run', at), now)
     end
-  elseif verb == 'drop' then
-    if redis.call('HDEL', key, 'open ' .. path) == 1 then release_command(id, path, ARGV[a], now) end
+  elseif effect_type == 'drop' then
+    if redis.call('HDEL', key, 'open ' .. path) == 1 then release_command(id, path, ARGV[arg], now) end
   end
-  return a + count
+  return arg + count
 end
 
--- Commits the next item. Returns its reply, or nothing and the error that ends the call.
+-- Commits the next item. Returns its reply, or nil and an error that aborts the script.
 local function commit_item()
-  local h, records, p, effects = item()
-  -- Before anything of it is done. The effects of items before it are known by their words when they come again.
-  local wrong = timers and amiss('due', 'zset')
-  if wrong then return nil, wrong end
-  local said
-  local id, attempt, commit, seen, word = ARGV[h], ARGV[h + 1], ARGV[h + 2], tonumber(ARGV[h + 3]), ARGV[h + 5]
+  local item_at, records, effect_at, effects = read_item()
+  -- Check before writing. If the call is repeated, earlier items are recognized by their commit tokens.
+  local type_error = timers and check_types('due', 'zset')
+  if type_error then return nil, type_error end
+  local reply
+  local id, attempt, commit, seen, next_state = ARGV[item_at], ARGV[item_at + 1], ARGV[item_at + 2],
+    tonumber(ARGV[item_at + 3]), ARGV[item_at + 5]
   local key = TAG .. 'run:' .. id
   local journal = TAG .. 'journal:' .. id
-  local r = soft('HMGET', key, 'state', 'agent', 'attempt', 'commit', 'committed_at', 'entry', 'capability', 'version',
-    'paused', 'wedged', 'deaths', 'reread') or {}
-  if r[2] ~= me or r[3] ~= attempt then
-    said = {'fenced'}
-  elseif r[4] == attempt .. '.' .. commit then
-    local before = tonumber(r[5])
+  local run = soft('HMGET', key, 'state', 'agent', 'attempt', 'commit', 'committed_at', 'entry', 'capability',
+    'version', 'paused', 'wedged', 'deaths', 'reread') or {}
+  if run[2] ~= agent or run[3] ~= attempt then
+    reply = {'fenced'}
+  elseif run[4] == attempt .. '.' .. commit then
+    local before = tonumber(run[5])
     local tail = before > seen and read_journal(id, seen, before - 1) or {}
     table.insert(tail, 1, 'ok')
-    said = tail
-  elseif r[1] ~= 'running' then
-    said = {'fenced'}
+    reply = tail
+  elseif run[1] ~= 'running' then
+    reply = {'fenced'}
   else
     local tail = read_journal(id, seen - 1, '-1')
     local last = tail and table.remove(tail, 1)
     if not tail then
-      local why = 'the key of its journal holds another type'
-      ack_and_delete(runs_of(r[7], r[8]), {r[6]})
+      local why = "the run's journal key has the wrong type"
+      ack_and_delete(runs_of(run[7], run[8]), {run[6]})
       redis.call('HSET', key, 'state', 'stuck', 'error', why)
-      count_run(id, runs_of(r[7], r[8]), nil, 'stuck', now)
-      event('run.stuck', 'run', id, 'workflow', r[7], 'msg', why, 'at', at)
-      said = {'fenced'}
-    elseif not last or string.sub(last, -#ARGV[h + 4]) ~= ARGV[h + 4] then
-      -- The server was killed and has lost the end of the journal. Steps beyond it must not be built upon:
-      -- it begins anew from what there is.
-      ack_and_delete(runs_of(r[7], r[8]), {r[6]})
-      wake(id, r[7], r[8], now)
-      event('run.rolled_back', 'run', id, 'workflow', r[7], 'agent', me, 'at', at)
-      said = {'fenced'}
-    elseif #tail > 0 and word ~= 'continue' then
+      count_run(id, runs_of(run[7], run[8]), nil, 'stuck', now)
+      event('run.stuck', 'run', id, 'workflow', run[7], 'msg', why, 'at', at)
+      reply = {'fenced'}
+    elseif not last or string.sub(last, -#ARGV[item_at + 4]) ~= ARGV[item_at + 4] then
+      -- Redis crashed and lost the end of the journal. Replay the run from the records that survived.
+      ack_and_delete(runs_of(run[7], run[8]), {run[6]})
+      wake(id, run[7], run[8], now)
+      event('run.rolled_back', 'run', id, 'workflow', run[7], 'agent', agent, 'at', at)
+      reply = {'fenced'}
+    elseif #tail > 0 and next_state ~= 'continue' then
       table.insert(tail, 1, 'more')
-      said = tail
+      reply = tail
     else
-      for j = h + 9, h + 8 + records do append_journal(id, ARGV[j]) end
+      for j = item_at + 9, item_at + 8 + records do append_journal(id, ARGV[j]) end
       local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent', unpack(TRACE_HEADERS))
       unstarted, emitted, suspect, reread = nil, nil, nil, nil
-      for _ = 1, effects do p = effect(id, key, p, flow) end
-      local further = records > 0 or seen + #tail > (tonumber(r[5]) or 0) and (effects > 0 or word == 'park')
-      -- It came further than any executor before; the first one finds no marks but its own.
-      if further and not suspect and (attempt ~= '1' or r[10] or r[11]) then
+      for _ = 1, effects do effect_at = apply_effect(id, key, effect_at, flow) end
+      local progressed = records > 0 or seen + #tail > (tonumber(run[5]) or 0) and (effects > 0 or next_state == 'park')
+      -- Progress resets the failure counters. A first attempt has none, except those that it set itself.
+      if progressed and not suspect and (attempt ~= '1' or run[10] or run[11]) then
         redis.call('HDEL', key, 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried')
       end
-      if records > 0 or effects > 0 or word ~= 'continue' then
-        -- Continued as new, the run has a new journal: nobody has read it.
+      if records > 0 or effects > 0 or next_state ~= 'continue' then
+        -- After continue-as-new, none of the new journal has been read.
         redis.call('HSET', key, 'commit', attempt .. '.' .. commit, 'committed_at',
-          word == 'again' and 0 or seen + #tail)
-        -- The executor reads the tail only now: whether its values fit is not on record yet.
+          next_state == 'again' and 0 or seen + #tail)
+        -- The executor has not read the tail yet, so its validation results are not recorded.
         reread = reread or #tail > 0 and text(seen)
-        if reread then redis.call('HSET', key, 'reread', reread) elseif r[12] then redis.call('HDEL', key, 'reread') end
+        if reread then
+          redis.call('HSET', key, 'reread', reread)
+        elseif run[12] then
+          redis.call('HDEL', key, 'reread')
+        end
       end
-      if word ~= 'continue' then
-        local stream = runs_of(r[7], r[8])
-        ack_and_delete(stream, {r[6]})
-        if word == 'park' then
-          -- Tasks, timers and children are open commands; the signals that it waits for only its own code knows.
-          local state = r[9] and 'paused' or 'parked'
+      if next_state ~= 'continue' then
+        local stream = runs_of(run[7], run[8])
+        ack_and_delete(stream, {run[6]})
+        if next_state == 'park' then
+          -- Tasks, timers and children are stored as open commands. Only the workflow knows its awaited signals.
+          local state = run[9] and 'paused' or 'parked'
           redis.call('HSET', key, 'state', state)
-          if ARGV[h + 6] ~= '' then redis.call('HSET', key, 'waits', ARGV[h + 6]) else redis.call('HDEL', key,
-            'waits') end
-          -- News of its own effects, such as the end of a child that was there already, is not read either.
-          if not r[9] and redis.call('LLEN', journal) > seen + records then
-            wake(id, r[7], r[8], now)
+          if ARGV[item_at + 6] ~= '' then
+            redis.call('HSET', key, 'waits', ARGV[item_at + 6])
+          else
+            redis.call('HDEL', key, 'waits')
+          end
+          -- The commit's own effects may have added unread records, such as the result of an existing child.
+          if not run[9] and redis.call('LLEN', journal) > seen + records then
+            wake(id, run[7], run[8], now)
           else
             count_run(id, stream, nil, state, now)
           end
-        elseif word == 'stuck' then
-          redis.call('HSET', key, 'state', 'stuck', 'error', ARGV[h + 6])
+        elseif next_state == 'stuck' then
+          redis.call('HSET', key, 'state', 'stuck', 'error', ARGV[item_at + 6])
           count_run(id, stream, nil, 'stuck', now)
-          event('run.stuck', 'run', id, 'workflow', r[7], 'msg', ARGV[h + 6], 'at', at)
-        elseif word == 'again' then
-          -- continue-as-new: the journal begins anew, with what was not read of the signals. All that is open belongs
-          -- to the old one, but for children that nobody waits for.
+          event('run.stuck', 'run', id, 'workflow', run[7], 'msg', ARGV[item_at + 6], 'at', at)
+        elseif next_state == 'again' then
+          -- Continue as new: restart the journal with the unread signals. Release everything but detached children.
           local head = fields(redis.call('HGETALL', key))
           keep_children(id, head, text(tonumber(head.generation) or 0))
           release_all(id, head, now)
           local unread = {}
-          for j = h + 9, h + 8 + records do
+          for j = item_at + 9, item_at + 8 + records do
             unread[string.match(ARGV[j], '"name": ?"update .-"payload": ?{"id": ?"([^"]+)"') or ''] = true
           end
-          fail_updates(id, head, ' went on as new before it answered; ask again', unread, now)
+          fail_updates(id, head, ' continued as new before it answered; send the update again', unread, now)
           redis.call('DEL', journal, TAG .. 'large:' .. id)
-          for j = h + 9, h + 8 + records do append_journal(id, ARGV[j]) end
+          for j = item_at + 9, item_at + 8 + records do append_journal(id, ARGV[j]) end
           redis.call('HDEL', key, 'signals_bytes', 'signals_full', 'rested')
           redis.call('HINCRBY', key, 'generation', 1)
-          -- Steps have the paths of earlier ones, and count their chunks from 0 again.
+          -- New steps reuse the paths of earlier steps and number their chunks from 0 again.
           if redis.call('EXISTS', TAG .. 'chunks:run ' .. id) == 1 then
-            add_chunks('run ' .. id, head.waiters, told, 'attempt', '0', 'mark', 'anew')
+            add_chunks('run ' .. id, head.waiters, readers, 'attempt', '0', 'mark', 'anew')
           end
-          wake(id, r[7], r[8], now)
+          wake(id, run[7], run[8], now)
         else
-          finish_run(id, word, ARGV[h + 6], ARGV[h + 7], now)
+          finish_run(id, next_state, ARGV[item_at + 6], ARGV[item_at + 7], now)
         end
       end
       table.insert(tail, 1, unstarted and 'ok ' .. unstarted or 'ok')
-      said = tail
+      reply = tail
     end
   end
-  return said
+  return reply
 end
 
 for n = 1, tonumber(ARGV[2]) do
-  local said, wrong = commit_item()
-  if wrong then return wrong end
-  out[n] = said
+  local reply, type_error = commit_item()
+  if type_error then return type_error end
+  replies[n] = reply
 end
-tell_readers(told)
-return out
+tell_readers(readers)
+return replies

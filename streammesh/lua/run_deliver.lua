@@ -1,32 +1,30 @@
 #!lua flags=allow-oom
--- Delivers a signal or a request to cancel to a run; wakes it in the same step.
--- An update gets a record, `{mesh}:update:<run>/<id>`, which says the answer.
+-- Delivers a signal or a cancellation request to a run, and wakes the run.
+-- An update also gets a record, `{mesh}:update:<run>/<id>`, which holds its answer.
 -- Uses journal, replies, runs
 -- KEYS 1 prefix of the shard
--- ARGV 1 run id  2 what (signal | cancel)  3 name of the signal, or who cancels  4 payload (JSON)  5 id of the signal
---      ('' for none)
---      6 records from which a journal takes no more signals  7 id of the update that the signal brings, if it does
---      8 digest of the update's name and arguments, where its caller has given it an id
--- Returns 'ok' | 'duplicate' (a signal of that id was accepted before) | 'conflict' (that id is another update's) |
---      'closed' | 'missing' | 'full <what>' (its
---      journal has so many records, or bytes of signals, that it takes no more of them; the events say so once)
+-- ARGV 1 run ID  2 signal | cancel  3 signal name, or who cancels  4 payload (JSON)  5 signal ID, or ''
+--      6 journal length at which signals are rejected  7 update ID, if the signal carries an update
+--      8 digest of the update's name and arguments, if the caller chose the update ID
+-- Returns 'ok' | 'duplicate' (the signal ID was already accepted) | 'conflict' (the ID belongs to another update) |
+--      'closed' | 'missing' | 'full <what>' (too many records or signal bytes; an event reports this once)
 -- Called by runs.run_store.Journal.deliver
 local now = clock()
 local key = TAG .. 'run:' .. ARGV[1]
 local state = redis.call('HGET', key, 'state')
 if not state then return 'missing' end
 local update = (ARGV[7] or '') ~= '' and key_of('update ' .. ARGV[1] .. '/' .. ARGV[7])
-local life = update and lives(ARGV[1]) or ''
+local life = update and current_life(ARGV[1]) or ''
 local final = state == 'succeeded' or state == 'failed' or state == 'cancelled'
 if update then
-  local had = redis.call('HMGET', update, 'state', 'life', 'unanswered', 'asked')
-  -- One that was for another run with the same id, or that its run left when it went on as new, is a new one.
-  if had[1] and (had[2] or life) == life and (final or not had[3]) then
-    if had[4] and had[4] ~= ARGV[8] then return 'conflict' end
-    if had[1] == 'open' and state == 'parked' then
-      -- Nobody could answer it so far: there may be new code by now.
-      local r = redis.call('HMGET', key, 'capability', 'version')
-      wake(ARGV[1], r[1], r[2], now, 'parked')
+  local existing = redis.call('HMGET', update, 'state', 'life', 'unanswered', 'asked')
+  -- Treat the update as new if it was sent to an earlier run with this ID, or was dropped by continue-as-new.
+  if existing[1] and (existing[2] or life) == life and (final or not existing[3]) then
+    if existing[4] and existing[4] ~= ARGV[8] then return 'conflict' end
+    if existing[1] == 'open' and state == 'parked' then
+      -- No agent has answered yet. Wake the run, because newly deployed code may handle the update.
+      local run = redis.call('HMGET', key, 'capability', 'version')
+      wake(ARGV[1], run[1], run[2], now, 'parked')
     end
     return 'duplicate'
   end
@@ -40,7 +38,7 @@ if ARGV[2] == 'signal' then
     ' bytes of signals'
   if full then
     if redis.call('HSETNX', key, 'signals_full', '1') == 1 then
-      event('run.signals_full', 'run', ARGV[1], 'msg', full .. ': no more signals are taken until it continues as new',
+      event('run.signals_full', 'run', ARGV[1], 'msg', full .. ': signals are rejected until the run continues as new',
         'at', iso(now))
     end
     return 'full ' .. full

@@ -1,25 +1,26 @@
 #!lua
--- Starts a run with records that another one made: head, journal and wake-up, all or none.
+-- Atomically starts a run from another run's journal records: creates its head, journal and wake-up.
 -- Uses streams, list_updates, journal
 -- KEYS 1 prefix of the shard of the new run
--- ARGV 1 new id  2 workflow  3 version  4 generation ('' for none)  5 the run that it is forked of  6 the path from
---      which it runs anew
---      7 its first record (JSON) up to where the time of the fork goes, and its life  8 number of records that follow
---      9.. these (JSON), then pairs for its head: `input`, a digest, where it has one of its own, and its headers
--- Returns 'ok' | 'attached <state>' (this fork was made before) | 'conflict <state>' (there is another run of that id)
+-- ARGV 1 new run ID  2 workflow  3 version  4 generation, or ''  5 source run ID  6 path from which to execute again
+--      7 the first record (JSON), cut off where the fork time goes; the script adds the time and the life
+--      8 number of further records  9.. those records (JSON), then field/value pairs for the head: `input` (a digest,
+--      if the fork has its own input) and the headers
+-- Returns 'ok' | 'attached <state>' (this fork already exists) | 'conflict <state>' (another run has this ID)
 -- Called by runs.run_store.Journal.fork
 local now = clock()
 local at = iso(now)
 local id = ARGV[1]
 local key = TAG .. 'run:' .. id
 if not stream_kind(runs_of(ARGV[2], ARGV[3])) then
-  return redis.error_reply('WRONGTYPE the wake-ups of its workflow are not a stream')
+  return redis.error_reply('WRONGTYPE the wake-up queue of the workflow is not a stream')
 end
-local known = redis.call('HMGET', key, 'state', 'forked_of', 'forked_from', 'input')
-if known[1] then
+local existing = redis.call('HMGET', key, 'state', 'forked_of', 'forked_from', 'input')
+if existing[1] then
   local pair = 9 + tonumber(ARGV[8])
-  local same = known[2] == ARGV[5] and known[3] == ARGV[6] and known[4] == (ARGV[pair] == 'input' and ARGV[pair + 1])
-  return (same and 'attached ' or 'conflict ') .. known[1]
+  local same = existing[2] == ARGV[5] and existing[3] == ARGV[6]
+    and existing[4] == (ARGV[pair] == 'input' and ARGV[pair + 1])
+  return (same and 'attached ' or 'conflict ') .. existing[1]
 end
 redis.call('HSET', key, 'state', 'queued', 'capability', ARGV[2], 'version', ARGV[3], 'started_at', at,
   'forked_of', ARGV[5], 'forked_from', ARGV[6])

@@ -8,7 +8,7 @@
 -- Returns 'ok' | 'unchanged <state>' | 'stale' (it was changed meanwhile; nothing changed) | 'missing' | 'unusable'
 --      | 'other <id>' (run: that task is there already, and is unique or was debounced)
 -- Called by scheduling.schedules.Schedules.act
-local wrong = amiss('due', 'zset', 'schedules', 'set')
+local wrong = check_types('due', 'zset', 'schedules', 'set')
 if wrong then return wrong end
 local now = clock()
 local name, verb, by = ARGV[1], ARGV[2], ARGV[3]

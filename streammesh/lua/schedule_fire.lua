@@ -9,7 +9,7 @@
 -- Returns 'ok' | 'stale' (it was fired, or changed, meanwhile; nothing changed) | 'missing' | 'unusable' (the key of
 --         the task's stream holds another type; nothing was started)
 -- Called by scheduling.schedules.Schedules.fire
-local wrong = amiss('due', 'zset', 'schedules', 'set')
+local wrong = check_types('due', 'zset', 'schedules', 'set')
 if wrong then return wrong end
 local now = clock()
 local name = ARGV[1]

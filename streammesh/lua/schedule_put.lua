@@ -7,7 +7,7 @@
 --      then the definition as pairs, always all of them ('' for what is not given)
 -- Returns 'created' | 'changed' | 'unchanged' | 'taken' (a third agent has declared it meanwhile: nothing is changed)
 -- Called by scheduling.schedules.Schedules.put
-local wrong = amiss('due', 'zset', 'schedules', 'set')
+local wrong = check_types('due', 'zset', 'schedules', 'set')
 if wrong then return wrong end
 local now = clock()
 local name = ARGV[1]

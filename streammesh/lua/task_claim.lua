@@ -130,7 +130,7 @@ local function take_run(s, entry, id, f, dead, client, workflow)
   end
   local attempt = (finite(r[3]) or 0) + 1
   redis.call('HSET', key, 'state', 'running', 'agent', me, 'client', client, 'attempt', attempt, 'entry', entry)
-  local journal, bytes = carried(id)
+  local journal, bytes = inline_journal(id)
   if not journal then
     redis.call('HSET', key, 'state', 'stuck', 'error', 'the key of its journal holds another type')
     count_run(id, KEYS[s], nil, 'stuck', now)
@@ -192,7 +192,7 @@ local function take(s, entry, flat, dead)
   end
   local key = TAG .. 'task:' .. id
   local r = try('HMGET', key, 'state', 'entry', 'attempt', 'waiters')
-  if r.err and check_rights(r, 'HGET', key, 'state') then
+  if r.err and check_permissions(r, 'HGET', key, 'state') then
     write_dead_letter(capability, id, f.payload, 'record_unusable', 'the key of the record holds another type', nil,
       nil, at)
     return drop(s, entry)

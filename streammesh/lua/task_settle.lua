@@ -61,7 +61,7 @@ for n = 1, tonumber(ARGV[2]) do
     -- Each field that it does not have costs a search through the record.
     local r = try('HMGET', key, 'state', 'agent', 'attempt', 'capability', 'entry', 'cancel', 'waiters', 'run',
       'deadline', 'slots')
-    if r.err and check_rights(r, 'HGET', key, 'state') then
+    if r.err and check_permissions(r, 'HGET', key, 'state') then
       verdict = 'broken'
     elseif r[2] ~= me or r[3] ~= attempt or (r[5] ~= entry and not (leads[verb] == 'queued' and r[1] == 'queued')) then
       verdict = 'stale'

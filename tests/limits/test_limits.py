@@ -196,7 +196,7 @@ async def test_a_workflow_gives_its_steps_a_key(mesh: Mesh) -> None:
 
     async with at_work(mesh, agent), asyncio.timeout(20):
         assert await (await mesh.start("chat")).result() == [0, 1, 3, 4]
-        with pytest.raises(RunFailed, match="leave to= out"):
+        with pytest.raises(RunFailed, match="remove to="):
             await (await mesh.start("whisper")).result()
 
 

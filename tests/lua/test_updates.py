@@ -51,4 +51,4 @@ def test_an_update_that_its_run_leaves_open_fails(runs: Runs, end: str) -> None:
         assert runs.do(one, "again", records=[start, unread]) == "ok"
         assert record(runs, "unread") == {"state": "open"}
     assert record(runs)["state"] == "failed"
-    assert ("went on as new" if end == "again" else "has ended without an answer") in record(runs)["error"]
+    assert ("continued as new" if end == "again" else "has ended without an answer") in record(runs)["error"]

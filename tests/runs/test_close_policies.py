@@ -104,7 +104,7 @@ async def test_a_child_at_work_is_not_ended_by_another_run_under_its_parents_id(
     first = await mesh.start("report", day=1, id="report")
     child = mesh.run(await first.result(10))
     second = await mesh.start("report", day=2, id="report", on_conflict="replace")
-    with pytest.raises(RunFailed, match="as a child of the run that had the id report before; give the new child"):
+    with pytest.raises(RunFailed, match="belongs to an earlier run with the ID report; give the new child"):
         await second.result(10)
     await child.signal("go on")
     assert await child.result(10) == 1

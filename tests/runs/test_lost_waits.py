@@ -107,14 +107,14 @@ async def test_a_wait_with_nothing_behind_it_is_named_and_ends(
             await mesh.store.command("HSET", child, "state", "parked", f"open {kind}.0", f"{kind} gone")
             assert await audit.lost([await mesh.run("timer").head()]) == {"timer": [f"{kind} gone"]}
             assert [what for _, what in await mended(mesh)] == [
-                f"nothing was left of {kind} gone, for which it waited at {kind}.0"
+                f"step {kind}.0 waited for {kind} gone, which no longer exists"
             ]
 
         again = waiter()
         working = asyncio.create_task(again.serve(mesh))
         for run in runs:
             said = await run.result(20)
-            assert said == "ended" if run.id == "timer" else "nothing is left of" in said
+            assert said == "ended" if run.id == "timer" else "no longer exists" in said
         again.stop()
         await working
 
@@ -146,7 +146,7 @@ async def test_agents_look_by_themselves(url: str, namespace: str, monkeypatch: 
 
         await eventually(waits)
         await delete(mesh, "task")
-        assert "nothing is left of" in await run.result(20)
+        assert "no longer exists" in await run.result(20)
         agent.stop()
         await working
 
@@ -209,7 +209,7 @@ async def test_a_task_whose_record_alone_is_left_is_found(mesh: Mesh, lost: str)
             assert await mended(mesh) == []
             await run.terminate()
         else:
-            assert "its entry is gone from its stream" in await run.result(20)
+            assert "the stream entry no longer exists" in await run.result(20)
 
 
 async def open_ones(mesh: Mesh) -> list[str]:

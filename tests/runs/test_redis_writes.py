@@ -94,7 +94,7 @@ async def test_a_key_of_another_type_is_found_before_anything_is_written(
     await redis.rpush(kept, "x")
     other = kept.replace("wrong", "other")
     run = await mesh.start("wrong", first=["SET", other, "1"], write=["INCR", "KEY"], id="typed")
-    assert "nothing was written: INCR wants a string" in await run.result(10)
+    assert "nothing was written: INCR requires a string" in await run.result(10)
     assert await redis.exists(other) == 0
     await redis.delete(kept)
 

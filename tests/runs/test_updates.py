@@ -262,7 +262,7 @@ async def test_a_new_beginning_takes_unread_updates_along(mesh: Mesh, serve: Ser
     with pytest.raises(ResultTimeout):
         await cart.update("add", item="vase", id="later", timeout=0)
     await serve(shop())
-    with pytest.raises(UpdateFailed, match="went on as new before it answered; ask again"):
+    with pytest.raises(UpdateFailed, match="continued as new before it answered"):
         await cart.update("wait", id="wait", timeout=30)
     assert await cart.update("add", item="vase", id="later", timeout=30) == 4
     with pytest.raises(ResultTimeout):

@@ -17,7 +17,7 @@ local redis = {call = redis.call, error_reply = redis.error_reply, status_reply 
   end}
 
 -- Returns the error that the call with these arguments brought; ends the script with it where the user lacks a right.
-local function check_rights(got, ...)
+local function check_permissions(got, ...)
   local err = tostring(got.err)
   return (string.find(err, 'NOPERM', 1, true) or string.find(err, 'user executing the script', 1, true)
     or string.find(err, 'ACL failure', 1, true)) and redis.call(...) or got
@@ -25,7 +25,7 @@ end
 
 function redis.pcall(...)
   local got = try(...)
-  return type(got) == 'table' and got.err and check_rights(got, ...) or got
+  return type(got) == 'table' and got.err and check_permissions(got, ...) or got
 end
 
 local function text(number) return string.format('%.0f', number) end
@@ -82,7 +82,7 @@ end
 local function soft(command, key, ...)
   local got = try(command, key, ...)
   if type(got) ~= 'table' or not got.err then return got end
-  got = check_rights(got, command, key, ...)
+  got = check_permissions(got, command, key, ...)
   event('key.unusable', 'key', key, 'command', command, 'msg', tostring(got.err))
   return nil
 end
@@ -100,7 +100,7 @@ local function tell_client(client, id, state, ...)
 end
 
 -- The refusal, where one of these keys holds another type than it should: word and type of each.
-local function amiss(...)
+local function check_types(...)
   local list = {...}
   for i = 1, #list, 2 do
     local kind = redis.call('TYPE', TAG .. list[i])

@@ -1,7 +1,7 @@
--- New tasks.
+-- Enqueues new tasks.
 -- Uses streams, deadlines, runaway_limits, limits
 
--- Stream -> whether it has older tasks that are not in the line yet.
+-- Stream -> whether it has older tasks that have not moved to the wait queue yet.
 local BACKLOGS = {}
 
 -- A new task must follow such tasks through the stream, or it would overtake them.
@@ -10,26 +10,29 @@ local function has_backlog(stream)
   return BACKLOGS[stream]
 end
 
--- Enqueues one task: record and entry, or record and due time. `kind` is what `stream_kind` said of the stream, `extra`
--- a flat list of names and values for the record: `waiters priority to chosen emit_to` stay there, `header.x` is `x` in
--- the entry, a deadline may be '+ms' (and then a second one), `bounds` is for `bounded` alone. Returns 'ok', or
--- 'duplicate <state>' or 'conflict <state>' for a known id ('conflict other <capability>' where it is that of another
--- one), 'refused due <ms>' (it would be due so long after its deadline), or 'refused <guard> <limit>', 'refused limits'
--- (it is for one agent, and its capability has limits), or 'unusable <key>' where that takes nothing (nothing changed),
--- and what the stream is now.
+-- Enqueues one task: writes its record, plus a stream entry or a due time. `kind` is the result of `stream_kind`.
+-- `extra` is a flat list of record fields and values:
+--   `waiters`, `priority`, `to`, `chosen` and `emit_to` are not copied to the entry, and `header.x` is copied as `x`.
+--   `deadline` may be '+ms', optionally followed by a second deadline. `bounds` is only passed to `check_flow`.
+-- Returns a status and the stream's new kind. Only 'ok' means that the task was enqueued. The other statuses are:
+--   'duplicate <state>', 'conflict <state>' or 'conflict other <capability>': the ID exists
+--   'refused due <ms>': the task would be due that long after its deadline
+--   'refused <guard> <limit>': the flow exceeded a runaway limit
+--   'refused limits': the task is addressed to one agent, but its capability has limits
+--   'unusable <key>': the key cannot be written
 local function enqueue(stream, kind, capability, id, payload, when, extra, now, at)
   local key = TAG .. 'task:' .. id
-  local known = try('HMGET', key, 'state', 'payload', 'capability')
-  if known.err and check_rights(known, 'HGET', key, 'state') then return 'conflict unusable', kind end
-  if known[1] then
-    if known[3] and known[3] ~= capability then return 'conflict other ' .. known[3], kind end
-    return (known[2] == payload and 'duplicate ' or 'conflict ') .. known[1], kind
+  local existing = try('HMGET', key, 'state', 'payload', 'capability')
+  if existing.err and check_permissions(existing, 'HGET', key, 'state') then return 'conflict unusable', kind end
+  if existing[1] then
+    if existing[3] and existing[3] ~= capability then return 'conflict other ' .. existing[3], kind end
+    return (existing[2] == payload and 'duplicate ' or 'conflict ') .. existing[1], kind
   end
   if not kind then return 'unusable ' .. stream, kind end
-  local gates = gates_of(capability)
-  local inbox = (gates or kind == 'none') and string.match(stream, '^inbox:(.+)$', #TAG + 1)
-  if gates and inbox then return 'refused limits', kind end
-  local line, deadline
+  local limits = gates_of(capability)
+  local inbox = (limits or kind == 'none') and string.match(stream, '^inbox:(.+)$', #TAG + 1)
+  if limits and inbox then return 'refused limits', kind end
+  local flow, deadline
   local due = when ~= '' and (string.sub(when, 1, 1) == '+' and now + tonumber(string.sub(when, 2)) or tonumber(when))
   for j = 1, #extra, 2 do
     if extra[j] == 'deadline' then
@@ -38,13 +41,13 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
       local late = due and due - tonumber(deadline)
       if late and late >= 0 then return 'refused due ' .. text(late), kind end
     end
-    if extra[j] == 'bounds' then line = fields(extra) end
+    if extra[j] == 'bounds' then flow = fields(extra) end
   end
-  if line then
-    local refused = bounded(line, 'task ' .. capability, now)
+  if flow then
+    local refused = check_flow(flow, 'task ' .. capability, now)
     if refused then return refused, kind end
-    record_in_flow(line.correlation, {task = capability, id = id, causation = line.causation, hops = line.hops,
-      by = line.by,
+    record_in_flow(flow.correlation, {task = capability, id = id, causation = flow.causation, hops = flow.hops,
+      by = flow.by,
       at = at})
   end
   local entry = {'id', id, 'payload', payload, 'attempt', '1', 'at', at}
@@ -63,8 +66,8 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
     end
   end
   if #record > 2 * WIDEST then return 'unusable headers', kind end
-  if when == '' and gates and not has_backlog(stream) then
-    local place = stand_in_line(id, fields(record), gates, now)
+  if when == '' and limits and not has_backlog(stream) then
+    local place = stand_in_line(id, fields(record), limits, now)
     if not place then return 'unusable ' .. TAG .. 'wait:' .. capability, kind end
     redis.call('HSET', key, 'entry', '', 'place', place, unpack(record))
   elseif when == '' then

@@ -1,13 +1,13 @@
--- The journal of a run, and how a run learns that something happened.
+-- Run journals, wake-ups and notifications.
 -- Uses streams, list_updates
 
--- The stream of a workflow, in the version that a run was started with.
+-- Returns the key of the wake-up stream for a workflow version.
 local function runs_of(workflow, version)
   return TAG .. 'runs:' .. workflow .. ((version or '1') ~= '1' and '@' .. version or '')
 end
 
--- Wakes the run `id`: its one wake-up entry is added, its head is queued. Where the stream cannot take it, the run is
--- parked, and woken again by `due`, until it can. `from` is the state in which it waited, if it did.
+-- Queues a run by adding its single wake-up entry. If the stream cannot be written, parks the run and retries through
+-- `due`. `from` is the state in which the run waited, if any.
 local function wake(id, workflow, version, now, from)
   local stream = runs_of(workflow or '', version)
   if stream_kind(stream) == 'none' then
@@ -26,126 +26,125 @@ local function wake(id, workflow, version, now, from)
   end
 end
 
--- A word for the life of a run that begins now: all that it makes has it in its id, so that another life under the same
--- id never meets what this one left. `former` is the life before, if it is known. Milliseconds since 1970 in
--- base 36: a run with a short retention may be gone, and begin again, within a second.
+-- Returns a token for a new life of a run. Everything that the run creates has the token in its ID, so a later run with
+-- the same ID never finds leftovers. The token is the epoch time in ms, in base 36, and is greater than `former`.
+-- Seconds would not do: a run with a short retention can expire and restart within one second.
 local function life_of(former, now)
-  local n, word = math.floor(now), ''
+  local n, token = math.floor(now), ''
   local before = former and tonumber(former, 36)
   if before and n <= before then n = before + 1 end
   repeat
     local digit = n % 36
-    word = string.sub('0123456789abcdefghijklmnopqrstuvwxyz', digit + 1, digit + 1) .. word
+    token = string.sub('0123456789abcdefghijklmnopqrstuvwxyz', digit + 1, digit + 1) .. token
     n = math.floor(n / 36)
   until n == 0
-  return word
+  return token
 end
 
--- A record longer than this is kept beside the journal, which is for people too: there a short one says where and how
--- long.
-local LARGE = 16384
+-- Longer records are stored in a separate hash, to keep the journal readable. A stub gives their index and size.
+local LARGE_RECORD_BYTES = 16384
 
--- Appends a record to the journal of the run `id`; returns how many there are, or nothing where it cannot be kept.
+-- Appends a record to a run's journal. Returns the new length, or nil if the write failed.
 local function append_journal(id, record)
   local journal = TAG .. 'journal:' .. id
-  if #record > LARGE then
-    local place = soft('LLEN', journal)
-    if not place then return nil end
-    place = text(place)
-    if not soft('HSET', TAG .. 'large:' .. id, place, record) then return nil end
-    -- Before the value stand its kind, its command and its name.
-    local said = #record
+  if #record > LARGE_RECORD_BYTES then
+    local index = soft('LLEN', journal)
+    if not index then return nil end
+    index = text(index)
+    if not soft('HSET', TAG .. 'large:' .. id, index, record) then return nil end
+    -- The stub keeps the record's kind, command and name, which precede the value.
+    local value_at = #record
     for _, name in ipairs({'result', 'payload', 'input', 'error'}) do
       local at = string.find(record, ',"' .. name .. '":', 1, true)
-      if at and at < said then said = at end
+      if at and at < value_at then value_at = at end
     end
-    record = string.sub(record, 1, math.min(said, 400) - 1) .. ',"large":' .. place .. ',"bytes":' .. text(#record) ..
-      '}'
+    record = string.sub(record, 1, math.min(value_at, 400) - 1) ..
+      ',"large":' .. index .. ',"bytes":' .. text(#record) .. '}'
   end
   return soft('RPUSH', journal, record)
 end
 
--- Place and bytes of the large record that `record` stands for; nothing where it is whole.
+-- Returns the index and size of the large record if `record` is a stub, otherwise nil.
 local function large_of(record)
   local at = string.find(record, ',"large":', -48, true)
   if at then return string.match(record, ',"large":(%d+),"bytes":(%d+)}$', at) end
 end
 
--- Records of that journal, whole, from the place `from` to `to`.
+-- Returns the journal records from index `from` to `to`, with stubs resolved.
 local function read_journal(id, from, to)
   local found = soft('LRANGE', TAG .. 'journal:' .. id, from, to)
   if not found then return nil end
   for i, record in ipairs(found) do
-    local place = large_of(record)
-    if place then found[i] = soft('HGET', TAG .. 'large:' .. id, place) or record end
+    local index = large_of(record)
+    if index then found[i] = soft('HGET', TAG .. 'large:' .. id, index) or record end
   end
   return found
 end
 
--- The journal of the run `id`, whole, where it is short; else how many records it has: whoever wants them reads them in
--- pages.
-local function carried(id)
+-- Returns a short journal in full, with its size in bytes. For a long journal, returns only its length, and the caller
+-- reads it in pages.
+local function inline_journal(id)
   local journal = TAG .. 'journal:' .. id
   local length, records, bytes = soft('LLEN', journal), {}, 0
   if not length then return nil end
   if length > 500 then return length end
   for from = 0, length - 1, 256 do
     for _, record in ipairs(redis.call('LRANGE', journal, from, from + 255)) do
-      local place, size = large_of(record)
+      local index, size = large_of(record)
       bytes = bytes + (size and tonumber(size) or #record)
       if bytes > BUDGET / 32 then return length end
-      records[#records + 1] = place and soft('HGET', TAG .. 'large:' .. id, place) or record
+      records[#records + 1] = index and soft('HGET', TAG .. 'large:' .. id, index) or record
     end
   end
   return records, bytes
 end
 
--- A nudge for the agent that executes the run `id`: `word` says how many records its journal has now, and `record` is
--- the last one: its size, where it is long. It may be lost: parking is refused while something is unread.
-local function nudge(client, id, word, record)
+-- Notifies the agent that executes a run. `status` is the journal's new length, or 'pause'. `record` is the last
+-- record, and only its size is sent if it is long. A lost notification is harmless: a run cannot park with unread
+-- records.
+local function nudge(client, id, status, record)
   if record and #record <= 4096 then
-    tell_client(client, 'run ' .. id, 'nudge ' .. word, 'value', record)
+    tell_client(client, 'run ' .. id, 'nudge ' .. status, 'value', record)
   else
-    tell_client(client, 'run ' .. id, 'nudge ' .. word .. (record and ' ' .. #record or ''))
+    tell_client(client, 'run ' .. id, 'nudge ' .. status .. (record and ' ' .. #record or ''))
   end
 end
 
--- Writes into the journal of the run `id` that something happened, and sees to it that somebody reads it. `path` names
--- the open command that it answers ('' for signals and cancellations): a command that is not open has been answered
--- before, or is no longer wanted, and nothing changes. `target`: what has to be open there; after a run
--- began anew the path may be another command's.
--- Returns 'told', 'woken', 'closed' or 'duplicate'; after the first two also what was open there.
+-- Appends `record` to a run's journal, and wakes or notifies the run. `path` is the open command that the record
+-- answers, or '' for signals and cancellations. If that command is no longer open, nothing changes. If `target` is
+-- given, the command must match it, because a restarted run may reuse the path for another command.
+-- Returns 'told', 'woken', 'closed' or 'duplicate'. The first two also return the command's target.
 local function tell_run(id, path, record, now, target)
   local key = TAG .. 'run:' .. id
-  local r = soft('HMGET', key, 'state', 'capability', 'version', 'client', 'open ' .. path, 'begins')
-  local state = r and r[1]
+  local run = soft('HMGET', key, 'state', 'capability', 'version', 'client', 'open ' .. path, 'begins')
+  local state = run and run[1]
   if not state or state == 'succeeded' or state == 'failed' or state == 'cancelled' then return 'closed' end
-  if target and r[5] ~= target or path ~= '' and not r[5] then return 'duplicate' end
+  if target and run[5] ~= target or path ~= '' and not run[5] then return 'duplicate' end
   local count = append_journal(id, record)
-  -- The command stays open: it is not answered.
+  -- The write failed, so the command stays open.
   if not count then return 'closed' end
   if path ~= '' then redis.call('HDEL', key, 'open ' .. path) end
   if state == 'parked' then
-    if r[6] then
-      -- It was started for later.
-      if (finite(r[6]) or 0) > now then return 'told', r[5] end
+    if run[6] then
+      -- The run has a delayed start.
+      if (finite(run[6]) or 0) > now then return 'told', run[5] end
       redis.call('HDEL', key, 'begins')
       soft('ZREM', TAG .. 'due', 'wake ' .. id)
     end
-    wake(id, r[2], r[3], now, 'parked')
-    return 'woken', r[5]
+    wake(id, run[2], run[3], now, 'parked')
+    return 'woken', run[5]
   end
-  if state == 'running' and r[4] then nudge(r[4], id, count, record) end
-  return 'told', r[5]
+  if state == 'running' and run[4] then nudge(run[4], id, count, record) end
+  return 'told', run[5]
 end
 
--- Tells the run `id` that the timer at `path` has fired; returns what `tell_run` does.
+-- Records that the timer at `path` fired. Returns the result of `tell_run`.
 local function tell_timer(id, path, now)
   return tell_run(id, path, '{"what":"fired","of":"' .. path .. '","at":"' .. iso(now) .. '"}', now)
 end
 
--- Tells the run `id` of its timers whose time has passed, the earliest first. No agent has lived to do that where some
--- are more than a second late: what comes now comes after them.
+-- Fires a run's overdue timers, earliest first, so that they precede the next record. This is only needed if a timer is
+-- over a second late, which means that no agent was running.
 local function tell_late_timers(id, now)
   local due = TAG .. 'due'
   if #(soft('ZRANGE', due, '-inf', text(now - 1000), 'BYSCORE', 'LIMIT', 0, 1) or {}) == 0 then return end
@@ -164,7 +163,7 @@ local function tell_late_timers(id, now)
   end
 end
 
--- The record of a command's outcome in a run's journal; `value` is JSON for 'succeeded' and text else.
+-- Builds the journal record for a command's outcome. `value` is JSON for 'succeeded', otherwise an error message.
 local function outcome(path, state, value, at)
   if state == 'succeeded' then
     return '{"what":"done","of":"' .. path .. '","result":' .. value .. ',"at":"' .. at .. '"}'

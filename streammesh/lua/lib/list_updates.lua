@@ -1,21 +1,21 @@
--- The sources of lists and numbers, so that nobody has to look for tasks and runs. Each changes in the script that
--- changes the state.
+-- Maintains the indexes and counters behind task and run listings, so that readers never scan keys. The script that
+-- changes a state also updates its index.
 
--- Appends ids to a list of the last ones, which has `most` at least.
-local function remember_last(key, most, ...)
+-- Appends IDs to a capped list, which keeps at least the newest `min_length`.
+local function remember_last(key, min_length, ...)
   local count = try('RPUSH', key, ...)
   if type(count) ~= 'number' then return soft('RPUSH', key, ...) end
-  if count > 2 * most then soft('LTRIM', key, -most, -1) end
+  if count > 2 * min_length then soft('LTRIM', key, -min_length, -1) end
 end
 
--- Tasks have ended: `{mesh}:ended:<state>:<capability>` has the last ones. `word` is that state and capability.
-local function note_ended(word, ids) remember_last(TAG .. 'ended:' .. word, 200, unpack(ids)) end
+-- Adds finished tasks to `{mesh}:ended:<suffix>`, where `suffix` is `<state>:<capability>`.
+local function note_ended(suffix, ids) remember_last(TAG .. 'ended:' .. suffix, 200, unpack(ids)) end
 
--- The run `id` begins; `stream` has the wake-ups of its workflow.
+-- Adds a run to its workflow's list of recent starts. `stream` is the workflow's wake-up stream.
 local function note_started(id, stream) remember_last(TAG .. 'started:' .. string.sub(stream, #TAG + 6), 5000, id) end
 
--- The run `id` has changed its state; `from` is nothing where it was not there. `{mesh}:tally:<workflow>` counts those
--- that are parked, paused and stuck, and how many have ended in each state; the stream counts the others.
+-- Counts a run's state change. `from` is nil if the previous state was not counted. `{mesh}:tally:<workflow>` counts
+-- parked, paused, stuck and finished runs. The wake-up stream gives the queued and running counts.
 local function count_run(id, stream, from, to, now)
   local tally = TAG .. 'tally:' .. string.sub(stream, #TAG + 6)
   local halted = from == 'paused' or from == 'stuck'

@@ -7,7 +7,7 @@ local odd = {}
 local function see(command, key, ...)
   local got = try(command, key, ...)
   if type(got) ~= 'table' or not got.err then return got end
-  got = check_rights(got, command, key, ...)
+  got = check_permissions(got, command, key, ...)
   if string.find(tostring(got.err), 'wrong kind of value', 1, true) then
     odd[command == 'XINFO' and (...) or key] = true
   end

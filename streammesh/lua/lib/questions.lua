@@ -1,20 +1,20 @@
--- The questions of runs to people. An open one stands in the head of its run, `open <path>` is
--- `ask <due> <lasts> <JSON>` (ms; 0 0 where it waits without end), and in `{mesh}:asks`, where people find it.
+-- Questions that runs ask people. An open question is listed in `{mesh}:asks` and stored in the run's head, where `open
+-- <path>` is `ask <due ms> <timeout ms> <JSON>`. Both numbers are 0 if the question has no timeout.
 
--- The run `id` asks `body` at `path`, for `lasts` ms (0: without end). `to` names who is meant, or nobody.
-local function open_question(id, path, lasts, to, body, now)
-  local due = lasts == '0' and '0' or text(now + tonumber(lasts))
-  redis.call('HSET', TAG .. 'run:' .. id, 'open ' .. path, 'ask ' .. due .. ' ' .. lasts .. ' ' .. body)
+-- Opens the question `body` at `path`. `timeout_ms` is '0' for no timeout. `to` is the recipient, or ''.
+local function open_question(id, path, timeout_ms, to, body, now)
+  local due = timeout_ms == '0' and '0' or text(now + tonumber(timeout_ms))
+  redis.call('HSET', TAG .. 'run:' .. id, 'open ' .. path, 'ask ' .. due .. ' ' .. timeout_ms .. ' ' .. body)
   if due ~= '0' then soft('ZADD', TAG .. 'due', due, 'run ' .. id .. ' ' .. path) end
   soft('ZADD', TAG .. 'asks', text(now), id .. ' ' .. path)
   event('ask.opened', 'run', id, 'question', id .. '/' .. path, 'to', to, 'at', iso(now))
 end
 
--- The question at `path` is open no longer: `how` is answered, expired or withdrawn.
-local function close_question(id, path, how, by, now)
+-- Closes the question at `path`. `resolution` is answered, expired or withdrawn.
+local function close_question(id, path, resolution, by, now)
   soft('ZREM', TAG .. 'due', 'run ' .. id .. ' ' .. path)
-  -- Once: an operator's answer closes it, and takes it back as well.
+  -- Emit only one event: skipping the step both answers and withdraws the question.
   if soft('ZREM', TAG .. 'asks', id .. ' ' .. path) == 1 then
-    event('ask.' .. how, 'run', id, 'question', id .. '/' .. path, 'by', by, 'at', iso(now))
+    event('ask.' .. resolution, 'run', id, 'question', id .. '/' .. path, 'by', by, 'at', iso(now))
   end
 end

@@ -54,7 +54,7 @@ end
 -- `f.bounds` says 'hops count fan_out' (a fan-out of 0 is none). The message that begins a flow is not counted: most
 -- are alone in theirs.
 -- Returns nothing, or 'refused <guard> <limit>'.
-local function bounded(f, what, now)
+local function check_flow(f, what, now)
   local hops, count, fan = string.match(f.bounds or '', '^(%d+) (%d+) (%d+)$')
   if not hops or not f.correlation then return end
   if (finite(f.hops) or 0) > tonumber(hops) then return refuse_publish('hops', hops, f, what, now) end

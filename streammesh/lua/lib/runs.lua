@@ -1,22 +1,22 @@
--- The life of a run.
+-- The run lifecycle: start, cancel, finish and release open commands.
 -- Uses streams, list_updates, journal, questions, replies, tasks, auction_endings
 
--- The life of the run `id`, as its journal says.
-local function lives(id)
+-- Returns the run's life token (see `life_of`) from its first journal record.
+local function current_life(id)
   local first = soft('LINDEX', TAG .. 'journal:' .. id, '0')
   return first and string.match(first, '^{"what":"start","life":"(%w+)"')
 end
 
--- The value of the pair `name` of a start; nothing where there is none.
+-- Returns the value of the start pair `name` in ARGV, or nil.
 local function pair_of(name, pairs_at)
   for j = pairs_at + 1, pairs_at > 0 and pairs_at + 2 * tonumber(ARGV[pairs_at]) or 0, 2 do
     if ARGV[j] == name then return ARGV[j + 1] end
   end
 end
 
--- A run that is there gets the signals that came with a start, once: a pair 'signal <word>' marks it. 'late' where it
--- has ended.
-local function deliver(id, final, records_at, records, pairs_at, now)
+-- Delivers the signals of a start to an existing run. The pair 'signal <token>' prevents a second delivery. Returns
+-- 'late ' if the run has ended, otherwise 'attached '.
+local function deliver_start_signals(id, final, records_at, records, pairs_at, now)
   local mark
   for j = pairs_at + 1, pairs_at + 2 * tonumber(ARGV[pairs_at]), 2 do
     if string.sub(ARGV[j], 1, 7) == 'signal ' then mark = ARGV[j] end
@@ -32,34 +32,35 @@ local function deliver(id, final, records_at, records, pairs_at, now)
   return 'attached '
 end
 
--- Starts the run `id`; records and pairs are places in ARGV (count 0: none), the records get the time. Known ids by
--- `policy`, unless this very start has made the run, as the pair 'made' says; `digest` tells the input of an id that
--- somebody chose from others ('' or nil: nobody did).
+-- Starts a run. `records_at` and `pairs_at` are ARGV indexes, and each record gets a timestamp. `policy` handles an
+-- existing ID, unless the pair 'made' shows that this same request created the run. `digest` identifies the input if
+-- the caller chose the ID, and is '' or nil otherwise.
 local finish_run
 local function start_run(id, workflow, version, input, policy, records_at, records, pairs_at, now, digest)
   local key = TAG .. 'run:' .. id
-  local had = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability')
-  if had.err then return 'unusable ' .. key end
-  local state = had[1]
-  if had[2] and had[2] == pair_of('made', pairs_at) then return 'ok' end
+  local existing = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability')
+  if existing.err then return 'unusable ' .. key end
+  local state = existing[1]
+  if existing[2] and existing[2] == pair_of('made', pairs_at) then return 'ok' end
   local final = state == 'succeeded' or state == 'failed' or state == 'cancelled'
-  if policy == 'again' then policy = final and had[5] == workflow and 'replace' or 'attach' end
+  if policy == 'again' then policy = final and existing[5] == workflow and 'replace' or 'attach' end
   local stream = runs_of(workflow, version)
   if (not state or policy == 'replace') and not stream_kind(stream) then return 'unusable ' .. stream end
-  -- How often it began anew: no question of a former one has the path of a later one.
+  -- The generation counts restarts, so that questions of different generations never share a path.
   local former, generation
   if not state then
-    -- Of a run whose head is gone: expired a moment before, or deleted by hand.
-    former = lives(id)
+    -- The head may have just expired or been deleted manually, leaving the other keys behind.
+    former = current_life(id)
     redis.call('DEL', TAG .. 'journal:' .. id, TAG .. 'large:' .. id, TAG .. 'chunks:run ' .. id)
   else
     if policy == 'fail' then return 'conflict ' .. state end
     if policy ~= 'replace' then
-      local was = redis.call('HMGET', key, 'capability', 'input', 'version')
-      if was[1] ~= workflow then return 'other workflow ' .. tostring(was[1]) end
-      if was[3] and was[3] ~= tostring(version) then return 'other version ' .. was[3] end
-      if digest and digest ~= '' and was[2] and was[2] ~= digest then return 'other input ' .. state end
-      return (records > 0 and deliver(id, final, records_at, records, pairs_at, now) or 'attached ') .. state
+      local stored = redis.call('HMGET', key, 'capability', 'input', 'version')
+      if stored[1] ~= workflow then return 'other workflow ' .. tostring(stored[1]) end
+      if stored[3] and stored[3] ~= tostring(version) then return 'other version ' .. stored[3] end
+      if digest and digest ~= '' and stored[2] and stored[2] ~= digest then return 'other input ' .. state end
+      return (records > 0 and deliver_start_signals(id, final, records_at, records, pairs_at, now) or 'attached ') ..
+        state
     end
     if not final then
       local old = redis.call('HMGET', key, 'capability', 'version', 'entry')
@@ -67,11 +68,11 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
       ack_and_delete(runs_of(old[1], old[2]), {old[3] or nil})
       finish_run(id, 'cancelled', 'replaced by a new start', '1', now)
     end
-    former = lives(id)
-    generation = text((finite(had[4]) or 0) + 1)
+    former = current_life(id)
+    generation = text((finite(existing[4]) or 0) + 1)
     redis.call('DEL', key, TAG .. 'journal:' .. id, TAG .. 'large:' .. id, TAG .. 'chunks:run ' .. id)
-    -- The fence only grows, also across a replacement.
-    redis.call('HSET', key, 'attempt', had[3] or '0', 'generation', generation)
+    -- The attempt number is the fencing token, so it must keep growing across a replacement.
+    redis.call('HSET', key, 'attempt', existing[3] or '0', 'generation', generation)
   end
   local at = iso(now)
   redis.call('HSET', key, 'state', 'queued', 'capability', workflow, 'version', version, 'started_at', at)
@@ -107,21 +108,21 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   return 'ok'
 end
 
--- Tells a parent what became of its child, if it has.
-local function report(id, now)
-  local r = redis.call('HMGET', TAG .. 'run:' .. id, 'state', 'parent', 'path', 'result', 'error', 'error_detail')
-  if not r[2] then return end
-  local final = r[1] == 'succeeded' or r[1] == 'failed' or r[1] == 'cancelled'
-  for path in string.gmatch(final and r[3] or '', '%S+') do
-    local open = soft('HGET', TAG .. 'run:' .. r[2], 'open ' .. path)
+-- Notifies the parent of the run `id`, if the run has finished.
+local function notify_parent(id, now)
+  local run = redis.call('HMGET', TAG .. 'run:' .. id, 'state', 'parent', 'path', 'result', 'error', 'error_detail')
+  if not run[2] then return end
+  local final = run[1] == 'succeeded' or run[1] == 'failed' or run[1] == 'cancelled'
+  for path in string.gmatch(final and run[3] or '', '%S+') do
+    local open = soft('HGET', TAG .. 'run:' .. run[2], 'open ' .. path)
     if open and string.sub(open, 1, #id + 7) == 'child ' .. id .. ' ' then
-      local record = outcome(path, r[1], r[1] == 'succeeded' and (r[4] or 'null') or r[5] or '', iso(now))
-      tell_run(r[2], path, r[1] == 'failed' and r[6] and with_detail(record, '', r[6]) or record, now)
+      local record = outcome(path, run[1], run[1] == 'succeeded' and (run[4] or 'null') or run[5] or '', iso(now))
+      tell_run(run[2], path, run[1] == 'failed' and run[6] and with_detail(record, '', run[6]) or record, now)
     end
   end
 end
 
--- Takes back what an open command had set in motion.
+-- Cancels the work that an open command started.
 local function release_command(id, path, target, now)
   local kind, rest = string.match(target, '^(%a+) ?(.*)$')
   if kind == 'timer' then
@@ -129,30 +130,30 @@ local function release_command(id, path, target, now)
   elseif kind == 'ask' then
     close_question(id, path, 'withdrawn', '', now)
   elseif kind == 'task' then
-    -- Others may count on one that is unique or was debounced: it goes on.
+    -- A unique or debounced task keeps running, because other callers may depend on it.
     if not string.find(soft('HGET', TAG .. 'task:' .. rest, 'waiters') or '', 'run=', 1, true) then
       cancel_task(rest, 'its run', '3600000', now)
     end
   elseif kind == 'auction' then
     cancel_auction(rest, 'its run', now)
   elseif kind == 'vote' then
-    -- The next one that comes to it closes it: no other outcome is possible from here on.
+    -- The next script that handles the vote closes it as cancelled.
     if soft('HGET', TAG .. 'vote:' .. rest, 'state') == 'open' then
       redis.call('HSET', TAG .. 'vote:' .. rest, 'cancel', 'its run')
       soft('ZADD', TAG .. 'due', text(now), 'vote ' .. rest)
     end
   elseif kind == 'child' then
     local child, close = string.match(rest, '^(%S+) ?(%S*)')
-    -- Another command of the same run may wait for it as well: it goes on until nobody does.
-    local wanted = soft('HMGET', TAG .. 'run:' .. child, 'parent', 'path') or {}
-    for other in string.gmatch(wanted[1] == id and wanted[2] or '', '%S+') do
+    -- Keep the child running while another command of this run still waits for it.
+    local link = soft('HMGET', TAG .. 'run:' .. child, 'parent', 'path') or {}
+    for other in string.gmatch(link[1] == id and link[2] or '', '%S+') do
       local open = other ~= path and redis.call('HGET', TAG .. 'run:' .. id, 'open ' .. other)
       if open and string.sub(open, 1, #child + 7) == 'child ' .. child .. ' ' then return end
     end
     if close == 'terminate' then
-      local r = soft('HMGET', TAG .. 'run:' .. child, 'state', 'capability', 'version', 'entry') or {}
-      if r[1] and r[1] ~= 'succeeded' and r[1] ~= 'failed' and r[1] ~= 'cancelled' then
-        ack_and_delete(runs_of(r[2], r[3]), {r[4] or nil})
+      local child_run = soft('HMGET', TAG .. 'run:' .. child, 'state', 'capability', 'version', 'entry') or {}
+      if child_run[1] and child_run[1] ~= 'succeeded' and child_run[1] ~= 'failed' and child_run[1] ~= 'cancelled' then
+        ack_and_delete(runs_of(child_run[2], child_run[3]), {child_run[4] or nil})
         finish_run(child, 'cancelled', 'terminated with its parent', '604800000', now)
       end
     elseif close ~= 'abandon' then
@@ -161,9 +162,9 @@ local function release_command(id, path, target, now)
   end
 end
 
--- Takes back everything that the run `id`, with the head `r`, had set in motion.
-local function release_all(id, r, now)
-  for name, target in pairs(r) do
+-- Releases every open command in the run's `head`.
+local function release_all(id, head, now)
+  for name, target in pairs(head) do
     local path = string.match(name, '^open (.+)$')
     if path then
       redis.call('HDEL', TAG .. 'run:' .. id, name)
@@ -172,18 +173,17 @@ local function release_all(id, r, now)
   end
 end
 
--- Children that nobody waits for stay with the run `id`, with the head `r`, when it goes on as new: each under a path
--- that no later command has.
-local function keep_children(id, r, generation)
+-- Carries detached children over a continue-as-new. Each child moves to a path that no later command can have.
+local function keep_children(id, head, generation)
   for name, target in pairs(fields(redis.call('HGETALL', TAG .. 'run:' .. id))) do
     local path = string.match(name, '^open (.+)$')
     local child = path and string.match(target, '^child (%S+) %S* detached$')
     if child then
-      r[name] = nil
+      head[name] = nil
       if string.sub(path, 1, 1) ~= '~' then
         local kept, paths = '~' .. generation .. '/' .. path, {}
-        for word in string.gmatch(redis.call('HGET', TAG .. 'run:' .. child, 'path') or '', '%S+') do
-          paths[#paths + 1] = word == path and kept or word
+        for child_path in string.gmatch(redis.call('HGET', TAG .. 'run:' .. child, 'path') or '', '%S+') do
+          paths[#paths + 1] = child_path == path and kept or child_path
         end
         redis.call('HDEL', TAG .. 'run:' .. id, name)
         redis.call('HSET', TAG .. 'run:' .. id, 'open ' .. kept, target)
@@ -193,23 +193,23 @@ local function keep_children(id, r, generation)
   end
 end
 
--- Answers an update of the run `id`, once: `state` is succeeded, with JSON, or failed, with a text. One that is left
--- `unanswered` may be asked again. The open ones stand in the head of the run, `update <id>`.
+-- Answers an update, at most once. `state` is succeeded (`value` is JSON) or failed (`value` is an error message). An
+-- `unanswered` update may be sent again. The run's head lists open updates as `update <id>`.
 local function answer_update(id, update, state, value, now, unanswered)
   local name = 'update ' .. id .. '/' .. update
   redis.call('HDEL', TAG .. 'run:' .. id, 'update ' .. update)
-  local r = soft('HMGET', key_of(name), 'state', 'waiters', 'asked') or {}
-  if r[1] ~= 'open' then return end
+  local record = soft('HMGET', key_of(name), 'state', 'waiters', 'asked') or {}
+  if record[1] ~= 'open' then return end
   redis.call('HSET', key_of(name), 'state', state, state == 'succeeded' and 'result' or 'error', value)
   if unanswered then redis.call('HSET', key_of(name), 'unanswered', '1') end
-  -- A webhook may send the same update again for days: it gets this answer.
-  redis.call('PEXPIRE', key_of(name), r[3] and 259200000 or 3600000)
-  notify_waiters(name, {waiters = r[2]}, state, value, now)
+  -- A webhook may resend the same update for days, and must get the same answer.
+  redis.call('PEXPIRE', key_of(name), record[3] and 259200000 or 3600000)
+  notify_waiters(name, {waiters = record[2]}, state, value, now)
 end
 
--- The open updates in the head `r` of the run `id` get no answer any more, but for those in `kept`.
-local function fail_updates(id, r, why, kept, now)
-  for name in pairs(r) do
+-- Fails the open updates in the run's `head`, except those in `kept`.
+local function fail_updates(id, head, why, kept, now)
+  for name in pairs(head) do
     local update = string.match(name, '^update (.+)$')
     if update and not kept[update] then
       answer_update(id, update, 'failed', 'run ' .. id .. why, now, true)
@@ -217,40 +217,40 @@ local function fail_updates(id, r, why, kept, now)
   end
 end
 
--- Ends the run `id`: outcome, last journal record, what is still open, parent, waiters, retention (`keep`, in ms,
--- unless its start said otherwise).
-finish_run = function(id, state, value, keep, now)
+-- Finishes a run: records the outcome, releases open commands, notifies the parent and waiters, and sets the expiry. A
+-- retention given at the start overrides `retention_ms`.
+finish_run = function(id, state, value, retention_ms, now)
   local key = TAG .. 'run:' .. id
-  local r = fields(redis.call('HGETALL', key))
+  local head = fields(redis.call('HGETALL', key))
   local at = iso(now)
   redis.call('HSET', key, 'state', state, state == 'succeeded' and 'result' or 'error', value, 'finished_at', at)
-  count_run(id, runs_of(r.capability or '', r.version), r.state, state, now)
+  count_run(id, runs_of(head.capability or '', head.version), head.state, state, now)
   append_journal(id, '{"what":"end","state":"' .. state .. '",' ..
     (state == 'succeeded' and '"result":' .. value or '"error":' .. cjson.encode(value)) ..
-    (state == 'failed' and r.error_detail and ',"where":' .. cjson.encode(r.error_at) .. ',"detail":' ..
-      cjson.encode(r.error_detail) or '') ..
+    (state == 'failed' and head.error_detail and ',"where":' .. cjson.encode(head.error_at) .. ',"detail":' ..
+      cjson.encode(head.error_detail) or '') ..
     ',"at":"' .. at .. '"}')
-  if r.begins then soft('ZREM', TAG .. 'due', 'wake ' .. id) end
-  if r.deadline then soft('ZREM', TAG .. 'due', 'end ' .. id) end
-  release_all(id, r, now)
-  fail_updates(id, r, ' has ended without an answer', {}, now)
-  if r.parent then report(id, now) end
-  notify_waiters('run ' .. id, {waiters = r.waiters}, state, value, now)
-  event('run.' .. state, 'run', id, 'workflow', r.capability, 'at', at)
-  keep = finite(r.retention) and r.retention or keep
-  redis.call('PEXPIRE', key, keep)
-  redis.call('PEXPIRE', TAG .. 'journal:' .. id, keep)
-  redis.call('PEXPIRE', TAG .. 'large:' .. id, keep)
+  if head.begins then soft('ZREM', TAG .. 'due', 'wake ' .. id) end
+  if head.deadline then soft('ZREM', TAG .. 'due', 'end ' .. id) end
+  release_all(id, head, now)
+  fail_updates(id, head, ' has ended without an answer', {}, now)
+  if head.parent then notify_parent(id, now) end
+  notify_waiters('run ' .. id, {waiters = head.waiters}, state, value, now)
+  event('run.' .. state, 'run', id, 'workflow', head.capability, 'at', at)
+  retention_ms = finite(head.retention) and head.retention or retention_ms
+  redis.call('PEXPIRE', key, retention_ms)
+  redis.call('PEXPIRE', TAG .. 'journal:' .. id, retention_ms)
+  redis.call('PEXPIRE', TAG .. 'large:' .. id, retention_ms)
 end
 
--- Asks the run `id` to end. One that was started for later ends at once, since no line of it has run; so does one that
--- is `late`, and that no agent has claimed.
+-- Requests cancellation of a run. The run ends immediately if none of its code has run, which means that its delayed
+-- start is still ahead, or that it is `late` and no agent has claimed it.
 local function cancel_run(id, by, now, late)
   local record = '{"what":"cancel","by":' .. cjson.encode(by) .. ',"at":"' .. iso(now) .. '"}'
-  local r = redis.call('HMGET', TAG .. 'run:' .. id, 'begins', 'agent', 'state', 'capability', 'version', 'entry')
-  local unclaimed = late and not r[2] and (r[3] == 'queued' or r[3] == 'parked')
-  if unclaimed or (finite(r[1]) or 0) > now then
-    if r[3] == 'queued' then ack_and_delete(runs_of(r[4], r[5]), {r[6] or nil}) end
+  local head = redis.call('HMGET', TAG .. 'run:' .. id, 'begins', 'agent', 'state', 'capability', 'version', 'entry')
+  local unclaimed = late and not head[2] and (head[3] == 'queued' or head[3] == 'parked')
+  if unclaimed or (finite(head[1]) or 0) > now then
+    if head[3] == 'queued' then ack_and_delete(runs_of(head[4], head[5]), {head[6] or nil}) end
     append_journal(id, record)
     finish_run(id, 'cancelled', 'cancelled by ' .. by .. ' before it began', '604800000', now)
   else

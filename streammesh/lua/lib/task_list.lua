@@ -1,15 +1,15 @@
--- The list of tasks: unfinished ones from their streams, lines and `due`, ended ones from the lists of the last ones.
+-- Task listings. Unfinished tasks come from streams, wait queues and `due`. Finished tasks come from capped lists.
 -- Uses streams, newest_entries
 
--- The ids of what waits in the stream `key`, or with `held` of what agents hold.
+-- Iterates over the IDs of the queued tasks in a stream or, if `held` is set, of the tasks that agents have claimed.
 local function ids_of_entries(key, capability, held)
-  local word, next_entry = raw_word(key), nil
+  local raw_prefix, next_entry = raw_word(key), nil
   if held then
     local pending = see('XPENDING', key, 'agents', '-', '+', 500) or {}
     next_entry = function()
-      local one = table.remove(pending)
-      -- Somebody may have deleted the entry.
-      return one and ((see('XRANGE', key, one[1], one[1]) or {})[1] or {one[1], {}})
+      local delivery = table.remove(pending)
+      -- The entry may have been deleted.
+      return delivery and ((see('XRANGE', key, delivery[1], delivery[1]) or {})[1] or {delivery[1], {}})
     end
   else
     local group = (see('XINFO', 'GROUPS', key) or {})[1]
@@ -19,20 +19,20 @@ local function ids_of_entries(key, capability, held)
     while true do
       local entry = next_entry()
       if not entry then return nil end
-      local f = fields(entry[2])
-      if f.payload and not f.type then
-        local at = f.at or iso(tonumber(string.match(entry[1], '^%d+')))
-        -- One without a record came by a bare XADD: that is written when an agent takes it.
-        return identity(f, entry[1], word), {'queued', at, capability or f.capability or '', entry[1]}
+      local values = fields(entry[2])
+      if values.payload and not values.type then
+        local at = values.at or iso(tonumber(string.match(entry[1], '^%d+')))
+        -- A task added by a plain XADD has no record until an agent claims it.
+        return identity(values, entry[1], raw_prefix), {'queued', at, capability or values.capability or '', entry[1]}
       end
     end
   end
 end
 
--- A source of all that `next_id` gives, in the order of their times.
-local function sorted(next_id, prefix, names, had, left)
+-- Reads every record from `next_id` and iterates over them, newest first.
+local function sorted(next_id, prefix, names, seen, budget)
   local all, at = {}, 0
-  local read = records_of(next_id, prefix, names, had, left)
+  local read = records_of(next_id, prefix, names, seen, budget)
   for item, time in read do all[#all + 1] = {item, time} end
   table.sort(all, function(a, b) return a[2] > b[2] end)
   return function()
@@ -41,7 +41,7 @@ local function sorted(next_id, prefix, names, had, left)
   end
 end
 
--- The ids in a flat list, which `pattern` takes out of its members.
+-- Iterates over the IDs that `pattern` captures from `members`.
 local function matches(members, pattern)
   local at = 0
   return function()
@@ -53,24 +53,23 @@ local function matches(members, pattern)
   end
 end
 
--- Looks at up to `a.most` tasks for up to `a.limit` that have one of the states in ' <state> … ', and, unless '', the
--- capability and at least the time `since`; `a.headers` are name and value in turns. Returns whether there may be more,
--- and id and `a.fields` of each.
-local function list_tasks(a)
-  local names, complete = {a.capability}, true
-  if a.capability == '' then
+-- Scans up to `query.most` tasks for up to `query.limit` matches. `states` has the form ' <state> … '. `capability` and
+-- `since` are ignored if ''. `headers` is a flat list of names and values. Returns {1 if the scan was complete, rows}.
+-- Each row has the ID and `query.fields`.
+local function list_tasks(query)
+  local names, complete = {query.capability}, true
+  if query.capability == '' then
     local size
-    names, size = some_members(TAG .. 'caps', a.names)
-    complete = size <= a.names
+    names, size = some_members(TAG .. 'caps', query.names)
+    complete = size <= query.names
   end
-  -- The four with which `a.fields` begins, and the headers, say whether it is one of them. Only then the others are
-  -- read.
-  local read, prefix, had, left = {unpack(a.fields, 1, 4)}, TAG .. 'task:', {}, {a.most}
-  for n = 1, #a.headers, 2 do read[#read + 1] = a.headers[n] end
-  local function wanted(state) return string.find(a.states, ' ' .. state .. ' ', 1, true) end
+  -- Filter on the first four fields and the headers. Read the other fields only for matches.
+  local read, prefix, seen, budget = {unpack(query.fields, 1, 4)}, TAG .. 'task:', {}, {query.most}
+  for n = 1, #query.headers, 2 do read[#read + 1] = query.headers[n] end
+  local function wanted(state) return string.find(query.states, ' ' .. state .. ' ', 1, true) end
   local sources = {}
   local function add(next_id, all)
-    sources[#sources + 1] = (all and sorted or records_of)(next_id, prefix, read, had, left)
+    sources[#sources + 1] = (all and sorted or records_of)(next_id, prefix, read, seen, budget)
   end
   local function add_stream(key, capability)
     if (see('XLEN', key) or 0) == 0 then return end
@@ -82,7 +81,7 @@ local function list_tasks(a)
     for _, lane in ipairs({'', ':high', ':low'}) do
       add_stream(TAG .. 'tasks:' .. name .. lane, name)
       if gated and wanted('queued') then
-        add(matches(see('ZRANGE', TAG .. 'wait:' .. name .. lane, 0, a.limit - 1) or {}, '(%S+)$'), true)
+        add(matches(see('ZRANGE', TAG .. 'wait:' .. name .. lane, 0, query.limit - 1) or {}, '(%S+)$'), true)
       end
     end
     for _, state in ipairs({'succeeded', 'failed', 'cancelled', 'expired', 'dead'}) do
@@ -90,7 +89,7 @@ local function list_tasks(a)
     end
   end
   if wanted('queued') or wanted('running') then
-    for _, agent in ipairs(see('ZRANGE', TAG .. 'inboxes', 0, a.names) or {}) do
+    for _, agent in ipairs(see('ZRANGE', TAG .. 'inboxes', 0, query.names) or {}) do
       add_stream(TAG .. 'inbox:' .. agent)
     end
   end
@@ -100,13 +99,13 @@ local function list_tasks(a)
   end
   local rows = {}
   newest_first(sources, function(item)
-    local r = item[2]
-    if not wanted(r[1]) or (r[2] or '') < a.since or a.capability ~= '' and r[3] ~= a.capability
-      or not has_headers(a, r) then
+    local record = item[2]
+    if not wanted(record[1]) or (record[2] or '') < query.since
+      or query.capability ~= '' and record[3] ~= query.capability or not has_headers(query, record) then
       return false
     end
-    rows[#rows + 1] = read_row(prefix, item, a.fields)
-    return #rows == a.limit
+    rows[#rows + 1] = read_row(prefix, item, query.fields)
+    return #rows == query.limit
   end)
-  return {complete and left[1] > 0 and 1 or 0, rows}
+  return {complete and budget[1] > 0 and 1 or 0, rows}
 end

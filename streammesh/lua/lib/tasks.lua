@@ -26,7 +26,7 @@ local function lane_of(r)
 end
 
 -- Takes the queued task `id` out of its stream, or out of the line of its capability.
-local function take_away(id, r)
+local function dequeue_task(id, r)
   if r.entry ~= '' then return ack_and_delete(lane_of(r), {r.entry}) end
   leave_line(id, r)
   -- The metrics count arrivals by stream entries, and this task never gets one.
@@ -135,7 +135,7 @@ local function cancel_task(id, by, keep, now)
   if r.state == 'delayed' then
     soft('ZREM', TAG .. 'due', 'task:' .. id)
   else
-    take_away(id, r)
+    dequeue_task(id, r)
   end
   unwatch_deadline(id, r.deadline)
   left_running(id, r, true, now)
