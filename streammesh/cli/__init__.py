@@ -1,8 +1,7 @@
-"""The command line `streammesh`: agents, tasks and a look inside, for people and for scripts.
+"""The `streammesh` command line.
 
-stdout carries data only; notices, progress and errors go to stderr. Every command knows `--json`. Exit codes are in
-`exit_codes`, the table of commands in `main`; each command is in a module of its noun. Modules that a command needs
-beyond click are imported when it runs, so that `--version`, `--help` and completion answer at once.
+Commands write data to stdout, and notices, progress and errors to stderr. They import everything except click lazily,
+so that `--version`, `--help` and shell completion start quickly.
 """
 
 from streammesh.cli.main import main, run

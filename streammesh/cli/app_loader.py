@@ -1,4 +1,4 @@
-"""Finds the Agent of `--app module:attribute`, with an answer for everything that can be wrong about it."""
+"""Load the Agent that `--app module:attribute` names."""
 
 from __future__ import annotations
 
@@ -20,42 +20,48 @@ if TYPE_CHECKING:
 def find_agent(app: str, *, verbose: bool = False) -> Agent:
     """Import ``module:attribute`` from the current directory or the path, and return the Agent.
 
-    The attribute may be left out when the module has `agent`, `app`, or one Agent only. Raises Ended (exit 2), which
-    names the attributes that are there instead.
+    The attribute is optional if the module has `agent`, `app` or exactly one Agent. On failure, raises Ended with exit
+    code 2 and a message that lists the module's agents.
     """
     from streammesh.agent.agent import Agent
 
     name, colon, attribute = app.partition(":")
     if not name or (colon and not attribute):
-        raise Ended(f"--app {app!r} is no app; expected module:agent, such as workers.reader:agent", 2)
+        raise Ended(f"invalid --app {app!r}; expected module:agent, such as workers.reader:agent", 2)
     if name.endswith(".py") or os.sep in name:
-        better = name.removesuffix(".py").strip("./").replace(os.sep, ".")
-        raise Ended(f"--app takes a module, not a file: --app {better}{colon}{attribute}", 2)
+        module_name = name.removesuffix(".py").strip("./").replace(os.sep, ".")
+        raise Ended(f"--app takes a module, not a file: --app {module_name}{colon}{attribute}", 2)
     module = _import(name, verbose)
-    # Not by isinstance, which evaluates lazy objects, such as the settings of Django.
-    here = {word: value for word, value in vars(module).items() if issubclass(type(value), Agent)}
+    # isinstance would evaluate lazy objects, such as Django's settings.
+    agents = {candidate: value for candidate, value in vars(module).items() if issubclass(type(value), Agent)}
     if not attribute:
-        attribute = next((word for word in ("agent", "app") if word in here), "")
-        if not attribute and len(here) != 1:
-            raise Ended(f"module {name} has {_listed(here, name)}; say which: --app {name}:NAME", 2)
-        attribute = attribute or next(iter(here))
+        attribute = next((candidate for candidate in ("agent", "app") if candidate in agents), "")
+        if not attribute and len(agents) != 1:
+            raise Ended(f"module {name} has {_describe_agents(agents, name)}; select one with --app {name}:NAME", 2)
+        attribute = attribute or next(iter(agents))
     found: Any = module
     for part in attribute.split("."):
         try:
             found = getattr(found, part)
         except AttributeError:
-            close = difflib.get_close_matches(part, [word for word in vars(module) if not word.startswith("_")], n=1)
+            close = difflib.get_close_matches(
+                part, [candidate for candidate in vars(module) if not candidate.startswith("_")], n=1
+            )
             hint = f", did you mean {close[0]}?" if close else ""
-            raise Ended(f"module {name} has no {attribute!r}{hint}; it has {_listed(here, name)}", 2) from None
+            raise Ended(
+                f"module {name} has no {attribute!r}{hint}; it has {_describe_agents(agents, name)}", 2
+            ) from None
     if not isinstance(found, Agent):
-        raise Ended(f"{app} is a {type(found).__name__}, not an Agent; the module has {_listed(here, name)}", 2)
+        raise Ended(
+            f"{app} is a {type(found).__name__}, not an Agent; the module has {_describe_agents(agents, name)}", 2
+        )
     return found
 
 
-def _listed(agents: dict[str, Agent], module: str) -> str:
+def _describe_agents(agents: dict[str, Agent], module: str) -> str:
     if not agents:
-        return 'no Agent (make one: agent = Agent("name"))'
-    return "the agents " + ", ".join(f"{module}:{word}" for word in sorted(agents))
+        return 'no Agent (define one: agent = Agent("name"))'
+    return "the agents " + ", ".join(f"{module}:{candidate}" for candidate in sorted(agents))
 
 
 def _import(name: str, verbose: bool) -> Any:
@@ -64,8 +70,7 @@ def _import(name: str, verbose: bool) -> Any:
     here = os.getcwd()
     if here not in sys.path:
         sys.path.insert(0, here)
-    # An agent that the module starts by itself would work until it is stopped, and only then this command's agent would
-    # begin.
+    # If the module started its agent on import, the import would block until that agent stopped.
     token = declaring.set([])
     try:
         return importlib.import_module(name)
@@ -73,23 +78,22 @@ def _import(name: str, verbose: bool) -> Any:
         missing = error.name or ""
         if missing and (name == missing or name.startswith(f"{missing}.")):
             raise Ended(
-                f"there is no module {missing!r} in {here} or on the path; run from the folder that holds it, or set "
-                "PYTHONPATH",
+                f"there is no module {missing!r} in {here} or on the path; change to its directory or set PYTHONPATH",
                 2,
             ) from None
         raise Ended(f"module {name} needs {missing!r}, which is not installed in {sys.prefix}", 2) from None
     except KeyboardInterrupt:
         raise
     except BaseException as error:
-        # Also a SystemExit: a program that ends at once, without a word, looks as if its work was done.
+        # This includes SystemExit, because a silent exit would look like success.
         if verbose:
             traceback.print_exception(error)
-        # The last line in the user's files: a declaration that is refused raises its error in this package.
-        others = "importlib", os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
+        # Point to the user's last frame, because an invalid declaration raises inside streammesh.
+        ignored_paths = "importlib", os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
         frames = [
             frame
             for frame in traceback.extract_tb(error.__traceback__)
-            if not any(one in frame.filename for one in others)
+            if not any(path in frame.filename for path in ignored_paths)
         ]
         where = f" ({frames[-1].filename}:{frames[-1].lineno})" if frames else ""
         if isinstance(error, SyntaxError):

@@ -1,4 +1,4 @@
-"""Parts of the commands that act on all that match a filter: the question before, and the way to the end."""
+"""The confirmation prompt and progress reporting for commands that change everything matching a filter."""
 
 from __future__ import annotations
 
@@ -15,25 +15,24 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
 
-BULK = "With a filter it is a bulk act: agents go on with it when this command is interrupted. See streammesh bulk."
+BULK = "A filter starts a bulk operation, which agents finish if this command is interrupted. See `streammesh bulk`."
 
 
 def confirmed(verb: str, count: int, what: str, yes: bool) -> None:
-    """Ask before something is done to many, unless ``yes`` was given. Raises Ended, or UsageError where nobody can be
-    asked."""
+    """Ask for confirmation unless ``yes`` is set. Raise Ended if declined, or UsageError if there is no terminal."""
     if yes:
         return
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
-        raise click.UsageError(f"{count} {what} are meant; say --yes to {verb} them, or --dry-run to see them")
+        raise click.UsageError(f"{count} {what} match; pass --yes to {verb} them, or --dry-run to list them")
     if not click.confirm(f"{verb} {count} {what}?", err=True):
-        raise Ended("nothing was done", 1)
+        raise Ended("nothing was changed", 1)
 
 
 async def follow_act(mesh: Mesh, out: Output, act: str, count: int) -> AsyncIterator[tuple[str, str]]:
-    """Carry out a bulk act; gives the id of each thing and its outcome."""
-    said = 0
-    async for one in mesh.bulk.carry_out(act):
-        said += 1
-        yield one
-    if said < count:
-        out.note(f"{count - said} were done by agents meanwhile; streammesh bulk show {act}")
+    """Execute a bulk operation, and yield the ID and outcome of each item."""
+    reported = 0
+    async for outcome in mesh.bulk.carry_out(act):
+        reported += 1
+        yield outcome
+    if reported < count:
+        out.note(f"agents processed the other {count - reported}; see: streammesh bulk show {act}")

@@ -1,4 +1,4 @@
-"""Follows the audit tail of the mesh, one task until it has ended, and agents that join and leave."""
+"""Follow the event log, a task's state changes, or the chunks that a task or run emits."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
     from streammesh.tasks.result_stream import Chunk, Restarted
 
 
-#: Seconds between two reads of one task: its progress is written, but not announced.
-LOOK = 0.25
+#: A task is polled, because progress updates publish no event.
+POLL_INTERVAL_S = 0.25
 
 
 async def last_of(mesh: Mesh, stream: str) -> str:
-    """The id of the newest entry: later entries are new."""
+    """Return the ID of a stream's newest entry."""
     newest = await mesh.store.look("XREVRANGE", stream, "+", "-", "COUNT", 1)
     return str(newest[0][0]) if newest else "0-0"
 
 
 async def entries_after(mesh: Mesh, stream: str, last: str) -> AsyncIterator[tuple[str, dict[str, str]]]:
-    """Entries of a stream as they come, for ever; blocking reads, no polling."""
+    """Yield a stream's entries after ``last`` indefinitely, using blocking reads."""
     from streammesh.store.stream_tail import Tail
 
     tail = Tail(mesh.store, "tail", {stream: last})
@@ -48,38 +48,37 @@ async def events(
     kind: str | None = None,
     correlation: str | None = None,
 ) -> None:
-    """Print the audit tail from ``since`` on, or from now on, of all shards; ``kind`` 'task.' selects all
-    events of tasks."""
-
+    """Print the events of all shards. A ``kind`` that ends in a dot, such as 'task.', matches as a prefix."""
     types: set[str] = set()
 
-    def shown(entry: str, fields: Mapping[str, str]) -> None:
-        said = fields.get("type", "")
-        types.add(said)
-        if kind and not (said.startswith(kind) if kind.endswith(".") else said == kind):
-            return
-        if not correlation or fields.get("correlation") == correlation:
-            _event(out, entry, fields, capability)
+    def matches_kind(event_type: str) -> bool:
+        return not kind or (event_type.startswith(kind) if kind.endswith(".") else event_type == kind)
+
+    def handle(entry: str, fields: Mapping[str, str]) -> None:
+        event_type = fields.get("type", "")
+        types.add(event_type)
+        if matches_kind(event_type) and (not correlation or fields.get("correlation") == correlation):
+            _print_event(out, entry, fields, capability)
 
     start = None if since is None else max(0, int(since.timestamp() * 1000))
 
-    async def one(shard: int) -> None:
+    async def read_shard(shard: int) -> None:
         stream = mesh.keys.events(shard)
         last = await last_of(mesh, stream)
         if start is not None or not follow:
             past = await mesh.store.command("XRANGE", stream, start if start is not None else "-", last)
             for entry, flat in past if last != "0-0" else ():
-                shown(entry, dict(zip(flat[::2], flat[1::2], strict=True)))
+                handle(entry, dict(zip(flat[::2], flat[1::2], strict=True)))
         if follow:
             async for entry, fields in entries_after(mesh, stream, last):
-                shown(entry, fields)
+                handle(entry, fields)
 
-    await asyncio.gather(*(one(shard) for shard in range(mesh.keys.shards)))
-    if kind and not any(said.startswith(kind) if kind.endswith(".") else said == kind for said in types):
-        out.note(f"no event of type {kind} is kept; there are: {', '.join(sorted(types)) or 'none'}")
+    await asyncio.gather(*(read_shard(shard) for shard in range(mesh.keys.shards)))
+    if kind and not any(map(matches_kind, types)):
+        out.note(f"no events of type {kind}; the log has: {', '.join(sorted(types)) or 'none'}")
 
 
-def _event(out: Output, entry: str, fields: Mapping[str, str], capability: str | None) -> None:
+def _print_event(out: Output, entry: str, fields: Mapping[str, str], capability: str | None) -> None:
     if capability and fields.get("capability") != capability:
         return
     if out.json:
@@ -95,7 +94,7 @@ def _event(out: Output, entry: str, fields: Mapping[str, str], capability: str |
 
 
 async def until_ended(mesh: Mesh, out: Output, id: str) -> int:
-    """Print every change of a task until it has ended; 0 when it succeeded, else 1."""
+    """Print each change of a task until it finishes. Return 0 if it succeeded, and 1 otherwise."""
     seen: tuple[Any, ...] | None = None
     while True:
         record = await mesh.queue.record(id)
@@ -112,18 +111,18 @@ async def until_ended(mesh: Mesh, out: Output, id: str) -> int:
                 out.line(f"{out.state(record.state)}  {'  '.join(part for part in parts if part)}".rstrip())
         if record.state.final:
             return 0 if record.state == "succeeded" else 1
-        await asyncio.sleep(LOOK)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 async def chunks(out: Output, handle: Task[Any] | RunHandle[Any], after: str) -> int:
-    """Print what a task or run gives out until it has ended; returns the exit code for how it ended."""
+    """Print the chunks that a task or run emits until it finishes, and return the exit code for its outcome."""
     from streammesh.cli.exit_codes import code_of
     from streammesh.errors import RunCancelled, RunFailed, StreamGap, TaskError, TaskNotFound
 
     more = True
     while more:
         try:
-            await _print(out, handle.stream(after))
+            await _print_chunks(out, handle.stream(after))
             more = False
         except StreamGap as gap:
             out.warn(str(gap))
@@ -138,31 +137,30 @@ async def chunks(out: Output, handle: Task[Any] | RunHandle[Any], after: str) ->
     return 0
 
 
-async def _print(out: Output, parts: AsyncIterator[Chunk | Restarted]) -> None:
-    """Texts as they are, one behind the other; any other value as a line of JSON."""
+async def _print_chunks(out: Output, parts: AsyncIterator[Chunk | Restarted]) -> None:
+    """Print strings without separators, and other values as JSON on their own lines."""
     from streammesh.tasks.result_stream import Restarted
 
-    # Whether a text stands in the last line, which has no end yet.
-    begun = False
+    mid_line = False
     try:
         async for part in parts:
-            void = isinstance(part, Restarted)
+            restarted = isinstance(part, Restarted)
             value = None if isinstance(part, Restarted) else part.value
             if out.json:
-                said = {"restarted": True} if void else {"value": value}
-                out.lines([{**said, "attempt": part.attempt, "step": part.step, "cursor": part.cursor}])
+                content = {"restarted": True} if restarted else {"value": value}
+                out.lines([{**content, "attempt": part.attempt, "step": part.step, "cursor": part.cursor}])
             elif isinstance(value, str):
                 out.part(value)
-                begun = not value.endswith("\n") if value else begun
+                mid_line = not value.endswith("\n") if value else mid_line
             else:
-                if begun:
+                if mid_line:
                     out.line()
-                    begun = False
-                if void:
+                    mid_line = False
+                if restarted:
                     of = f" of {part.step}" if part.step else ""
-                    out.note(f"attempt {part.attempt}{of} begins: what it gave out before is void")
+                    out.note(f"attempt {part.attempt}{of} started; discard its earlier output")
                 else:
                     out.result(value)
     finally:
-        if begun:
+        if mid_line:
             out.line()

@@ -1,4 +1,4 @@
-"""The options that lists share: --state, --since and --limit mean the same everywhere."""
+"""The --state, --since and --limit options that the list commands share."""
 
 from __future__ import annotations
 
@@ -18,33 +18,40 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def state_option(states: Sequence[str]) -> Callable[[F], F]:
-    """``--state``, which may be repeated; ``open`` is every state that is not final."""
+    """Declare the repeatable ``--state`` option. ``open`` stands for every state that is not final."""
     return click.option(
         "--state",
         "-s",
         "states",
         multiple=True,
         type=click.Choice([*states, "open"]),
-        help="Only in this state (open: not ended); may be repeated.",
+        help="Filter by state (open: not finished). Repeatable.",
     )
 
 
-def since_option(help: str = "Only from the last so long, or from then on.") -> Callable[[F], F]:
-    """``--since``: 5m, 2h, 3d, or a point in time."""
+def since_option(help: str = "Only entries within this duration or since this time.") -> Callable[[F], F]:
+    """Declare ``--since``, which takes a duration or a timestamp."""
     return click.option("--since", type=UNTIL, metavar="DURATION|TIME", help=help)
 
 
 def limit_option(
-    default: int = 50, most: int = 10_000, help: str = "At most so many, the newest.", envvar: str | None = None
+    default: int = 50, most: int = 10_000, help: str = "Show only the newest N entries.", envvar: str | None = None
 ) -> Callable[[F], F]:
-    """``--limit``, or ``-n``."""
+    """Declare ``--limit`` (``-n``), which accepts values from 1 to ``most``."""
     return click.option(
-        "--limit", "-n", type=click.IntRange(1, most), default=default, show_default=True, help=help, envvar=envvar
+        "--limit",
+        "-n",
+        type=click.IntRange(1, most),
+        metavar="N",
+        default=default,
+        show_default=True,
+        help=help,
+        envvar=envvar,
     )
 
 
 async def start_of(mesh: Mesh, since: float | datetime | None) -> datetime | None:
-    """The point in time that ``--since`` means; a duration is counted by the clock of the server."""
+    """Convert ``--since`` to a timestamp. A duration is subtracted from the Redis server's clock."""
     if since is None or isinstance(since, datetime):
         return since
     return datetime.fromtimestamp(await mesh.status.now_ms() / 1000, UTC) - timedelta(seconds=since)

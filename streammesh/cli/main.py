@@ -1,4 +1,4 @@
-"""The command `streammesh` itself: its table of commands, the global options, and the way every call ends."""
+"""The CLI entry point: the command table, the root help and the handling of exit codes."""
 
 from __future__ import annotations
 
@@ -16,43 +16,43 @@ import streammesh
 from streammesh.cli.exit_codes import EXIT_CODES, Unread, report
 from streammesh.cli.session import GLOBALS, Session
 
-#: Section -> command -> (module, its help text). Help and completion need no more than this.
+#: Section -> command -> (module, summary). The root help and completion use this table without importing the modules.
 SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
-    "Work": {
-        "enqueue": ("enqueue", "Enqueue one task, or one for each line of input."),
+    "Tasks and workflows": {
+        "enqueue": ("enqueue", "Enqueue a task, or one task per line of input."),
         "call": ("enqueue", "Enqueue a task, wait for it and print its result."),
-        "task": ("task", "Look at tasks, wait for them, cancel them, run them again."),
-        "run": ("run_fork_replay", "Durable runs: start, look into, signal, fork and end them."),
-        "inbox": ("inbox", "Questions of runs to people: find them, and answer them."),
-        "schedule": ("schedules", "What is started at set times: add it, pause it, see when it comes."),
-        "auction": ("auctions", "Work for the best bidder: open it, see who bid what, cancel it."),
-        "vote": ("votes", "Votes of agents: open, look into, count again."),
-        "dead": ("dead", "Dead letters: tasks that could not be done."),
-        "bulk": ("bulk", "Acts on all that match a filter: how far they have come; stop one."),
-        "rq": ("rq", "RQ beside the mesh: bridge its functions, look at its queues, move them over."),
+        "task": ("task", "Inspect, wait for, cancel and retry tasks."),
+        "run": ("run_fork_replay", "Start, inspect, signal and cancel workflow runs."),
+        "inbox": ("inbox", "List and answer the questions that workflows ask people."),
+        "schedule": ("schedules", "Manage cron and interval schedules."),
+        "auction": ("auctions", "Open, inspect and cancel task auctions."),
+        "vote": ("votes", "Open, inspect and recount votes among agents."),
+        "dead": ("dead", "Inspect, replay and remove dead letters."),
+        "bulk": ("bulk", "Track and stop bulk operations."),
+        "rq": ("rq", "Bridge to RQ, inspect its queues and migrate its jobs."),
     },
-    "Look": {
-        "info": ("info", "One screen: every capability and how it is doing."),
-        "top": ("info", "The same, live."),
-        "web": ("web", "The console: all of it in the browser."),
-        "metrics": ("metrics", "The numbers, for Prometheus."),
-        "alerts": ("alert_rules", "Rules for Prometheus: when somebody should look at this mesh."),
-        "trace": ("trace", "Everything that one thing caused, as one tree."),
-        "events": ("trace", "What happens in the mesh, as it happens."),
-        "keys": ("keys", "The keys of this mesh, with a redis-cli line for each."),
-        "doctor": ("doctor", "Judge server, mesh and client; say the cure."),
-        "acl": ("acl", "Print the server's ACL rule for a role."),
+    "Monitoring and administration": {
+        "info": ("info", "Show the status of the server, agents and queues."),
+        "top": ("info", "Show a live view of queues and agents."),
+        "web": ("web", "Serve the web console."),
+        "metrics": ("metrics", "Print metrics in the Prometheus text format."),
+        "alerts": ("alert_rules", "Print Prometheus alerting rules."),
+        "trace": ("trace", "Show everything that a task, message or run caused."),
+        "events": ("trace", "Print or follow the event log."),
+        "keys": ("keys", "List the mesh's Redis keys, with redis-cli commands to read them."),
+        "doctor": ("doctor", "Check the server, mesh and client, and suggest fixes."),
+        "acl": ("acl", "Print the Redis ACL rule for a role."),
         "migrate": ("migrate", "Convert a mesh from key layout 1 to the current layout."),
     },
-    "Run": {
-        "agent": ("agent", "Run the agent of an app."),
-        "dev": ("dev", "A server and agents in one terminal, for development."),
-        "agents": ("agents", "The agents of this mesh."),
-        "caps": ("caps", "The capabilities of this mesh; pause and resume them."),
-        "limits": ("limits", "Limits of capabilities: who holds them, who waits; change them."),
-        "gossip": ("gossip", "What agents tell each other; whether all know the same."),
-        "stubs": ("stubs", "Print typed stubs of what an agent offers, for callers without its code."),
-        "completion": ("completion", "Print the completion script of a shell."),
+    "Agents and development": {
+        "agent": ("agent", "Run an agent (worker)."),
+        "dev": ("dev", "Run a server, agents and the console for development."),
+        "agents": ("agents", "List, inspect, drain and evict agents."),
+        "caps": ("caps", "List, pause and resume capabilities (task types)."),
+        "limits": ("limits", "Inspect and change concurrency and rate limits."),
+        "gossip": ("gossip", "Inspect the state that agents share by gossip."),
+        "stubs": ("stubs", "Generate typed stubs for callers that do not import an agent's code."),
+        "completion": ("completion", "Print a shell completion script."),
     },
 }
 
@@ -63,12 +63,12 @@ that). You can set every option as STREAMMESH_<COMMAND>_<OPTION>, and global opt
 
 
 class Root(click.Group):
-    """Loads a command's module when the command is asked for."""
+    """The root group, which imports a command's module only when the command is used."""
 
-    def __init__(self, **how: Any) -> None:
-        super().__init__(**how)
+    def __init__(self, **attributes: Any) -> None:
+        super().__init__(**attributes)
         self._table = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
-        # The names that click suggests for a misspelt one; the real commands come from `get_command`.
+        # Placeholders from which click suggests corrections for typos. `get_command` returns the real commands.
         self.commands = {name: click.Command(name, short_help=entry[1]) for name, entry in self._table.items()}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -85,7 +85,7 @@ class Root(click.Group):
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            # click would end with 1, as if something had failed.
+            # click would exit with 1, although nothing failed.
             raise Unread from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -108,7 +108,7 @@ def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 
 @click.pass_context
 def _root(ctx: click.Context) -> None:
-    """Durable tasks across plain Python processes, on Redis Streams that you can read with redis-cli."""
+    """Durable tasks and workflows for Python, on Redis Streams."""
     ctx.ensure_object(Session)
 
 
@@ -136,7 +136,7 @@ root = Root(
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
-    """Run one command line; return its exit code. Nothing is raised."""
+    """Run a command line and return its exit code. Never raises."""
     session = Session()
     try:
         code = root.main(args=arguments, prog_name="streammesh", standalone_mode=False, obj=session)
@@ -145,25 +145,25 @@ def run(arguments: Sequence[str] | None = None) -> int:
         except BrokenPipeError:
             raise Unread from None
         return code if isinstance(code, int) and not isinstance(code, bool) else 0
-    except SystemExit as ended:
-        return ended.code if isinstance(ended.code, int) else 1
+    except SystemExit as exit_request:
+        return exit_request.code if isinstance(exit_request.code, int) else 1
     except BaseException as error:
         return report(error, verbose=bool(session.verbose), color=session.colored)
 
 
 def main() -> NoReturn:
-    """The entry point."""
+    """Run the command line in `sys.argv` and exit the process."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
-        # A daemon's stdin or stdout may be closed: then there is nothing to read, and nobody who reads.
+        # A daemon may be started with closed standard streams.
         if getattr(sys, name) is None:
-            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115 (as long as the process)
+            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115 (open until exit)
     for stream in (sys.stdout, sys.stderr):
-        # Texts in tasks need not fit the terminal's encoding, nor be text at all.
+        # Task data may contain characters that the terminal cannot encode, or lone surrogates.
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
     code = run()
-    if any(not one.daemon for one in threading.enumerate() if one is not threading.current_thread()):
-        # An application may start threads when it is loaded, and Python would wait for them.
+    if any(not thread.daemon for thread in threading.enumerate() if thread is not threading.current_thread()):
+        # Python would wait at exit for threads that the application started on import.
         from streammesh.runtime import forced_exit
 
         forced_exit.end_with(code, 0.0)

@@ -1,4 +1,4 @@
-"""Completes what a mesh knows: capabilities, workflows, agents, schedules, and ids."""
+"""Shell completion of capabilities, workflows, agents, schedules and IDs, read from the mesh."""
 
 from __future__ import annotations
 
@@ -13,11 +13,10 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
 
-#: A shell waits at most so long, in seconds.
-PATIENCE = 1.0
-#: At most so many are offered, and so many pages of keys are read for them.
-OFFERED, PAGES = 50, 20
-#: Name of a parameter -> what it names, in every command.
+TIMEOUT_S = 1.0
+MAX_SUGGESTIONS = 50
+MAX_SCAN_PAGES = 20
+#: Parameter name -> the kind of object that it names in every command.
 _KINDS = {
     "capability": "capability",
     "capabilities": "capability",
@@ -27,12 +26,12 @@ _KINDS = {
     "to": "agent",
     "correlation": "task",
 }
-#: Group of commands -> what its arguments ID and NAME are.
+#: Command group -> the kind of object that its ID arguments name.
 _GROUPS = {"task": "task", "run": "run", "dead": "dead", "vote": "vote", "auction": "auction", "agents": "agent"}
 
 
 def kind_of(group: str, parameter: click.Parameter) -> str:
-    """The kind of name that a parameter of a command in ``group`` takes; '' for anything else."""
+    """Return the kind of object that a parameter of a command in ``group`` names, or an empty string."""
     if isinstance(parameter, click.Argument):
         if parameter.name in ("id", "ids"):
             return _GROUPS.get(group, "")
@@ -42,7 +41,7 @@ def kind_of(group: str, parameter: click.Parameter) -> str:
 
 
 class KnownName(click.types.StringParamType):
-    """A text that a shell can complete from the mesh, where its server answers at once."""
+    """A string that the shell can complete from the mesh, if Redis responds quickly."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -61,38 +60,38 @@ class KnownName(click.types.StringParamType):
             if url.startswith("embedded://") and not Embedded.at(url).alive():
                 return []
             session.log("CRITICAL")
-            found = asyncio.run(self._found(session, incomplete))
+            found = asyncio.run(self._fetch(session, incomplete))
         except Exception:
-            # Nobody who presses Tab wants an error.
+            # Pressing Tab must never print an error.
             return []
-        return [CompletionItem(name) for name in found if name.startswith(incomplete)][:OFFERED]
+        return [CompletionItem(name) for name in found if name.startswith(incomplete)][:MAX_SUGGESTIONS]
 
-    async def _found(self, session: Any, begun: str) -> list[str]:
+    async def _fetch(self, session: Any, incomplete: str) -> list[str]:
         import asyncio
 
-        async with asyncio.timeout(PATIENCE), session.mesh(looking=True) as mesh:
-            return await _names(mesh, self.kind, begun)
+        async with asyncio.timeout(TIMEOUT_S), session.mesh(looking=True) as mesh:
+            return await _names(mesh, self.kind, incomplete)
 
 
-async def _names(mesh: Mesh, kind: str, begun: str) -> list[str]:
+async def _names(mesh: Mesh, kind: str, incomplete: str) -> list[str]:
     match kind:
         case "capability":
             return await mesh.status.names()
         case "workflow":
             return await mesh.runlist.workflows()
         case "agent":
-            return sorted({name for one in await mesh.agents() for name in (one.id, one.name)})
+            return sorted({name for agent in await mesh.agents() for name in (agent.id, agent.name)})
         case "schedule":
             return [record.name for record in await mesh.schedules.all()]
         case "dead":
-            return [letter.id for letter in (await mesh.dead.newest(OFFERED, payloads=False))[0]]
+            return [letter.id for letter in (await mesh.dead.newest(MAX_SUGGESTIONS, payloads=False))[0]]
     found: list[str] = []
-    pattern = re.sub(r"([\[\]*?\\])", r"\\\1", begun)
+    pattern = re.sub(r"([\[\]*?\\])", r"\\\1", incomplete)
     for shard in range(mesh.keys.shards):
         prefix, cursor = f"{mesh.keys.prefix(shard)}{kind}:", "0"
-        for _ in range(PAGES):
+        for _ in range(MAX_SCAN_PAGES):
             cursor, keys = await mesh.store.command("SCAN", cursor, "MATCH", f"{prefix}{pattern}*", "COUNT", 1000)
             found += [str(key).removeprefix(prefix) for key in keys]
-            if cursor == "0" or len(found) >= OFFERED:
+            if cursor == "0" or len(found) >= MAX_SUGGESTIONS:
                 break
     return sorted(found)

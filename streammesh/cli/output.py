@@ -1,4 +1,4 @@
-"""The look of the output: tables, values, JSON, times. Data goes to stdout, messages to stderr."""
+"""Format tables, values, JSON and timestamps. Data goes to stdout, and messages go to stderr."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from streammesh.wire.times import duration, iso
 
 T = TypeVar("T")
 
-#: State of a task or an agent -> colour.
+#: State -> color.
 COLOURS = {
     "succeeded": "green",
     "ready": "green",
@@ -48,63 +48,61 @@ COLOURS = {
 }
 
 
-#: Where the calendar of `datetime` ends, in ms since 1970.
-_LAST = 253_402_300_800_000
+#: The end of the year 9999, which is the limit of `datetime`.
+_MAX_TIMESTAMP_MS = 253_402_300_800_000
 
 
 class Output:
-    """The output of one command, in the form that the global options ask for.
+    """A command's output, formatted as the global options specify.
 
-    ``json``: JSON for programs; ``quiet``: ids only, no notices; ``color``: always, never, or None for a terminal;
-    ``time``: relative, iso or ms, or None for relative on a terminal and ISO elsewhere.
+    ``color`` is None to use color only on a terminal. ``time`` is relative, iso or ms. If it is None, timestamps are
+    relative on a terminal and ISO 8601 elsewhere.
     """
 
     def __init__(self, *, json: bool, quiet: bool, color: bool | None, time: str | None) -> None:
-        self._talk = color
+        self._stderr_color = color
         self.json = json
         self.quiet = quiet
         self.tty = sys.stdout.isatty()
         self.color = self.tty if color is None else color
         self.time = time or ("relative" if self.tty else "iso")
         self._width = shutil.get_terminal_size().columns if self.tty else 0
-        # The program's own escapes carry this word until they are printed; those in foreign texts cannot.
-        self._own = secrets.token_hex(8)
-        self._styles = re.compile(rf"\x1b\[{self._own};([\d;]+)m")
+        # Our escape sequences carry this random token until they are printed, so user data cannot forge them.
+        self._style_token = secrets.token_hex(8)
+        self._styles = re.compile(rf"\x1b\[{self._style_token};([\d;]+)m")
 
     # -- data
 
     def line(self, text: str = "", *, lines: bool = False) -> None:
-        """One line of data; ``lines``: a text whose newlines come from this program."""
+        """Print a line of data. Newlines in ``text`` are kept only if ``lines`` is true."""
         click.echo(self.safe(text, lines=lines), color=self.color)
 
     def part(self, text: str) -> None:
-        """Text without an end of line, at once."""
+        """Print text immediately, without a trailing newline."""
         click.echo(self.safe(text, lines=True), nl=False, color=self.color)
 
     def object(self, value: Any) -> None:
-        """One JSON object; indented for people at a terminal."""
+        """Print one JSON object, indented on a terminal."""
         self.result(value)
 
     def lines(self, values: Iterable[Mapping[str, Any]]) -> None:
-        """JSON Lines."""
+        """Print JSON Lines."""
         for value in values:
             click.echo(json_text(value))
 
     def listed(self, found: Iterable[T], json: Callable[[T], Mapping[str, Any]], id: Callable[[T], str]) -> bool:
-        """Print a list for programs: JSON Lines, or with -q the ids alone. False where people read it."""
+        """Print JSON Lines for --json or IDs for -q. Return False if neither is set and nothing was printed."""
         if self.json:
             self.lines(map(json, found))
         elif self.quiet:
-            for one in found:
-                self.line(id(one))
+            for item in found:
+                self.line(id(item))
         return self.json or self.quiet
 
     def table(
         self, heads: Sequence[str], rows: Sequence[Sequence[Any]], *, right: Iterable[str] = (), empty: str = ""
     ) -> None:
-        """Aligned columns; on a terminal the last one is cut where the line ends. States have their colour. Without
-        rows the notice ``empty``, where there is one.
-        """
+        """Print a table, or the notice ``empty`` if there are no rows. A terminal's width truncates the last column."""
         if empty and not rows:
             self.note(empty)
             return
@@ -112,10 +110,10 @@ class Output:
             self.line(line)
 
     def tabular(self, heads: Sequence[str], rows: Iterable[Sequence[Any]], *, right: Iterable[str] = ()) -> list[str]:
-        """The lines of a table. On a terminal that is too narrow for it, the columns of each row take several lines."""
+        """Return the lines of a table. If the terminal is too narrow, each row wraps onto several lines."""
         texts = [list(heads), *([clean(cell) for cell in row] for row in rows)]
         widths = [max(cells(row[i]) for row in texts) for i in range(len(heads))]
-        flush = {heads.index(name) for name in right}
+        right_aligned = {heads.index(name) for name in right}
         if self._width and sum(widths[:-1]) + 2 * (len(heads) - 1) + min(20, widths[-1]) > self._width:
             return self._folded(texts, widths)
         lines = []
@@ -127,16 +125,19 @@ class Output:
                     text = _cut(text, max(20, self._width - sum(widths[:-1]) - 2 * (len(heads) - 1)))
                 pad = " " * (widths[i] - cells(text))
                 shown = self.style(text, bold=True) if number == 0 else self.state(text)
-                out.append(pad + shown if i in flush else shown if last else shown + pad)
+                out.append(pad + shown if i in right_aligned else shown if last else shown + pad)
             lines.append("  ".join(out).rstrip())
         return lines
 
     def _folded(self, texts: Sequence[Sequence[str]], widths: Sequence[int]) -> list[str]:
-        """The lines of a table whose columns stand below each other where one line has no room for them."""
-        room = max(20, self._width - 2)
+        """Return the lines of a table whose rows wrap onto several lines."""
+        max_width = max(20, self._width - 2)
         groups: list[list[int]] = [[]]
         for i, width in enumerate(widths):
-            if groups[-1] and sum(min(widths[j], room) + 2 for j in groups[-1]) + min(width, room) > room:
+            if (
+                groups[-1]
+                and sum(min(widths[j], max_width) + 2 for j in groups[-1]) + min(width, max_width) > max_width
+            ):
                 groups.append([])
             groups[-1].append(i)
         lines = []
@@ -144,16 +145,16 @@ class Output:
             for group in groups:
                 out = []
                 for i in group:
-                    text = _cut(row[i], room)
+                    text = _cut(row[i], max_width)
                     shown = self.style(text, bold=True) if number == 0 else self.state(text)
-                    out.append(shown + " " * (min(widths[i], room) - cells(text)))
+                    out.append(shown + " " * (min(widths[i], max_width) - cells(text)))
                 line = "  ".join(out).rstrip()
                 if line or group is groups[0]:
                     lines.append(line if group is groups[0] else f"  {line}")
         return lines
 
     def pairs(self, pairs: Iterable[tuple[str, Any]]) -> None:
-        """One thing as ``name  value`` lines, without the empty ones; long values go over several lines, indented."""
+        """Print ``name  value`` lines, omitting empty values and indenting multi-line values."""
         listed = [(clean(name), value) for name, value in pairs if value not in (None, "")]
         width = max((len(name) for name, _ in listed), default=0)
         for name, value in listed:
@@ -161,49 +162,52 @@ class Output:
             self.line(f"{self.style(name.ljust(width), bold=True)}  {self.state(text)}", lines=True)
 
     def result(self, value: Any) -> None:
-        """A JSON value as data."""
+        """Print a value as JSON."""
         self.line(self.value(value), lines=True)
 
     def value(self, value: Any) -> str:
-        """A JSON value in text: pretty at a terminal, one line elsewhere."""
+        """Return a value as JSON, indented on a terminal and on one line elsewhere."""
         return json_text(value, indent=2 if self.tty else None)
 
     # -- messages
 
     def note(self, text: str) -> None:
-        """A notice on stderr, not with -q."""
+        """Print a notice to stderr, unless -q is set."""
         if not self.quiet:
-            click.echo(self.safe(text), err=True, color=self._talk)
+            click.echo(self.safe(text), err=True, color=self._stderr_color)
 
     def warn(self, text: str) -> None:
-        """A warning on stderr, also with -q."""
-        click.echo(f"{click.style('warning:', fg='yellow')} {self.safe(text)}", err=True, color=self._talk)
+        """Print a warning to stderr, even if -q is set."""
+        click.echo(f"{click.style('warning:', fg='yellow')} {self.safe(text)}", err=True, color=self._stderr_color)
 
     def bad(self, text: str) -> None:
-        """The outcome of one of many, on stderr; a state in it keeps its colour there."""
-        click.echo(self.safe(text), err=True, color=self._talk)
+        """Print the failure of one item to stderr, keeping its colors."""
+        click.echo(self.safe(text), err=True, color=self._stderr_color)
 
     # -- style
 
     def safe(self, text: str, *, lines: bool = False) -> str:
-        """Every text leaves here: it keeps the program's own styles, and loses all other control characters of a
-        terminal."""
+        """Neutralize terminal control characters, except those added by `style`. All output must pass through here."""
         if text.isprintable():
             return text
-        # Every second part holds the numbers of a style.
+        # The odd-numbered parts are the SGR parameters of our own styles.
         parts = self._styles.split(text)
         return "".join(f"\x1b[{part}m" if n % 2 else clean(part, lines=lines) for n, part in enumerate(parts))
 
-    def style(self, text: str, **how: Any) -> str:
-        return click.style(clean(text), **how).replace("\x1b[", f"\x1b[{self._own};") if self.color and text else text
+    def style(self, text: str, **attributes: Any) -> str:
+        return (
+            click.style(clean(text), **attributes).replace("\x1b[", f"\x1b[{self._style_token};")
+            if self.color and text
+            else text
+        )
 
     def state(self, text: str) -> str:
-        """A word for a state, or a remark that begins with ``!`` or ``‖``, in its colour."""
+        """Color a state name, or a remark that starts with ``!`` or ``‖``."""
         colour = COLOURS.get(text) or {"! ": "red", "‖ ": "yellow"}.get(text[:2])
         return self.style(text, fg=colour) if colour else text
 
     def moment(self, value: str | float | None, now_ms: float | None = None) -> str:
-        """A point in time (ISO text, or ms) in the form that the options ask for."""
+        """Format a timestamp (ISO 8601 or epoch milliseconds) as --time specifies."""
         if value in (None, ""):
             return ""
         ms = milliseconds(value)
@@ -213,12 +217,12 @@ class Output:
             return str(int(ms))
         if self.time == "iso":
             return iso(ms)
-        apart = (time.time() * 1000 if now_ms is None else now_ms) - ms
-        return f"{duration(apart / 1000)} ago" if apart >= 0 else f"in {duration(-apart / 1000)}"
+        age_ms = (time.time() * 1000 if now_ms is None else now_ms) - ms
+        return f"{duration(age_ms / 1000)} ago" if age_ms >= 0 else f"in {duration(-age_ms / 1000)}"
 
 
 def milliseconds(value: str | float | None) -> float | None:
-    """ms since 1970 of ISO text or of a number in text; None when it is no point in time."""
+    """Convert an ISO 8601 string or a number to epoch milliseconds. Return None if it is not a valid timestamp."""
     if value is None:
         return None
     try:
@@ -228,11 +232,11 @@ def milliseconds(value: str | float | None) -> float | None:
             ms = datetime.fromisoformat(str(value)).timestamp() * 1000
         except (ValueError, OverflowError):
             return None
-    return ms if 0 <= ms < _LAST else None
+    return ms if 0 <= ms < _MAX_TIMESTAMP_MS else None
 
 
 def cells(text: str) -> int:
-    """How many columns of a terminal the text takes."""
+    """Return the width of ``text`` in terminal columns."""
     if text.isascii():
         return len(text)
     return sum(0 if unicodedata.combining(c) else 2 if unicodedata.east_asian_width(c) in "WF" else 1 for c in text)

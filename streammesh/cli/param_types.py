@@ -1,4 +1,4 @@
-"""Parses arguments into values: durations, points in time, and payloads as `k=v`, `k:=json`, `@file`, `-` or JSON."""
+"""Parse command-line arguments: durations, timestamps, sizes, headers and payloads."""
 
 from __future__ import annotations
 
@@ -12,21 +12,11 @@ import click
 
 from streammesh.cli.input_files import read_json_text, read_text
 
-__all__ = [
-    "DURATION",
-    "MOMENT",
-    "fields_argument",
-    "header_pairs",
-    "json_of",
-    "payload_of",
-]
-
-
 _PART = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h|d|w)")
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
 _FIELD = re.compile(r"([^=:@\s]+)(:=|=)(.*)", re.DOTALL)
 
-#: The fields of a payload, for `payload_of`.
+#: The payload fields that `payload_of` parses.
 fields_argument = click.argument("fields", nargs=-1, metavar="[name=text | name:=json | name=@file]...")
 
 
@@ -42,12 +32,12 @@ class _Duration(click.ParamType[Any]):
         if re.fullmatch(r"\d+(\.\d+)?", text):
             return float(text)
         if not text or _PART.sub("", text).strip():
-            self.fail(f"{value!r} is no duration; expected seconds, or for example 250ms 30s 5m 1h30m 2d", param, ctx)
+            self.fail(f"{value!r} is not a duration; expected seconds or a value such as 250ms 5m 1h30m 2d", param, ctx)
         return sum(float(number) * _UNITS[unit] for number, unit in _PART.findall(text))
 
 
 class _Moment(click.ParamType[Any]):
-    """A point in time, from ISO-8601; without a zone it is local time."""
+    """An ISO 8601 timestamp, in local time if it has no time zone."""
 
     name = "time"
 
@@ -58,14 +48,14 @@ class _Moment(click.ParamType[Any]):
             moment = datetime.fromisoformat(value)
             local = moment.astimezone()
         except (ValueError, OverflowError):
-            self.fail(f"{value!r} is no point in time; expected ISO-8601 such as 2026-11-22T18:30:00Z", param, ctx)
+            self.fail(f"{value!r} is not a timestamp; expected ISO 8601, such as 2026-11-22T18:30:00Z", param, ctx)
         if moment.tzinfo is None and not (ctx is not None and getattr(ctx.find_root().obj, "quiet", False)):
-            click.echo(f"{value} has no time zone, and is taken as that of this machine: {local.isoformat()}", err=True)
+            click.echo(f"{value} has no time zone; assuming local time: {local.isoformat()}", err=True)
         return local
 
 
 class _Until(_Duration):
-    """Seconds from now, or a point in time."""
+    """A duration in seconds, or a timestamp."""
 
     name = "duration|time"
 
@@ -98,53 +88,48 @@ UNTIL = _Until()
 
 
 def json_of(given: str, what: str) -> Any:
-    """The JSON value of an option: of its own text, of ``@file`` or of ``-`` (stdin).
-
-    Raises UsageError, or InvalidPayload for JSON with a flaw.
-    """
+    """Parse an option that takes JSON, ``@file`` or ``-`` (stdin). Raises UsageError or InvalidPayload."""
     from streammesh.serialization import codec
 
     return codec.decode(read_json_text(given, what), what=what)
 
 
 def payload_of(payload: str | None, fields: Sequence[str]) -> dict[str, Any]:
-    """The payload from ``-p`` and from fields; fields win. Raises UsageError,
-    or InvalidPayload for JSON with a flaw.
-    """
+    """Build a payload from ``-p`` and the fields, which take precedence. Raises UsageError or InvalidPayload."""
     from streammesh.serialization import codec
 
     value: dict[str, Any] = {}
-    given: set[str] = set()
+    seen: set[str] = set()
     if payload is not None:
         value = codec.decode_object(read_json_text(payload, "payload"))
     for field in fields:
         match = _FIELD.fullmatch(field)
         if not match:
             raise click.UsageError(
-                f"{field!r} is no field; expected name=text, name:=json, name=@file or name:=@file (and the whole "
-                "payload with -p)"
+                f"{field!r} is not a field; expected name=text, name:=json, name=@file or name:=@file (use -p for a "
+                "whole payload)"
             )
-        name, sign, said = match.groups()
-        if name in given:
-            raise click.UsageError(f"the field {name!r} is given twice; for a list say {name}:='[…, …]'")
-        given.add(name)
-        if said.startswith("@"):
-            if sign == "=" and not Path(said[1:]).expanduser().is_file():
+        name, operator, text = match.groups()
+        if name in seen:
+            raise click.UsageError(f"the field {name!r} is given twice; for a list, use {name}:='[…, …]'")
+        seen.add(name)
+        if text.startswith("@"):
+            if operator == "=" and not Path(text[1:]).expanduser().is_file():
                 raise click.UsageError(
-                    f"{field!r}: there is no file {said[1:]}; for text that begins with @ say {name}:='\"{said}\"'"
+                    f"{field!r}: there is no file {text[1:]}; for text that starts with @, use {name}:='\"{text}\"'"
                 )
-            said = (read_json_text if sign == ":=" else read_text)(said, f"field {name}")
-        value[name] = codec.decode(said, what=f"value of {name!r}") if sign == ":=" else said
+            text = (read_json_text if operator == ":=" else read_text)(text, f"field {name}")
+        value[name] = codec.decode(text, what=f"value of {name!r}") if operator == ":=" else text
     return value
 
 
 def header_pairs(pairs: Sequence[str]) -> dict[str, str] | None:
-    """``k=v`` headers as a mapping. Raises UsageError."""
+    """Parse ``name=value`` headers. Raises UsageError."""
     headers = {}
     for pair in pairs:
         name, sign, value = pair.partition("=")
         if not sign or not name:
-            raise click.UsageError(f"--header {pair!r} is no header; expected name=value")
+            raise click.UsageError(f"invalid --header {pair!r}; expected name=value")
         if name in headers:
             raise click.UsageError(f"the header {name!r} is given twice")
         headers[name] = value

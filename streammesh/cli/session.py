@@ -1,6 +1,6 @@
-"""The common parts of every command: the global options, and a mesh to work on.
+"""What all commands share: the global options and the connection to the mesh.
 
-Global options may stand before or after the command's name; both places write into one `Session`.
+Global options can appear before or after the command name. Both positions set the same `Session`.
 """
 
 from __future__ import annotations
@@ -21,16 +21,14 @@ if TYPE_CHECKING:
     from streammesh.cli.output import Output
     from streammesh.client.mesh import Mesh
 
-__all__ = ["GLOBALS", "Command", "Noun", "Session", "command"]
-
-#: How long, in seconds, a command repeats a call when the server does not answer.
-PATIENCE = 3.0
+#: How long a command retries a call while Redis is unavailable.
+RETRY_TIMEOUT_S = 3.0
 
 T = TypeVar("T")
 
 
 class Session:
-    """The global options of one call of `streammesh`."""
+    """The global options of one `streammesh` invocation."""
 
     def __init__(self) -> None:
         self.url: str | None = None
@@ -40,11 +38,11 @@ class Session:
         self.verbose = 0
         self.color: str | None = None
         self.time: str | None = None
-        self._noted = False
+        self._announced_embedded = False
 
     @property
     def colored(self) -> bool | None:
-        """True, False, or None: coloured on a terminal only."""
+        """Whether to use color, or None to use it only on a terminal."""
         if self.color in ("always", "never"):
             return self.color == "always"
         return False if os.environ.get("NO_COLOR") else None
@@ -56,40 +54,42 @@ class Session:
         return Output(json=self.json, quiet=self.quiet, color=self.colored, time=self.time)
 
     def settings(self) -> tuple[str, str]:
-        """The URL and the namespace: options before environment before defaults."""
+        """Return the URL and the namespace. Options override environment variables, which override defaults."""
         from streammesh.client.settings import from_env
 
-        known = from_env(os.environ)
-        url = known.server(self.url)
+        environment = from_env(os.environ)
+        url = environment.server(self.url)
         if "credential_provider=" in url and os.getcwd() not in sys.path:
-            # The provider's module is found like that of --app.
+            # Look for the provider's module in the current directory, as for --app.
             sys.path.insert(0, os.getcwd())
-        if known.implied and not self.url and not self.quiet and not self._noted:
+        if environment.implied and not self.url and not self.quiet and not self._announced_embedded:
             from streammesh.store.embedded import Embedded
 
-            self._noted = True
+            self._announced_embedded = True
             if not Embedded.at(url).alive():
-                said = (
-                    "no server was named: one is started in ./.streammesh, for this folder alone; name yours by "
-                    "--url or $STREAMMESH_REDIS_URL"
+                notice = (
+                    "no Redis URL is set, so an embedded server for this directory is starting in ./.streammesh; "
+                    "to use your own, set --url or $STREAMMESH_REDIS_URL"
                 )
-                click.echo(said, err=True)
-        return url, self.namespace or known.namespace
+                click.echo(notice, err=True)
+        return url, self.namespace or environment.namespace
 
     def mesh(self, *, unsafe: bool = True, looking: bool = False) -> Mesh:
-        """A client that is not open yet. ``unsafe``: a server that may evict keys is accepted; ``looking``: it creates
-        nothing."""
+        """Return an unopened client.
+
+        With ``unsafe``, it accepts a server that may evict keys. With ``looking``, it creates no keys.
+        """
         from streammesh.client.mesh import Mesh
         from streammesh.client.settings import from_env
 
         url, namespace = self.settings()
         unsafe = unsafe or from_env(os.environ).unsafe
         return Mesh(
-            url, namespace, shards=None, patience=PATIENCE, name="streammesh:cli", unsafe=unsafe, looking=looking
+            url, namespace, shards=None, patience=RETRY_TIMEOUT_S, name="streammesh:cli", unsafe=unsafe, looking=looking
         )
 
     def run(self, work: Callable[[Mesh], Awaitable[T]], *, unsafe: bool = True, looking: bool = False) -> T:
-        """Open the mesh, do the work, close it."""
+        """Open the mesh, run ``work`` on it and close it."""
         import asyncio
 
         from streammesh.store.lenient_replies import legible
@@ -98,14 +98,14 @@ class Session:
 
         async def main() -> T:
             async with self.mesh(unsafe=unsafe, looking=looking) as mesh:
-                # Somebody else wrote it into the server: it is no fault of this program.
-                with legible("what is there") if looking else contextlib.nullcontext():
+                # Report malformed data in Redis as such, not as an internal error.
+                with legible("the stored data") if looking else contextlib.nullcontext():
                     return await work(mesh)
 
         return asyncio.run(main())
 
     def log(self, level: str, form: str = "%(levelname)s %(message)s") -> None:
-        """Send the library's log to stderr from ``level`` on; -v lowers it to INFO, -vv to DEBUG."""
+        """Send the library's log to stderr at ``level``. -v lowers the level to INFO, and -vv to DEBUG."""
         from streammesh.wire.printable import to_stderr
 
         wanted = "DEBUG" if self.verbose > 1 else "INFO" if self.verbose and level != "INFO" else level
@@ -121,30 +121,30 @@ def _remember(name: str) -> Callable[[click.Context, click.Parameter, Any], None
     return callback
 
 
-class _Everywhere(click.Option):
-    """A global option on a command: known to the parser and to completion, but not in the list of its help."""
+class _HiddenGlobal(click.Option):
+    """A global option on a subcommand. It is parsed and completed, but not listed in the subcommand's help."""
 
     def get_help_record(self, ctx: click.Context) -> None:
         return None
 
 
 def _globals(kind: type[click.Option] = click.Option) -> list[click.Option]:
-    def option(*declared: str, **how: Any) -> click.Option:
+    def option(*declared: str, **attributes: Any) -> click.Option:
         name = max(declared, key=len).removeprefix("--").replace("-", "_")
-        return kind(declared, expose_value=False, callback=_remember(name), **how)
+        return kind(declared, expose_value=False, callback=_remember(name), **attributes)
 
     return [
-        option("-u", "--url", metavar="URL", help="The server: redis:// rediss:// unix:// embedded://DIR memory://"),
-        option("-N", "--namespace", metavar="NAME", help="The mesh in that server (default: mesh)."),
-        option("--json", is_flag=True, help="JSON on stdout: one object, or one a line."),
-        option("-q", "--quiet", is_flag=True, help="No notices; lists print ids only."),
-        option("-v", "--verbose", count=True, help="Say more on stderr; twice: everything."),
+        option("-u", "--url", metavar="URL", help="Redis URL: redis:// rediss:// unix:// embedded://DIR memory://"),
+        option("-N", "--namespace", metavar="NAME", help="Name of the mesh (default: mesh)."),
+        option("--json", is_flag=True, help="Print JSON. Lists print one object per line."),
+        option("-q", "--quiet", is_flag=True, help="Hide notices. Lists print only IDs."),
+        option("-v", "--verbose", count=True, help="Log more to stderr. Use -vv for debug output."),
         option(
             "--color",
             type=click.Choice(["auto", "always", "never"]),
-            help="Colour (default auto; NO_COLOR is honoured).",
+            help="When to use color (default: auto, which respects NO_COLOR).",
         ),
-        option("--time", type=click.Choice(["relative", "iso", "ms"]), help="How to write points in time."),
+        option("--time", type=click.Choice(["relative", "iso", "ms"]), help="Timestamp format."),
     ]
 
 
@@ -152,34 +152,36 @@ GLOBALS = _globals()
 
 
 class Command(click.Command):
-    """A command that also takes the global options; its help mentions them in one line."""
+    """A command that also accepts the global options, and lists them in one line of its help."""
 
-    #: Whether it only reads.
+    #: Whether the command is read-only.
     looks = False
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         own = super().get_params(ctx)
         taken = {opt for parameter in own for opt in parameter.opts}
-        return [*own, *(copy for copy in _quiet_copies() if not taken.intersection(copy.opts))]
+        return [*own, *(copy for copy in _hidden_globals() if not taken.intersection(copy.opts))]
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_epilog(ctx, formatter)
         with formatter.indentation():
             formatter.write_paragraph()
-            formatter.write_text("Also: -u/--url -N/--namespace --json -q -v --color --time; see `streammesh --help`.")
+            formatter.write_text(
+                "Global options: -u/--url -N/--namespace --json -q -v --color --time. See `streammesh --help`."
+            )
 
 
 @functools.cache
-def _quiet_copies() -> tuple[click.Option, ...]:
-    """The global options for a command: without an environment variable of their own."""
-    copies = _globals(_Everywhere)
+def _hidden_globals() -> tuple[click.Option, ...]:
+    """Return copies of the global options for subcommands, without per-command environment variables."""
+    copies = _globals(_HiddenGlobal)
     for copy in copies:
         copy.allow_from_autoenv = False
     return tuple(copies)
 
 
 class Noun(click.Group):
-    """A group of commands about one kind of thing."""
+    """A group of commands for one kind of object, listed in declaration order."""
 
     command_class = Command
 
@@ -188,12 +190,17 @@ class Noun(click.Group):
 
 
 def command(
-    group: click.Group | None = None, name: str | None = None, *, unsafe: bool = True, looks: bool = False, **how: Any
+    group: click.Group | None = None,
+    name: str | None = None,
+    *,
+    unsafe: bool = True,
+    looks: bool = False,
+    **attributes: Any,
 ) -> Callable[[Callable[..., Any]], click.Command]:
-    """Make a command of ``async def (mesh, out, **options)``, which gets an open mesh, or of ``def (session,
-    **options)``.
+    """Turn a function into a command.
 
-    ``looks``: it only reads, so it creates nothing, and needs no more than the right to read.
+    An ``async def (mesh, out, **options)`` gets an open mesh. A ``def (session, **options)`` connects by itself.
+    ``looks`` marks a read-only command, which creates no keys and needs only read permissions.
     """
 
     def declare(function: Callable[..., Any]) -> click.Command:
@@ -203,15 +210,17 @@ def command(
             out = session.output
             return session.run(lambda mesh: function(mesh, out, **options), unsafe=unsafe, looking=looks)
 
-        said = name or function.__name__.strip("_").replace("_", "-")
-        # The decorated options and the docstring travel with the function.
-        made = click.command(said, cls=Command, **how)(functools.update_wrapper(click.pass_obj(body), function))
-        made.looks = looks
-        for parameter in made.params:
+        command_name = name or function.__name__.strip("_").replace("_", "-")
+        # update_wrapper copies the function's click options and docstring.
+        created = click.command(command_name, cls=Command, **attributes)(
+            functools.update_wrapper(click.pass_obj(body), function)
+        )
+        created.looks = looks
+        for parameter in created.params:
             if parameter.type is click.STRING and (kind := kind_of(group.name or "" if group else "", parameter)):
                 parameter.type = KnownName(kind)
         if group is not None:
-            group.add_command(made)
-        return made
+            group.add_command(created)
+        return created
 
     return declare

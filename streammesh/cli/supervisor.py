@@ -1,7 +1,7 @@
-"""A parent that keeps agent processes running: it passes signals on, restarts crashed processes, and reloads on edits.
+"""Supervise agent processes: forward signals, restart crashed processes and reload when files change.
 
-Each child is a `streammesh agent` of its own in a process group of its own, so that Ctrl-C reaches it once, through the
-parent. A child's stdin is a pipe from the parent: when the parent is gone, for whatever reason, the children drain.
+Each child is a `streammesh agent` in its own process group, so Ctrl-C reaches it only once, through the parent. A
+child's stdin is a pipe from the parent, so the child notices when the parent dies, and drains.
 """
 
 from __future__ import annotations
@@ -19,29 +19,23 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from streammesh.cli.exit_codes import IN_ORDER, RECYCLED, Ended
+from streammesh.cli.exit_codes import CLEAN_EXIT, RECYCLED, Ended
 from streammesh.cli.session import Session
 from streammesh.runtime import forced_exit
 
-__all__ = [
-    "Child",
-    "Supervisor",
-    "child_of",
-]
-
-
-#: Seconds before a crashed child is started again; doubles up to the last, begins anew after a quiet minute.
-BACKOFF = (0.5, 30.0)
-QUIET = 60.0
-#: Exit codes that another start would not change.
-HOPELESS = (2, 3)
+#: The restart delay doubles with each crash, and resets after a child has run for BACKOFF_RESET_S.
+MIN_BACKOFF_S = 0.5
+MAX_BACKOFF_S = 30.0
+BACKOFF_RESET_S = 60.0
+#: A restart cannot fix these failures.
+FATAL_EXIT_CODES = (2, 3)
 
 _log = logging.getLogger("streammesh.agent")
 
 
 @dataclass(slots=True, eq=False)
 class Child:
-    """One process to keep running: its command, and its starts and crashes so far."""
+    """A supervised process, with its command line and crash count."""
 
     command: list[str]
     environment: dict[str, str]
@@ -53,7 +47,7 @@ class Child:
 
 
 def child_of(session: Session, app: str, url: str, namespace: str, options: dict[str, Any]) -> Child:
-    """A child that serves ``app``. The URL is passed in the environment, because everybody can read a command line."""
+    """Return a child that serves ``app``. The URL goes in the environment, because any user can read a command line."""
     from streammesh.store.connections import URLInFile
 
     command = [sys.executable, "-m", "streammesh", "-N", namespace, "agent", "--app", app, "--supervised"]
@@ -67,16 +61,14 @@ def child_of(session: Session, app: str, url: str, namespace: str, options: dict
     command += ["-q"] if session.quiet else ["-" + "v" * session.verbose] if session.verbose else []
     package = str(Path(__file__).resolve().parents[2])
     path = os.pathsep.join(filter(None, [package, os.environ.get("PYTHONPATH", "")]))
-    own = {name: value for name, value in os.environ.items() if not name.startswith("STREAMMESH_AGENT_")}
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("STREAMMESH_AGENT_")}
     # A child that inherits STREAMMESH_REDIS_URL_FILE reads the file itself, and so notices a rotated password.
-    given = "" if isinstance(url, URLInFile) else url
-    return Child(command, own | {"STREAMMESH_REDIS_URL": given, "PYTHONPATH": path}, app)
+    url_variable = "" if isinstance(url, URLInFile) else url
+    return Child(command, inherited | {"STREAMMESH_REDIS_URL": url_variable, "PYTHONPATH": path}, app)
 
 
 class Supervisor:
-    """Runs children until they have ended by themselves, or until a signal: then they drain, and a second one stops
-    hard.
-    """
+    """Runs children until they finish. The first signal drains them, and a second signal stops them immediately."""
 
     def __init__(
         self, children: Sequence[Child], *, grace: float, ready_file: Path | None = None, reload: bool = False
@@ -87,13 +79,13 @@ class Supervisor:
         self._reload = reload
         self._signals: list[int] = []
         self._stopping = asyncio.Event()
-        self._hopeless = 0
+        self._fatal_code = 0
         if ready_file is not None:
             for number, child in enumerate(self._children):
                 child.command += ["--ready-file", f"{ready_file}.{number}"]
 
     def run(self) -> int:
-        """Returns the exit code: 0 when all ended by themselves, 130 or 143 after a signal, else that of a child."""
+        """Return 0 if all children finished, 130 or 143 after a signal, or the exit code of a child that failed."""
         return asyncio.run(self.supervise())
 
     async def supervise(self) -> int:
@@ -101,33 +93,33 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_signal, number)
-        others = [asyncio.create_task(self._tell_ready())] if self._ready_file else []
+        background = [asyncio.create_task(self._write_ready_file())] if self._ready_file else []
         if watch is not None:
-            others.append(asyncio.create_task(self._watch(watch)))
+            background.append(asyncio.create_task(self._watch(watch)))
         try:
-            codes = await asyncio.gather(*(self._keep(child) for child in self._children))
+            codes = await asyncio.gather(*(self._keep_running(child) for child in self._children))
         finally:
-            for other in others:
-                other.cancel()
-            await asyncio.gather(*others, return_exceptions=True)
+            for task in background:
+                task.cancel()
+            await asyncio.gather(*background, return_exceptions=True)
             if self._ready_file:
                 self._ready_file.unlink(missing_ok=True)
         if self._signals:
             return 128 + self._signals[0]
-        return self._hopeless or max(codes, default=0)
+        return self._fatal_code or max(codes, default=0)
 
     def _on_signal(self, number: int) -> None:
         self._signals.append(number)
         self._stopping.set()
         for child in self._children:
             child.reloading.set()
-            # The second signal is SIGTERM again: an agent stops hard when it gets another one while it drains.
+            # An agent stops immediately if it gets another SIGTERM while draining.
             _send(child, signal.SIGTERM)
 
-    async def _keep(self, child: Child) -> int:
+    async def _keep_running(self, child: Child) -> int:
         while True:
-            began = time.monotonic()
-            # A session of its own: the terminal's Ctrl-C is for the parent, which passes it on once.
+            started = time.monotonic()
+            # A separate session keeps the terminal's Ctrl-C from reaching the child directly.
             child.process = await asyncio.create_subprocess_exec(
                 *child.command, stdin=asyncio.subprocess.PIPE, env=child.environment, start_new_session=True
             )
@@ -141,24 +133,24 @@ class Supervisor:
                 continue
             if code == RECYCLED:
                 continue
-            if code == IN_ORDER:
+            if code == CLEAN_EXIT:
                 return 0
-            if code in HOPELESS and self._reload:
-                _log.warning("%s cannot begin; started again when a file changes", child.label)
+            if code in FATAL_EXIT_CODES and self._reload:
+                _log.warning("%s failed to start; waiting for a file to change", child.label)
                 await child.reloading.wait()
                 child.reloading.clear()
                 if self._stopping.is_set():
                     return 0
                 continue
-            if code in HOPELESS:
+            if code in FATAL_EXIT_CODES:
                 self._give_up(code)
                 return code
-            child.crashes = 1 if time.monotonic() - began > QUIET else child.crashes + 1
-            pause = min(BACKOFF[1], BACKOFF[0] * 2 ** (child.crashes - 1))
-            how = f"was killed by signal {-code}" if code < 0 else f"ended with code {code}"
+            child.crashes = 1 if time.monotonic() - started > BACKOFF_RESET_S else child.crashes + 1
+            pause = min(MAX_BACKOFF_S, MIN_BACKOFF_S * 2 ** (child.crashes - 1))
+            cause = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
             if forced_exit.GIL_WATCHDOG_SIGNAL is not None and code == -forced_exit.GIL_WATCHDOG_SIGNAL:
-                how = "was held by code in C, which never let any other code run (see the tracebacks above), and ended"
-            _log.warning("%s pid=%d %s; started again in %.1f s", child.label, child.process.pid, how, pause)
+                cause = "was killed because C code never released the GIL (see the tracebacks above)"
+            _log.warning("%s pid=%d %s; restarting in %.1f s", child.label, child.process.pid, cause, pause)
             try:
                 async with asyncio.timeout(pause):
                     await self._stopping.wait()
@@ -167,13 +159,13 @@ class Supervisor:
                 continue
 
     def _give_up(self, code: int) -> None:
-        self._hopeless = self._hopeless or code
+        self._fatal_code = self._fatal_code or code
         self._stopping.set()
         for child in self._children:
             _send(child, signal.SIGTERM)
 
-    async def _tell_ready(self) -> None:
-        """Ready when every child is: it reads the files of the children, and writes one for all."""
+    async def _write_ready_file(self) -> None:
+        """Keep the supervisor's ready file fresh while the ready files of all children are fresh."""
         from streammesh.health import judge
 
         assert self._ready_file is not None
@@ -189,16 +181,14 @@ class Supervisor:
 
     async def _watch(self, watch: Any) -> None:
         async for changes in watch(stop_event=self._stopping):
-            _log.info(
-                "%s changed: draining and starting anew", ", ".join(sorted({Path(p).name for _, p in changes})[:3])
-            )
+            _log.info("%s changed: draining and restarting", ", ".join(sorted({Path(p).name for _, p in changes})[:3]))
             for child in self._children:
                 child.reloading.set()
                 _send(child, signal.SIGTERM)
 
 
 def _watcher() -> Any:
-    """Reports changed Python files under the current directory. Raises Ended without watchfiles."""
+    """Return a watcher for the Python files under the current directory. Raises Ended if watchfiles is missing."""
     try:
         from watchfiles import PythonFilter, awatch
     except ImportError:

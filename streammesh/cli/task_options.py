@@ -1,4 +1,4 @@
-"""Options of commands that enqueue tasks: whose they are, and that there is one for many calls."""
+"""The limit and deduplication options of the commands that enqueue tasks."""
 
 from __future__ import annotations
 
@@ -11,30 +11,37 @@ from streammesh.cli.param_types import DURATION
 
 
 def task_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """--key, --cost, --unique and --debounce, with what belongs to them."""
+    """Add --key, --cost, --unique, --debounce and their related options."""
     for option in reversed(
         [
-            click.option("--key", metavar="KEY", help="For whom or what it is: limits and --debounce go by it."),
-            click.option("--cost", type=float, metavar="N", help="How many tokens of a rate it takes (default 1)."),
-            click.option(
-                "--unique", metavar="KEY", help="One task with this key at a time: else the one that is there."
-            ),
+            click.option("--key", metavar="KEY", help="Key for per-key limits and --debounce, such as a tenant ID."),
+            click.option("--cost", type=float, metavar="N", help="Rate limit tokens that the task uses (default: 1)."),
+            click.option("--unique", metavar="KEY", help="If a task with this key exists, use it instead."),
             click.option(
                 "--until",
                 type=click.Choice(["finished", "started"]),
-                help="With --unique: until that one has finished (the default), or has started.",
+                help="With --unique: when the task releases the key (default: finished).",
             ),
             click.option(
-                "--within", type=DURATION, metavar="DURATION", help="With --unique: so long, also after it succeeded."
+                "--within",
+                type=DURATION,
+                metavar="DURATION",
+                help="With --unique: hold the key for this long, even after the task succeeds.",
             ),
-            click.option("--replace", is_flag=True, help="With --unique: cancel the one that is there."),
+            click.option("--replace", is_flag=True, help="With --unique: cancel and replace the existing task."),
             click.option(
-                "--debounce", type=DURATION, metavar="DURATION", help="One task for many calls, so long after the last."
+                "--debounce",
+                type=DURATION,
+                metavar="DURATION",
+                help="Merge repeated calls into one task that starts this long after the last call.",
             ),
             click.option(
-                "--longest", type=DURATION, metavar="DURATION", help="With --debounce: but so long after the first."
+                "--longest",
+                type=DURATION,
+                metavar="DURATION",
+                help="With --debounce: maximum delay after the first call.",
             ),
-            click.option("--collect", is_flag=True, help="With --debounce: it gets the lists of all calls as one."),
+            click.option("--collect", is_flag=True, help="With --debounce: concatenate the list fields of all calls."),
         ]
     ):
         function = option(function)
@@ -42,7 +49,7 @@ def task_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def deduplicated(given: dict[str, Any]) -> None:
-    """Make `Unique` and `Debounce` of these options, in place. Raises UsageError for one that lacks its own."""
+    """Replace these options in ``given`` with `Unique` and `Debounce` objects. Raises UsageError."""
     from streammesh.wire.deduplication import Debounce, Unique
 
     until, within, replace = (given.pop(name) for name in ("until", "within", "replace"))
@@ -50,8 +57,8 @@ def deduplicated(given: dict[str, Any]) -> None:
     if given["unique"] is not None:
         given["unique"] = Unique(given["unique"], until or "finished", within or 0.0, "replace" if replace else "keep")
     elif until or within or replace:
-        raise click.UsageError("--until, --within and --replace belong to --unique KEY")
+        raise click.UsageError("--until, --within and --replace require --unique KEY")
     if given["debounce"] is not None:
         given["debounce"] = Debounce(given["debounce"], longest, collect=collect)
     elif longest or collect:
-        raise click.UsageError("--longest and --collect belong to --debounce DURATION")
+        raise click.UsageError("--longest and --collect require --debounce DURATION")

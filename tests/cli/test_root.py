@@ -192,7 +192,7 @@ def test_a_fault_of_ours_is_one_line_and_with_v_the_traceback(cli: Cli, monkeypa
 
     monkeypatch.setattr("streammesh.cli.commands.info.headline", stumble)
     # No file is the application's.
-    monkeypatch.setattr("streammesh.cli.exit_codes._OURS", ("/",))
+    monkeypatch.setattr("streammesh.cli.exit_codes._LIBRARY_PATHS", ("/",))
     quiet, loud = cli("info"), cli("info", "-v")
     assert (quiet.code, loud.code) == (1, 1)
     assert "a fault in streammesh itself: ZeroDivisionError: oops" in quiet.err

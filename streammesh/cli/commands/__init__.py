@@ -1,1 +1,1 @@
-"""One file for each command, by its noun."""
+"""The commands, which `streammesh.cli.main` imports on demand."""

@@ -1,4 +1,4 @@
-"""`acl`: the rule that gives a user of the server the rights of a role."""
+"""The `acl` command, which prints the Redis ACL rule for a role."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ if TYPE_CHECKING:
 
 @command(
     looks=True,
-    epilog="streammesh acl --role producer | xargs redis-cli ACL SETUSER shop on '>PASSWORD'",
+    epilog="Example: streammesh acl --role producer | xargs redis-cli ACL SETUSER shop on '>PASSWORD'",
 )
 @click.option(
     "--role",
     required=True,
     type=click.Choice(["observer", "producer", "caller", "agent", "operator"]),
-    help="Who the user is.",
+    help="Role of the Redis user.",
 )
 async def acl(mesh: Mesh, out: Output, role: str) -> None:
-    """Print the server's ACL rule for a role: the commands and keys that it needs in this mesh, and no others."""
+    """Print a Redis ACL rule that allows only the commands and keys a role needs."""
     from streammesh.inspection.acl_roles import ROLES, acl_rule
 
     versions = [info.get("redis_version", "0") for info in (await mesh.store.about()).values()]

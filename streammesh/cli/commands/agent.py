@@ -1,4 +1,4 @@
-"""`agent`: serve the agent of an app in this process, or in several supervised ones."""
+"""The `agent` command, which runs an agent in this process or in supervised processes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from streammesh.cli.exit_codes import IN_ORDER, RECYCLED
+from streammesh.cli.exit_codes import CLEAN_EXIT, RECYCLED
 from streammesh.cli.param_types import DURATION, SIZE
 from streammesh.cli.session import Session, command
 from streammesh.wire.printable import LINE
@@ -19,15 +19,9 @@ from streammesh.wire.printable import LINE
 if TYPE_CHECKING:
     from streammesh.agent.agent import Agent
 
-__all__ = [
-    "agent_command",
-    "agent_options",
-    "checked",
-]
-
 
 def agent_options(function: Any) -> Any:
-    """The options that `agent` and `dev` have in common."""
+    """Add the options that `agent` and `dev` share."""
     for option in reversed(
         [
             click.option(
@@ -38,25 +32,28 @@ def agent_options(function: Any) -> Any:
                 multiple=True,
                 required=True,
                 metavar="MODULE[:AGENT]",
-                help="The Agent to serve, from the current directory or the path; may be repeated, then each has "
-                "processes of its own.",
+                help="Agent to import from the current directory or PYTHONPATH. Repeatable, with separate processes "
+                "for each agent.",
             ),
             click.option(
-                "--slots", type=click.IntRange(1), metavar="N", help="Tasks at once (default: the agent's own)."
+                "--slots",
+                type=click.IntRange(1),
+                metavar="N",
+                help="Maximum concurrent tasks (default: as in the code).",
             ),
             click.option(
                 "--lease",
                 type=DURATION,
                 metavar="DURATION",
-                help="Silence after which it counts as dead (default: its own).",
+                help="Time without a heartbeat after which the agent counts as dead (default: as in the code).",
             ),
             click.option(
                 "--grace",
                 type=DURATION,
                 metavar="DURATION",
-                help="What running tasks get when it stops (default: its own).",
+                help="Time that running tasks get to finish at shutdown (default: as in the code).",
             ),
-            click.option("--reload", is_flag=True, help="Drain and start anew when Python files here change."),
+            click.option("--reload", is_flag=True, help="Restart when a Python file in the current directory changes."),
         ]
     ):
         function = option(function)
@@ -64,16 +61,17 @@ def agent_options(function: Any) -> Any:
 
 
 @command(
-    epilog="SIGTERM or Ctrl-C drains: nothing new is taken, unstarted work is handed back; a second one stops at once."
+    epilog="SIGTERM or Ctrl-C drains the agent: it takes no new work and returns work that has not started. A second "
+    "signal stops it immediately."
 )
 @agent_options
-@click.option("--name", metavar="NAME", help="Another name for the agent.")
+@click.option("--name", metavar="NAME", help="Override the agent's name.")
 @click.option(
     "--processes",
     type=click.IntRange(1, 256),
     default=1,
     metavar="N",
-    help="So many processes; a crashed one is restarted.",
+    help="Number of agent processes. Crashed processes are restarted.",
 )
 @click.option(
     "--max-tasks",
@@ -87,29 +85,29 @@ def agent_options(function: Any) -> Any:
     metavar="SIZE",
     help="Drain and replace an agent or worker process that holds more memory after a task: 500MB, 2GiB.",
 )
-@click.option("--burst", is_flag=True, help="End when nothing waits.")
+@click.option("--burst", is_flag=True, help="Exit when no work is waiting.")
 @click.option(
     "--ready-file",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Kept fresh while the agent is ready, for health checks.",
+    help="File that is refreshed while the agent is ready, for health checks.",
 )
-@click.option("--unsafe", is_flag=True, help="Accept a server that may evict keys, and so lose work.")
+@click.option("--unsafe", is_flag=True, help="Accept a server that may evict keys, which can lose work.")
 @click.option("--supervised", is_flag=True, hidden=True)
 def agent(
     session: Session, apps: tuple[str, ...], processes: int, reload: bool, supervised: bool, **options: Any
 ) -> int:
-    """Serve an agent until it is stopped."""
+    """Run an agent (worker) until it is stopped."""
     if supervised:
-        _end_with_parent()
+        _drain_when_parent_exits()
     needs_restarts = reload or options["max_tasks"] or options["max_memory"]
     if supervised or (processes == 1 and len(apps) == 1 and not needs_restarts):
-        return _serve(session, apps[0], in_order=IN_ORDER if supervised else 0, **options)
+        return _serve(session, apps[0], success_code=CLEAN_EXIT if supervised else 0, **options)
     from streammesh.cli.supervisor import Supervisor, child_of
 
     session.log("WARNING" if session.quiet else "INFO", LINE)
     for app in apps:
-        checked(session, app, **options)
+        load_agent(session, app, **options)
     url, namespace = session.settings()
     ready = options.pop("ready_file")
     supervisor = Supervisor(
@@ -121,7 +119,7 @@ def agent(
     return supervisor.run()
 
 
-def checked(
+def load_agent(
     session: Session,
     app: str,
     *,
@@ -131,50 +129,55 @@ def checked(
     grace: float | None,
     **_: Any,
 ) -> Agent:
-    """The agent of the app, with the options of the command line in place of its own. Raises Ended, ConfigError."""
+    """Load an app's agent and apply the command-line overrides. Raises Ended or ConfigError."""
     from streammesh.agent.agent import Agent
     from streammesh.cli.app_loader import find_agent
 
-    found = find_agent(app, verbose=bool(session.verbose))
-    # A temporary agent checks the values by the same rules, with the same messages.
-    fresh = Agent(
-        name or found.name,
-        slots=slots or found.slots,
-        lease=found.lease if lease is None else lease,
-        grace=found.grace if grace is None else grace,
+    loaded = find_agent(app, verbose=bool(session.verbose))
+    # A temporary Agent validates the overrides with the usual rules and messages.
+    validated = Agent(
+        name or loaded.name,
+        slots=slots or loaded.slots,
+        lease=loaded.lease if lease is None else lease,
+        grace=loaded.grace if grace is None else grace,
     )
-    found.name, found.slots, found.lease, found.grace = fresh.name, fresh.slots, fresh.lease, fresh.grace
-    return found
+    loaded.name, loaded.slots, loaded.lease, loaded.grace = (
+        validated.name,
+        validated.slots,
+        validated.lease,
+        validated.grace,
+    )
+    return loaded
 
 
 def _serve(
-    session: Session, app: str, *, in_order: int, burst: bool, ready_file: Path | None, unsafe: bool, **options: Any
+    session: Session, app: str, *, success_code: int, burst: bool, ready_file: Path | None, unsafe: bool, **options: Any
 ) -> int:
     import logging
 
     from streammesh.runtime import forced_exit
     from streammesh.runtime.recycling import Recycling
 
-    found = checked(session, app, **options)
-    found.recycling = Recycling(options["max_tasks"], options["max_memory"])
-    # Only now: the app may set up the log itself, and `logging.basicConfig` does nothing the second time.
+    loaded = load_agent(session, app, **options)
+    loaded.recycling = Recycling(options["max_tasks"], options["max_memory"])
+    # Configure logging after the import, so that the app's own `logging.basicConfig` takes effect.
     session.log("WARNING" if session.quiet else "INFO", LINE)
-    own = logging.getLogger("streammesh")
-    if own.level == logging.NOTSET and logging.getLogger().level == logging.WARNING and not session.quiet:
-        # Python's own level, which one `logging.info(…)` of the app is enough to set up.
-        own.setLevel(logging.DEBUG if session.verbose > 1 else logging.INFO)
+    logger = logging.getLogger("streammesh")
+    if logger.level == logging.NOTSET and logging.getLogger().level == logging.WARNING and not session.quiet:
+        # WARNING is Python's default, which the app gets implicitly from a single `logging.info(…)` call.
+        logger.setLevel(logging.DEBUG if session.verbose > 1 else logging.INFO)
     if session.verbose < 2:
         logging.getLogger("asyncio").setLevel(logging.WARNING)
     url, namespace = session.settings()
-    code = found.run(url, namespace=namespace, burst=burst, ready_file=ready_file, unsafe=unsafe)
-    code = code or (RECYCLED if found.recycling.reason else in_order)
-    # Threads and tasks of the app's own modules do not keep the process alive either.
-    forced_exit.end_with(code, found.grace)
+    code = loaded.run(url, namespace=namespace, burst=burst, ready_file=ready_file, unsafe=unsafe)
+    code = code or (RECYCLED if loaded.recycling.reason else success_code)
+    # Exit even if the app has left threads or tasks running.
+    forced_exit.end_with(code, loaded.grace)
     return code
 
 
-def _end_with_parent() -> None:
-    """Drain when the supervisor is gone, for whatever reason: stdin is its pipe, and that ends with it."""
+def _drain_when_parent_exits() -> None:
+    """Drain when stdin closes. It is a pipe from the supervisor, so it closes however the supervisor exits."""
 
     def watch() -> None:
         while os.read(sys.stdin.fileno(), 1):

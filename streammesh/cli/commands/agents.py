@@ -1,4 +1,4 @@
-"""`agents`: lists agents, pings them, drains and evicts them."""
+"""The `agents` commands, which list, ping, drain and evict agents."""
 
 from __future__ import annotations
 
@@ -21,66 +21,72 @@ if TYPE_CHECKING:
     from streammesh.registry.agent_info import AgentInfo
 
 
-HEADS = ("AGENT", "STATE", "BUSY", "BEAT", "LEASE", "HOST", "PID", "CAPABILITIES")
+COLUMNS = ("AGENT", "STATE", "BUSY", "HEARTBEAT", "LEASE", "HOST", "PID", "CAPABILITIES")
 
 
 @click.group("agents", cls=Noun)
 def agents_command() -> None:
-    """The agents of this mesh. An AGENT is an id (reader.7) or a name (reader: the least busy one of it)."""
+    """List, inspect, drain and evict agents.
+
+    AGENT is an ID such as reader.7, or a name such as reader, which selects the least busy agent with that name.
+    """
 
 
 @command(agents_command, looks=True)
-@click.option("--capability", "-c", metavar="NAME", help="Only those that offer it.")
-@click.option("--gone", type=DURATION, metavar="DURATION", help="Also who left or died in the last so long.")
+@click.option("--capability", "-c", metavar="NAME", help="Only agents that offer this capability.")
+@click.option(
+    "--gone", type=DURATION, metavar="DURATION", help="Include agents that left or died within this duration."
+)
 async def ls(mesh: Mesh, out: Output, capability: str | None, gone: float | None) -> None:
     """List the live agents.
 
-    CAPABILITIES also has their workflows (run:NAME), the topics that they vote on (vote:TOPIC), and the messages that
-    they understand (on:TYPE).
+    The CAPABILITIES column also lists workflows (run:NAME), voting topics (vote:TOPIC) and handled message types
+    (on:TYPE).
     """
-    found = [one for one in await mesh.agents() if not capability or capability in one.capabilities]
-    found.sort(key=lambda one: (one.name, whole(one.fields.get("epoch"))))
-    past = await _gone(mesh, gone, capability) if gone else []
+    found = [info for info in await mesh.agents() if not capability or capability in info.capabilities]
+    found.sort(key=lambda info: (info.name, whole(info.fields.get("epoch"))))
+    past = await _departed(mesh, gone, capability) if gone else []
     if out.json:
-        out.lines([*(_json(one) for one in found), *past])
+        out.lines([*(_json(info) for info in found), *past])
         return
     if out.quiet:
-        for one in found:
-            out.line(one.id)
+        for info in found:
+            out.line(info.id)
         return
     now = await mesh.status.now_ms()
     rows = [
         (
-            one.id,
-            f"{one.state}, deaf" if one.fields.get("deaf") else one.state,
-            f"{one.fields.get('busy', '?')}/{one.fields.get('slots', '?')}",
-            f"{duration(one.age)} ago",
-            f"{one.fields.get('lease', '?')}s",
-            one.fields.get("host", ""),
-            one.fields.get("pid", ""),
-            _offered(one),
+            info.id,
+            f"{info.state}, deaf" if info.fields.get("deaf") else info.state,
+            f"{info.fields.get('busy', '?')}/{info.fields.get('slots', '?')}",
+            f"{duration(info.age)} ago",
+            f"{info.fields.get('lease', '?')}s",
+            info.fields.get("host", ""),
+            info.fields.get("pid", ""),
+            _offered(info),
         )
-        for one in found
+        for info in found
     ]
     rows += [
-        (one["id"], one["state"], "-", out.moment(one["at"], now), "-", "", "", one["capabilities"]) for one in past
+        (info["id"], info["state"], "-", out.moment(info["at"], now), "-", "", "", info["capabilities"])
+        for info in past
     ]
     if rows:
-        out.table(HEADS, rows, right=["BUSY", "PID"])
+        out.table(COLUMNS, rows, right=["BUSY", "PID"])
     else:
         out.note("no live agents; start one: streammesh agent --app MODULE:AGENT")
 
 
-def _offered(one: AgentInfo) -> str:
-    """Everything that an agent does for others, in words."""
+def _offered(info: AgentInfo) -> str:
+    """Format an agent's capabilities, workflows, voting topics and message types."""
     from streammesh.agent.collaboration.builtin_messages import BUILTIN
 
-    types = [name for name in one.types if name not in BUILTIN]
-    more = (("run", one.fields.get("workflows", "").split()), ("vote", one.topics), ("on", types))
-    return " ".join([*one.capabilities, *(f"{kind}:{name}" for kind, names in more for name in names)])
+    types = [name for name in info.types if name not in BUILTIN]
+    more = (("run", info.fields.get("workflows", "").split()), ("vote", info.topics), ("on", types))
+    return " ".join([*info.capabilities, *(f"{kind}:{name}" for kind, names in more for name in names)])
 
 
-async def _gone(mesh: Mesh, since: float, capability: str | None) -> list[dict[str, Any]]:
+async def _departed(mesh: Mesh, since: float, capability: str | None) -> list[dict[str, Any]]:
     start = await mesh.status.now_ms() - int(since * 1000)
     past = []
     for _, flat in await mesh.store.command("XRANGE", mesh.keys.members, start, "+"):
@@ -98,120 +104,122 @@ async def _gone(mesh: Mesh, since: float, capability: str | None) -> list[dict[s
     return past
 
 
-def _json(one: AgentInfo) -> dict[str, Any]:
+def _json(info: AgentInfo) -> dict[str, Any]:
     fields = {
         name: whole(text) if name in ("pid", "epoch") and text.isdecimal() else text
-        for name, text in one.fields.items()
+        for name, text in info.fields.items()
     }
     return {
-        "id": one.id,
-        "state": one.state,
-        "name": one.name,
-        "busy": one.busy,
-        "slots": one.slots,
-        "beat_seconds_ago": round(one.age, 3),
+        "id": info.id,
+        "state": info.state,
+        "name": info.name,
+        "busy": info.busy,
+        "slots": info.slots,
+        "beat_seconds_ago": round(info.age, 3),
         **{name: text for name, text in fields.items() if name not in ("busy", "slots")},
-        "lease": number(one.fields.get("lease")),
-        "capabilities": list(one.capabilities),
-        "types": list(one.types),
-        "workflows": one.fields.get("workflows", "").split(),
+        "lease": number(info.fields.get("lease")),
+        "capabilities": list(info.capabilities),
+        "types": list(info.types),
+        "workflows": info.fields.get("workflows", "").split(),
     }
 
 
 @command(agents_command, looks=True)
 @click.argument("agent")
 async def show(mesh: Mesh, out: Output, agent: str) -> None:
-    """Everything about one agent: its card, and what it holds."""
-    one = await mesh.registry.resolve(agent)
-    holds = await _held(mesh, one)
-    skills = [skill for skill in (await mesh.registry.card(one.id))["skills"] if skill["id"] in one.capabilities]
+    """Show an agent's details and its running tasks."""
+    info = await mesh.registry.resolve(agent)
+    holds = await _running_tasks(mesh, info)
+    skills = [skill for skill in (await mesh.registry.card(info.id))["skills"] if skill["id"] in info.capabilities]
     if out.json:
-        out.object({**_json(one), "holds": holds, "skills": skills})
+        out.object({**_json(info), "holds": holds, "skills": skills})
         return
     now = await mesh.status.now_ms()
     first = ("state", "name", "epoch", "busy", "slots", "lease", "capabilities", "workflows", "types")
-    rest = sorted(name for name in one.fields if name not in (*first, "boot", "skills", "takes"))
-    pairs = [(name, one.fields.get(name)) for name in (*first, *rest)]
+    rest = sorted(name for name in info.fields if name not in (*first, "boot", "skills", "takes"))
+    pairs = [(name, info.fields.get(name)) for name in (*first, *rest)]
     shown = [(name, out.moment(text, now) if name.endswith("_at") else text) for name, text in pairs]
     listed = "\n".join(f"{skill['id']}  [{', '.join(skill['tags'][1:])}]  {skill['description']}" for skill in skills)
-    out.pairs([("id", one.id), *shown, ("skills", listed), ("holds", "\n".join(holds) or "nothing")])
+    out.pairs([("id", info.id), *shown, ("skills", listed), ("holds", "\n".join(holds) or "nothing")])
 
 
 @command(agents_command, looks=True)
 @click.argument("agent")
 async def card(mesh: Mesh, out: Output, agent: str) -> None:
-    """The agent's card as A2A writes it (AgentCard JSON): name, skills, modes; its url is an address in this mesh."""
+    """Print an agent's A2A AgentCard as JSON. Its url is an address in this mesh."""
     out.object(await mesh.registry.card(agent))
 
 
 @command(agents_command, looks=True)
-@click.option("--after", metavar="PLACE", default="0-0", help="Only what came after this place of the feed.")
+@click.option("--after", metavar="CURSOR", default="0-0", help="Only events after this cursor.")
 @click.option("--since", hidden=True, deprecated="Use --after.")
 async def members(mesh: Mesh, out: Output, after: str, since: str | None) -> None:
-    """Who joined, changed, left and died, in order; each line begins with its place in the feed."""
+    """List the events of agents joining, changing, leaving and dying."""
     rows = [
-        Membership.read(place, dict(zip(flat[::2], flat[1::2], strict=True)))
-        for place, flat in await mesh.store.command("XRANGE", mesh.keys.members, f"({since or after}", "+")
+        Membership.read(cursor, dict(zip(flat[::2], flat[1::2], strict=True)))
+        for cursor, flat in await mesh.store.command("XRANGE", mesh.keys.members, f"({since or after}", "+")
     ]
     if out.json:
         out.lines(
             [
                 {
-                    "cursor": one.cursor,
-                    "type": one.type,
-                    "agent": one.agent,
-                    "reason": one.reason,
-                    "at": one.at,
-                    "capabilities": list(one.capabilities),
+                    "cursor": event.cursor,
+                    "type": event.type,
+                    "agent": event.agent,
+                    "reason": event.reason,
+                    "at": event.at,
+                    "capabilities": list(event.capabilities),
                 }
-                for one in rows
+                for event in rows
             ]
         )
     elif rows:
         out.table(
-            ("PLACE", "WHAT", "AGENT", "REASON", "CAPABILITIES"),
-            [(one.cursor, one.type, one.agent, one.reason, " ".join(one.capabilities)) for one in rows],
+            ("CURSOR", "EVENT", "AGENT", "REASON", "CAPABILITIES"),
+            [(event.cursor, event.type, event.agent, event.reason, " ".join(event.capabilities)) for event in rows],
         )
     else:
-        out.note("nobody joined or left since then")
+        out.note("no membership events")
 
 
-async def _held(mesh: Mesh, one: AgentInfo, limit: int = 100) -> list[str]:
-    """The ids of the tasks that run on it."""
+async def _running_tasks(mesh: Mesh, info: AgentInfo, limit: int = 100) -> list[str]:
+    """Return the IDs of the tasks that are running on an agent."""
     from streammesh.inspection.task_listing import TaskListing
     from streammesh.tasks.record import TaskState
 
     held: list[str] = []
-    for capability in one.capabilities:
+    for capability in info.capabilities:
         listed = await TaskListing(mesh.store, mesh.keys).tasks({TaskState.RUNNING}, capability, limit)
-        held += [record.id for record in listed.records if record.agent == one.id]
+        held += [record.id for record in listed.records if record.agent == info.id]
     return held
 
 
 @command(agents_command)
 @click.argument("agents", metavar="[AGENT]...", nargs=-1)
-@click.option("--timeout", type=DURATION, default="5s", show_default=True, help="How long to wait for an answer.")
+@click.option("--timeout", type=DURATION, default="5s", show_default=True, help="How long to wait for a reply.")
 async def ping(mesh: Mesh, out: Output, agents: tuple[str, ...], timeout: float) -> int:
-    """Ask agents (all, unless named) for a sign of life through their inbox, and time the way there and back.
+    """Ping agents through their inboxes and print the round-trip times.
 
-    Exits 1 when one does not answer.
+    Without AGENT, all agents are pinged. The exit code is 1 if any agent does not reply.
     """
     from streammesh.errors import MeshError, MessageError
 
-    ids = [(await mesh.registry.resolve(agent)).id for agent in agents] or sorted(one.id for one in await mesh.agents())
+    ids = [(await mesh.registry.resolve(agent)).id for agent in agents] or sorted(
+        info.id for info in await mesh.agents()
+    )
     if not ids:
-        raise Ended("no live agents to ask; start one: streammesh agent --app MODULE:AGENT", 4)
+        raise Ended("no live agents; start one: streammesh agent --app MODULE:AGENT", 4)
 
     async def ask(id: str) -> tuple[str, float | None, str, int]:
-        began = time.perf_counter()
+        started = time.perf_counter()
         try:
-            # The first one opens the connections for answers; the second one measures the agent's time.
+            # The first ping opens the reply connections, so only the second is timed.
             await mesh.messages.request(id, "ping", None, timeout)
-            began = time.perf_counter()
+            started = time.perf_counter()
             await mesh.messages.request(id, "ping", None, timeout)
         except (MessageError, MeshError) as error:
             return id, None, str(error), code_of(error)
-        return id, (time.perf_counter() - began) * 1000, "", 0
+        return id, (time.perf_counter() - started) * 1000, "", 0
 
     answers = await asyncio.gather(*(ask(id) for id in ids))
     for id, took, error, _ in answers:
@@ -236,16 +244,15 @@ async def ping(mesh: Mesh, out: Output, agents: tuple[str, ...], timeout: float)
 @command(agents_command)
 @click.argument("ids", metavar="ID...", nargs=-1, required=True)
 async def evict(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
-    """Take agents out that hang: what they hold goes to others at once, and they are stopped when they beat again.
+    """Evict hung agents and reassign their work immediately.
 
-    By id only (reader.7). Prefer drain for an agent that answers: an evicted one finishes nothing.
+    An evicted agent finishes nothing and stops at its next heartbeat. If the agent still responds, use `drain`
+    instead. Give IDs such as reader.7, not names.
     """
     alive = await mesh.agents()
     for id in ids:
-        if not any(id == one.id for one in alive) and (same := [one.id for one in alive if one.name == id]):
-            raise click.UsageError(
-                f"{id} is a name, and an eviction is of one agent: give its id, one of {', '.join(sorted(same))}"
-            )
+        if not any(id == info.id for info in alive) and (same := [info.id for info in alive if info.name == id]):
+            raise click.UsageError(f"{id} is a name, but evict needs an agent ID: one of {', '.join(sorted(same))}")
     for id in ids:
         await mesh.registry.evict(id, by="cli")
         out.lines([{"id": id, "state": "evicted"}]) if out.json else out.line(id if out.quiet else f"{id}  evicted")
@@ -253,21 +260,22 @@ async def evict(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
 
 @command(agents_command)
 @click.argument("agents", metavar="AGENT...", nargs=-1, required=True)
-@click.option("--wait", "waits", is_flag=True, help="Wait until they have left.")
-@click.option("--timeout", type=DURATION, metavar="DURATION", help="With --wait: at most so long (exit 5).")
+@click.option("--wait", "waits", is_flag=True, help="Wait until the agents have left.")
+@click.option("--timeout", type=DURATION, metavar="DURATION", help="With --wait: exit with 5 after this long.")
 async def drain(mesh: Mesh, out: Output, agents: tuple[str, ...], waits: bool, timeout: float | None) -> int:
-    """Let agents finish what they run and leave; what they have not begun goes to others at once.
+    """Shut agents down gracefully.
 
-    By id (reader.7), or by name (reader), which means all that have it.
+    The agents finish their running tasks, and work that has not started is reassigned immediately. AGENT is an ID such
+    as reader.7, or a name such as reader, which selects all agents with that name.
     """
     from streammesh.cli.follow import entries_after, last_of
 
     members = mesh.keys.members
     last = await last_of(mesh, members)
-    # All names first: a typo must not leave half of them draining.
+    # Resolve all names first, so that a typo does not leave only some agents draining.
     live, ids = await mesh.registry.agents(), list[str]()
     for agent in agents:
-        same = [one.id for one in live if one.name == agent and one.willing]
+        same = [info.id for info in live if info.name == agent and info.willing]
         ids += same or [(await mesh.registry.resolve(agent)).id]
     ids = list(dict.fromkeys(ids))
     for id in ids:

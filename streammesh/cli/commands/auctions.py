@@ -1,4 +1,4 @@
-"""`auction`: work for the best bidder, from a shell: open an auction, see the bids and the winner, cancel it."""
+"""The `auction` commands, which open, inspect and cancel auctions."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
 
-HEADS = ("AUCTION", "STATE", "CAPABILITY", "BIDDERS", "WINNER", "OPENED", "")
-BIDS = ("BIDDER", "ANSWER", "SCORE", "ETA", "COST", "QUALITY", "FREE", "")
+COLUMNS = ("AUCTION", "STATE", "CAPABILITY", "BIDDERS", "WINNER", "OPENED", "")
+BID_COLUMNS = ("BIDDER", "ANSWER", "SCORE", "ETA", "COST", "QUALITY", "FREE", "")
 
 
 @click.group("auction", cls=Noun)
 def auction_command() -> None:
-    """Auctions: work that goes to the agent that bids best. Open them, look into them, cancel them."""
+    """Open, inspect and cancel auctions, which give a task to the best bidder."""
 
 
 @command(
@@ -35,32 +35,30 @@ def auction_command() -> None:
 )
 @click.argument("capability")
 @fields_argument
-@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="The payload, an object; fields are added to it.")
-@click.option("--id", metavar="ID", help="Its id; opened twice with one id it is one auction.")
-@click.option("--bidder", "bidders", multiple=True, metavar="AGENT", help="Ask only this one (id or name); repeatable.")
+@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="Payload as a JSON object. Fields override it.")
+@click.option("--id", metavar="ID", help="Auction ID. Opening the same ID twice creates only one auction.")
+@click.option("--bidder", "bidders", multiple=True, metavar="AGENT", help="Invite only this agent. Repeatable.")
+@click.option("--window", type=DURATION, default="2s", metavar="DURATION", help="Maximum wait for bids (default: 2s).")
 @click.option(
-    "--window", type=DURATION, default="2s", metavar="DURATION", help="The longest wait for bids (default 2s)."
-)
-@click.option(
-    "--confirm", type=DURATION, default="1s", metavar="DURATION", help="For a winner to confirm (default 1s)."
+    "--confirm", type=DURATION, default="1s", metavar="DURATION", help="Time for the winner to confirm (default: 1s)."
 )
 @click.option(
     "--weight",
     "weights",
     multiple=True,
     metavar="TERM=NUMBER",
-    help="How heavy eta, cost, quality, free or history is; repeatable. The others count nothing then.",
+    help="Weight of eta, cost, quality, free or history in the score. Repeatable. Terms that you omit get weight 0.",
 )
-@click.option("--min-score", type=float, metavar="NUMBER", help="Bids below it do not win.")
+@click.option("--min-score", type=float, metavar="NUMBER", help="Minimum score of a winning bid.")
 @click.option(
     "--fallback",
     type=click.Choice(["queue", "none"]),
     default="queue",
-    help="When nobody takes it: the capability's queue (the default), or nothing (exit 1).",
+    help="If no agent wins: enqueue the task normally (queue, the default) or exit with 1 (none).",
 )
-@click.option("--deadline", type=DURATION, metavar="DURATION", help="The work expires after so long.")
-@click.option("--wait", "waits", is_flag=True, help="Wait until the work is done and print its result.")
-@click.option("--timeout", type=DURATION, metavar="DURATION", help="With --wait: at most so long (exit 5; it goes on).")
+@click.option("--deadline", type=DURATION, metavar="DURATION", help="Expire the task after this long.")
+@click.option("--wait", "waits", is_flag=True, help="Wait for the task and print its result.")
+@click.option("--timeout", type=DURATION, metavar="DURATION", help="With --wait: exit with 5 after this long.")
 async def open_(
     mesh: Mesh,
     out: Output,
@@ -78,9 +76,9 @@ async def open_(
     waits: bool,
     timeout: float | None,
 ) -> int:
-    """Open an auction of a task of CAPABILITY; prints its id."""
+    """Auction a task for CAPABILITY and print the auction ID."""
     if timeout is not None and not waits:
-        raise click.UsageError("--timeout is for --wait; add --wait, or leave it out")
+        raise click.UsageError("--timeout requires --wait")
     auction = await mesh.auction(
         capability,
         payload_of(payload, fields),
@@ -94,13 +92,13 @@ async def open_(
         deadline=deadline,
     )
     if not auction.created:
-        out.note("there is an auction of that id already, no second one was made")
+        out.note("an auction with this ID already exists; no new auction was opened")
     elif not bidders:
-        from streammesh.cli.commands.enqueue import foresee
+        from streammesh.cli.commands.enqueue import warn_if_unserved
 
-        await foresee(mesh, out, capability)
+        await warn_if_unserved(mesh, out, capability)
     if waits:
-        return await _outcome(out, auction, timeout)
+        return await _print_outcome(out, auction, timeout)
     if out.json:
         out.object({"id": auction.id, "created": auction.created})
     else:
@@ -108,15 +106,15 @@ async def open_(
     return 0
 
 
-def _weight(said: str) -> tuple[str, float]:
-    term, _, number = said.partition("=")
+def _weight(argument: str) -> tuple[str, float]:
+    term, _, number = argument.partition("=")
     try:
         return term, float(number)
     except ValueError:
-        raise click.UsageError(f"--weight {said!r} is no weight; expected TERM=NUMBER, such as eta=1") from None
+        raise click.UsageError(f"invalid --weight {argument!r}; expected TERM=NUMBER, such as eta=1") from None
 
 
-async def _outcome(out: Output, auction: Auction, timeout: float | None) -> int:
+async def _print_outcome(out: Output, auction: Auction, timeout: float | None) -> int:
     from streammesh.errors import AuctionError, ResultTimeout
 
     try:
@@ -125,7 +123,7 @@ async def _outcome(out: Output, auction: Auction, timeout: float | None) -> int:
         state = (await auction.record()).state
         if out.json:
             out.object({"id": auction.id, "state": state})
-        raise Ended(f"auction {auction.id} is {state} after {timeout:g} s; it goes on", 5) from None
+        raise Ended(f"auction {auction.id} is {state} after {timeout:g} s and continues", 5) from None
     except AuctionError as error:
         state = (await auction.record()).state
         if out.json:
@@ -140,13 +138,13 @@ async def _outcome(out: Output, auction: Auction, timeout: float | None) -> int:
 
 
 @command(auction_command, looks=True, name="ls")
-@limit_option(help="At most so many.")
+@limit_option(help="Maximum number of auctions to list.")
 async def ls(mesh: Mesh, out: Output, limit: int) -> None:
-    """List the auctions that have not ended, oldest first."""
+    """List unfinished auctions, oldest first."""
     records = await mesh.auctions.unfinished(limit)
     if not out.listed(records, as_json, lambda record: record.id):
-        none = "no auction is open; an ended one is shown for an hour: streammesh auction show ID"
-        out.table(HEADS, [_row(record) for record in records], right=["BIDDERS"], empty=none)
+        none = "no open auctions; finished auctions are kept for an hour: streammesh auction show ID"
+        out.table(COLUMNS, [_row(record) for record in records], right=["BIDDERS"], empty=none)
 
 
 def _row(record: AuctionRecord) -> tuple[Any, ...]:
@@ -157,7 +155,7 @@ def _row(record: AuctionRecord) -> tuple[Any, ...]:
 @command(auction_command, looks=True)
 @click.argument("id")
 async def show(mesh: Mesh, out: Output, id: str) -> None:
-    """One auction: its bids, best first, who won, and what happened."""
+    """Show an auction's bids (best first), winner and audit log."""
     record = await mesh.auctions.record(id)
     audit = await mesh.auctions.audit(id)
     if out.json:
@@ -180,15 +178,15 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
         out.line()
         rows = [
             (
-                one.agent,
-                one.kind,
-                *("-" if x is None else f"{x:g}" for x in (one.score, one.eta, one.cost, one.quality)),
-                one.free,
-                one.reason,
+                bid.agent,
+                bid.kind,
+                *("-" if x is None else f"{x:g}" for x in (bid.score, bid.eta, bid.cost, bid.quality)),
+                bid.free,
+                bid.reason,
             )
-            for one in record.bids
+            for bid in record.bids
         ]
-        out.table(BIDS, rows, right=BIDS[2:7])
+        out.table(BID_COLUMNS, rows, right=BID_COLUMNS[2:7])
     out.line()
     for line in audit:
         rest = " ".join(f"{name}={value}" for name, value in line.items() if name not in ("type", "at"))
@@ -196,10 +194,10 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
 
 
 def as_json(record: AuctionRecord) -> dict[str, Any]:
-    """An auction for programs."""
+    """Return an auction for JSON output."""
     from dataclasses import asdict
 
-    bids = [{name: value for name, value in asdict(one).items() if name != "history"} for one in record.bids]
+    bids = [{name: value for name, value in asdict(bid).items() if name != "history"} for bid in record.bids]
     return {
         "id": record.id,
         "state": record.state,
@@ -216,12 +214,12 @@ def as_json(record: AuctionRecord) -> dict[str, Any]:
 
 @command(auction_command)
 @click.argument("id")
-@click.option("--by", default="cli", metavar="WHO", help="Who asks.")
+@click.option("--by", default="cli", metavar="WHO", help="Name to record for the cancellation.")
 async def cancel(mesh: Mesh, out: Output, id: str, by: str) -> None:
-    """Cancel an auction: at once while nobody works on it, else its agent is asked to stop."""
+    """Cancel an auction. If its task is running, the agent is asked to stop it."""
     verdict = await mesh.auctions.cancel(id, by=by)
     if verdict == "missing":
-        raise Missing(f"there is no auction {id}: never opened in this mesh, or ended longer ago than its retention")
+        raise Missing(f"there is no auction {id}: it was never opened in this mesh, or has expired")
     if out.json:
         out.object({"id": id, "verdict": verdict})
     elif verdict.startswith("running "):
@@ -229,4 +227,4 @@ async def cancel(mesh: Mesh, out: Output, id: str, by: str) -> None:
     elif verdict == "ok":
         out.line(f"{id} cancelled")
     if verdict.startswith("closed "):
-        raise Refused(f"auction {id} has ended already: it is {verdict.partition(' ')[2]}")
+        raise Refused(f"auction {id} has already finished ({verdict.partition(' ')[2]})")

@@ -1,4 +1,4 @@
-"""`bulk`: what was done to all that matched a filter, and how far it has come."""
+"""The `bulk` commands, which track and stop bulk operations."""
 
 from __future__ import annotations
 
@@ -18,51 +18,56 @@ if TYPE_CHECKING:
 
 @click.group("bulk", cls=Noun)
 def bulk_command() -> None:
-    """Acts on all that match: `dead replay`, `dead rm` and `task cancel` with a filter begin them."""
+    """Track and stop bulk operations.
+
+    `dead replay`, `dead rm` and `task cancel` start a bulk operation when you give them a filter.
+    """
 
 
 @command(bulk_command, looks=True, name="ls")
 @limit_option(100)
 async def ls(mesh: Mesh, out: Output, limit: int) -> None:
-    """List those of the last week, newest first."""
-    acts = await mesh.bulk.all(limit)
-    if out.listed(acts, asdict, lambda one: one.id):
+    """List the last week's bulk operations, newest first."""
+    operations = await mesh.bulk.all(limit)
+    if out.listed(operations, asdict, lambda operation: operation.id):
         return
     now = await mesh.status.now_ms()
     rows = [
         (
-            one.id,
-            one.verb,
-            one.state,
-            f"{one.done} of {one.count}",
-            str(one.refused),
-            out.moment(one.began_at, now),
-            one.by,
-            one.choice,
+            operation.id,
+            operation.verb,
+            operation.state,
+            f"{operation.done} of {operation.count}",
+            str(operation.refused),
+            out.moment(operation.began_at, now),
+            operation.by,
+            operation.choice,
         )
-        for one in acts
+        for operation in operations
     ]
-    heads = ("ID", "ACT", "STATE", "DONE", "REFUSED", "BEGAN", "BY", "WHICH")
-    out.table(heads, rows, right=["DONE", "REFUSED"], empty="no bulk acts in the last week")
+    columns = ("ID", "ACTION", "STATE", "DONE", "REFUSED", "STARTED", "BY", "FILTER")
+    out.table(columns, rows, right=["DONE", "REFUSED"], empty="no bulk operations in the last week")
 
 
 @command(bulk_command, looks=True)
 @click.argument("id")
 async def show(mesh: Mesh, out: Output, id: str) -> None:
-    """One of them: how many are done, and how many could not be."""
-    one = await mesh.bulk.get(id)
+    """Show the progress of a bulk operation."""
+    operation = await mesh.bulk.get(id)
     if out.json:
-        out.object(asdict(one))
+        out.object(asdict(operation))
         return
     now = await mesh.status.now_ms()
     moments = ("began_at", "finished_at")
-    out.pairs([(name, out.moment(said, now) if name in moments else said) for name, said in asdict(one).items()])
+    out.pairs(
+        [(name, out.moment(value, now) if name in moments else value) for name, value in asdict(operation).items()]
+    )
 
 
 @command(bulk_command)
 @click.argument("id")
 async def stop(mesh: Mesh, out: Output, id: str) -> None:
-    """Let the rest be as it is."""
+    """Stop a bulk operation, leaving the remaining items unchanged."""
     if not await mesh.bulk.stop(id, by="cli"):
-        raise Refused(f"bulk act {id} has ended already")
+        raise Refused(f"bulk operation {id} has already finished")
     out.line(id)

@@ -1,4 +1,4 @@
-"""`completion`: the script that teaches a shell the commands and options."""
+"""The `completion` command, which prints a shell completion script."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import click
 from streammesh.cli.session import Session, command
 
 
-@command(epilog='Example: eval "$(streammesh completion bash)", in ~/.bashrc to keep it.')
+@command(epilog='Example, for ~/.bashrc: eval "$(streammesh completion bash)"')
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(session: Session, shell: str) -> None:
-    """Print the completion script of SHELL."""
+    """Print the completion script for bash, zsh or fish."""
     from click.shell_completion import get_completion_class
 
     from streammesh.cli.main import root

@@ -1,4 +1,4 @@
-"""`dead`: tasks that could not be done. List them, run them again, or remove them."""
+"""The `dead` commands, which list, replay and remove dead letters."""
 
 from __future__ import annotations
 
@@ -23,14 +23,17 @@ if TYPE_CHECKING:
 
 @click.group("dead", cls=Noun)
 def dead_command() -> None:
-    """Dead letters: tasks that could not be done, kept until somebody replays or removes them."""
+    """Inspect, replay and remove dead letters.
+
+    A dead letter is a task that failed permanently. It is kept until you replay or remove it.
+    """
 
 
 def _filters(function: Callable[..., Any]) -> Callable[..., Any]:
     for option in reversed(
         [
-            click.option("--capability", "-c", metavar="NAME", help="Only of this capability (inbox: messages)."),
-            click.option("--error", metavar="REGEX", help="Only where this is found in 'reason: error'."),
+            click.option("--capability", "-c", metavar="NAME", help="Filter by capability. Use inbox for messages."),
+            click.option("--error", metavar="REGEX", help="Filter by a regular expression on 'reason: error'."),
             since_option(),
         ]
     ):
@@ -38,22 +41,22 @@ def _filters(function: Callable[..., Any]) -> Callable[..., Any]:
     return function
 
 
-async def _start(mesh: Mesh, error: str | None, since: float | datetime | None) -> str | None:
-    """The ISO time of --since; --error is checked too."""
+async def _validated_since(mesh: Mesh, error: str | None, since: float | datetime | None) -> str | None:
+    """Validate --error, and return --since as an ISO 8601 timestamp."""
     if error is not None:
         try:
             re.compile(error)
-        except re.error as flaw:
-            raise click.UsageError(f"--error {error!r} is no regular expression: {flaw}") from None
+        except re.error as regex_error:
+            raise click.UsageError(f"--error {error!r} is not a valid regular expression: {regex_error}") from None
     start = await start_of(mesh, since)
     return start.astimezone(UTC).isoformat(timespec="milliseconds")[:-6] if start is not None else None
 
 
-async def _found(
+async def _find_letters(
     mesh: Mesh, ids: tuple[str, ...], capability: str | None, error: str | None, since: float | datetime | None
 ) -> list[DeadLetter]:
-    """The letters that match the ids and filters. Raises Missing for an id without a letter."""
-    iso = await _start(mesh, error, since)
+    """Return the dead letters that match the IDs and filters. Raises Missing if an ID has no dead letter."""
+    iso = await _validated_since(mesh, error, since)
     if ids and not (capability or error or since):
         named = [await mesh.dead.letter(id) for id in ids]
         if all(named):
@@ -70,7 +73,7 @@ async def _found(
             break
     if absent:
         missing = ", ".join(id for id in ids if id in absent)
-        raise Missing(f"there is no dead letter of {missing}; see `streammesh dead ls`")
+        raise Missing(f"there is no dead letter for {missing}; see `streammesh dead ls`")
     return wanted
 
 
@@ -91,11 +94,18 @@ def _json(letter: DeadLetter) -> dict[str, Any]:
     }
 
 
-def _listed(out: Output, letters: list[DeadLetter], now: int) -> None:
+def _print_letters(out: Output, letters: list[DeadLetter], now: int) -> None:
     if not out.listed(letters, _json, lambda letter: letter.id) and letters:
         rows = [
-            (one.id, one.capability, one.reason, str(one.attempts), out.moment(one.at, now), one.error)
-            for one in letters
+            (
+                letter.id,
+                letter.capability,
+                letter.reason,
+                str(letter.attempts),
+                out.moment(letter.at, now),
+                letter.error,
+            )
+            for letter in letters
         ]
         out.table(("ID", "CAPABILITY", "REASON", "ATTEMPTS", "AT", "ERROR"), rows, right=["ATTEMPTS"])
 
@@ -106,15 +116,15 @@ def _listed(out: Output, letters: list[DeadLetter], now: int) -> None:
 async def ls(mesh: Mesh, out: Output, limit: int, **filters: Any) -> None:
     """List dead letters, oldest first."""
     capability, error, since = filters["capability"], filters["error"], filters["since"]
-    since = await _start(mesh, error, since)
+    since = await _validated_since(mesh, error, since)
     letters, older, unreadable = await mesh.dead.newest(limit, capability, error=error, since=since)
-    _listed(out, letters, await mesh.status.now_ms())
+    _print_letters(out, letters, await mesh.status.now_ms())
     for key in unreadable:
-        out.warn(f"the dead letters in {key} cannot be read: it holds something else; look at it, and DEL it")
+        out.warn(f"the dead letters in {key} cannot be read because the key has the wrong type; inspect it and DEL it")
     if older and len(letters) == limit:
         filtered = error is not None or since is not None
-        word = f"up to {older} older or others" if filtered else f"{older} older ones"
-        out.note(f"{word} are not shown; --limit {older + limit} shows all")
+        hidden = f"up to {older} older or non-matching entries" if filtered else f"{older} older entries"
+        out.note(f"{hidden} are not shown; --limit {older + limit} shows all")
     elif not letters:
         out.note("no dead letters")
 
@@ -122,10 +132,10 @@ async def ls(mesh: Mesh, out: Output, limit: int, **filters: Any) -> None:
 @command(dead_command, looks=True)
 @click.argument("id")
 async def show(mesh: Mesh, out: Output, id: str) -> None:
-    """Everything about one dead letter."""
+    """Show a dead letter with its payload and traceback."""
     from streammesh.errors import TaskNotFound
 
-    letters = await _found(mesh, (id,), None, None, None)
+    letters = await _find_letters(mesh, (id,), None, None, None)
     now = await mesh.status.now_ms()
     try:
         detail = (await mesh.queue.record(id)).fields.get("error_detail", "")
@@ -150,42 +160,46 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
         )
 
 
-def _choice(function: Callable[..., Any]) -> Callable[..., Any]:
+def _selection_options(function: Callable[..., Any]) -> Callable[..., Any]:
     for option in reversed(
         [
             click.argument("ids", metavar="[ID]...", nargs=-1),
-            click.option("--all", "everything", is_flag=True, help="All of them (that pass the filters)."),
-            click.option("--dry-run", is_flag=True, help="Show which, and do nothing."),
-            click.option("--yes", "-y", is_flag=True, help="Do not ask."),
+            click.option("--all", "everything", is_flag=True, help="Select all dead letters that match the filters."),
+            click.option("--dry-run", is_flag=True, help="List the matching dead letters without changing them."),
+            click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
         ]
     ):
         function = option(function)
     return _filters(function)
 
 
-async def _chosen(
+async def _select_letters(
     mesh: Mesh, out: Output, verb: str, ids: tuple[str, ...], everything: bool, dry_run: bool, yes: bool, **filters: Any
 ) -> list[DeadLetter]:
-    """The letters to act upon: shown and confirmed first, unless single ids were named."""
+    """Return the selected dead letters, asking for confirmation unless they were selected by ID."""
     if not ids and not everything and not any(value is not None for value in filters.values()):
-        raise click.UsageError(f"say which to {verb}: ids, a filter (--capability --error --since), or --all")
-    letters = await _found(mesh, ids, **filters)
+        raise click.UsageError(
+            f"select the dead letters to {verb} by IDs, a filter (--capability --error --since) or --all"
+        )
+    letters = await _find_letters(mesh, ids, **filters)
     if dry_run:
-        _listed(out, letters, await mesh.status.now_ms())
+        _print_letters(out, letters, await mesh.status.now_ms())
         out.note(f"{len(letters)} would be {verb}ed" if verb == "replay" else f"{len(letters)} would be removed")
         return []
     if not ids and letters:
         confirmed(verb, len(letters), "dead letters", yes)
     if not letters:
-        out.note("no dead letters are meant")
+        out.note("no dead letters match")
     return letters
 
 
-async def _carried_out(
+async def _apply(
     mesh: Mesh, out: Output, verb: str, letters: list[DeadLetter], ids: tuple[str, ...], **filters: Any
 ) -> AsyncIterator[tuple[str, str]]:
-    """Act on each letter; gives its id and the outcome. Those of a filter are one bulk act, which is done also when
-    this command ends before."""
+    """Replay or remove the dead letters, and yield each ID and outcome.
+
+    A filter starts a bulk operation, which completes even if this command exits.
+    """
     if ids:
         for letter in letters:
             if verb == "replay":
@@ -195,28 +209,28 @@ async def _carried_out(
     elif letters:
         choice = ", ".join(f"{name} {value}" for name, value in filters.items() if value is not None) or "all"
         begin = mesh.bulk.replay if verb == "replay" else mesh.bulk.remove
-        async for one in follow_act(mesh, out, await begin(letters, choice, by="cli"), len(letters)):
-            yield one
+        async for outcome in follow_act(mesh, out, await begin(letters, choice, by="cli"), len(letters)):
+            yield outcome
 
 
 @command(dead_command, epilog=BULK)
-@_choice
+@_selection_options
 async def replay(mesh: Mesh, out: Output, **choice: Any) -> None:
-    """Run dead tasks again: same id, same payload, a fresh budget."""
-    letters = await _chosen(mesh, out, "replay", **choice)
+    """Run dead tasks again, with the same ID and payload and a new retry budget."""
+    letters = await _select_letters(mesh, out, "replay", **choice)
     refused, done = [], 0
-    async for id, said in _carried_out(mesh, out, "replay", letters, **_of_letters(choice)):
-        word, _, more = said.partition(" ")
-        if word == "ok":
+    async for id, reply in _apply(mesh, out, "replay", letters, **_selectors(choice)):
+        verdict, _, detail = reply.partition(" ")
+        if verdict == "ok":
             done += 1
-            out.lines([{"id": id, "verdict": word}]) if out.json else out.line(id)
+            out.lines([{"id": id, "verdict": verdict}]) if out.json else out.line(id)
         else:
-            why = {
-                "open": f"is {more}",
-                "message": "is a message: only who sent it can send it again",
-                "unwanted": unwanted(more),
+            reasons = {
+                "open": f"is {detail}",
+                "message": "is a message, which only its sender can resend",
+                "unwanted": unwanted(detail),
             }
-            refused.append(f"{id} ({why.get(word, 'was taken away meanwhile')})")
+            refused.append(f"{id} ({reasons.get(verdict, 'was removed in the meantime')})")
     if refused:
         raise Refused(f"not replayed: {', '.join(refused)}")
     if letters:
@@ -224,19 +238,19 @@ async def replay(mesh: Mesh, out: Output, **choice: Any) -> None:
 
 
 @command(dead_command, epilog=BULK)
-@_choice
+@_selection_options
 async def rm(mesh: Mesh, out: Output, **choice: Any) -> None:
-    """Remove dead letters for good."""
-    letters = await _chosen(mesh, out, "remove", **choice)
+    """Remove dead letters permanently."""
+    letters = await _select_letters(mesh, out, "remove", **choice)
     removed = 0
-    async for id, word in _carried_out(mesh, out, "remove", letters, **_of_letters(choice)):
-        if word == "ok":
+    async for id, verdict in _apply(mesh, out, "remove", letters, **_selectors(choice)):
+        if verdict == "ok":
             removed += 1
             out.lines([{"id": id, "verdict": "removed"}]) if out.json else out.line(id)
     if letters:
         out.note(f"{removed} removed")
 
 
-def _of_letters(choice: dict[str, Any]) -> dict[str, Any]:
-    """The options that say which letters are meant."""
+def _selectors(choice: dict[str, Any]) -> dict[str, Any]:
+    """Return only the options that select dead letters."""
     return {name: choice[name] for name in ("ids", "capability", "error", "since")}

@@ -1,4 +1,4 @@
-"""`dev`: a server and agents in one terminal. Ctrl-C drains the agents and stops the server; its data stays."""
+"""The `dev` command, which runs a server, agents and the console in one terminal."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from streammesh.cli.commands.agent import agent_options, checked
+from streammesh.cli.commands.agent import agent_options, load_agent
 from streammesh.cli.output import Output
 from streammesh.cli.session import Session, command
 from streammesh.errors import ConfigError
@@ -26,31 +26,29 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
 
-@command(epilog="In another terminal, in the same folder, every other command works without --url: streammesh info")
+@command(epilog="In another terminal in the same directory, commands such as `streammesh info` work without --url.")
 @agent_options
-@click.option(
-    "--agents", "count", type=click.IntRange(1, 64), default=2, show_default=True, help="Processes for each app."
-)
+@click.option("--agents", "count", type=click.IntRange(1, 64), default=2, show_default=True, help="Processes per app.")
 @click.option(
     "--data",
     type=click.Path(file_okay=False, path_type=Path),
     default=Path(".streammesh"),
     show_default=True,
-    help="Where the server keeps its data.",
+    help="Directory for the server's data.",
 )
-@click.option("--ephemeral", is_flag=True, help="Keep nothing: a folder that is removed at the end.")
+@click.option("--ephemeral", is_flag=True, help="Use a temporary data directory and delete it on exit.")
 @click.option(
     "--port",
     type=click.IntRange(0, 65535),
     default=0,
     show_default=True,
-    help="Listen on this port of 127.0.0.1 as well (0: only on a socket in the folder).",
+    help="Also listen on this port of 127.0.0.1. With 0, listen only on a Unix socket.",
 )
 @click.option(
     "--web/--no-web",
     default=True,
     show_default=True,
-    help="Serve the console too, on port 8080 or a free one, where streammesh[web] is installed.",
+    help="Serve the web console on port 8080 or a free port, if streammesh[web] is installed.",
 )
 def dev(
     session: Session,
@@ -63,19 +61,22 @@ def dev(
     reload: bool,
     **options: Any,
 ) -> int:
-    """Run a server and the agents of an app, for development."""
+    """Run a server, agents and the web console for development.
+
+    Ctrl-C drains the agents and stops the server. The data is kept unless you use --ephemeral.
+    """
     from streammesh.cli.supervisor import Supervisor, child_of
 
     session.log("WARNING" if session.quiet else "INFO", LINE)
     folder = Path(tempfile.mkdtemp(prefix="streammesh-dev-")) if ephemeral else data
     for app in apps:
-        checked(session, app, name=None, **options)
+        load_agent(session, app, name=None, **options)
     session.url = f"embedded://{folder.absolute()}" + (f"?port={port}" if port else "")
     _, namespace = session.settings()
     grace = options["grace"] or 30.0
 
     async def main() -> int:
-        # This client keeps the server alive: commands of others come and go, and the last one to leave would stop it.
+        # The embedded server stops when its last client leaves, so keep this client open.
         async with session.mesh() as mesh, _console(mesh, web, folder) as link:
             _announce(session.output, mesh.url, namespace, folder, port, link)
             children = [child_of(session, app, mesh.url, namespace, options) for app in apps for _ in range(count)]
@@ -90,8 +91,10 @@ def dev(
 
 @asynccontextmanager
 async def _console(mesh: Mesh, wanted: bool, folder: Path) -> AsyncIterator[str]:
-    """The link to the console; '' where there is none. Its token is kept with the data: who has opened the console once
-    need not do so again after a restart."""
+    """Serve the console and yield its login link, or an empty string if it is disabled or not installed.
+
+    The token is stored with the data, so that a browser stays logged in across restarts.
+    """
     if not wanted or find_spec("starlette") is None or find_spec("uvicorn") is None or find_spec("jinja2") is None:
         yield ""
         return
@@ -103,12 +106,12 @@ async def _console(mesh: Mesh, wanted: bool, folder: Path) -> AsyncIterator[str]
         listening = listen("127.0.0.1", 8080)
     except ConfigError:
         listening = listen("127.0.0.1", 0)
-    kept = folder / "console-token"
-    if not kept.exists():
-        kept.touch(0o600)
-        kept.write_text(secrets.token_urlsafe(24), encoding="utf-8")
+    token_file = folder / "console-token"
+    if not token_file.exists():
+        token_file.touch(0o600)
+        token_file.write_text(secrets.token_urlsafe(24), encoding="utf-8")
     with listening:
-        async with console(mesh, Access(kept.read_text(encoding="utf-8")), listening) as link:
+        async with console(mesh, Access(token_file.read_text(encoding="utf-8")), listening) as link:
             yield link
 
 
@@ -135,9 +138,9 @@ def _announce(out: Output, url: str, namespace: str, folder: Path, port: int, li
         ("console", link),
         ("server", f"redis://127.0.0.1:{port}" if port else redacted(url)),
         ("data", str(folder)),
-        ("look", f"REDISCLI_AUTH=$(cat {password}) {redis_cli(url)}" if secret else redis_cli(url)),
+        ("inspect", f"REDISCLI_AUTH=$(cat {password}) {redis_cli(url)}" if secret else redis_cli(url)),
         (
-            "elsewhere",
+            "connect",
             "export STREAMMESH_REDIS_URL=" + (f"redis://:$(cat {password})@127.0.0.1:{port}" if port else elsewhere),
         ),
     ]

@@ -1,4 +1,4 @@
-"""`doctor`: checks server, mesh and client, and names the cures."""
+"""The `doctor` command, which checks the server, mesh and client."""
 
 from __future__ import annotations
 
@@ -17,10 +17,13 @@ if TYPE_CHECKING:
 MARKS = {"ok": ("✔", "green"), "note": ("!", "yellow"), "fault": ("✘", "red")}
 
 
-@command(looks=True, epilog="✔ good   ! should be known   ✘ a fault: it must be mended. -q leaves out what is good.")
-@click.option("--acl", is_flag=True, help="Only say for which roles the rights of this user are enough.")
+@command(looks=True, epilog="✔ passed, ! warning, ✘ fault that you must fix. -q hides the checks that passed.")
+@click.option("--acl", is_flag=True, help="Only check which roles this Redis user's permissions allow.")
 def doctor(session: Session, acl: bool) -> int:
-    """Judge server, mesh and client; say the cure. Exits 1 if there is a fault, 3 when the server is away."""
+    """Check the server, mesh and client, and suggest fixes.
+
+    The exit code is 1 if there is a fault, and 3 if Redis is unavailable.
+    """
     session.log("ERROR")
     out = session.output
     findings, code = asyncio.run(_examine(session, acl=acl))
@@ -29,27 +32,27 @@ def doctor(session: Session, acl: bool) -> int:
             {
                 "healthy": code == 0,
                 "findings": [
-                    {"subject": one.subject, "verdict": one.verdict, "text": one.text, "cure": one.cure}
-                    for one in findings
+                    {"subject": finding.subject, "verdict": finding.verdict, "text": finding.text, "cure": finding.cure}
+                    for finding in findings
                 ],
             }
         )
     else:
         _show(out, findings)
-        faults = sum(one.verdict == "fault" for one in findings)
+        faults = sum(finding.verdict == "fault" for finding in findings)
         out.note(f"{faults} fault{'s' * (faults != 1)}" if faults else "healthy")
     return code
 
 
 def _show(out: Output, findings: list[Finding]) -> None:
-    width = max((len(one.subject) for one in findings), default=0)
-    for one in findings:
-        if out.quiet and one.verdict == "ok":
+    width = max((len(finding.subject) for finding in findings), default=0)
+    for finding in findings:
+        if out.quiet and finding.verdict == "ok":
             continue
-        mark, colour = MARKS[one.verdict]
-        out.line(f"{out.style(mark, fg=colour)} {one.subject.ljust(width)}  {one.text}")
-        if one.cure and one.verdict != "ok":
-            out.line(f"  {' ' * width}  → {one.cure}")
+        mark, colour = MARKS[finding.verdict]
+        out.line(f"{out.style(mark, fg=colour)} {finding.subject.ljust(width)}  {finding.text}")
+        if finding.cure and finding.verdict != "ok":
+            out.line(f"  {' ' * width}  → {finding.cure}")
 
 
 async def _examine(session: Session, *, acl: bool) -> tuple[list[Finding], int]:
@@ -64,13 +67,13 @@ async def _examine(session: Session, *, acl: bool) -> tuple[list[Finding], int]:
         try:
             await mesh.open()
         except ConfigError as error:
-            # The server answers, but nobody can work with it: the reply to INFO is still useful.
+            # The server responds but is unusable. Its INFO reply may show why.
             store = session.mesh(looking=True).store
             try:
                 findings += await examine_server(store) if store.genuine else []
             finally:
                 await store.close()
-            if not any(one.verdict == "fault" for one in findings):
+            if not any(finding.verdict == "fault" for finding in findings):
                 findings.append(Finding("mesh", "fault", str(error), "see the message"))
             return findings, 1
         if acl:
@@ -87,12 +90,12 @@ async def _examine(session: Session, *, acl: bool) -> tuple[list[Finding], int]:
                 str(error),
                 "see the message"
                 if "MISCONF" in str(error) or "half moved" in str(error)
-                else "start it, wait until it has loaded, or correct --url",
+                else "start Redis, wait until it has loaded, or correct --url",
             ),
         ], 3
     finally:
         await mesh.close()
-    return findings, int(any(one.verdict == "fault" for one in findings))
+    return findings, int(any(finding.verdict == "fault" for finding in findings))
 
 
 doctor_command = doctor

@@ -1,4 +1,4 @@
-"""`enqueue` and `call`: tasks from a shell, one or many, with or without a wait."""
+"""The `enqueue` and `call` commands."""
 
 from __future__ import annotations
 
@@ -23,42 +23,36 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
 
 
-#: Lines that go into one call.
-CHUNK = 1000
-#: So many bad lines are told with their reason.
-NAMED = 20
+#: Number of input lines that are enqueued per call.
+BATCH_SIZE = 1000
+#: Invalid lines beyond this number are listed without a reason.
+MAX_REPORTED_ERRORS = 20
 
 
 def _options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The options that `enqueue` and `call` have in common."""
+    """Add the options that `enqueue` and `call` share."""
     for option in reversed(
         [
             click.argument("capability"),
             fields_argument,
             click.option(
-                "-p", "--payload", metavar="JSON|@FILE|-", help="The payload, an object; fields are added to it."
+                "-p", "--payload", metavar="JSON|@FILE|-", help="Payload as a JSON object. Fields override it."
             ),
-            click.option("--id", metavar="ID", help="Its id; the same id again is the same task."),
+            click.option("--id", metavar="ID", help="Task ID. Enqueueing the same ID twice creates only one task."),
+            click.option("--in", "delay", type=DURATION, metavar="DURATION", help="Delay, such as 30s, 5m or 2h."),
+            click.option("--at", type=MOMENT, metavar="ISO", help="Do not start before this time."),
             click.option(
-                "--in", "delay", type=DURATION, metavar="DURATION", help="Not before so long from now: 30s 5m 2h."
-            ),
-            click.option("--at", type=MOMENT, metavar="ISO", help="Not before that point in time."),
-            click.option(
-                "--deadline", type=UNTIL, metavar="DURATION|ISO", help="Expires when it has not finished by then."
+                "--deadline", type=UNTIL, metavar="DURATION|ISO", help="Expire the task if it has not finished by then."
             ),
             click.option(
                 "--priority",
                 type=click.Choice(["high", "normal", "low"]),
                 default="normal",
-                help="Its lane (default normal).",
+                help="Priority level (default: normal).",
             ),
-            click.option("--to", metavar="AGENT", help="Only for this agent (id or name)."),
+            click.option("--to", metavar="AGENT", help="Run only on this agent (ID or name)."),
             click.option(
-                "--header",
-                "headers",
-                multiple=True,
-                metavar="NAME=VALUE",
-                help="Passed to the handler; may be repeated.",
+                "--header", "headers", multiple=True, metavar="NAME=VALUE", help="Header for the handler. Repeatable."
             ),
         ]
     ):
@@ -69,69 +63,68 @@ def _options(function: Callable[..., Any]) -> Callable[..., Any]:
 @command(unsafe=False, epilog="Example: streammesh enqueue summarize text=@notes.txt sentences:=3 --id notes")
 @_options
 @click.option("--lines", is_flag=True, help="One task per JSON line, or per item of a JSON array (-p @FILE, or stdin).")
-@click.option("--id-from", metavar="FIELD", help="With --lines: the id of each task is this field of its payload.")
-def enqueue(session: Session, lines: bool, id_from: str | None, **given: Any) -> int:
-    """Enqueue a task for CAPABILITY; prints its id.
+@click.option("--id-from", metavar="FIELD", help="With --lines: use this payload field as each task's ID.")
+def enqueue(session: Session, lines: bool, id_from: str | None, **options: Any) -> int:
+    """Enqueue a task for CAPABILITY and print its ID.
 
-    A known id with the same payload prints the same id again; with another payload it is refused (exit 6).
+    If the ID exists with the same payload, the ID is printed and no task is added. If it exists with a different
+    payload, the exit code is 6.
     """
-    deduplicated(given)
+    deduplicated(options)
     if not lines:
         if id_from:
-            raise click.UsageError("--id-from is for --lines; use --id for one task")
-        task = _task(given)
-        return session.run(lambda mesh: _one(mesh, session.output, task), unsafe=False)
-    if given.pop("fields"):
-        raise click.UsageError("--lines takes its payloads from the input; leave the fields out")
-    if given.pop("id"):
-        raise click.UsageError("--lines makes many tasks; use --id-from FIELD instead of --id")
-    source = given.pop("payload") or "-"
+            raise click.UsageError("--id-from requires --lines; use --id for a single task")
+        task = _task_arguments(options)
+        return session.run(lambda mesh: _enqueue_one(mesh, session.output, task), unsafe=False)
+    if options.pop("fields"):
+        raise click.UsageError("--lines reads payloads from its input and cannot be combined with fields")
+    if options.pop("id"):
+        raise click.UsageError("--lines cannot be combined with --id; use --id-from FIELD")
+    source = options.pop("payload") or "-"
     if source != "-" and not source.startswith("@"):
-        raise click.UsageError("--lines reads -p @FILE or -p -, not a payload")
-    if given.pop("unique") is not None or given.pop("debounce") is not None:
-        raise click.UsageError("--lines makes many tasks; --unique and --debounce are for one")
-    given["headers"] = header_pairs(given["headers"])
-    return session.run(lambda mesh: _many(mesh, session.output, source, id_from, given), unsafe=False)
+        raise click.UsageError("--lines reads -p @FILE or -p -, not an inline payload")
+    if options.pop("unique") is not None or options.pop("debounce") is not None:
+        raise click.UsageError("--lines cannot be combined with --unique or --debounce")
+    options["headers"] = header_pairs(options["headers"])
+    return session.run(lambda mesh: _enqueue_many(mesh, session.output, source, id_from, options), unsafe=False)
 
 
-def _task(given: dict[str, Any]) -> dict[str, Any]:
-    if given["delay"] is not None and given["at"] is not None:
-        raise click.UsageError("--in and --at are both given; give one")
-    given["payload"] = payload_of(given["payload"], given.pop("fields"))
-    given["headers"] = header_pairs(given["headers"])
-    return given
+def _task_arguments(options: dict[str, Any]) -> dict[str, Any]:
+    if options["delay"] is not None and options["at"] is not None:
+        raise click.UsageError("--in cannot be combined with --at")
+    options["payload"] = payload_of(options["payload"], options.pop("fields"))
+    options["headers"] = header_pairs(options["headers"])
+    return options
 
 
-async def _one(mesh: Mesh, out: Output, task: dict[str, Any]) -> int:
+async def _enqueue_one(mesh: Mesh, out: Output, task: dict[str, Any]) -> int:
     capability, payload = task.pop("capability"), task.pop("payload")
-    made = await mesh.enqueue(capability, payload, **task)
+    handle = await mesh.enqueue(capability, payload, **task)
     if out.json:
-        out.object({"id": made.id, "created": made.created})
+        out.object({"id": handle.id, "created": handle.created})
     else:
-        out.line(made.id)
-    if not made.created:
-        state = (await made.record()).state
+        out.line(handle.id)
+    if not handle.created:
+        state = (await handle.record()).state
         if task["debounce"] is not None:
-            out.note(f"it joins a task that waits until no more of them come; that one is {state}")
+            out.note(f"merged into an existing debounced task, which is {state}")
         else:
-            known = (
-                "a task has that unique key" if task["unique"] is not None else "the id is known with the same payload"
-            )
-            out.note(f"already {state}: {known}, no second task was made")
+            duplicate = "unique key" if task["unique"] is not None else "ID and payload"
+            out.note(f"already {state}: a task with this {duplicate} exists, so no new task was added")
     else:
-        await foresee(mesh, out, capability, task["delay"] or task["at"])
+        await warn_if_unserved(mesh, out, capability, task["delay"] or task["at"])
     return 0
 
 
-async def foresee(mesh: Mesh, out: Output, capability: str, later: float | datetime | None = None) -> None:
-    """Warn when no agent can do it, or when it is paused."""
+async def warn_if_unserved(mesh: Mesh, out: Output, capability: str, later: float | datetime | None = None) -> None:
+    """Warn if no live agent offers the capability, or if it is paused."""
     if later or out.quiet:
         return
     agents = await mesh.agents()
     offered = {name for agent in agents for name in agent.capabilities}
     workflows = {name.partition("@")[0] for agent in agents for name in agent.fields.get("workflows", "").split()}
     if capability in workflows - offered:
-        out.warn(f"{capability} is a workflow, and no capability: start it by `streammesh run start {capability}`")
+        out.warn(f"{capability} is a workflow, not a capability; start it with `streammesh run start {capability}`")
     elif capability not in offered:
         close = difflib.get_close_matches(capability, offered, n=1)
         hint = (
@@ -143,7 +136,7 @@ async def foresee(mesh: Mesh, out: Output, capability: str, later: float | datet
         out.warn(f"{capability} is paused by {paused}; the task waits for `streammesh caps resume {capability}`")
 
 
-async def _many(mesh: Mesh, out: Output, source: str, id_from: str | None, options: dict[str, Any]) -> int:
+async def _enqueue_many(mesh: Mesh, out: Output, source: str, id_from: str | None, options: dict[str, Any]) -> int:
     from streammesh.errors import PayloadConflict
 
     capability = options.pop("capability")
@@ -151,16 +144,16 @@ async def _many(mesh: Mesh, out: Output, source: str, id_from: str | None, optio
     bad: list[int] = []
     bad_unit = "line"
 
-    def refuse(unit: str, number: int, why: str) -> None:
+    def reject(unit: str, number: int, reason: str) -> None:
         nonlocal bad_unit
         bad_unit = unit
         bad.append(number)
-        if len(bad) <= NAMED:
-            out.warn(f"{unit} {number}: {why}")
+        if len(bad) <= MAX_REPORTED_ERRORS:
+            out.warn(f"{unit} {number}: {reason}")
 
     with _progress(out) as advance:
-        parsed = _payloads(source, id_from, refuse)
-        while chunk := list(islice(parsed, CHUNK)):
+        parsed = _payloads(source, id_from, reject)
+        while chunk := list(islice(parsed, BATCH_SIZE)):
             ids = [str(id) for _, id, _ in chunk] if id_from else None
             verdicts = await mesh.enqueue_many(capability, [payload for _, _, payload in chunk], ids=ids, **options)
             for (position, _, _), verdict in zip(chunk, verdicts, strict=True):
@@ -175,28 +168,28 @@ async def _many(mesh: Mesh, out: Output, source: str, id_from: str | None, optio
                     out.line(verdict.id)
             total += len(chunk)
             advance(len(chunk))
-    out.note(f"{total - known - conflicts} enqueued" + (f", {known} known already" if known else ""))
+    out.note(f"{total - known - conflicts} enqueued" + (f", {known} already existed" if known else ""))
     if bad:
-        raise Ended(f"not enqueued: {bad_unit} {_ranges(bad)}; all others are, so give only these once more", 2)
+        raise Ended(f"not enqueued: {bad_unit} {_ranges(bad)}; fix and resubmit only these", 2)
     if conflicts:
-        raise Refused(f"{conflicts} ids are known with another payload; nothing was changed for them")
+        raise Refused(f"{conflicts} IDs already exist with a different payload; those tasks were not changed")
     if total:
-        await foresee(mesh, out, capability, options["delay"] or options["at"])
+        await warn_if_unserved(mesh, out, capability, options["delay"] or options["at"])
     else:
         out.warn("the input is empty")
     return 0
 
 
 def _ranges(numbers: list[int]) -> str:
-    """Rising numbers as in "4, 7-30"."""
-    rows = ([number for _, number in row] for _, row in groupby(enumerate(numbers), lambda one: one[1] - one[0]))
+    """Format ascending numbers as ranges, such as "4, 7-30"."""
+    rows = ([number for _, number in row] for _, row in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]))
     return ", ".join(f"{row[0]}-{row[-1]}" if len(row) > 1 else str(row[0]) for row in rows)
 
 
 def _payloads(
-    source: str, id_from: str | None, refuse: Callable[[str, int, str], None]
+    source: str, id_from: str | None, reject: Callable[[str, int, str], None]
 ) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
-    """Yield (position, id, payload) for each valid record, and call ``refuse`` for each invalid one."""
+    """Yield (position, id, payload) for each valid record, and call ``reject`` for each invalid one."""
     from streammesh.errors import MeshError
     from streammesh.serialization import codec
     from streammesh.wire.names import check_id
@@ -211,13 +204,13 @@ def _payloads(
                     str(id) if isinstance(id, int) and not isinstance(id, bool) else id, f"field {id_from!r} as an id"
                 )
         except MeshError as error:
-            refuse(unit, number, str(error))
+            reject(unit, number, str(error))
         else:
             yield f"{unit} {number}", id, payload
 
 
 def _progress(out: Output) -> Any:
-    """A progress bar on stderr, if that is a terminal."""
+    """Return a context manager that shows progress on stderr, if stderr is a terminal."""
     if out.quiet or not sys.stderr.isatty():
         return nullcontext(lambda count: None)
     try:
@@ -239,29 +232,29 @@ def _progress(out: Output) -> Any:
 
 @command(unsafe=False, epilog="Example: streammesh call summarize text='…' --timeout 30s | jq .summary")
 @_options
-@click.option("--timeout", type=DURATION, metavar="DURATION", help="Wait at most so long (exit 5; the task goes on).")
-def call(session: Session, timeout: float | None, **given: Any) -> int:
+@click.option("--timeout", type=DURATION, metavar="DURATION", help="Exit with 5 after this long. The task continues.")
+def call(session: Session, timeout: float | None, **options: Any) -> int:
     """Enqueue a task for CAPABILITY, wait for it, and print its result as JSON.
 
-    Exits 1 when the task does not succeed, with the reason on stderr.
+    If the task does not succeed, the reason is printed to stderr and the exit code is 1.
     """
-    deduplicated(given)
-    task = _task(given)
+    deduplicated(options)
+    task = _task_arguments(options)
     return session.run(lambda mesh: _call(mesh, session.output, task, timeout), unsafe=False)
 
 
 async def _call(mesh: Mesh, out: Output, task: dict[str, Any], timeout: float | None) -> int:
     capability, payload = task.pop("capability"), task.pop("payload")
-    made = await mesh.enqueue(capability, payload, **task)
-    if not made.created:
-        out.note(f"it is there already; this is the outcome of task {made.id}")
+    handle = await mesh.enqueue(capability, payload, **task)
+    if not handle.created:
+        out.note(f"task {handle.id} already exists; waiting for its result")
     else:
-        await foresee(mesh, out, capability)
-    return await await_outcomes(mesh, out, [made.id], timeout)
+        await warn_if_unserved(mesh, out, capability)
+    return await await_outcomes(mesh, out, [handle.id], timeout)
 
 
 async def await_outcomes(mesh: Mesh, out: Output, ids: Sequence[str], timeout: float | None) -> int:
-    """Wait for tasks in turn and print their outcomes; 0 when all succeeded, else the code of the worst."""
+    """Wait for each task and print its outcome. Return the highest exit code, which is 0 if all succeeded."""
     import asyncio
 
     from streammesh.cli.exit_codes import code_of
@@ -275,18 +268,18 @@ async def await_outcomes(mesh: Mesh, out: Output, ids: Sequence[str], timeout: f
             result = await mesh.task(id).result(None if end is None else max(0.001, end - loop.time()))
         except TaskError as error:
             worst = max(worst, code_of(error))
-            said = (
-                f"no outcome after {timeout:g} s; it goes on: streammesh task wait {id}"
+            message = (
+                f"no result after {timeout:g} s; to keep waiting: streammesh task wait {id}"
                 if isinstance(error, ResultTimeout)
                 else str(error)
             )
             state = type(error).__name__.removeprefix("Task").lower()
             state = {"resulttimeout": "open", "notfound": "missing"}.get(state, state)
             if out.json:
-                out.lines([{"id": id, "state": state, "error": said}])
-            out.bad(f"{id} {out.state(state)}: {said}")
+                out.lines([{"id": id, "state": state, "error": message}])
+            out.bad(f"{id} {out.state(state)}: {message}")
         except asyncio.CancelledError:
-            out.note(f"task {id} goes on: streammesh task wait {id}")
+            out.note(f"task {id} continues; to keep waiting: streammesh task wait {id}")
             raise
         else:
             out.lines([{"id": id, "state": "succeeded", "result": result}]) if out.json else out.result(result)

@@ -1,4 +1,4 @@
-"""`gossip`: the facts that agents exchange, whether all know the same, and the connections between them."""
+"""The `gossip` commands, which inspect the state that agents share and their view of each other."""
 
 from __future__ import annotations
 
@@ -20,18 +20,17 @@ if TYPE_CHECKING:
     from streammesh.registry.agent_info import AgentInfo
 
 
-CURE = "agents gossip from ten of them on, or with Agent(..., gossip=True)"
-DIGEST = ("AGENT", "ROOT", "OWNERS", "BEHIND", "TOMBSTONES", "BEGUN", "EQUAL", "")
-PEERS = ("AGENT", "PEER", "LATENCY", "ERRORS", "BREAKER", "SUSPECT")
+ENABLE_HINT = "it starts automatically at ten agents, or with Agent(..., gossip=True)"
+DIGEST_COLUMNS = ("AGENT", "ROOT", "OWNERS", "BEHIND", "TOMBSTONES", "EXCHANGES", "EQUAL", "")
+PEER_COLUMNS = ("AGENT", "PEER", "LATENCY", "ERRORS", "BREAKER", "SUSPECT")
 
-_within = click.option(
-    "--timeout", type=DURATION, default="5s", show_default=True, help="How long to wait for an answer."
+_timeout_option = click.option(
+    "--timeout", type=DURATION, default="5s", show_default=True, help="How long to wait for a reply."
 )
 
 
 def convergence(roots: Iterable[str]) -> dict[str, Any] | None:
-    """How far agents with these root hashes agree; '' is the root of one that does not gossip. None when no agent
-    gossips."""
+    """Summarize whether the root hashes agree. An empty hash means gossip is off. Return None if it is off for all."""
     counts = Counter(root for root in roots if root)
     if not counts:
         return None
@@ -39,9 +38,8 @@ def convergence(roots: Iterable[str]) -> dict[str, Any] | None:
 
 
 def gossip_line(agents: Sequence[AgentInfo]) -> str:
-    """``gossip: 10 agents · 1 root hash · converged``, from their cards, so as of their last heartbeats; '' when no
-    agent gossips."""
-    found = convergence(one.fields.get("root", "") for one in agents)
+    """Format a line such as ``gossip: 10 agents · 1 root hash · converged``, as of the agents' last heartbeats."""
+    found = convergence(agent.fields.get("root", "") for agent in agents)
     return f"gossip: {_summary(found)}" if found else ""
 
 
@@ -53,136 +51,139 @@ def _summary(found: dict[str, Any]) -> str:
 
 @click.group("gossip", cls=Noun)
 def gossip_command() -> None:
-    """Show what agents tell each other. An AGENT is an id (reader.7) or a name (reader: the least busy one of it)."""
+    """Inspect the state that agents share by gossip.
+
+    AGENT is an ID such as reader.7, or a name such as reader, which selects the least busy agent with that name.
+    """
 
 
 async def _ask(mesh: Mesh, ids: Sequence[str], question: dict[str, Any], timeout: float) -> list[dict[str, Any]]:
-    """The answer of each agent; {"agent", "error"} of one that does not answer."""
+    """Return each agent's reply, or {"agent", "error"} for an agent that does not reply."""
     from streammesh.errors import MeshError
 
-    async def one(id: str) -> dict[str, Any]:
+    async def request(id: str) -> dict[str, Any]:
         try:
             answer = await mesh.messages.request(id, "gossip", question, timeout)
         except MeshError as error:
             return {"agent": id, "error": str(error)}
         return answer if isinstance(answer, dict) else {"agent": id, "error": f"{id} answered {answer!r}"}
 
-    return list(await asyncio.gather(*(one(id) for id in ids)))
+    return list(await asyncio.gather(*(request(id) for id in ids)))
 
 
 async def _ids(mesh: Mesh, agents: Sequence[str]) -> list[str]:
-    """The ids of the agents that were named; of all live ones when none was."""
+    """Return the IDs of the named agents, or of all live agents if none are named."""
     if agents:
         return list(dict.fromkeys([(await mesh.registry.resolve(agent)).id for agent in agents]))
-    ids = sorted(one.id for one in await mesh.agents())
+    ids = sorted(info.id for info in await mesh.agents())
     if not ids:
-        raise Missing("no live agents to ask; start one: streammesh agent --app MODULE:AGENT")
+        raise Missing("no live agents; start one: streammesh agent --app MODULE:AGENT")
     return ids
 
 
-def _tell_silent(out: Output, answers: Sequence[dict[str, Any]]) -> int:
-    """Name the agents that did not answer; returns the exit code."""
-    silent = [one for one in answers if "error" in one]
-    for one in silent:
-        out.warn(f"{one['agent']}: {one['error']}")
+def _warn_unresponsive(out: Output, answers: Sequence[dict[str, Any]]) -> int:
+    """Warn about each agent that did not reply, and return the exit code."""
+    silent = [reply for reply in answers if "error" in reply]
+    for reply in silent:
+        out.warn(f"{reply['agent']}: {reply['error']}")
     return 1 if silent else 0
 
 
 def _gossiping(answers: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The answers of agents that gossip. Raises Refused when there are answers, and none comes from such an agent."""
-    active = [one for one in answers if one.get("active")]
-    if not active and any("error" not in one for one in answers):
-        off = ", ".join(one["agent"] for one in answers if "error" not in one)
-        raise Refused(f"gossip is off at {off}: {CURE}")
+    """Return the replies of agents that gossip. Raises Refused if gossip is off for every agent that replied."""
+    active = [reply for reply in answers if reply.get("active")]
+    if not active and any("error" not in reply for reply in answers):
+        off = ", ".join(reply["agent"] for reply in answers if "error" not in reply)
+        raise Refused(f"gossip is off at {off}: {ENABLE_HINT}")
     return active
 
 
 @command(
     gossip_command,
-    epilog="BEHIND: of how many owners it knows less than another one does. Agents are asked at the same time, but not "
-    "in the same moment: what is being told just now shows as not converged.",
+    epilog="BEHIND counts the owners for which another agent has newer state. The replies are not an atomic snapshot, "
+    "so an update in transit shows as not converged.",
 )
 @click.argument("agents", metavar="[AGENT]...", nargs=-1)
-@_within
+@_timeout_option
 async def digest(mesh: Mesh, out: Output, agents: tuple[str, ...], timeout: float) -> int:
-    """Show what agents (all, unless named) know of whom, in versions and hashes, and whether they know the same.
+    """Show the agents' gossip versions and hashes, and whether they have converged.
 
-    Exits 1 when one does not answer.
+    Without AGENT, all agents are queried. The exit code is 1 if any agent does not reply.
     """
     answers = await _ask(mesh, await _ids(mesh, agents), {"ask": "digest"}, timeout)
     active = _gossiping(answers)
     newest: dict[str, tuple[int, int]] = {}
-    for one in active:
-        for owner, generation, version, _ in one["owners"]:
+    for reply in active:
+        for owner, generation, version, _ in reply["owners"]:
             newest[owner] = max(newest.get(owner, (0, 0)), (generation, version))
-    found = convergence(one["root"] for one in active)
+    found = convergence(reply["root"] for reply in active)
     rows = []
-    for one in answers:
-        if not one.get("active"):
+    for reply in answers:
+        if not reply.get("active"):
             continue
-        known = {owner: (generation, version) for owner, generation, version, _ in one["owners"]}
+        known = {owner: (generation, version) for owner, generation, version, _ in reply["owners"]}
         behind = sorted(owner for owner, place in newest.items() if known.get(owner, (0, 0)) < place)
-        rows.append((one, {owner: version for owner, (_, version) in known.items()}, behind))
-    off = [one["agent"] for one in answers if one.get("active") is False]
+        rows.append((reply, {owner: version for owner, (_, version) in known.items()}, behind))
+    off = [reply["agent"] for reply in answers if reply.get("active") is False]
     if out.json:
         numbers = ("root", "tombstones", "begun", "answered", "equal", "resets", "rejected", "unreadable")
         listed = {
-            one["agent"]: {**{name: one.get(name) for name in numbers}, "versions": versions, "behind": behind}
-            for one, versions, behind in rows
+            reply["agent"]: {**{name: reply.get(name) for name in numbers}, "versions": versions, "behind": behind}
+            for reply, versions, behind in rows
         }
         summary = found or {"agents": 0, "distinct_root_hashes": 0, "converged": None}
-        silent = [one["agent"] for one in answers if "error" in one]
+        silent = [reply["agent"] for reply in answers if "error" in reply]
         out.object({**summary, "agents": listed, "gossiping": len(listed), "off": off, "silent": silent})
     elif out.quiet:
-        for one, _, _ in rows:
-            out.line(one["agent"])
+        for reply, _, _ in rows:
+            out.line(reply["agent"])
     elif found:
         shown = [
             (
-                one["agent"],
-                one["root"],
+                reply["agent"],
+                reply["root"],
                 str(len(versions)),
                 str(len(behind)),
-                str(one["tombstones"]),
-                str(one["begun"]),
-                str(one["equal"]),
-                f"! knows less of {', '.join(behind[:3])}{' …' * (len(behind) > 3)}" if behind else "",
+                str(reply["tombstones"]),
+                str(reply["begun"]),
+                str(reply["equal"]),
+                f"! behind on {', '.join(behind[:3])}{' …' * (len(behind) > 3)}" if behind else "",
             )
-            for one, versions, behind in rows
+            for reply, versions, behind in rows
         ]
-        out.table(DIGEST, shown, right=DIGEST[2:7])
+        out.table(DIGEST_COLUMNS, shown, right=DIGEST_COLUMNS[2:7])
         out.line(_summary(found))
     if off:
-        out.note(f"gossip is off at {', '.join(off)}: {CURE}")
-    return _tell_silent(out, answers)
+        out.note(f"gossip is off at {', '.join(off)}: {ENABLE_HINT}")
+    return _warn_unresponsive(out, answers)
 
 
 @command(
     gossip_command,
-    epilog="LATENCY and ERRORS are of the requests of the last minute (at most 20 of each peer); - where there were "
-    "none. Agents observe their peers whether they gossip or not.",
+    epilog="LATENCY and ERRORS cover up to 20 requests per peer in the last minute, and show - if there were none. "
+    "Agents measure their peers even if gossip is off.",
 )
 @click.argument("agents", metavar="[AGENT]...", nargs=-1)
-@_within
+@_timeout_option
 async def peers(mesh: Mesh, out: Output, agents: tuple[str, ...], timeout: float) -> int:
-    """How it goes between agents (all, unless named) and the peers that they know of.
+    """Show the latency, error rate and circuit breaker of each agent's peers.
 
-    Exits 1 when one does not answer.
+    Without AGENT, all agents are queried. The exit code is 1 if any agent does not reply.
     """
     answers = await _ask(mesh, await _ids(mesh, agents), {"ask": "peers"}, timeout)
     rows = []
-    for one in answers:
-        for peer, (*facts, why) in one.get("peers", {}).items():
+    for reply in answers:
+        for peer, (*facts, reason) in reply.get("peers", {}).items():
             latency, errors, broken = facts or (None, None, None)
             breaker = None if broken is None else "open" if broken else "closed"
             rows.append(
                 {
-                    "agent": one["agent"],
+                    "agent": reply["agent"],
                     "peer": peer,
                     "latency_ms": latency,
                     "error_rate": errors,
                     "breaker": breaker,
-                    "suspect": why or None,
+                    "suspect": reason or None,
                 }
             )
     if out.json:
@@ -202,48 +203,53 @@ async def peers(mesh: Mesh, out: Output, agents: tuple[str, ...], timeout: float
             )
             for row in rows
         ]
-        out.table(PEERS, shown, right=("LATENCY", "ERRORS"))
-    elif not any("error" in one for one in answers):
-        out.note("no agent has asked another one, or doubts it")
-    return _tell_silent(out, answers)
+        out.table(PEER_COLUMNS, shown, right=("LATENCY", "ERRORS"))
+    elif not any("error" in reply for reply in answers):
+        out.note("no agent has sent a request to a peer or suspects one")
+    return _warn_unresponsive(out, answers)
 
 
 @command(gossip_command, epilog="Example: streammesh gossip get mood --agent reader.7 --at writer")
 @click.argument("key")
-@click.option("--agent", metavar="AGENT", help="Whose word (default: that of everybody who tells it).")
-@click.option("--at", metavar="AGENT", help="As this agent knows it (default: as each one tells it of itself).")
-@_within
+@click.option("--agent", metavar="AGENT", help="Only this agent's value (default: all agents that publish KEY).")
+@click.option("--at", metavar="AGENT", help="Read this agent's copy (default: ask each publisher directly).")
+@_timeout_option
 async def get(mesh: Mesh, out: Output, key: str, agent: str | None, at: str | None, timeout: float) -> int:
-    """Show what agents tell under KEY. Exits 4 when nobody does, 1 when one does not answer."""
-    place = await _ids(mesh, [at]) if at else []
-    if not place:
+    """Show the values that agents publish under KEY.
+
+    The exit code is 4 if no agent publishes KEY, and 1 if an agent does not reply.
+    """
+    observer = await _ids(mesh, [at]) if at else []
+    if not observer:
         answers = await _ask(mesh, await _ids(mesh, [agent] if agent else []), {"ask": "get"}, timeout)
         active = _gossiping(answers)
-        told = [(one["agent"], one["values"]) for one in active]
+        published = [(reply["agent"], reply["values"]) for reply in active]
     else:
-        answers = await _ask(mesh, place, {"ask": "digest"}, timeout)
-        known = [owner for one in _gossiping(answers) for owner, *_ in one["owners"]]
+        answers = await _ask(mesh, observer, {"ask": "digest"}, timeout)
+        known = [owner for reply in _gossiping(answers) for owner, *_ in reply["owners"]]
         if agent and agent not in known:
-            # A name, or no live agent; others may still know the facts of an id that has left.
+            # Resolve only unknown owners, because peers may still hold the state of an agent that has left.
             agent = (await mesh.registry.resolve(agent)).id
         owners = [agent] if agent else known
-        found = await asyncio.gather(*(_ask(mesh, place, {"ask": "get", "owner": owner}, timeout) for owner in owners))
-        answers = [*answers, *(one for ones in found for one in ones if "error" in one)]
-        told = [(owner, one.get("values", {})) for owner, (one,) in zip(owners, found, strict=True)]
-    said = [(owner, values[key]) for owner, values in told if key in values]
+        found = await asyncio.gather(
+            *(_ask(mesh, observer, {"ask": "get", "owner": owner}, timeout) for owner in owners)
+        )
+        answers = [*answers, *(reply for replies in found for reply in replies if "error" in reply)]
+        published = [(owner, reply.get("values", {})) for owner, (reply,) in zip(owners, found, strict=True)]
+    matches = [(owner, values[key]) for owner, values in published if key in values]
     if out.json:
-        out.lines({"agent": owner, "key": key, "value": value} for owner, value in said)
+        out.lines({"agent": owner, "key": key, "value": value} for owner, value in matches)
     elif out.quiet:
-        for owner, _ in said:
+        for owner, _ in matches:
             out.line(owner)
-    elif said and agent:
-        out.result(said[0][1])
-    elif said:
-        out.table(("AGENT", "VALUE"), [(owner, json_text(value)) for owner, value in said])
-    code = _tell_silent(out, answers)
-    if not said and not code:
-        who = f"{agent} tells nothing" if agent else "nobody tells anything"
-        raise Missing(f"{who} under {key!r}" + (f", as far as {place[0]} knows" if place else ""))
+    elif matches and agent:
+        out.result(matches[0][1])
+    elif matches:
+        out.table(("AGENT", "VALUE"), [(owner, json_text(value)) for owner, value in matches])
+    code = _warn_unresponsive(out, answers)
+    if not matches and not code:
+        who = f"{agent} publishes nothing" if agent else "no agent publishes anything"
+        raise Missing(f"{who} under {key!r}" + (f", as far as {observer[0]} knows" if observer else ""))
     return code
 
 
@@ -255,26 +261,29 @@ async def get(mesh: Mesh, out: Output, key: str, agent: str | None, at: str | No
 )
 @click.argument("key")
 @click.argument("value")
-@click.option("--agent", required=True, metavar="AGENT", help="Who tells it: it becomes a key of this agent's own.")
-@_within
+@click.option("--agent", required=True, metavar="AGENT", help="Agent that publishes and owns the key.")
+@_timeout_option
 async def set_(mesh: Mesh, out: Output, key: str, value: str, agent: str, timeout: float) -> None:
-    """Let an agent tell everybody VALUE (JSON; what is no JSON is text) under KEY, until it leaves."""
+    """Make an agent publish VALUE under KEY until the agent leaves.
+
+    VALUE is parsed as JSON. If it is not valid JSON, it is published as a string.
+    """
     from streammesh.errors import PayloadError
     from streammesh.serialization import codec
     from streammesh.wire.names import check_id
 
     if check_id(key, "gossip key").startswith("mesh."):
-        raise click.UsageError(f"{key!r} is the mesh's own; choose a key that does not begin with 'mesh.'")
+        raise click.UsageError(f"{key!r} is reserved; choose a key that does not start with 'mesh.'")
     try:
-        meant = codec.decode(value)
+        decoded = codec.decode(value)
     except PayloadError:
-        meant = value
-    one = (await mesh.registry.resolve(agent)).id
-    # An agent that does not gossip would pass it on to nobody.
-    state = await mesh.messages.request(one, "gossip", {"ask": "get", "key": key}, timeout)
+        decoded = value
+    agent_id = (await mesh.registry.resolve(agent)).id
+    # If the agent's gossip is off, the value would never reach its peers.
+    state = await mesh.messages.request(agent_id, "gossip", {"ask": "get", "key": key}, timeout)
     _gossiping([state])
-    await mesh.messages.request(one, "gossip", {"ask": "set", "key": key, "value": meant}, timeout)
+    await mesh.messages.request(agent_id, "gossip", {"ask": "set", "key": key, "value": decoded}, timeout)
     if out.json:
-        out.object({"agent": one, "key": key, "value": meant})
+        out.object({"agent": agent_id, "key": key, "value": decoded})
     else:
-        out.line(one)
+        out.line(agent_id)

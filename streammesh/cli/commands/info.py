@@ -1,4 +1,4 @@
-"""`info` and `top`: one screen about the mesh, once or live."""
+"""The `info` and `top` commands, which show the status of the mesh."""
 
 from __future__ import annotations
 
@@ -20,16 +20,14 @@ if TYPE_CHECKING:
     from streammesh.inspection.run_listing import RunNumbers
 
 
-HEADS = ("CAPABILITY", "WAITING", "RUNNING", "DELAYED", "DEAD", "OLDEST", "IN/s", "OUT/s", "AGENTS", "")
+COLUMNS = ("CAPABILITY", "WAITING", "RUNNING", "DELAYED", "DEAD", "OLDEST", "IN/s", "OUT/s", "AGENTS", "")
 
 
-@command(
-    looks=True, epilog="WAITING is exact. IN/s and OUT/s are measured during --sample; --sample 0 leaves them out."
-)
-@click.option("--sample", type=DURATION, default="500ms", show_default=True, help="How long to measure the rates.")
-@click.option("--all", "everything", is_flag=True, help="Also capabilities with nothing to do and nobody to do it.")
+@command(looks=True, epilog="WAITING is an exact count. IN/s and OUT/s are measured over --sample.")
+@click.option("--sample", type=DURATION, default="500ms", show_default=True, help="How long to measure rates. 0 skips.")
+@click.option("--all", "everything", is_flag=True, help="Include capabilities that have no tasks and no agents.")
 async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None:
-    """One screen: server, agents, and how every capability is doing."""
+    """Show the status of the server, agents and queues."""
     first = await mesh.status.overview()
     if sample and first.capabilities:
         await asyncio.sleep(sample)
@@ -43,17 +41,17 @@ async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None
         out.object(as_json(mesh, server, second, rates, runs))
         return
     if out.quiet:
-        for one in second.capabilities:
-            out.line(one.capability)
+        for status in second.capabilities:
+            out.line(status.capability)
         return
     out.line(headline(mesh, server, second))
-    shown = [one for one in second.capabilities if everything or not one.idle]
+    shown = [status for status in second.capabilities if everything or not status.idle]
     if shown:
-        out.table(HEADS, [row(one, rates) for one in shown], right=HEADS[1:9])
+        out.table(COLUMNS, [row(status, rates) for status in shown], right=COLUMNS[1:9])
     elif second.capabilities:
         count = len(second.capabilities)
         out.line(
-            f"nothing to do, and nobody to do it: {count} {'capability is' if count == 1 else 'capabilities are'} "
+            f"no tasks and no agents: {count} {'capability is' if count == 1 else 'capabilities are'} "
             "known (--all shows them)"
         )
     elif not runs.any:
@@ -73,9 +71,9 @@ async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None
 
 
 def runs_line(runs: RunNumbers) -> str:
-    """``runs: 2 running · 120 parked · 4 queued (! 1 digest@2, which no live agent has) · 1 stuck``"""
-    nobody = ", ".join(f"{count} {name}" for name, count in runs.nobody.items())
-    remarks = {"queued": f" (! {nobody}, which no live agent has)" if nobody else ""}
+    """Format a line such as ``runs: 2 running · 120 parked · 4 queued · 1 stuck``."""
+    unserved = ", ".join(f"{count} {name}" for name, count in runs.nobody.items())
+    remarks = {"queued": f" (! {unserved}, which no live agent has)" if unserved else ""}
     more = "" if runs.complete else "+"
     parts = [
         f"{runs.states[state]}{more if state in ('parked', 'paused', 'stuck') else ''} {state}{remarks.get(state, '')}"
@@ -86,27 +84,27 @@ def runs_line(runs: RunNumbers) -> str:
 
 
 async def _schedules_line(mesh: Mesh, seen: Overview) -> str:
-    """``schedules: 3 active · 1 paused (! morning starts digest, which no live agent has)``;
-    '' where there are none.
-    """
+    """Format a line such as ``schedules: 3 active · 1 paused``, or return an empty string if there are none."""
     from collections import Counter
 
-    states = Counter(one.state for one in await mesh.schedules.all())
-    nobody = ", ".join(f"{one.name} starts {one.target}" for one in await mesh.schedules.unserved(seen.agents))
-    remark = f" (! {nobody}, which no live agent has)" if nobody else ""
+    states = Counter(schedule.state for schedule in await mesh.schedules.all())
+    unserved = ", ".join(
+        f"{schedule.name} starts {schedule.target}" for schedule in await mesh.schedules.unserved(seen.agents)
+    )
+    remark = f" (! {unserved}, which no live agent has)" if unserved else ""
     return "schedules: " + " · ".join(f"{states[state]} {state}" for state in sorted(states)) + remark if states else ""
 
 
 async def server_of(mesh: Mesh) -> dict[str, Any]:
-    """Flavour, version and uptime of the server that holds the first shard; all primaries, where there are several."""
+    """Return the flavor, version and uptime of the first shard's server, and the primaries if there are several."""
     servers = await mesh.store.about()
     if not servers:
         return {"flavour": "fakeredis", "version": "", "uptime": None}
-    said = next(iter(servers.values()))
-    flavour = "valkey" if "valkey_version" in said else "redis"
-    version = said.get("valkey_version") or said.get("redis_version", "?")
-    return {"flavour": flavour, "version": version, "uptime": int(said.get("uptime_in_seconds", 0))} | (
-        {"primaries": [mesh.store.named(one) for one in servers]} if mesh.store.servers.primaries else {}
+    details = next(iter(servers.values()))
+    flavour = "valkey" if "valkey_version" in details else "redis"
+    version = details.get("valkey_version") or details.get("redis_version", "?")
+    return {"flavour": flavour, "version": version, "uptime": int(details.get("uptime_in_seconds", 0))} | (
+        {"primaries": [mesh.store.named(address) for address in servers]} if mesh.store.servers.primaries else {}
     )
 
 
@@ -123,23 +121,23 @@ def headline(mesh: Mesh, server: dict[str, Any], seen: Overview) -> str:
     return f"{mesh.namespace} · {mesh.store.where}{primaries} · {version}{up} · {agents}"
 
 
-def row(one: CapabilityStatus, rates: dict[str, Rates] | None) -> Sequence[str]:
-    rate = (rates or {}).get(one.capability)
+def row(status: CapabilityStatus, rates: dict[str, Rates] | None) -> Sequence[str]:
+    rate = (rates or {}).get(status.capability)
     remark = ""
-    if one.paused_by:
-        remark = f"‖ paused by {one.paused_by}"
-    elif not one.agents and (one.waiting or one.delayed or one.running):
+    if status.paused_by:
+        remark = f"‖ paused by {status.paused_by}"
+    elif not status.agents and (status.waiting or status.delayed or status.running):
         remark = "! no live agent offers this"
     return (
-        one.capability,
-        str(one.waiting),
-        str(one.running),
-        str(one.delayed),
-        str(one.dead),
-        duration(one.oldest) or "-",
+        status.capability,
+        str(status.waiting),
+        str(status.running),
+        str(status.delayed),
+        str(status.dead),
+        duration(status.oldest) or "-",
         _rate(rate.entered if rate else None),
         _rate(rate.left if rate else None),
-        str(one.agents),
+        str(status.agents),
         remark,
     )
 
@@ -147,20 +145,17 @@ def row(one: CapabilityStatus, rates: dict[str, Rates] | None) -> Sequence[str]:
 def footer(seen: Overview) -> str:
     parts = []
     if seen.known > len(seen.capabilities):
-        parts.append(
-            f"{len(seen.capabilities)} of about {seen.known} capabilities were looked at, those that live agents offer "
-            "first"
-        )
+        parts.append(f"showing {len(seen.capabilities)} of about {seen.known} capabilities, those of live agents first")
     if seen.next_due is not None:
         parts.append(f"next delayed task in {duration(seen.next_due)}")
     if seen.unsorted:
-        parts.append("the numbers of delayed tasks are estimates")
+        parts.append("delayed task counts are estimates")
     if seen.refused:
         parts.append(
-            "boundaries of flows: " + ", ".join(f"{guard} {count}" for guard, count in sorted(seen.refused.items()))
+            "flow boundaries reached: " + ", ".join(f"{guard} {count}" for guard, count in sorted(seen.refused.items()))
         )
     if seen.inboxes:
-        parts.append(f"{seen.inboxes} waiting in inboxes of agents")
+        parts.append(f"{seen.inboxes} waiting in agent inboxes")
     return " · ".join(parts)
 
 
@@ -171,7 +166,7 @@ def _rate(value: float | None) -> str:
 def as_json(
     mesh: Mesh, server: dict[str, Any], seen: Overview, rates: dict[str, Rates] | None, runs: RunNumbers
 ) -> dict[str, Any]:
-    """The same numbers for programs."""
+    """Return the object that `info --json` prints."""
     return {
         "mesh": mesh.namespace,
         "url": mesh.store.where,
@@ -179,18 +174,18 @@ def as_json(
         "at_ms": seen.now_ms,
         "agents": seen.states(),
         "capabilities": {
-            one.capability: {
-                "waiting": one.waiting,
-                "running": one.running,
-                "delayed": one.delayed,
-                "dead": one.dead,
-                "oldest_seconds": one.oldest,
-                "agents": one.agents,
-                "paused_by": one.paused_by or None,
-                "in_per_second": _rounded(rates, one.capability, "entered"),
-                "out_per_second": _rounded(rates, one.capability, "left"),
+            status.capability: {
+                "waiting": status.waiting,
+                "running": status.running,
+                "delayed": status.delayed,
+                "dead": status.dead,
+                "oldest_seconds": status.oldest,
+                "agents": status.agents,
+                "paused_by": status.paused_by or None,
+                "in_per_second": _rounded(rates, status.capability, "entered"),
+                "out_per_second": _rounded(rates, status.capability, "left"),
             }
-            for one in seen.capabilities
+            for status in seen.capabilities
         },
         "capabilities_known": seen.known,
         "delayed": seen.delayed,
@@ -198,7 +193,7 @@ def as_json(
         "inboxes_waiting": seen.inboxes,
         "refused": dict(seen.refused),
         "unreadable": list(seen.unreadable),
-        "gossip": convergence(one.fields.get("root", "") for one in seen.agents),
+        "gossip": convergence(status.fields.get("root", "") for status in seen.agents),
         "runs": {**runs.states, "nobody": dict(runs.nobody), "complete": runs.complete},
     }
 
@@ -208,13 +203,11 @@ def _rounded(rates: dict[str, Rates] | None, capability: str, which: str) -> flo
     return None if rate is None else round(getattr(rate, which), 2)
 
 
-@command(
-    looks=True, epilog="Ctrl-C ends it. Without a terminal: one table (or with --json one object) at each interval."
-)
-@click.option("--interval", type=DURATION, default="1s", show_default=True, help="How often to look.")
-@click.option("--count", type=click.IntRange(1), metavar="N", help="End after so many looks.")
+@command(looks=True, epilog="Press Ctrl-C to stop. Without a terminal, each refresh prints a table or a JSON object.")
+@click.option("--interval", type=DURATION, default="1s", show_default=True, help="Time between refreshes.")
+@click.option("--count", type=click.IntRange(1), metavar="N", help="Exit after N refreshes.")
 async def top(mesh: Mesh, out: Output, interval: float, count: int | None) -> None:
-    """The same screen, live, with the agents."""
+    """Show a live view of queues and agents."""
     server = await server_of(mesh)
     earlier = await mesh.status.overview()
     draw = _live(out)
@@ -239,15 +232,21 @@ async def top(mesh: Mesh, out: Output, interval: float, count: int | None) -> No
 def _screen(
     mesh: Mesh, out: Output, server: dict[str, Any], seen: Overview, rates: dict[str, Rates], runs: RunNumbers
 ) -> list[str]:
-    rows = [row(one, rates) for one in seen.capabilities if not one.idle]
+    rows = [row(status, rates) for status in seen.capabilities if not status.idle]
     agents = [
-        (one.id, one.state, f"{one.busy}/{one.slots}", _bar(one.busy, one.slots), " ".join(one.capabilities))
-        for one in sorted(seen.agents, key=lambda one: one.id)
+        (
+            status.id,
+            status.state,
+            f"{status.busy}/{status.slots}",
+            _bar(status.busy, status.slots),
+            " ".join(status.capabilities),
+        )
+        for status in sorted(seen.agents, key=lambda status: status.id)
     ]
     return [
         headline(mesh, server, seen),
         "",
-        *out.tabular(HEADS, rows, right=HEADS[1:9]),
+        *out.tabular(COLUMNS, rows, right=COLUMNS[1:9]),
         footer(seen),
         *([runs_line(runs)] if runs.any else []),
         "",
@@ -261,7 +260,7 @@ def _bar(busy: int, slots: int, width: int = 16) -> str:
 
 
 def _live(out: Output) -> Any:
-    """A function that shows a screen: in place on a terminal, one after the other elsewhere."""
+    """Return a function that redraws the screen on a terminal, and appends it elsewhere. Pass it None to finish."""
 
     def plain(lines: list[str] | None) -> None:
         for line in lines or ():

@@ -1,4 +1,4 @@
-"""`keys`: the keys of a mesh in the server, with redis-cli lines for *this* mesh that can be pasted as they are."""
+"""The `keys` command, which lists a mesh's Redis keys with redis-cli commands that are ready to paste."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
 _ROW = re.compile(r"^ {4}(\{mesh\}:\S+) +(STREAM|HASH|ZSET|SET|LIST) +(.+)$", re.MULTILINE)
 
-#: Word of a key -> the redis-cli commands that read it.
-ASK = {
+#: First segment of a key -> the Redis commands that read it.
+READ_COMMANDS = {
     "meta": ["HGETALL {key}"],
     "journal": ["LRANGE {key} 0 -1"],
     "large": ["HKEYS {key}"],
@@ -89,8 +89,8 @@ ASK = {
     "turns": ["ZRANGE {key} 0 9 WITHSCORES"],
     "weights": ["HGETALL {key}"],
 }
-#: The same for the keys that differ by their endings.
-ENDS = {
+#: Keys that share their first segment with a key of another type.
+READ_COMMANDS_BY_SUFFIX = {
     "<capability>:agents": ["SMEMBERS {key}"],
     "<topic>:readers": ["ZRANGE {key} 0 -1 WITHSCORES"],
 }
@@ -98,15 +98,18 @@ ENDS = {
 
 @command(
     looks=True,
-    epilog="The words in <> are filled in from what this mesh holds now, so that the lines work as they are.",
+    epilog="Placeholders in <> are replaced with real names from this mesh, so you can paste the commands as they are.",
 )
 @click.argument("word", required=False, metavar="[WORD]")
 async def keys(mesh: Mesh, out: Output, word: str | None) -> None:
-    """The keys of this mesh, with redis-cli lines; WORD shows only keys that contain it."""
+    """List the mesh's Redis keys, with redis-cli commands to read them.
+
+    With WORD, list only the keys that contain it.
+    """
     from streammesh.wire.keys import __doc__ as layout
 
     cli = redis_cli(mesh.url)
-    named = await _names(mesh)
+    named = await _example_names(mesh)
     listed = []
     for key, kind, about in _ROW.findall(layout or ""):
         if word and word not in key:
@@ -115,10 +118,11 @@ async def keys(mesh: Mesh, out: Output, word: str | None) -> None:
         example = key.replace("agent:<id>", "agent:<agent>").replace("run:<id>", "run:<run>")
         for name, real in named.items():
             example = example.replace(f"<{name}>", real)
-        asks = next(
-            (asks for end, asks in ENDS.items() if key.endswith(end)), ASK[key.partition("}:")[2].partition(":")[0]]
+        templates = next(
+            (templates for end, templates in READ_COMMANDS_BY_SUFFIX.items() if key.endswith(end)),
+            READ_COMMANDS[key.partition("}:")[2].partition(":")[0]],
         )
-        lines = [f"{cli} {ask.format(key=shlex.quote(example))}" for ask in asks] if cli else []
+        lines = [f"{cli} {template.format(key=shlex.quote(example))}" for template in templates] if cli else []
         listed.append({"key": key, "type": kind, "about": about, "lines": lines})
     if out.json:
         out.lines(
@@ -126,12 +130,12 @@ async def keys(mesh: Mesh, out: Output, word: str | None) -> None:
         )
         return
     if out.quiet:
-        for one in listed:
-            out.line(str(one["key"]))
+        for entry in listed:
+            out.line(str(entry["key"]))
         return
-    for one in listed:
-        out.line(f"{out.style(str(one['key']), bold=True)}  {one['type']}  {one['about']}")
-        for line in one["lines"]:
+    for entry in listed:
+        out.line(f"{out.style(str(entry['key']), bold=True)}  {entry['type']}  {entry['about']}")
+        for line in entry["lines"]:
             out.line(f"    {out.style(line, fg='cyan')}")
     if not word:
         for about, line in _cookbook(mesh, cli, named):
@@ -143,9 +147,9 @@ async def keys(mesh: Mesh, out: Output, word: str | None) -> None:
             "next"
         )
     if not cli:
-        out.note(f"{mesh.store.where} lives in a process, redis-cli cannot reach it")
+        out.note(f"{mesh.store.where} is an in-process server, which redis-cli cannot reach")
     elif auth := redis_auth(mesh.url):
-        out.note(f"the password is left out of the lines: {auth} first")
+        out.note(f"the commands omit the password; run {auth} first")
 
 
 def _cookbook(mesh: Mesh, cli: str, named: dict[str, str]) -> list[tuple[str, str]]:
@@ -153,26 +157,28 @@ def _cookbook(mesh: Mesh, cli: str, named: dict[str, str]) -> list[tuple[str, st
         return []
     stream = shlex.quote(mesh.keys.tasks(named["capability"]))
     return [
-        ("Enqueue a task by hand: only `payload` is needed", f"{cli} XADD {stream} '*' payload '{{}}'"),
-        ("The same from a file, whatever it holds", f"echo '{{}}' | {cli} -x XADD {stream} '*' payload"),
-        ("How much is unfinished", f"{cli} XLEN {stream}"),
-        ("Who has what, and for how long", f"{cli} XPENDING {stream} agents - + 10"),
+        ("Enqueue a task manually (only `payload` is required)", f"{cli} XADD {stream} '*' payload '{{}}'"),
+        ("Enqueue a task with the payload from stdin", f"echo '{{}}' | {cli} -x XADD {stream} '*' payload"),
+        ("Count unfinished tasks", f"{cli} XLEN {stream}"),
+        ("Show which agent holds each task, and for how long", f"{cli} XPENDING {stream} agents - + 10"),
         (
-            "Start a run by hand: `payload` is its input",
+            "Start a run manually (`payload` is its input)",
             f"{cli} XADD {shlex.quote(mesh.keys.runs(named['workflow']))} '*' payload '{{}}'",
         ),
-        ("Every key of this mesh", f"{cli} --scan --pattern {shlex.quote(mesh.keys.prefix() + '*')}"),
+        ("List all keys of this mesh", f"{cli} --scan --pattern {shlex.quote(mesh.keys.prefix() + '*')}"),
     ]
 
 
-async def _names(mesh: Mesh) -> dict[str, str]:
-    """A real capability, agent, task and run to put into the examples, where there is one."""
+async def _example_names(mesh: Mesh) -> dict[str, str]:
+    """Return a value for each placeholder, using real names from the mesh if there are any."""
     from streammesh.inspection.run_listing import STATES, RunListing, stream_of
     from streammesh.inspection.task_listing import TaskListing
     from streammesh.tasks.record import TaskState
 
     seen = await mesh.status.overview()
-    busiest = sorted(seen.capabilities, key=lambda one: (-(one.waiting + one.running), -one.agents, one.capability))
+    busiest = sorted(
+        seen.capabilities, key=lambda status: (-(status.waiting + status.running), -status.agents, status.capability)
+    )
     capability = busiest[0].capability if busiest else "summarize"
     runs = RunListing(mesh.store, mesh.keys)
     started = (await runs.runs(STATES, limit=1)).runs

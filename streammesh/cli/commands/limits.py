@@ -1,4 +1,4 @@
-"""`limits`: how many tasks run at once, and how often one starts: look, change, undo."""
+"""The `limits` commands, which inspect and override concurrency and rate limits."""
 
 from __future__ import annotations
 
@@ -18,104 +18,117 @@ if TYPE_CHECKING:
 
 _RATE = re.compile(r"(\d+)/(\d+(?:\.\d+)?)?(s|min|m|h|d)")
 _SECONDS = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
-HEADS = ("LIMIT", "IN USE", "OF", "RATE", "WAITING", "CAPABILITIES", "")
+COLUMNS = ("LIMIT", "IN USE", "OF", "RATE", "WAITING", "CAPABILITIES", "")
 
 
 class _Rate(click.ParamType[Any]):
-    """(number, seconds), from ``500/min``, ``10/s``, ``100/10s``."""
+    """A (count, seconds) pair, from ``500/min``, ``10/s`` or ``100/10s``."""
 
     name = "rate"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[int, float]:
         found = _RATE.fullmatch(value) if isinstance(value, str) else None
         if found is None:
-            self.fail(f"{value!r} is no rate; expected for example 500/min 10/s 100/10s", param, ctx)
+            self.fail(f"{value!r} is not a rate; expected for example 500/min, 10/s or 100/10s", param, ctx)
         return int(found[1]), float(found[2] or 1) * _SECONDS[found[3]]
 
 
 @click.group("limits", cls=Noun)
 def limits_command() -> None:
-    """Limits of capabilities; agents declare them in their code, and operators change them."""
+    """Inspect and change concurrency and rate limits.
+
+    Agents declare limits in code. You can override them at run time.
+    """
 
 
-def _rate(one: LimitState) -> str:
-    return f"{one.rate[0]:g} in {one.rate[1]:g} s" if one.rate else ""
+def _rate(limit: LimitState) -> str:
+    return f"{limit.rate[0]:g} in {limit.rate[1]:g} s" if limit.rate else ""
 
 
-def _json(one: LimitState) -> dict[str, Any]:
+def _json(limit: LimitState) -> dict[str, Any]:
     return {
-        "limit": one.name,
-        "concurrency": one.concurrency,
-        "rate": list(one.rate) if one.rate else None,
-        "burst": one.burst if one.rate else None,
-        "each": "key" if one.each else None,
-        "strict": one.strict,
-        "on_dead": "stop" if one.stops else "next",
-        "capabilities": list(one.capabilities),
-        "set_by": one.by or None,
-        "set_at": one.at or None,
-        "in_use": len(one.holders),
-        "waiting": one.waiting,
+        "limit": limit.name,
+        "concurrency": limit.concurrency,
+        "rate": list(limit.rate) if limit.rate else None,
+        "burst": limit.burst if limit.rate else None,
+        "each": "key" if limit.each else None,
+        "strict": limit.strict,
+        "on_dead": "stop" if limit.stops else "next",
+        "capabilities": list(limit.capabilities),
+        "set_by": limit.by or None,
+        "set_at": limit.at or None,
+        "in_use": len(limit.holders),
+        "waiting": limit.waiting,
     }
 
 
-def _words(one: LimitState) -> str:
-    order = "strict order, stops at a dead one" if one.stops else "strict order"
-    said = [order if one.strict else "for each key"] if one.each else []
-    return ", ".join([*said, *([f"set by {one.by}; in the code {_declared(one)}"] if one.by else [])])
+def _remarks(limit: LimitState) -> str:
+    order = "strict order, stops at a dead task" if limit.stops else "strict order"
+    parts = [order if limit.strict else "per key"] if limit.each else []
+    return ", ".join([*parts, *([f"set by {limit.by}; declared as {_declared(limit)}"] if limit.by else [])])
 
 
-def _declared(one: LimitState) -> str:
-    concurrency, rate, per, _ = (one.declared.split(",") + [""] * 4)[:4]
+def _declared(limit: LimitState) -> str:
+    concurrency, rate, per, _ = (limit.declared.split(",") + [""] * 4)[:4]
     rated = f"{rate} in {float(per):g} s" if rate else ""
-    return " and ".join(part for part in (f"{concurrency} at once" if concurrency else "", rated) if part)
+    return " and ".join(part for part in (f"concurrency {concurrency}" if concurrency else "", rated) if part)
 
 
 @command(limits_command, looks=True)
 async def ls(mesh: Mesh, out: Output) -> None:
-    """List every limit: how much of it is in use, and how many tasks wait."""
+    """List all limits with their usage and number of waiting tasks."""
     found = await mesh.limits.all()
-    if not out.listed(found, _json, lambda one: one.name):
+    if not out.listed(found, _json, lambda limit: limit.name):
         rows = []
-        for one in found:
-            most = "-" if one.concurrency is None else f"{one.concurrency}{' a key' * one.each}"
-            used = str(len(one.holders))
-            rows.append((one.name, used, most, _rate(one), str(one.waiting), " ".join(one.capabilities), _words(one)))
-        none = 'no limits yet; an agent declares them: agent.limit("openai", concurrency=20)'
-        out.table(HEADS, rows, right=["IN USE", "OF", "WAITING"], empty=none)
+        for limit in found:
+            maximum = "-" if limit.concurrency is None else f"{limit.concurrency}{' per key' * limit.each}"
+            used = str(len(limit.holders))
+            rows.append(
+                (
+                    limit.name,
+                    used,
+                    maximum,
+                    _rate(limit),
+                    str(limit.waiting),
+                    " ".join(limit.capabilities),
+                    _remarks(limit),
+                )
+            )
+        none = 'no limits yet; declare one in an agent: agent.limit("openai", concurrency=20)'
+        out.table(COLUMNS, rows, right=["IN USE", "OF", "WAITING"], empty=none)
 
 
 async def _get(mesh: Mesh, name: str) -> LimitState:
-    one = await mesh.limits.get(name)
-    if one is None:
+    limit = await mesh.limits.get(name)
+    if limit is None:
         known = ", ".join(state.name for state in await mesh.limits.all()) or "none"
         raise Missing(f"this mesh has no limit {name}; known: {known}")
-    return one
+    return limit
 
 
 @command(limits_command, looks=True)
 @click.argument("name")
 async def show(mesh: Mesh, out: Output, name: str) -> None:
-    """Show a limit, and the tasks that hold it."""
-    one = await _get(mesh, name)
+    """Show a limit and the tasks that hold it."""
+    limit = await _get(mesh, name)
     if out.json:
-        out.object({**_json(one), "holders": list(one.holders)})
+        out.object({**_json(limit), "holders": list(limit.holders)})
         return
-    most = "any number" if one.concurrency is None else str(one.concurrency)
-    out.line(f"{one.name}: {len(one.holders)} in use of {most}" + (f", {_rate(one)}" if one.rate else ""))
-    if _words(one):
-        out.line(_words(one))
-    out.line(f"{one.waiting} wait: {' '.join(one.capabilities) or 'no capability has it'}")
-    for id in one.holders:
+    maximum = "unlimited" if limit.concurrency is None else str(limit.concurrency)
+    out.line(f"{limit.name}: {len(limit.holders)} in use of {maximum}" + (f", {_rate(limit)}" if limit.rate else ""))
+    if _remarks(limit):
+        out.line(_remarks(limit))
+    out.line(f"{limit.waiting} waiting: {' '.join(limit.capabilities) or 'no capability uses this limit'}")
+    for id in limit.holders:
         out.line(f"  {id}")
 
 
 @command(limits_command)
 @click.argument("name")
-@click.option("--concurrency", type=click.IntRange(0), metavar="N", help="So many at once; 0 lets nothing begin.")
-@click.option("--rate", type=_Rate(), metavar="N/TIME", help="So many in a time: 500/min 10/s 100/10s.")
-@click.option("--burst", type=click.IntRange(1), metavar="N", help="So many at once after a pause (a tenth of N).")
-@click.option("--by", default="cli", metavar="WHO", help="Who asks; `limits ls` shows it.")
+@click.option("--concurrency", type=click.IntRange(0), metavar="N", help="Maximum concurrent tasks. 0 blocks all.")
+@click.option("--rate", type=_Rate(), metavar="N/TIME", help="Maximum start rate, such as 500/min, 10/s or 100/10s.")
+@click.option("--burst", type=click.IntRange(1), metavar="N", help="Burst size (default: a tenth of the rate's N).")
+@click.option("--by", default="cli", metavar="WHO", help="Name shown by `limits ls`.")
 async def set_(
     mesh: Mesh,
     out: Output,
@@ -125,7 +138,7 @@ async def set_(
     burst: int | None,
     by: str,
 ) -> None:
-    """Change a limit at once, for all agents, until `reset`."""
+    """Override a limit immediately for all agents, until `limits reset`."""
     if concurrency is None and rate is None and burst is None:
         raise click.UsageError("nothing to change; give --concurrency, --rate or --burst")
     await _get(mesh, name)
@@ -136,7 +149,7 @@ async def set_(
 @command(limits_command)
 @click.argument("name")
 async def reset(mesh: Mesh, out: Output, name: str) -> None:
-    """Let the values of the code count again."""
+    """Restore the values that the code declares."""
     await _get(mesh, name)
     await mesh.limits.reset(name, by="cli")
     out.lines([_json(await _get(mesh, name))]) if out.json else out.line(name)
@@ -146,7 +159,7 @@ async def reset(mesh: Mesh, out: Output, name: str) -> None:
 @click.argument("name")
 @click.argument("key")
 async def skip(mesh: Mesh, out: Output, name: str, key: str) -> None:
-    """Let the next task of KEY begin, though the one before it is dead; for limits with on_dead='stop'."""
+    """Unblock KEY after a dead task, for a limit with on_dead='stop'."""
     await _get(mesh, name)
     skipped = await mesh.limits.skip(name, key, by="cli")
     if out.json:
@@ -155,7 +168,7 @@ async def skip(mesh: Mesh, out: Output, name: str, key: str) -> None:
     for id in skipped:
         out.line(id)
     if not skipped:
-        out.note(f"no dead task holds up {key}")
+        out.note(f"no dead task is blocking {key}")
 
 
 @command(limits_command)
@@ -163,6 +176,6 @@ async def skip(mesh: Mesh, out: Output, name: str, key: str) -> None:
 @click.argument("key")
 @click.argument("weight", type=click.FloatRange(0.001, 1000))
 async def weight(mesh: Mesh, out: Output, capability: str, key: str, weight: float) -> None:
-    """Give KEY so many turns for each one of the others; for capabilities with fair=True."""
+    """Set the relative share of KEY, for a capability with fair=True."""
     await mesh.limits.weigh(capability, key, weight)
     out.lines([{"capability": capability, "key": key, "weight": weight}]) if out.json else out.line(key)

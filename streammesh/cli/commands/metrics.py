@@ -1,4 +1,4 @@
-"""`metrics`: the numbers of the mesh as Prometheus reads them."""
+"""The `metrics` command, which prints Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -15,17 +15,19 @@ if TYPE_CHECKING:
 
 @command(
     looks=True,
-    epilog="The console has the same at /metrics. For a textfile collector: streammesh metrics --once > mesh.prom.new "
-    "&& mv mesh.prom.new mesh.prom",
+    epilog="The web console serves the same metrics at /metrics. For a textfile collector: streammesh metrics --once "
+    "> mesh.prom.new && mv mesh.prom.new mesh.prom",
 )
-@click.option("--once", is_flag=True, help="Print them and end: the default, for scripts that want to say so.")
+@click.option("--once", is_flag=True, help="Print the metrics once and exit. This is the default.")
 async def metrics(mesh: Mesh, out: Output, once: bool) -> None:
-    """Print the numbers of the mesh once, in the text format of Prometheus."""
+    """Print the mesh's metrics in the Prometheus text format."""
     from streammesh.inspection.prometheus_text import prometheus_text, read_metrics
 
     found = await read_metrics(mesh.store, mesh.keys, await mesh.status.overview(), await mesh.runlist.numbers())
     if out.json:
-        samples = ((one.name + suffix, labels, value) for one in found for suffix, labels, value in one.samples)
+        samples = (
+            (metric.name + suffix, labels, value) for metric in found for suffix, labels, value in metric.samples
+        )
         out.lines({"metric": name, **labels, "value": value} for name, labels, value in samples)
     else:
         out.part(prometheus_text(found, mesh.namespace))

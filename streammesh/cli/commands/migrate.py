@@ -42,8 +42,10 @@ def migrate(session: Session, dry_run: bool, yes: bool) -> None:
     try:
         plan, layout = asyncio.run(planned())
         if plan is None:
-            said = "is already current" if layout else "does not exist"
-            _report(out, namespace, "current" if layout else "missing", f"mesh {namespace} {said}: nothing to migrate")
+            status = "is already current" if layout else "does not exist"
+            _report(
+                out, namespace, "current" if layout else "missing", f"mesh {namespace} {status}: nothing to migrate"
+            )
             return
         if not out.json and not out.quiet:
             out.line(f"mesh {namespace} has layout 1" + (", partly migrated" if plan.resumed else ""))

@@ -1,4 +1,4 @@
-"""`rq`: the mesh beside RQ: bridge its functions, look at its queues, move their jobs over, read its cron files."""
+"""The `rq` commands, which bridge to RQ, inspect its queues and migrate its jobs and cron files."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ if TYPE_CHECKING:
 
 @click.group("rq", cls=Noun)
 def rq_command() -> None:
-    """RQ beside the mesh: bridge its functions, look at its queues, move them over."""
+    """Bridge to RQ, inspect its queues and migrate its jobs."""
 
 
 def _rq_url(function: Any) -> Any:
     return click.option(
-        "--rq-url", metavar="URL", envvar="RQ_REDIS_URL", help="The server of RQ, where it is not the mesh's own."
+        "--rq-url", metavar="URL", envvar="RQ_REDIS_URL", help="Redis URL of RQ (default: the mesh's URL)."
     )(function)
 
 
 @command(
     rq_command,
-    epilog="Example: streammesh rq bridge reports.build@high mails.send=send-mail; RQ's workers must read JSON: rq "
-    "worker -S json high",
+    epilog="The RQ workers must use the JSON serializer (rq worker -S json high). Example: streammesh rq bridge "
+    "reports.build@high mails.send=send-mail",
 )
 @click.argument("functions", metavar="FUNCTION[@QUEUE][=CAPABILITY]...", nargs=-1, required=True)
-@click.option("--name", default="rq-bridge", show_default=True, metavar="NAME", help="The name of the agent.")
-@click.option("--slots", type=click.IntRange(1), default=128, show_default=True, metavar="N", help="Jobs at once.")
-@click.option("--timeout", type=float, default=180.0, show_default=True, metavar="SECONDS", help="For one job.")
-@click.option("--retries", type=click.IntRange(0), default=0, metavar="N", help="Attempts that follow a failure.")
-@click.option("--no-callbacks", is_flag=True, help="For workers that do not have streammesh installed.")
+@click.option("--name", default="rq-bridge", show_default=True, metavar="NAME", help="Name of the agent.")
+@click.option("--slots", type=click.IntRange(1), default=128, show_default=True, metavar="N", help="Concurrent jobs.")
+@click.option("--timeout", type=float, default=180.0, show_default=True, metavar="SECONDS", help="Timeout per job.")
+@click.option("--retries", type=click.IntRange(0), default=0, metavar="N", help="Number of retries after a failure.")
+@click.option("--no-callbacks", is_flag=True, help="Support RQ workers that do not have streammesh installed.")
 @_rq_url
-@click.option("--burst", is_flag=True, help="End when nothing waits.")
+@click.option("--burst", is_flag=True, help="Exit when no work is waiting.")
 def bridge(
     session: Session,
     functions: tuple[str, ...],
@@ -55,14 +55,14 @@ def bridge(
     rq_url: str | None,
     burst: bool,
 ) -> int:
-    """Serve an agent that has FUNCTION run by RQ's workers, as a capability of the mesh."""
+    """Run an agent that offers FUNCTION as a capability and executes it on RQ workers."""
     from streammesh.agent.agent import Agent
     from streammesh.rq.queues import capability_of
 
     session.log("WARNING" if session.quiet else "INFO", LINE)
     agent = Agent(name, slots=slots)
-    for word in functions:
-        rest, _, capability = word.partition("=")
+    for argument in functions:
+        rest, _, capability = argument.partition("=")
         function, _, queue = rest.partition("@")
         agent.rq(
             function,
@@ -77,8 +77,8 @@ def bridge(
     return agent.run(url, namespace=namespace, burst=burst)
 
 
-def _see_this_folder() -> None:
-    """Functions and cron files are those of the current folder too, as with --app."""
+def _add_cwd_to_path() -> None:
+    """Make modules in the current directory importable, as --app does."""
     if (here := os.getcwd()) not in sys.path:
         sys.path.insert(0, here)
 
@@ -88,14 +88,14 @@ def _client(mesh: Mesh, rq_url: str | None) -> Any:
     from streammesh.store.sync_redis_client import blocking_client
 
     if find_spec("rq") is None:
-        raise ConfigError("RQ is not installed here: pip install '/path/to/streammesh[rq]'")
+        raise ConfigError("RQ is not installed: pip install '/path/to/streammesh[rq]'")
     return blocking_client(rq_url or mesh.url)
 
 
 @command(rq_command, looks=True)
 @_rq_url
 async def info(mesh: Mesh, out: Output, rq_url: str | None) -> None:
-    """RQ's queues and the mesh's capabilities, side by side."""
+    """Show RQ's queues and the mesh's capabilities."""
     from streammesh.rq.queues import numbers
 
     client = _client(mesh, rq_url)
@@ -105,49 +105,65 @@ async def info(mesh: Mesh, out: Output, rq_url: str | None) -> None:
         fields = ("waiting", "started", "scheduled", "deferred", "failed", "finished", "workers")
         out.object(
             {
-                "rq": [{"queue": one.queue, **{field: getattr(one, field) for field in fields}} for one in queues],
+                "rq": [
+                    {"queue": stats.queue, **{field: getattr(stats, field) for field in fields}} for stats in queues
+                ],
                 "mesh": [
                     {
-                        "capability": one.capability,
-                        "waiting": one.waiting,
-                        "running": one.running,
-                        "dead": one.dead,
-                        "agents": one.agents,
+                        "capability": stats.capability,
+                        "waiting": stats.waiting,
+                        "running": stats.running,
+                        "dead": stats.dead,
+                        "agents": stats.agents,
                     }
-                    for one in capabilities
+                    for stats in capabilities
                 ],
             }
         )
         return
     if queues:
         rows = [
-            tuple(map(str, (one.queue, one.waiting, one.started, one.scheduled, one.failed, one.finished, one.workers)))
-            for one in queues
+            tuple(
+                map(
+                    str,
+                    (
+                        stats.queue,
+                        stats.waiting,
+                        stats.started,
+                        stats.scheduled,
+                        stats.failed,
+                        stats.finished,
+                        stats.workers,
+                    ),
+                )
+            )
+            for stats in queues
         ]
-        heads = ("QUEUE OF RQ", "WAITING", "STARTED", "SCHEDULED", "FAILED", "FINISHED", "WORKERS")
+        heads = ("RQ QUEUE", "WAITING", "STARTED", "SCHEDULED", "FAILED", "FINISHED", "WORKERS")
         out.table(heads, rows, right=heads[1:])
     else:
-        out.note("RQ has no queue at this server; give its own with --rq-url")
+        out.note("no RQ queues on this server; if RQ uses another server, give it with --rq-url")
     if capabilities:
         more = [
-            tuple(map(str, (one.capability, one.waiting, one.running, one.dead, one.agents))) for one in capabilities
+            tuple(map(str, (stats.capability, stats.waiting, stats.running, stats.dead, stats.agents)))
+            for stats in capabilities
         ]
         others = ("CAPABILITY", "WAITING", "RUNNING", "DEAD", "AGENTS")
         out.table(others, more, right=others[1:])
 
 
-@command(rq_command, unsafe=False, epilog="A job keeps its id as a task; what cannot be moved stays where it is.")
+@command(rq_command, unsafe=False, epilog="Each task keeps its job's ID. Jobs that cannot be moved stay in RQ.")
 @click.argument("queue")
-@click.option("--dry-run", is_flag=True, help="Say what would be moved, and move nothing.")
+@click.option("--dry-run", is_flag=True, help="List the jobs without moving them.")
 @click.option(
     "--map",
     "maps",
     multiple=True,
     metavar="FUNCTION=CAPABILITY",
-    help="The capability that takes the jobs of a function (default: its name).",
+    help="Capability for a function's jobs (default: derived from the function name). Repeatable.",
 )
-@click.option("--trust-pickle", is_flag=True, help="Read pickled jobs too; whoever wrote them can run anything here.")
-@click.option("--key", metavar="KEY", help="For whom or what they are, where their capability has limits.")
+@click.option("--trust-pickle", is_flag=True, help="Also read pickled jobs. Unpickling can execute arbitrary code.")
+@click.option("--key", metavar="KEY", help="Key of the tasks, if their capability has per-key limits.")
 @_rq_url
 async def drain(
     mesh: Mesh,
@@ -159,11 +175,11 @@ async def drain(
     key: str | None,
     rq_url: str | None,
 ) -> int:
-    """Move the waiting jobs of QUEUE into the mesh, as tasks."""
+    """Move the waiting jobs of QUEUE into the mesh as tasks."""
     from streammesh.rq.queues import capability_of, take, waiting
 
-    _see_this_folder()
-    named = dict(_pair(word) for word in maps)
+    _add_cwd_to_path()
+    named = dict(_pair(argument) for argument in maps)
     client = _client(mesh, rq_url)
 
     def capability(found: WaitingJob) -> str:
@@ -183,15 +199,15 @@ async def drain(
             asyncio.run_coroutine_threadsafe(work, loop).result()
 
         moved = await asyncio.to_thread(lambda: list(take(client, queue, enqueue, trust_pickle=trust_pickle)))
-    for found, good in moved:
+    for found, movable in moved:
         if out.json:
             out.lines(
                 [
                     {
                         "job": found.id,
                         "function": found.function,
-                        "capability": capability(found) if good else None,
-                        "moved": good and not dry_run,
+                        "capability": capability(found) if movable else None,
+                        "moved": movable and not dry_run,
                         "problem": found.problem or None,
                     }
                 ]
@@ -201,55 +217,58 @@ async def drain(
         else:
             out.line(
                 f"{found.id}  {found.function} -> {capability(found)}"
-                if good
+                if movable
                 else f"{found.id}  stays: {found.problem}"
             )
-    count = sum(one for _, one in moved)
+    count = sum(movable for _, movable in moved)
     stay = len(moved) - count
     out.note(f"{count} {'would be ' if dry_run else ''}moved, {stay} {'would stay' if dry_run else 'stayed'}")
     return 1 if stay else 0
 
 
-def _pair(word: str) -> tuple[str, str]:
-    function, equals, capability = word.partition("=")
+def _pair(argument: str) -> tuple[str, str]:
+    function, equals, capability = argument.partition("=")
     if not (function and equals and capability):
-        raise click.BadParameter(f"{word!r} is not FUNCTION=CAPABILITY, as in reports.build=build-report")
+        raise click.BadParameter(f"{argument!r} is not FUNCTION=CAPABILITY, as in reports.build=build-report")
     return function, capability
 
 
-@command(rq_command, unsafe=False, epilog="The file is executed, as `rq cron` does it; cron expressions are in --tz.")
+@command(rq_command, unsafe=False, epilog="FILE is executed, as it is by `rq cron`.")
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--write", is_flag=True, help="Add the schedules; without it they are only shown.")
-@click.option("--tz", default="UTC", show_default=True, metavar="ZONE", help="The zone that RQ's cron ran in.")
+@click.option("--write", is_flag=True, help="Add the schedules. Without this option, they are only listed.")
+@click.option("--tz", default="UTC", show_default=True, metavar="ZONE", help="Time zone of the cron expressions.")
 async def import_cron(mesh: Mesh, out: Output, file: Path, write: bool, tz: str) -> int:
-    """Make schedules of what FILE registers with RQ's cron: one start for each time, however many agents there are."""
+    """Convert the jobs in an RQ cron file to schedules.
+
+    A schedule fires once per occurrence, regardless of the number of agents.
+    """
     from streammesh.rq.queues import capability_of, crons
 
-    _see_this_folder()
+    _add_cwd_to_path()
     found = await asyncio.to_thread(crons, file)
-    for one in found:
-        task = capability_of(one.function)
-        if write and not one.problem:
-            await mesh.schedule(one.name, task=task, cron=one.cron, every=one.every, tz=tz, input=one.payload)
-        when = f"cron {one.cron!r}" if one.cron else f"every {one.every}s"
+    for job in found:
+        task = capability_of(job.function)
+        if write and not job.problem:
+            await mesh.schedule(job.name, task=task, cron=job.cron, every=job.every, tz=tz, input=job.payload)
+        when = f"cron {job.cron!r}" if job.cron else f"every {job.every}s"
         if out.json:
             out.lines(
                 [
                     {
-                        "schedule": one.name,
+                        "schedule": job.name,
                         "task": task,
-                        "cron": one.cron,
-                        "every": one.every,
+                        "cron": job.cron,
+                        "every": job.every,
                         "tz": tz,
-                        "input": dict(one.payload),
-                        "written": write and not one.problem,
-                        "problem": one.problem or None,
+                        "input": dict(job.payload),
+                        "written": write and not job.problem,
+                        "problem": job.problem or None,
                     }
                 ]
             )
         else:
-            out.line(f"{one.name}  {when}  -> {task}" + (f"  left out: {one.problem}" if one.problem else ""))
-    bad = sum(bool(one.problem) for one in found)
+            out.line(f"{job.name}  {when}  -> {task}" + (f"  left out: {job.problem}" if job.problem else ""))
+    bad = sum(bool(job.problem) for job in found)
     out.note(
         f"{(n := len(found) - bad)} schedule{'s' if n != 1 else ''} "
         f"{'written' if write else 'found; --write adds them'}" + (f", {bad} left out" if bad else "")

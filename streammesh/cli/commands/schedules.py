@@ -1,4 +1,4 @@
-"""`schedule`: workflows and tasks at set times: add, list, pause and remove schedules, start one by hand."""
+"""The `schedule` commands, which manage cron and interval schedules."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from streammesh.scheduling.schedules import Schedule
 
 
-HEADS = ("SCHEDULE", "STATE", "STARTS", "WHEN", "NEXT", "LAST", "FIRED", "")
+COLUMNS = ("SCHEDULE", "STATE", "STARTS", "WHEN", "NEXT", "LAST", "FIRED", "")
 
 
 @click.group("schedule", cls=Noun)
 def schedule_command() -> None:
-    """Schedules: workflows and tasks that are started at set times."""
+    """Manage schedules that start workflows and tasks at set times."""
 
 
 @command(
@@ -38,34 +38,30 @@ def schedule_command() -> None:
 @click.argument("name")
 @fields_argument
 @click.option("-w", "--workflow", metavar="NAME", help="Start a run of this workflow each time.")
-@click.option("-t", "--task", metavar="CAPABILITY", help="Enqueue a task of this capability each time.")
-@click.option("--cron", metavar="EXPRESSION", help="Minute, hour, day, month, weekday: '0 7 * * mon-fri'; or @daily.")
-@click.option(
-    "--every", type=DURATION, metavar="DURATION", help="An interval, from --start or from now on: 90s 15m 2h."
-)
-@click.option("--tz", default="UTC", show_default=True, metavar="ZONE", help="The time zone of --cron: Europe/Berlin.")
-@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="What each one gets, an object; fields are added to it.")
-@click.option(
-    "--version", type=click.IntRange(1), default=1, metavar="N", help="The version of the workflow (default 1)."
-)
+@click.option("-t", "--task", metavar="CAPABILITY", help="Enqueue a task for this capability each time.")
+@click.option("--cron", metavar="EXPRESSION", help="Cron expression, such as '0 7 * * mon-fri' or @daily.")
+@click.option("--every", type=DURATION, metavar="DURATION", help="Interval, such as 15m, counted from --start or now.")
+@click.option("--tz", default="UTC", show_default=True, metavar="ZONE", help="Time zone of --cron, such as Asia/Tokyo.")
+@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="Input as a JSON object. Fields override it.")
+@click.option("--version", type=click.IntRange(1), default=1, metavar="N", help="Workflow version (default: 1).")
 @click.option(
     "--overlap",
     type=click.Choice(["skip", "allow", "replace"]),
     default="skip",
-    help="While the one before has not ended: skip this one (the default), allow both, or end the old one.",
+    help="If the previous occurrence is unfinished: skip the new one (the default), allow both, or replace the old one.",
 )
 @click.option(
     "--missed",
     type=click.Choice(["latest", "skip", "all"]),
     default="latest",
-    help="Those that nobody could start in time: the latest of them (the default), none, or all (100 at most).",
+    help="Which missed occurrences to start late: the latest (the default), none (skip), or all (at most 100).",
 )
-@click.option("--start", type=MOMENT, metavar="ISO", help="None before that point in time.")
-@click.option("--end", type=MOMENT, metavar="ISO", help="None after that point in time.")
-@click.option("--jitter", type=DURATION, default=0.0, metavar="DURATION", help="Each starts up to so much later.")
+@click.option("--start", type=MOMENT, metavar="ISO", help="Do not fire before this time.")
+@click.option("--end", type=MOMENT, metavar="ISO", help="Do not fire after this time.")
+@click.option("--jitter", type=DURATION, default=0.0, metavar="DURATION", help="Maximum random delay per occurrence.")
 @task_options
 async def add(mesh: Mesh, out: Output, name: str, fields: tuple[str, ...], payload: str | None, **options: Any) -> None:
-    """Add a schedule, or change the one of that name."""
+    """Add a schedule, or update the schedule with this name."""
     deduplicated(options)
     schedule = await mesh.schedule(name, input=payload_of(payload, fields), **options)
     record = await schedule.record()
@@ -75,10 +71,10 @@ async def add(mesh: Mesh, out: Output, name: str, fields: tuple[str, ...], paylo
     out.line(name)
     out.note(
         f"{schedule.verdict}; "
-        + (f"next: {_both(record, record.next_at)}" if record.next_at else f"it is {record.state}")
+        + (f"next: {_local_and_utc(record, record.next_at)}" if record.next_at else f"it is {record.state}")
     )
     if not out.quiet and record in await mesh.schedules.unserved(await mesh.agents()):
-        out.warn(f"no live agent has the {record.kind} {record.target}; what is started waits until one does")
+        out.warn(f"no live agent has the {record.kind} {record.target}; scheduled work waits until one does")
 
 
 @command(schedule_command, looks=True, name="ls")
@@ -89,17 +85,17 @@ async def ls(mesh: Mesh, out: Output) -> None:
         now = await mesh.status.now_ms()
         agents = await mesh.agents()
         unserved, stale = await mesh.schedules.unserved(agents), await mesh.schedules.stale(agents)
-        rows = [_row(out, one, now, one in unserved, one in stale) for one in records]
+        rows = [_row(out, record, now, record in unserved, record in stale) for record in records]
         none = "no schedules; add one: streammesh schedule add NAME -w WORKFLOW --cron '0 7 * * *'"
-        out.table(HEADS, rows, right=["FIRED"], empty=none)
+        out.table(COLUMNS, rows, right=["FIRED"], empty=none)
 
 
 def _row(out: Output, record: ScheduleRecord, now: int, unserved: bool, stale: bool) -> tuple[str, ...]:
     remarks = [f"paused by {record.fields.get('paused')}"] if record.state == "paused" else []
     remarks += [f"{record.skipped} skipped"] if record.skipped else []
     remarks += [f"{record.missed} missed"] if record.missed else []
-    remarks += [f"! {record.fields['declared']} declares it no more"] if stale else []
-    about = f"! no live agent has {record.target}" if unserved else ", ".join(remarks)
+    remarks += [f"! no longer declared by {record.fields['declared']}"] if stale else []
+    detail = f"! no live agent has {record.target}" if unserved else ", ".join(remarks)
     return (
         record.name,
         record.state,
@@ -108,14 +104,14 @@ def _row(out: Output, record: ScheduleRecord, now: int, unserved: bool, stale: b
         out.moment(record.fields.get("next_at"), now) or "-",
         out.moment(record.fields.get("last_at"), now) or "-",
         str(record.fired),
-        about,
+        detail,
     )
 
 
 @command(schedule_command, looks=True)
 @click.argument("name")
 async def show(mesh: Mesh, out: Output, name: str) -> None:
-    """One schedule: what it starts, when, and what it did."""
+    """Show a schedule's settings, next occurrence and counters."""
     schedule = mesh.schedules.named(name)
     record = await schedule.record()
     if out.json:
@@ -124,30 +120,30 @@ async def show(mesh: Mesh, out: Output, name: str) -> None:
     if out.quiet:
         out.line(record.state)
         return
-    f = record.fields
-    nobody = record in await mesh.schedules.unserved(await mesh.agents())
-    version = f" version {f['version']}" if f.get("version", "1") != "1" else ""
+    fields = record.fields
+    unserved = record in await mesh.schedules.unserved(await mesh.agents())
+    version = f" version {fields['version']}" if fields.get("version", "1") != "1" else ""
     out.pairs(
         [
             ("name", record.name),
             ("state", record.state),
-            ("paused by", f.get("paused")),
+            ("paused by", fields.get("paused")),
             ("starts", f"{record.kind} {record.target}{version}"),
-            ("", "! no live agent has it" if nobody else ""),
-            ("input", f.get("input")),
+            ("", "! no live agent has it" if unserved else ""),
+            ("input", fields.get("input")),
             ("when", _when(record)),
-            ("from", f.get("start")),
-            ("until", f.get("end")),
-            ("jitter", f"up to {f['jitter']} s" if "jitter" in f else ""),
-            ("overlap", f.get("overlap")),
-            ("missed", f.get("missed")),
-            ("key", f.get("key")),
-            ("cost", f.get("cost")),
-            ("unique", f.get("unique", "").rpartition(" ")[2]),
-            ("debounce", f"{whole(f['debounce'].split()[0]) / 1000:g} s" if "debounce" in f else ""),
-            ("next", _both(record, record.next_at) if record.next_at else ""),
-            ("last", f"{record.last} at {f['last_at']}" if record.last else ""),
-            ("declared by", f.get("declared")),
+            ("from", fields.get("start")),
+            ("until", fields.get("end")),
+            ("jitter", f"up to {fields['jitter']} s" if "jitter" in fields else ""),
+            ("overlap", fields.get("overlap")),
+            ("missed", fields.get("missed")),
+            ("key", fields.get("key")),
+            ("cost", fields.get("cost")),
+            ("unique", fields.get("unique", "").rpartition(" ")[2]),
+            ("debounce", f"{whole(fields['debounce'].split()[0]) / 1000:g} s" if "debounce" in fields else ""),
+            ("next", _local_and_utc(record, record.next_at) if record.next_at else ""),
+            ("last", f"{record.last} at {fields['last_at']}" if record.last else ""),
+            ("declared by", fields.get("declared")),
             ("so far", f"{record.fired} started, {record.skipped} skipped, {record.missed} missed"),
         ]
     )
@@ -155,9 +151,9 @@ async def show(mesh: Mesh, out: Output, name: str) -> None:
 
 @command(schedule_command, looks=True, name="next")
 @click.argument("name")
-@limit_option(5, 1000, "How many.", envvar="STREAMMESH_SCHEDULE_NEXT_COUNT")  # its name in the first release
+@limit_option(5, 1000, "Number of occurrences.", envvar="STREAMMESH_SCHEDULE_NEXT_COUNT")  # name in the first release
 async def next_(mesh: Mesh, out: Output, name: str, limit: int) -> None:
-    """When a schedule comes next, in its time zone and in UTC."""
+    """List a schedule's next occurrences in its time zone and in UTC."""
     schedule = mesh.schedules.named(name)
     times = await schedule.next(limit)
     record = await schedule.record()
@@ -174,13 +170,13 @@ async def next_(mesh: Mesh, out: Output, name: str, limit: int) -> None:
 
 
 _NAMES = click.argument("names", metavar="NAME...", nargs=-1, required=True)
-_BY = click.option("--by", default="cli", metavar="WHO", help="Who asks; `schedule show` and the events tell it.")
+_BY = click.option("--by", default="cli", metavar="WHO", help="Name shown by `schedule show` and in events.")
 
 
-async def _each(mesh: Mesh, out: Output, names: tuple[str, ...], act: Callable[[Schedule], Awaitable[str]]) -> None:
-    """One line for each; ScheduleNotFound at the first that does not exist."""
+async def _apply(mesh: Mesh, out: Output, names: tuple[str, ...], action: Callable[[Schedule], Awaitable[str]]) -> None:
+    """Apply the action and print one line per schedule. Raises ScheduleNotFound at the first unknown name."""
     for name in names:
-        verdict, _, state = (await act(mesh.schedules.named(name))).partition(" ")
+        verdict, _, state = (await action(mesh.schedules.named(name))).partition(" ")
         if out.json:
             out.lines([{"name": name, "verdict": verdict, **({"state": state} if state else {})}])
         else:
@@ -193,28 +189,28 @@ async def _each(mesh: Mesh, out: Output, names: tuple[str, ...], act: Callable[[
 @_NAMES
 @_BY
 async def pause(mesh: Mesh, out: Output, names: tuple[str, ...], by: str) -> None:
-    """Start nothing until resumed; what is started already goes on."""
-    await _each(mesh, out, names, lambda schedule: schedule.pause(by=by))
+    """Pause schedules. Work that has already started continues."""
+    await _apply(mesh, out, names, lambda schedule: schedule.pause(by=by))
 
 
 @command(schedule_command)
 @_NAMES
 @_BY
 async def resume(mesh: Mesh, out: Output, names: tuple[str, ...], by: str) -> None:
-    """End a pause; what would have been started meanwhile is not made up for."""
-    await _each(mesh, out, names, lambda schedule: schedule.resume(by=by))
+    """Resume schedules. Occurrences during the pause are not caught up."""
+    await _apply(mesh, out, names, lambda schedule: schedule.resume(by=by))
 
 
 @command(schedule_command)
 @click.argument("names", metavar="[NAME...]", nargs=-1)
-@click.option("--stale", is_flag=True, help="Those that an agent once declared, and declares no more.")
+@click.option("--stale", is_flag=True, help="Remove the schedules that their agent no longer declares.")
 @_BY
 async def rm(mesh: Mesh, out: Output, names: tuple[str, ...], stale: bool, by: str) -> None:
-    """Remove schedules; what they have started goes on."""
+    """Remove schedules. Work that has already started continues."""
     if bool(names) == stale:
-        raise click.UsageError("give the names of schedules, or --stale")
+        raise click.UsageError("give either schedule names or --stale")
     found = await mesh.schedules.stale(await mesh.agents()) if stale else []
-    for name in names or [one.name for one in found]:
+    for name in names or [record.name for record in found]:
         if not await mesh.schedules.named(name).remove(by=by):
             raise Missing(f"there is no schedule {name}")
         out.lines([{"name": name, "verdict": "ok"}]) if out.json else out.line(name)
@@ -224,12 +220,12 @@ async def rm(mesh: Mesh, out: Output, names: tuple[str, ...], stale: bool, by: s
     schedule_command,
     name="run-now",
     unsafe=False,
-    epilog="What is started is the `last` of the schedule then: --overlap looks at it.",
+    epilog="The new run or task becomes the schedule's `last`, which --overlap checks at the next occurrence.",
 )
 @click.argument("name")
 @_BY
 async def run_now(mesh: Mesh, out: Output, name: str, by: str) -> None:
-    """Start one at once, whatever is at work; prints the id of the run or task."""
+    """Fire a schedule now, ignoring overlap, and print the run or task ID."""
     schedule = mesh.schedules.named(name)
     id = await schedule.run_now(by=by)
     if out.json:
@@ -246,8 +242,8 @@ def _when(record: ScheduleRecord) -> str:
     return f"every {duration(number(record.fields.get('every')))}" if "every" in record.fields else ""
 
 
-def _both(record: ScheduleRecord, at: datetime) -> str:
-    """A point in time in the schedule's zone, and in UTC where that is another one."""
+def _local_and_utc(record: ScheduleRecord, at: datetime) -> str:
+    """Format a time in the schedule's time zone, followed by UTC if the zone differs."""
     from zoneinfo import ZoneInfo
 
     tz = record.rhythm.tz
@@ -265,27 +261,27 @@ def _utc(at: datetime) -> str:
 def _json(record: ScheduleRecord) -> dict[str, Any]:
     from streammesh.cli.views.task_json import decoded
 
-    f = record.fields
+    fields = record.fields
     return {
         "name": record.name,
         "state": record.state,
         record.kind: record.target,
-        "input": decoded(f.get("input", "{}")),
-        "cron": f.get("cron"),
-        "every_seconds": whole(f["every"]) if "every" in f else None,
-        "tz": f.get("tz", "UTC"),
-        "overlap": f.get("overlap"),
-        "missed": f.get("missed"),
-        "key": f.get("key"),
-        "cost": number(f["cost"]) if "cost" in f else None,
-        "unique": f.get("unique", "").rpartition(" ")[2] or None,
-        "debounce_seconds": whole(f["debounce"].split()[0]) / 1000 if "debounce" in f else None,
-        "start": f.get("start"),
-        "end": f.get("end"),
-        "jitter_seconds": number(f.get("jitter")),
+        "input": decoded(fields.get("input", "{}")),
+        "cron": fields.get("cron"),
+        "every_seconds": whole(fields["every"]) if "every" in fields else None,
+        "tz": fields.get("tz", "UTC"),
+        "overlap": fields.get("overlap"),
+        "missed": fields.get("missed"),
+        "key": fields.get("key"),
+        "cost": number(fields["cost"]) if "cost" in fields else None,
+        "unique": fields.get("unique", "").rpartition(" ")[2] or None,
+        "debounce_seconds": whole(fields["debounce"].split()[0]) / 1000 if "debounce" in fields else None,
+        "start": fields.get("start"),
+        "end": fields.get("end"),
+        "jitter_seconds": number(fields.get("jitter")),
         "next": _utc(record.next_at) if record.next_at else None,
         "last": record.last or None,
-        "last_at": f.get("last_at"),
+        "last_at": fields.get("last_at"),
         "fired": record.fired,
         "skipped": record.skipped,
         "missed_count": record.missed,

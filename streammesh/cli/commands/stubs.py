@@ -1,4 +1,4 @@
-"""`stubs`: a module of typed stubs for callers that do not import the code of an agent."""
+"""The `stubs` command, which generates typed stubs for callers that do not import an agent's code."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ if TYPE_CHECKING:
 
 
 @command(epilog="Example: streammesh stubs --app library:agent > library_stubs.py")
-@click.option("--app", metavar="MODULE:AGENT", help="The agent, from the current folder or the path.")
+@click.option("--app", metavar="MODULE:AGENT", help="Agent to import from the current directory or PYTHONPATH.")
 def stubs(session: Session, app: str | None) -> None:
-    """Print a Python module that declares what an agent offers, for callers that do not import its code.
+    """Print a Python module with stubs for an agent's capabilities and workflows.
 
-    With --app it has the types of all parameters and results. Without it, the live agents of the mesh say the names of
-    the parameters, and all types are Any.
+    With --app, the stubs have the types of all parameters and results. Without it, the parameter names come from the
+    live agents, and all types are Any.
     """
     from streammesh.cli.views.stubs import module_text
 
     if app:
         from streammesh.cli.app_loader import find_agent
 
-        # The import of the app may print, and stdout becomes a module.
+        # Anything that the app prints on import would end up in the generated module.
         with redirect_stdout(sys.stderr):
             text = module_text(app, _declared(find_agent(app, verbose=bool(session.verbose))))
     else:
@@ -38,21 +38,21 @@ def stubs(session: Session, app: str | None) -> None:
 
 
 def _declared(agent: Agent) -> list[Offered]:
-    """Everything that the code of an agent declares."""
+    """Return the capabilities and workflows that an agent declares."""
     from streammesh.cli.views.stubs import Offered
 
     tasks = [
-        Offered("capability", name, 1, one.card().get("description", ""), one.function, one.takes)
-        for name, one in agent.handlers.items()
+        Offered("capability", name, 1, handler.card().get("description", ""), handler.function, handler.takes)
+        for name, handler in agent.handlers.items()
     ]
     return tasks + [
-        Offered("workflow", one.name, one.version, one.about, one.function, one.takes)
-        for one in agent.workflows.values()
+        Offered("workflow", workflow.name, workflow.version, workflow.about, workflow.function, workflow.takes)
+        for workflow in agent.workflows.values()
     ]
 
 
 async def _live(mesh: Mesh) -> str:
-    """The module for everything that live agents offer."""
+    """Return the stub module for everything that the live agents offer."""
     from streammesh.cli.exit_codes import Ended
     from streammesh.cli.views.stubs import Offered, module_text
     from streammesh.inspection.run_listing import offered_by
@@ -60,10 +60,10 @@ async def _live(mesh: Mesh) -> str:
     agents = await mesh.agents()
     names = sorted({name for agent in agents for name in agent.capabilities})
     if not agents:
-        raise Ended("no live agents to ask; start one, or name its code: streammesh stubs --app MODULE:AGENT", 4)
+        raise Ended("no live agents; start one, or read its code: streammesh stubs --app MODULE:AGENT", 4)
     cards = await mesh.registry.capabilities(names)
     found = [
-        Offered("capability", name, 1, cards[name].get("description", ""), said=cards[name].get("takes", "…"))
+        Offered("capability", name, 1, cards[name].get("description", ""), registered=cards[name].get("takes", "…"))
         for name in names
     ]
     for stream in sorted({stream for agent in agents for stream in offered_by(agent)}):

@@ -1,4 +1,4 @@
-"""`task`: shows tasks and their outcomes, waits for them, cancels and repeats them."""
+"""The `task` commands, which inspect, wait for, cancel and retry tasks."""
 
 from __future__ import annotations
 
@@ -22,28 +22,26 @@ if TYPE_CHECKING:
     from streammesh.tasks.record import TaskRecord
 from streammesh.cli.views.task_json import _JSON, _rank, decoded, record_json
 
-HEADS = ("ID", "STATE", "CAPABILITY", "ATTEMPT", "AGENT", "ENQUEUED", "")
+COLUMNS = ("ID", "STATE", "CAPABILITY", "ATTEMPT", "AGENT", "ENQUEUED", "")
 STATES = ("queued", "delayed", "running", "succeeded", "failed", "cancelled", "dead", "expired")
 _MOMENTS = ("enqueued_at", "started_at", "finished_at", "due", "deadline")
 
 
 @click.group("task", cls=Noun)
 def task_command() -> None:
-    """Look at tasks, wait for them, cancel them, run them again."""
+    """Inspect, wait for, cancel and retry tasks."""
 
 
 @command(
     task_command,
     looks=True,
     name="ls",
-    epilog="Ended tasks are found among the last ones of each capability and state.",
+    epilog="Finished tasks are found only among the most recent tasks of each capability and state.",
 )
 @state_option(STATES)
-@click.option("--capability", "-c", metavar="NAME", help="Only of this capability.")
-@click.option(
-    "--header", "headers", multiple=True, metavar="NAME=VALUE", help="Only with this header; may be repeated."
-)
-@since_option("Only those that were enqueued in the last so long, or from then on.")
+@click.option("--capability", "-c", metavar="NAME", help="Filter by capability.")
+@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable.")
+@since_option("Only tasks enqueued within this duration or since this time.")
 @limit_option()
 async def ls(
     mesh: Mesh,
@@ -73,20 +71,20 @@ async def ls(
             out.line(record.id)
     elif listed.records:
         now = await mesh.status.now_ms()
-        out.table(HEADS, [_row(out, record, now) for record in listed.records], right=["ATTEMPT"])
+        out.table(COLUMNS, [_row(out, record, now) for record in listed.records], right=["ATTEMPT"])
     else:
         out.note("no tasks" + (" in that state" if states else ""))
     if len(listed.records) == limit:
-        out.note(f"the newest {limit}; --limit shows more")
+        out.note(f"showing the newest {limit}; use --limit for more")
     elif not listed.complete:
-        out.note(f"of the newest {LOOKED_AT:,}; there may be more: --capability NAME looks at one capability alone")
+        out.note(f"searched only the newest {LOOKED_AT:,}; there may be more, so narrow the search with --capability")
 
 
 def _row(out: Output, record: TaskRecord, now: int) -> tuple[str, ...]:
     fields = record.fields
-    about = fields.get("error", "")
+    detail = fields.get("error", "")
     if record.state == "delayed" and fields.get("due"):
-        about = " ".join(filter(None, [f"due {out.moment(fields['due'], now)}", about]))
+        detail = " ".join(filter(None, [f"due {out.moment(fields['due'], now)}", detail]))
     attempt = fields.get("attempt", "-")
     return (
         record.id,
@@ -95,14 +93,14 @@ def _row(out: Output, record: TaskRecord, now: int) -> tuple[str, ...]:
         attempt,
         record.agent or fields.get("to", "") or "-",
         out.moment(fields.get("enqueued_at"), now),
-        about,
+        detail,
     )
 
 
 @command(task_command, looks=True)
 @click.argument("ids", metavar="ID...", nargs=-1, required=True)
 async def show(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
-    """Everything the record of a task says."""
+    """Show all fields of a task record."""
     now = await mesh.status.now_ms()
     for number, id in enumerate(ids):
         record = await mesh.queue.record(id)
@@ -113,10 +111,10 @@ async def show(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
         else:
             if number:
                 out.line()
-            out.pairs([("id", id), *_shown(out, record, now)])
+            out.pairs([("id", id), *_record_pairs(out, record, now)])
 
 
-def _shown(out: Output, record: TaskRecord, now: int) -> list[tuple[str, Any]]:
+def _record_pairs(out: Output, record: TaskRecord, now: int) -> list[tuple[str, Any]]:
     pairs: list[tuple[str, Any]] = []
     for name in sorted(record.fields, key=_rank):
         text: Any = record.fields[name]
@@ -134,7 +132,7 @@ def _shown(out: Output, record: TaskRecord, now: int) -> list[tuple[str, Any]]:
 @command(task_command, looks=True)
 @click.argument("ids", metavar="ID...", nargs=-1, required=True)
 async def explain(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
-    """Why a task is not running, or what became of it: one line."""
+    """Explain in one line why a task is waiting or how it finished."""
     from streammesh.cli.views.causes import show_causes
     from streammesh.inspection.task_explain import TaskExplainer
 
@@ -143,9 +141,9 @@ async def explain(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
 
 @command(task_command)
 @click.argument("ids", metavar="ID...", nargs=-1, required=True)
-@click.option("--timeout", type=DURATION, metavar="DURATION", help="Wait at most so long (exit 5; the task goes on).")
+@click.option("--timeout", type=DURATION, metavar="DURATION", help="Exit with 5 after this long. The tasks continue.")
 async def wait(mesh: Mesh, out: Output, ids: tuple[str, ...], timeout: float | None) -> int:
-    """Wait for tasks and print their results; exits 1 when one did not succeed."""
+    """Wait for tasks and print their results. Exit with 1 if any did not succeed."""
     from streammesh.cli.commands.enqueue import await_outcomes
 
     return await await_outcomes(mesh, out, ids, timeout)
@@ -154,25 +152,27 @@ async def wait(mesh: Mesh, out: Output, ids: tuple[str, ...], timeout: float | N
 @command(task_command, epilog=BULK)
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @state_option(("queued", "delayed", "running"))
-@click.option("--capability", "-c", metavar="NAME", help="All of this capability.")
-@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="All with this header; may be repeated.")
-@since_option("All that were enqueued in the last so long, or from then on.")
-@click.option("--all", "everything", is_flag=True, help="All that have not ended (and pass the filters).")
-@click.option("--dry-run", is_flag=True, help="Show which, and do nothing.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@click.option("--capability", "-c", metavar="NAME", help="Filter by capability.")
+@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable.")
+@since_option("Only tasks enqueued within this duration or since this time.")
+@click.option("--all", "everything", is_flag=True, help="Select all unfinished tasks that match the filters.")
+@click.option("--dry-run", is_flag=True, help="List the matching tasks without cancelling them.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 async def cancel(
     mesh: Mesh, out: Output, ids: tuple[str, ...], everything: bool, dry_run: bool, yes: bool, **filters: Any
 ) -> None:
-    """Cancel tasks, by their ids or by a filter: waiting ones at once, running ones as soon as their agent can stop
-    them."""
-    given = {name: value for name, value in filters.items() if value}
-    if bool(ids) == bool(given or everything):
+    """Cancel tasks by ID or by filter.
+
+    Waiting tasks are cancelled immediately. Running tasks are cancelled as soon as their agent can stop them.
+    """
+    active_filters = {name: value for name, value in filters.items() if value}
+    if bool(ids) == bool(active_filters or everything):
         raise click.UsageError(
-            "say which to cancel: ids, or a filter (--state --capability --header --since), or --all"
+            "select the tasks to cancel by IDs, a filter (--state --capability --header --since) or --all"
         )
-    meaning = {"ok": "cancelled", "running": "is running; asked", "closed": "has ended already"}
+    meaning = {"ok": "cancelled", "running": "is running; asked", "closed": "has already finished"}
     if ids:
-        _tell(out, ids, await mesh.queue.cancel(ids, by="cli"), meaning)
+        _report_verdicts(out, ids, await mesh.queue.cancel(ids, by="cli"), meaning)
         return
     found = await _unfinished(mesh, **filters)
     if dry_run:
@@ -181,17 +181,17 @@ async def cancel(
         out.note(f"{len(found)} would be cancelled")
         return
     if not found:
-        out.note("no tasks are meant")
+        out.note("no tasks match")
         return
     confirmed("cancel", len(found), "tasks", yes)
-    choice = ", ".join(f"{name} {value}" for name, value in given.items()) or "all"
-    act = await mesh.bulk.cancel(found, choice, by="cli")
+    choice = ", ".join(f"{name} {value}" for name, value in active_filters.items()) or "all"
+    operation = await mesh.bulk.cancel(found, choice, by="cli")
     done = 0
-    async for id, word in follow_act(mesh, out, act, len(found)):
-        if not word.startswith(("closed", "missing")):
+    async for id, reply in follow_act(mesh, out, operation, len(found)):
+        if not reply.startswith(("closed", "missing")):
             done += 1
-            out.lines([{"id": id, "verdict": word.partition(" ")[0]}]) if out.json else out.line(id)
-    out.note(f"{done} cancelled, or asked to stop")
+            out.lines([{"id": id, "verdict": reply.partition(" ")[0]}]) if out.json else out.line(id)
+    out.note(f"{done} cancelled or asked to stop")
 
 
 async def _unfinished(
@@ -201,7 +201,7 @@ async def _unfinished(
     headers: tuple[str, ...],
     since: float | datetime | None,
 ) -> list[str]:
-    """The ids of the unfinished tasks that match."""
+    """Return the IDs of the unfinished tasks that match the filters."""
     from streammesh.inspection.list_filters import states_of
     from streammesh.inspection.task_listing import TaskListing
     from streammesh.tasks.record import TaskState
@@ -212,30 +212,30 @@ async def _unfinished(
         headers=header_pairs(headers),
         since=await start_of(mesh, since),
     )
-    return [id async for some in every for id in some]
+    return [id async for page in every for id in page]
 
 
 @command(task_command)
 @click.argument("ids", metavar="ID...", nargs=-1, required=True)
 async def retry(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
-    """Run finished tasks again, under the same id and with a fresh budget."""
-    words = await mesh.queue.retry(ids)
-    _tell(out, ids, words, {"ok": "queued again", "open": "has not ended"})
+    """Run finished tasks again, with the same IDs and a new retry budget."""
+    replies = await mesh.queue.retry(ids)
+    _report_verdicts(out, ids, replies, {"ok": "queued again", "open": "has not finished"})
 
 
 @command(
     task_command,
     looks=True,
-    epilog="Ctrl-C ends it. Enqueueing and success are not events (they would cost as much as the work): see `info`.",
+    epilog="Press Ctrl-C to stop. To keep overhead low, enqueues and successes are not events. `info` shows their rates.",
 )
 @click.argument("id", required=False)
-@click.option("--capability", "-c", metavar="NAME", help="Only events of this capability.")
-@since_option("Begin with events of the last so long, or from then on.")
-@click.option("--follow/--no-follow", "-f/-F", default=True, help="Go on with new events (the default).")
+@click.option("--capability", "-c", metavar="NAME", help="Filter events by capability.")
+@since_option("Start with the events within this duration or since this time.")
+@click.option("--follow/--no-follow", "-f/-F", default=True, help="Keep printing new events (the default).")
 async def tail(
     mesh: Mesh, out: Output, id: str | None, capability: str | None, since: float | datetime | None, follow: bool
 ) -> int:
-    """Follow what happens: retries, deaths, cancels of all tasks; or with ID, one task until it has ended."""
+    """Follow events such as retries and cancellations, or follow one task by ID."""
     from streammesh.cli.follow import events, until_ended
 
     if id is not None:
@@ -244,32 +244,35 @@ async def tail(
     return 0
 
 
-def _tell(out: Output, ids: tuple[str, ...], words: list[str], meaning: dict[str, str]) -> None:
-    """One line for each; Missing or Refused when one could not be done."""
+def _report_verdicts(out: Output, ids: tuple[str, ...], replies: list[str], meaning: dict[str, str]) -> None:
+    """Print one line per task. Raise Missing or Refused if the operation failed for any task."""
     missing, refused = [], []
-    for id, word in zip(ids, words, strict=True):
-        verdict, _, more = word.partition(" ")
+    for id, reply in zip(ids, replies, strict=True):
+        verdict, _, detail = reply.partition(" ")
         missing += [id] if verdict == "missing" else []
-        refused += [f"{id} {meaning[verdict]} ({more})"] if verdict in ("closed", "open") else []
-        refused += [f"{id} is a step: {unwanted(more)}"] if verdict == "unwanted" else []
+        refused += [f"{id} {meaning[verdict]} ({detail})"] if verdict in ("closed", "open") else []
+        refused += [f"{id} is a step: {unwanted(detail)}"] if verdict == "unwanted" else []
         if out.json:
-            out.lines([{"id": id, "verdict": verdict, **({"about": more} if more and more != id else {})}])
+            out.lines([{"id": id, "verdict": verdict, **({"about": detail} if detail and detail != id else {})}])
         elif verdict == "ok":
             out.line(id)
         elif verdict == "running":
             out.line(id)
-            out.note(f"{id} {meaning[verdict]} {more} to stop it")
+            out.note(f"{id} {meaning[verdict]} {detail} to stop it")
     if missing:
-        raise Missing(f"there is no task {', '.join(missing)}: never enqueued in this mesh, or past its retention")
+        raise Missing(f"there is no task {', '.join(missing)}: it was never enqueued in this mesh, or has expired")
     if refused:
         raise Refused("; ".join(refused))
 
 
 @command(task_command)
 @click.argument("id", metavar="ID")
-@click.option("--after", metavar="CURSOR", default="", help="Go on behind this place, as --json shows it.")
+@click.option("--after", metavar="CURSOR", default="", help="Resume after this cursor, taken from the --json output.")
 async def stream(mesh: Mesh, out: Output, id: str, after: str) -> int:
-    """Show what a task gives out while it is at work, until it has ended: texts as they come, other values as JSON."""
+    """Stream the chunks that a task emits until it finishes.
+
+    Strings are printed as they arrive. Other values are printed as JSON.
+    """
     from streammesh.cli.follow import chunks
 
     return await chunks(out, mesh.task(id), after)

@@ -1,4 +1,4 @@
-"""`trace` and `events`: everything that one call caused, as a tree; and the events of the mesh, live."""
+"""The `trace` and `events` commands."""
 
 from __future__ import annotations
 
@@ -18,33 +18,33 @@ if TYPE_CHECKING:
     from streammesh.inspection.trace import Traced
 
 
-BAD = frozenset(("failed", "dead", "died", "boundary", "not_understood", "expired", "cancelled", "stuck"))
+FAILURE_STATES = frozenset(("failed", "dead", "died", "boundary", "not_understood", "expired", "cancelled", "stuck"))
 
 
 @command(looks=True, epilog="Example: streammesh trace digest-17 --json | jq '.. | select(.error?) | .error'")
 @click.argument("correlation")
 async def trace(mesh: Mesh, out: Output, correlation: str) -> int:
-    """Show everything that one task, message or run caused, as one tree: tasks, messages, runs, votes, auctions.
+    """Show the tasks, messages, runs, votes and auctions of a trace as a tree.
 
-    CORRELATION is the id of what began it, or of a task or run somewhere in it. Exit code 4 when nothing is known of
-    it.
+    CORRELATION is the ID of the task, message or run that started the trace, or of any task or run in it. The exit
+    code is 4 if the ID is unknown.
     """
     from streammesh.inspection.trace import Traces
 
-    top = await Traces(mesh.store, mesh.keys).read(correlation)
+    root = await Traces(mesh.store, mesh.keys).read(correlation)
     if out.json:
-        out.object(top.json())
+        out.object(root.json())
     elif out.quiet:
-        for one in top.walk():
-            out.line(one.id)
+        for node in root.walk():
+            out.line(node.id)
     else:
-        _show(out, top)
+        _show(out, root)
     return 0
 
 
-def _times(one: Traced, first: float | None) -> str:
-    """When it began, counted from the root, and how long it took."""
-    began, ended = milliseconds(one.at or None), milliseconds(one.ended or None)
+def _times(node: Traced, first: float | None) -> str:
+    """Format a node's start time relative to the root, and its duration."""
+    began, ended = milliseconds(node.at or None), milliseconds(node.ended or None)
     if began is None:
         return ""
     after = f"+{duration((began - first) / 1000)}" if first is not None and began > first else ""
@@ -52,65 +52,69 @@ def _times(one: Traced, first: float | None) -> str:
 
 
 def _folded(children: list[Traced]) -> list[tuple[Traced, int]]:
-    """Children in their order, each with its number: those in a row that differ in nothing but their ids are one."""
+    """Collapse consecutive children that differ only in their IDs into (child, count) pairs."""
     found: list[tuple[Traced, int]] = []
-    for one in children:
-        like = found[-1][0] if found else None
-        if like and not (one.children or one.error or like.children or like.error) and _look(one) == _look(like):
-            found[-1] = like, found[-1][1] + 1
+    for node in children:
+        previous = found[-1][0] if found else None
+        if (
+            previous
+            and not (node.children or node.error or previous.children or previous.error)
+            and _fold_key(node) == _fold_key(previous)
+        ):
+            found[-1] = previous, found[-1][1] + 1
         else:
-            found.append((one, 1))
+            found.append((node, 1))
     return found
 
 
-def _look(one: Traced) -> tuple[str, ...]:
-    return one.kind, one.name, one.state, one.to, *one.agents
+def _fold_key(node: Traced) -> tuple[str, ...]:
+    return node.kind, node.name, node.state, node.to, *node.agents
 
 
-def _show(out: Output, top: Traced) -> None:
-    first = milliseconds(top.at or None)
-    stack: list[tuple[Traced, int, str, str]] = [(top, 1, "", "")]
+def _show(out: Output, root: Traced) -> None:
+    first = milliseconds(root.at or None)
+    stack: list[tuple[Traced, int, str, str]] = [(root, 1, "", "")]
     while stack:
-        one, count, lead, below = stack.pop()
-        state = out.style(one.state, fg="red") if one.state in BAD else out.state(one.state)
-        to = one.to.removeprefix("agent ") if one.kind == "message" else ""
-        who = " ".join(dict.fromkeys(one.agents)) or to
+        node, count, lead, below = stack.pop()
+        state = out.style(node.state, fg="red") if node.state in FAILURE_STATES else out.state(node.state)
+        to = node.to.removeprefix("agent ") if node.kind == "message" else ""
+        agents = " ".join(dict.fromkeys(node.agents)) or to
         parts = [
-            out.style(one.kind, bold=True),
-            one.name,
-            one.id,
+            out.style(node.kind, bold=True),
+            node.name,
+            node.id,
             state,
-            f"on {who}" if who else "",
-            _times(one, first),
+            f"on {agents}" if agents else "",
+            _times(node, first),
             f"and {count - 1} more like it" if count > 1 else "",
         ]
-        error = f": {one.error}" if one.error else ""
+        error = f": {node.error}" if node.error else ""
         out.line(lead + "  ".join(part for part in parts if part) + error)
-        children = _folded(one.children)
+        children = _folded(node.children)
         for number, (child, count) in reversed(list(enumerate(children))):
             last = number == len(children) - 1
             stack.append((child, count, below + ("└─ " if last else "├─ "), below + ("   " if last else "│  ")))
 
 
-def _types(ctx: click.Context, param: click.Parameter, begun: str) -> list[str]:
+def _complete_event_type(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
     from streammesh.wire.event_types import EVENTS
 
-    return [kind for kind in EVENTS if kind.startswith(begun)]
+    return [kind for kind in EVENTS if kind.startswith(incomplete)]
 
 
 @command(looks=True, epilog="Example: streammesh events --follow --type boundary.reached --json")
-@click.option("--follow", "-f", is_flag=True, help="Go on with new events, until interrupted.")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until interrupted.")
 @click.option(
     "--type",
     "-t",
     "kind",
     metavar="TYPE",
-    help="Only of this type, such as task.dead; `task.` means all of tasks.",
-    shell_complete=_types,
+    help="Filter by type, such as task.dead. Use `task.` for all task events.",
+    shell_complete=_complete_event_type,
 )
-@click.option("--correlation", metavar="ID", help="Only of this flow.")
-@click.option("--capability", "-c", metavar="NAME", help="Only of this capability.")
-@since_option("Begin with events of the last so long, or from then on (default: all that are kept).")
+@click.option("--correlation", metavar="ID", help="Filter by correlation ID.")
+@click.option("--capability", "-c", metavar="NAME", help="Filter by capability.")
+@since_option("Start with the events within this duration or since this time (default: all stored events).")
 async def events(
     mesh: Mesh,
     out: Output,
@@ -120,9 +124,9 @@ async def events(
     capability: str | None,
     since: float | datetime | None,
 ) -> None:
-    """Print what happened in the mesh: deaths, retries, cancels, votes, auctions, boundaries. About 10,000 are kept.
+    """Print the event log: agent deaths, retries, cancellations, votes and more.
 
-    With --follow and without --since, only what happens from now on.
+    The log keeps about 10,000 events. With --follow and without --since, only new events are printed.
     """
     from streammesh.cli.follow import events as tail
 

@@ -1,4 +1,4 @@
-"""`vote`: put a question to the agents, look at votes, cast a ballot by hand, count again, cancel."""
+"""The `vote` commands, which open, inspect, recount and cancel votes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ METHODS = ("plurality", "majority", "weighted", "supermajority", "unanimity", "a
 
 @click.group("vote", cls=Noun)
 def vote_command() -> None:
-    """Votes of agents: a fixed electorate, a quorum, a deadline, and one decision that any agent may close."""
+    """Open, inspect and recount votes among agents.
+
+    A vote has a fixed electorate, a quorum and a deadline. Any agent can close it, and it has exactly one decision.
+    """
 
 
 @command(
@@ -36,38 +39,38 @@ def vote_command() -> None:
 )
 @click.argument("question")
 @click.argument("options", metavar="OPTION OPTION...", nargs=-1, required=True)
-@click.option("--topic", default="default", show_default=True, metavar="TOPIC", help="Who votes on this is asked.")
-@click.option(
-    "--voter", "voters", multiple=True, metavar="AGENT[=WEIGHT]", help="Ask this agent (id or name); may be repeated."
-)
+@click.option("--topic", default="default", show_default=True, metavar="TOPIC", help="Ask the voters on this topic.")
+@click.option("--voter", "voters", multiple=True, metavar="AGENT[=WEIGHT]", help="Ask this agent. Repeatable.")
 @click.option("--capability", metavar="NAME", help="Ask all agents that offer this capability.")
 @click.option(
     "--method", type=click.Choice(METHODS), default="majority", show_default=True, help="How ballots are counted."
 )
+@click.option("--threshold", type=float, metavar="SHARE", help="Share that a supermajority needs (default: 2/3).")
 @click.option(
-    "--threshold", type=float, metavar="SHARE", help="With supermajority: the share that is needed (default 2/3)."
+    "--basis",
+    type=click.Choice(["cast", "electorate"]),
+    default="cast",
+    show_default=True,
+    help="Compute shares of the ballots cast or of the whole electorate.",
 )
-@click.option(
-    "--basis", type=click.Choice(["cast", "electorate"]), default="cast", show_default=True, help="A share of what."
-)
-@click.option("--quorum", type=int, metavar="N", help="Voters that must take part (default more than half).")
-@click.option("--deadline", type=DURATION, default=30.0, metavar="DURATION", help="It is closed by then (default 30s).")
+@click.option("--quorum", type=int, metavar="N", help="Minimum number of voters (default: more than half).")
+@click.option("--deadline", type=DURATION, default=30.0, metavar="DURATION", help="Time limit (default: 30s).")
 @click.option(
     "--tie",
     default="no_decision",
     metavar="POLICY",
-    help="no_decision, priority, hash, runoff, status_quo:OPTION, chair:AGENT.",
+    help="Tie-break policy: no_decision, priority, hash, runoff, status_quo:OPTION or chair:AGENT.",
 )
-@click.option("--veto", is_flag=True, help="A voter may put an option out.")
+@click.option("--veto", is_flag=True, help="Allow voters to veto an option.")
 @click.option(
     "--change",
     type=click.Choice(["first", "last"]),
     default="first",
-    help="Which ballot of a voter counts (default first).",
+    help="Which ballot counts if a voter casts several (default: first).",
 )
-@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="What the voters are to judge.")
-@click.option("--id", metavar="ID", help="Its id; the same vote again is attached to.")
-@click.option("--no-wait", is_flag=True, help="Print its id at once rather than the decision.")
+@click.option("-p", "--payload", metavar="JSON|@FILE|-", help="JSON data for the voters to evaluate.")
+@click.option("--id", metavar="ID", help="Vote ID. Opening the same vote twice creates only one vote.")
+@click.option("--no-wait", is_flag=True, help="Print the vote ID without waiting for the decision.")
 async def open_(
     mesh: Mesh,
     out: Output,
@@ -81,11 +84,11 @@ async def open_(
     no_wait: bool,
     **rules: Any,
 ) -> int:
-    """Put QUESTION to the vote; prints the decision. Exits 1 when there is none."""
+    """Open a vote and print the decision. Exit with 1 if there is none."""
     from streammesh.voting.motion import Motion
 
     if voters and capability:
-        raise click.UsageError("--voter and --capability are both given; give one")
+        raise click.UsageError("--voter cannot be combined with --capability")
     value = json_of(payload, "payload") if payload is not None else None
     motion = Motion.make(question, options, topic=topic, payload=value, **rules)
     chosen = _weights(voters)
@@ -94,31 +97,31 @@ async def open_(
     if no_wait:
         out.object({"id": id, "voters": electorate}) if out.json else out.line(id)
         return 0
-    return _tell(out, await mesh.votes.decision(id))
+    return _report_decision(out, await mesh.votes.decision(id))
 
 
 def _weights(voters: Sequence[str]) -> list[str] | dict[str, int] | None:
-    """AGENT, or AGENT=WEIGHT; one with a weight gives the others the weight 1."""
-    if not any("=" in one for one in voters):
+    """Parse AGENT or AGENT=WEIGHT arguments. If any voter has a weight, the others get the weight 1."""
+    if not any("=" in voter for voter in voters):
         return list(voters) or None
     weights: dict[str, int] = {}
-    for one in voters:
-        name, _, weight = one.partition("=")
+    for voter in voters:
+        name, _, weight = voter.partition("=")
         if weight and not weight.isdigit():
-            raise click.UsageError(f"--voter {one!r}: the weight is no whole number")
+            raise click.UsageError(f"--voter {voter!r}: the weight must be an integer")
         if name in weights:
-            raise click.UsageError(f"--voter {name!r} is there twice; each votes once")
+            raise click.UsageError(f"--voter {name!r} is given twice")
         weights[name] = int(weight or 1)
     return weights
 
 
-def _tell(out: Output, decision: Decision) -> int:
+def _report_decision(out: Output, decision: Decision) -> int:
     if out.json:
         out.object(_json(decision))
     elif out.quiet:
         out.line(decision.winner or "")
     else:
-        _pairs(out, decision)
+        _print_decision(out, decision)
     return 0 if decision.decided else 1
 
 
@@ -126,7 +129,7 @@ def _json(decision: Decision) -> dict[str, Any]:
     return {**dataclasses.asdict(decision), "turnout": decision.turnout, "confidence": decision.confidence}
 
 
-def _pairs(out: Output, decision: Decision) -> None:
+def _print_decision(out: Output, decision: Decision) -> None:
     tally = ", ".join(f"{option} {'out' if weight is None else weight}" for option, weight in decision.tally.items())
     out.pairs(
         [
@@ -139,7 +142,7 @@ def _pairs(out: Output, decision: Decision) -> None:
             ("turnout", f"{decision.ballots} of {decision.voters} voters"),
             ("silent", " ".join(decision.silent)),
             ("dead", " ".join(decision.dead)),
-            ("invalid", "\n".join(f"{agent}: {why}" for agent, why in decision.invalid.items())),
+            ("invalid", "\n".join(f"{agent}: {reason}" for agent, reason in decision.invalid.items())),
             ("closed by", decision.closed_by),
         ]
     )
@@ -148,7 +151,7 @@ def _pairs(out: Output, decision: Decision) -> None:
 @command(vote_command, looks=True)
 @limit_option(most=1000)
 async def ls(mesh: Mesh, out: Output, limit: int) -> None:
-    """List votes and collections of answers, newest first; closed ones are kept for a day."""
+    """List votes and answer collections, newest first. Closed ones are kept for a day."""
     from streammesh.errors import PayloadError
     from streammesh.serialization import codec
 
@@ -185,7 +188,7 @@ async def ls(mesh: Mesh, out: Output, limit: int) -> None:
 @command(vote_command, looks=True)
 @click.argument("id")
 async def show(mesh: Mesh, out: Output, id: str) -> None:
-    """A vote with its ballots, and its decision when there is one."""
+    """Show a vote with its ballots and decision."""
     record = await mesh.votes.record(id)
     if out.json:
         decision = record.decision
@@ -220,7 +223,7 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
     )
     if record.decision:
         out.line()
-        _pairs(out, record.decision)
+        _print_decision(out, record.decision)
     out.line()
     out.table(("VOTER", "WEIGHT", "BALLOT"), _ballots(record), right=["WEIGHT"])
 
@@ -235,13 +238,16 @@ def _ballots(record: VoteRecord) -> list[tuple[str, str, str]]:
 @command(vote_command, unsafe=False, epilog="Example: streammesh vote cast v-17 second first --as critic.4")
 @click.argument("id")
 @click.argument("choice", nargs=-1)
-@click.option("--as", "agent", required=True, metavar="AGENT", help="For which voter; its id, as `vote show` lists it.")
-@click.option("--abstain", is_flag=True, help="Take part, and choose nothing.")
-@click.option("--veto", is_flag=True, help="Put the option out.")
+@click.option("--as", "agent", required=True, metavar="AGENT", help="ID of the voter, as `vote show` lists it.")
+@click.option("--abstain", is_flag=True, help="Take part without choosing an option.")
+@click.option("--veto", is_flag=True, help="Veto the option.")
 async def cast(
     mesh: Mesh, out: Output, id: str, choice: tuple[str, ...], agent: str, abstain: bool, veto: bool
 ) -> None:
-    """Cast a ballot for a voter: an option; several, in order, for approval and ranked."""
+    """Cast a ballot on behalf of a voter.
+
+    Give one option, or several in order of preference for an approval or ranked vote.
+    """
     from streammesh.voting.ballot import Veto
 
     if abstain == bool(choice) or (veto and len(choice) != 1):
@@ -249,7 +255,7 @@ async def cast(
     given: Any = None if abstain else Veto(choice[0]) if veto else choice[0] if len(choice) == 1 else list(choice)
     receipt = await mesh.votes.choose(id, agent, given)
     if receipt.word == "invalid":
-        raise click.UsageError(f"vote {id} has no such ballot; see: streammesh vote show {id}")
+        raise click.UsageError(f"this ballot is not valid for vote {id}; see: streammesh vote show {id}")
     out.object({"id": id, "agent": agent, "verdict": receipt.word, "state": receipt.state}) if out.json else out.line(
         receipt.state
     )
@@ -258,7 +264,7 @@ async def cast(
 @command(vote_command)
 @click.argument("id")
 async def close(mesh: Mesh, out: Output, id: str) -> int:
-    """Close a vote if its time has come, and print its decision (exit 5 while it is open)."""
+    """Close a vote that is due and print its decision. Exit with 5 if it stays open."""
     from streammesh.errors import VoteError
 
     state, _, left = await mesh.votes.close(id, by="cli")
@@ -266,18 +272,18 @@ async def close(mesh: Mesh, out: Output, id: str) -> int:
     if state == "open":
         raise Ended(f"vote {id} is open for another {left:.1f} s; to end it now: streammesh vote cancel {id}", 5)
     if record.decision is None:
-        raise VoteError(f"{id} is a collection of answers, it is {state}")
-    return _tell(out, record.decision)
+        raise VoteError(f"{id} is a collection of answers ({state}) and has no decision")
+    return _report_decision(out, record.decision)
 
 
 @command(vote_command, looks=True)
 @click.argument("id")
 async def recount(mesh: Mesh, out: Output, id: str) -> int:
-    """Count a closed vote again from its audit; exits 1 when the record says something else."""
+    """Recount a closed vote from its audit log. Exit with 1 if the result differs."""
     counted = await mesh.votes.recount(id)
     if out.json:
-        said = {"outcome": counted.outcome, "winner": counted.winner, "support": counted.support}
-        out.object({"id": id, "agrees": counted.agrees, "recount": said, "record": _json(counted.record)})
+        recounted = {"outcome": counted.outcome, "winner": counted.winner, "support": counted.support}
+        out.object({"id": id, "agrees": counted.agrees, "recount": recounted, "record": _json(counted.record)})
     else:
         verdict = (
             "the record agrees"
@@ -290,11 +296,11 @@ async def recount(mesh: Mesh, out: Output, id: str) -> int:
 
 @command(vote_command)
 @click.argument("id")
-@click.option("--by", default="cli", metavar="WHO", help="Who asks; the decision names it.")
+@click.option("--by", default="cli", metavar="WHO", help="Name to record in the decision.")
 async def cancel(mesh: Mesh, out: Output, id: str, by: str) -> int:
     """Close an open vote without a decision."""
     state = await mesh.votes.cancel(id, by=by)
     out.object({"id": id, "state": state}) if out.json else out.line(state)
     if state != "cancelled":
-        out.note(f"vote {id} was closed before: {state}")
+        out.note(f"vote {id} was already closed: {state}")
     return 0 if state == "cancelled" else 6

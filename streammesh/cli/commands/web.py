@@ -1,4 +1,4 @@
-"""`web`: the console in the browser, and a link that opens it."""
+"""The `web` command, which serves the web console."""
 
 from __future__ import annotations
 
@@ -24,26 +24,26 @@ if TYPE_CHECKING:
 
 
 @command(
-    epilog="The link opens one session: for another one start the console anew, or give the token at its login page. "
-    "Prometheus reads /metrics with `Authorization: Bearer TOKEN`."
+    epilog="The printed link logs in once. For another session, enter the token on the login page or restart the "
+    "console. Prometheus reads /metrics with `Authorization: Bearer TOKEN`."
 )
-@click.option("--host", default="127.0.0.1", show_default=True, metavar="ADDRESS", help="Listen there.")
-@click.option("--port", type=click.IntRange(0, 65535), default=8080, show_default=True, help="0: any free one.")
+@click.option("--host", default="127.0.0.1", show_default=True, metavar="ADDRESS", help="Address to listen on.")
+@click.option(
+    "--port", type=click.IntRange(0, 65535), default=8080, show_default=True, help="Port. 0 picks a free one."
+)
 @click.option(
     "--token-file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="The token that opens the console (16 characters at least); without it, one is made for this start.",
+    help="File with the login token, of at least 16 characters. Without it, a token is generated at each start.",
 )
 @click.option(
     "--viewer-token-file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="A token that opens it for those who may look, and change nothing.",
+    help="File with a second token that gives read-only access.",
 )
-@click.option("--read-only", is_flag=True, help="Show everything, change nothing; the right to read is enough.")
-@click.option(
-    "--allow-host", "hosts", multiple=True, metavar="NAME", help="A name by which browsers reach it; may be repeated."
-)
-@click.option("--base-path", default="", metavar="/PATH", help="The path prefix behind a proxy, which may strip it.")
+@click.option("--read-only", is_flag=True, help="Disable all changes. The Redis user needs only read permissions.")
+@click.option("--allow-host", "hosts", multiple=True, metavar="NAME", help="Accept this Host header. Repeatable.")
+@click.option("--base-path", default="", metavar="/PATH", help="Path prefix behind a proxy, which may strip it.")
 def web(
     session: Session,
     host: str,
@@ -54,17 +54,17 @@ def web(
     hosts: tuple[str, ...],
     base_path: str,
 ) -> int:
-    """Serve the console: the mesh in your browser."""
+    """Serve the web console."""
     try:
         from streammesh.web import access, server
     except ModuleNotFoundError as error:
         raise Ended(f"the console needs {error.name}: pip install '/path/to/streammesh[web]'", 2) from None
     if token_file is None and not access.is_loopback(host):
         raise click.UsageError(
-            f"--host {host} lets other machines in: choose the token yourself, --token-file FILE (openssl rand -hex 24)"
+            f"--host {host} is reachable from other machines, so it requires --token-file FILE (openssl rand -hex 24)"
         )
     if base_path and (not base_path.startswith("/") or not base_path.strip("/")):
-        raise click.UsageError(f"--base-path {base_path!r} is no path; expected for example /mesh")
+        raise click.UsageError(f"invalid --base-path {base_path!r}; expected a path such as /mesh")
     token = token_in(token_file) if token_file else ""
     viewer_token = token_in(viewer_token_file) if viewer_token_file else ""
     names = (*hosts, *([] if host in ("0.0.0.0", "::") else [host]))
@@ -86,7 +86,7 @@ def web(
 
 
 def token_in(file: Path) -> str:
-    """The token of a console that is in a file. Raises UsageError."""
+    """Read a console token from a file. Raises UsageError."""
     token = read_text(f"@{file}", "token").strip()
     if not token:
         raise click.UsageError(f"{file} is empty; write a token into it: openssl rand -hex 24 > {file}")
@@ -95,25 +95,25 @@ def token_in(file: Path) -> str:
 
 @asynccontextmanager
 async def console(mesh: Mesh, rules: Access, listening: socket, base: str = "") -> AsyncIterator[str]:
-    """Serve the console of ``mesh`` on that socket as long as the body runs; yields a link that opens it once."""
+    """Serve the console on the socket for the duration of the block, and yield a one-time login link."""
     from streammesh.web.application import application_of
     from streammesh.web.console import Console
     from streammesh.web.server import served
 
     try:
-        who = getpass.getuser()
+        user = getpass.getuser()
     except (KeyError, OSError):
-        # As in a container whose user has no entry.
-        who = "operator"
+        # A container's user may have no passwd entry.
+        user = "operator"
     host, port = listening.getsockname()[:2]
     shown = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(host, f"[{host}]" if ":" in host else host)
     base = base.rstrip("/")
-    made = Console(mesh, rules)
+    instance = Console(mesh, rules)
     try:
-        async with served(application_of(made), listening, base):
-            yield f"http://{shown}:{port}{base}/login?code={rules.code(who)}"
+        async with served(application_of(instance), listening, base):
+            yield f"http://{shown}:{port}{base}/login?code={rules.code(user)}"
     finally:
-        await made.close()
+        await instance.close()
 
 
 web_command = web

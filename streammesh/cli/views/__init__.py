@@ -1,1 +1,1 @@
-"""Shows tasks and runs; writes stubs."""
+"""Renderers for tasks, runs and typed stubs."""

@@ -1,4 +1,4 @@
-"""Says why tasks and runs do not move, and why a step does not run again."""
+"""Explain why a task or run is waiting, and why a step cannot be retried."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 async def show_causes(
     out: Output, ids: Sequence[str], explain: Callable[[str], Awaitable[Cause]] | Callable[[str], Awaitable[RunCause]]
 ) -> None:
-    """The cause for each id as soon as it is found; with the id where there are several."""
+    """Print the cause for each ID as soon as it is known, prefixed with the ID if there are several."""
     for id in ids:
         cause = await explain(id)
         if out.json:
@@ -26,9 +26,9 @@ async def show_causes(
 
 
 def unwanted(step: str) -> str:
-    """Why a task that was a step of a run does not run again, and the cure. ``step``: the run, and the path in it."""
+    """Explain why a workflow step's task cannot run again. ``step`` is the run ID and the path, joined by a space."""
     run, _, path = step.partition(" ")
     return (
-        f"run {run} has gone on or ended without it, and nobody would get its result; do the step again in a new run: "
+        f"run {run} has continued or finished without it, so its result would be lost; repeat the step in a new run: "
         f"streammesh run fork {run} --from {path}"
     )

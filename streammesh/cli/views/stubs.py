@@ -1,4 +1,4 @@
-"""Writes a module of typed stubs: what agents offer, for callers that do not import their code."""
+"""Generate a module of typed stubs for the capabilities and workflows of agents."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from streammesh.declarations.signature import Arguments, annotation_of
 from streammesh.serialization.annotations import hints_of, is_typed_dict
 from streammesh.wire.printable import clean
 
-#: Types that JSON carries as text or numbers, and that the stubs import.
+#: Types that are serialized as JSON strings or numbers, and that the stubs import.
 _SCALARS = {
-    one: f"{one.__module__}.{one.__name__}"
-    for one in (datetime.datetime, datetime.date, datetime.time, datetime.timedelta, decimal.Decimal, uuid.UUID)
+    item: f"{item.__module__}.{item.__name__}"
+    for item in (datetime.datetime, datetime.date, datetime.time, datetime.timedelta, decimal.Decimal, uuid.UUID)
 } | {pathlib.Path: "pathlib.Path"}
 _PLAIN = (str, int, float, bool)
-#: Containers -> their parameters where the annotation has none.
+#: Container type -> the type arguments to use if the annotation has none.
 _CONTAINERS: Mapping[Any, str] = {
     list: "Any",
     set: "Any",
@@ -43,14 +43,15 @@ _CONTAINERS: Mapping[Any, str] = {
     collections.abc.MutableMapping: "str, Any",
 }
 OBJECT = "dict[str, Any]"
-#: The longest line of parameters.
-WIDTH = 100
+MAX_LINE_LENGTH = 100
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Offered:
-    """One capability or workflow: by its function, or where that is not here, by the names that it takes, such as
-    ``text, sentences?``."""
+    """A capability or workflow to write a stub for.
+
+    If its function is not available, ``registered`` lists its parameter names, such as ``text, sentences?``.
+    """
 
     kind: str
     name: str
@@ -58,19 +59,21 @@ class Offered:
     about: str = ""
     function: Callable[..., Any] | None = None
     takes: Arguments | None = None
-    said: str = "…"
+    registered: str = "…"
 
 
 def module_text(source: str, offered: Iterable[Offered]) -> str:
-    """The module for everything that ``source`` offers, as Python code."""
+    """Return the source code of the stub module for ``source``."""
     types = _Types()
     names = {"Any", "cast", "dataclass", "field", "remote_capability", "remote_workflow", "typing", "annotations"}
     names |= {name.partition(".")[0] for name in _SCALARS.values()} | {"collections", "enum"}
     types.taken |= names
     functions = []
-    for one in offered:
-        name = _unused(_identifier(one.name) + (f"_v{one.version}" if one.version > 1 else ""), one.kind, types.taken)
-        functions.append(_function(one, name, types))
+    for stub in offered:
+        name = _unused(
+            _identifier(stub.name) + (f"_v{stub.version}" if stub.version > 1 else ""), stub.kind, types.taken
+        )
+        functions.append(_function(stub, name, types))
     body = "\n\n\n".join([*types.written, *functions])
     imports = sorted({match[0] for match in re.finditer(r"\b(datetime|decimal|uuid|pathlib|enum)(?=\.)", body)})
     if "collections.abc." in body:
@@ -78,12 +81,12 @@ def module_text(source: str, offered: Iterable[Offered]) -> str:
     if re.search(r"\btyping\.", body):
         imports.append("typing")
     lines = ["from __future__ import annotations", "", *(f"import {name}" for name in sorted(imports))]
-    for module, words in (
+    for module, exports in (
         ("dataclasses", ("dataclass", "field")),
         ("typing", ("Any", "cast")),
         ("streammesh", ("remote_capability", "remote_workflow")),
     ):
-        used = [word for word in words if re.search(rf"(?<![.\w]){word}\b", body)]
+        used = [export for export in exports if re.search(rf"(?<![.\w]){export}\b", body)]
         if module == "streammesh" and used:
             lines.append("")
         lines += [f"from {module} import {', '.join(used)}"] if used else []
@@ -92,13 +95,13 @@ def module_text(source: str, offered: Iterable[Offered]) -> str:
 
 
 def _identifier(name: str) -> str:
-    word = re.sub(r"\W", "_", name)
-    word = f"_{word}" if word[:1].isdigit() else word
-    return f"{word}_" if keyword.iskeyword(word) else word
+    identifier = re.sub(r"\W", "_", name)
+    identifier = f"_{identifier}" if identifier[:1].isdigit() else identifier
+    return f"{identifier}_" if keyword.iskeyword(identifier) else identifier
 
 
 def _unused(name: str, kind: str, taken: set[str]) -> str:
-    """The name, or one like it that nothing in the module has yet."""
+    """Reserve and return ``name``, with a suffix if the name is taken."""
     found = name if name not in taken else f"{name}_{kind}"
     while found in taken:
         found += "_"
@@ -106,20 +109,20 @@ def _unused(name: str, kind: str, taken: set[str]) -> str:
     return found
 
 
-def _function(one: Offered, name: str, types: _Types) -> str:
-    given = f", version={one.version}" if one.version > 1 else ""
-    if one.function is None or one.takes is None:
-        parameters, result = _said(one.said), "Any"
+def _function(stub: Offered, name: str, types: _Types) -> str:
+    version_argument = f", version={stub.version}" if stub.version > 1 else ""
+    if stub.function is None or stub.takes is None:
+        parameters, result = _registered_parameters(stub.registered), "Any"
     else:
-        parameters, result = _parameters(one.function, one.takes, types)
-    # Anybody may have registered it.
-    about = clean(one.about).replace("\\", "\\\\").replace('"""', "'''").rstrip('"')
+        parameters, result = _parameters(stub.function, stub.takes, types)
+    # The description is untrusted, and must not be able to end the docstring.
+    about = clean(stub.about).replace("\\", "\\\\").replace('"""', "'''").rstrip('"')
     line = f"def {name}({', '.join(parameters)}) -> {result}:"
-    if len(line) > WIDTH:
-        line = "\n    ".join([f"def {name}(", *(f"{one}," for one in parameters)]) + f"\n) -> {result}:"
+    if len(line) > MAX_LINE_LENGTH:
+        line = "\n    ".join([f"def {name}(", *(f"{stub}," for stub in parameters)]) + f"\n) -> {result}:"
     return "\n".join(
         [
-            f"@remote_{one.kind}({json.dumps(one.name)}{given})",
+            f"@remote_{stub.kind}({json.dumps(stub.name)}{version_argument})",
             line,
             *([f'    """{about}"""'] if about else []),
             "    raise NotImplementedError",
@@ -127,8 +130,8 @@ def _function(one: Offered, name: str, types: _Types) -> str:
     )
 
 
-def _said(takes: str) -> list[str]:
-    """Parameters from the line of names that an agent registers; others are fields of any name."""
+def _registered_parameters(takes: str) -> list[str]:
+    """Build parameters from the names that an agent registers. Names that are not identifiers become ``**fields``."""
     names = [name for name in takes.split(", ") if name not in ("nothing", "")]
     usable = [name for name in names if _identifier(name.removesuffix("?")) == name.removesuffix("?")]
     listed = [f"{name.rstrip('?')}: Any{' = None' if name.endswith('?') else ''}" for name in usable]
@@ -150,7 +153,7 @@ def _parameters(function: Callable[..., Any], takes: Arguments, types: _Types) -
                 text += " | None"
             text += f" = {types.default(parameter.default) or 'cast(Any, ...)'}"
         elif optional and "*" not in listed:
-            # The parameters between are given by the agent.
+            # A required parameter follows an optional one, so the rest must be keyword-only.
             listed.append("*")
         optional = optional or parameter.default is not parameter.empty
         if parameter.kind is parameter.KEYWORD_ONLY and "*" not in listed:
@@ -163,7 +166,7 @@ def _parameters(function: Callable[..., Any], takes: Arguments, types: _Types) -
 
 
 def _literal(value: object) -> str:
-    """A default as code; '' where it has no short form."""
+    """Return a value as a Python literal, or an empty string if it has no simple literal."""
     if type(value) is str:
         return json.dumps(value)
     if value is None or type(value) in (bool, int) or (type(value) is float and math.isfinite(value)):
@@ -172,28 +175,30 @@ def _literal(value: object) -> str:
 
 
 def _is_written_by_name(kind: Any) -> bool:
-    """Whether it is a pydantic model of which JSON has the fields, all of them by their names, and nothing else."""
+    """Return True for a Pydantic model whose JSON has exactly its fields, under their own names."""
     fields = getattr(kind, "model_fields", None)
     if not fields or kind.model_computed_fields or kind.model_config.get("extra") == "allow":
         return False
-    return all(one.alias is None and one.serialization_alias is None and not one.exclude for one in fields.values())
+    return all(
+        field.alias is None and field.serialization_alias is None and not field.exclude for field in fields.values()
+    )
 
 
 class _Types:
-    """Annotations as code. Classes of the user are written anew, as far as JSON carries them; the rest is `Any`."""
+    """Renders annotations as source code. Serializable user classes are redeclared, and other types become `Any`."""
 
     def __init__(self) -> None:
         self.written: list[str] = []
-        #: Names that annotations use, or that stand in the module already.
-        self.taken = {one.__name__ for one in (*_PLAIN, list, set, frozenset, tuple, dict)}
+        #: Names that are already used in the module.
+        self.taken = {builtin.__name__ for builtin in (*_PLAIN, list, set, frozenset, tuple, dict)}
         self._names: dict[Any, str] = {}
 
     def default(self, value: Any) -> str:
-        """A default as code; '' where it has no short form."""
+        """Return a default value as source code, or an empty string if it has no simple form."""
         if isinstance(value, Enum):
             name = self.text(type(value))
             return f"{name}.{value.name}" if name != "Any" and value.name in type(value).__members__ else ""
-        if type(value) is tuple and all(parts := [self.default(one) for one in value]):
+        if type(value) is tuple and all(parts := [self.default(item) for item in value]):
             return f"({', '.join(parts)}{',' * (len(parts) == 1)})"
         if type(value) in (datetime.date, datetime.timedelta):
             return repr(value)
@@ -218,7 +223,7 @@ class _Types:
         if hasattr(annotation, "__supertype__"):
             return self.text(annotation.__supertype__)
         if not isinstance(annotation, type) and not is_typed_dict(annotation):
-            # A generic class of the user; a generator gives what its handler makes of the parts.
+            # A user's generic class, or a generator, whose result depends on how the handler combines its chunks.
             return OBJECT if dataclasses.is_dataclass(origin) else "Any"
         if getattr(annotation, "__pydantic_root_model__", False):
             return self._root(annotation)
@@ -227,9 +232,9 @@ class _Types:
         return _SCALARS.get(annotation) or self._class(annotation)
 
     def _root(self, kind: Any) -> str:
-        """JSON has only the root of a RootModel."""
+        """Render a RootModel as its root type, which is all that its JSON contains."""
         if kind not in self._names:
-            # It may hold itself.
+            # The placeholder ends the recursion if the model refers to itself.
             self._names[kind] = "Any"
             self._names[kind] = self.text(kind.model_fields["root"].annotation)
         return self._names[kind]
@@ -261,63 +266,63 @@ class _Types:
         return {name: self.text(hint) for name, hint in hints_of(kind)[0].items()}
 
     def _enum(self, kind: Any, name: str) -> list[str]:
-        members = {name: _literal(one.value) for name, one in kind.__members__.items()}
-        mixed = "".join(f"{one.__name__}, " for one in (str, int, float) if issubclass(kind, one))
-        known = (f"enum.{one.__name__}" for one in (IntFlag, Flag, IntEnum, StrEnum) if issubclass(kind, one))
+        members = {name: _literal(member.value) for name, member in kind.__members__.items()}
+        mixed = "".join(f"{member.__name__}, " for member in (str, int, float) if issubclass(kind, member))
+        known = (f"enum.{member.__name__}" for member in (IntFlag, Flag, IntEnum, StrEnum) if issubclass(kind, member))
         lines = [f"class {name}({next(known, f'{mixed}enum.Enum')}):"]
-        return [*lines, *(f"    {one} = {value}" for one, value in members.items())] * all(members.values())
+        return [*lines, *(f"    {member} = {value}" for member, value in members.items())] * all(members.values())
 
     def _typed_dict(self, kind: Any, name: str) -> list[str]:
         fields = []
-        for one, hint in hints_of(kind)[0].items():
-            # Of annotations that are text, `__required_keys__` does not know which are NotRequired.
-            said = typing.get_origin(hint)
-            text = self.text(typing.get_args(hint)[0] if said in (typing.Required, typing.NotRequired) else hint)
-            required = said is not typing.NotRequired and one in kind.__required_keys__
-            fields.append(f"    {one}: {text if required else f'typing.NotRequired[{text}]'}")
+        for key, hint in hints_of(kind)[0].items():
+            # `__required_keys__` misses NotRequired in string annotations.
+            origin = typing.get_origin(hint)
+            text = self.text(typing.get_args(hint)[0] if origin in (typing.Required, typing.NotRequired) else hint)
+            required = origin is not typing.NotRequired and key in kind.__required_keys__
+            fields.append(f"    {key}: {text if required else f'typing.NotRequired[{text}]'}")
         return [f"class {name}(typing.TypedDict):", *(fields or ["    pass"])]
 
     def _named_tuple(self, kind: Any, name: str) -> list[str]:
         types = self._fields(kind)
         fields = [
-            f"    {one}: {types.get(one, 'Any')}"
+            f"    {attribute}: {types.get(attribute, 'Any')}"
             + (
-                f" = {self.default(kind._field_defaults[one]) or 'cast(Any, None)'}"
-                if one in kind._field_defaults
+                f" = {self.default(kind._field_defaults[attribute]) or 'cast(Any, None)'}"
+                if attribute in kind._field_defaults
                 else ""
             )
-            for one in kind._fields
+            for attribute in kind._fields
         ]
         return [f"class {name}(typing.NamedTuple):", *(fields or ["    pass"])]
 
     def _model(self, kind: Any, name: str) -> list[str]:
-        """A pydantic model as a dataclass: who calls needs no pydantic."""
+        """Render a Pydantic model as a dataclass, so that callers do not need Pydantic."""
         fields = []
-        for one, field in kind.model_fields.items():
-            # pydantic writes a span as ISO 8601, which only pydantic reads.
+        for attribute, field in kind.model_fields.items():
+            # Pydantic serializes a timedelta as an ISO 8601 string, which only Pydantic parses.
             text = self.text(field.annotation).replace("datetime.timedelta", "datetime.timedelta | str")
             factory = field.default_factory
             default = self.default(field.default) if factory is None and not field.is_required() else ""
             if factory in (list, dict, set, frozenset):
                 default = f"field(default_factory={factory.__name__})"
-            fields.append(f"    {one}: {text}{f' = {default}' if default else ''}")
+            fields.append(f"    {attribute}: {text}{f' = {default}' if default else ''}")
         return ["@dataclass(kw_only=True)", f"class {name}:", *(fields or ["    pass"])]
 
     def _dataclass(self, kind: Any, name: str) -> list[str]:
         types = self._fields(kind)
         fields, optional, ordered = [], False, True
-        for one in dataclasses.fields(kind):
+        for field in dataclasses.fields(kind):
             default = ""
-            if not one.init:
+            if not field.init:
                 default = "field(init=False)"
-            elif one.default is not dataclasses.MISSING:
-                default = self.default(one.default)
-            elif one.default_factory in (list, dict, set, frozenset):
-                default = f"field(default_factory={getattr(one.default_factory, '__name__', '')})"
-            # A default that has no short form has to be given by the caller.
+            elif field.default is not dataclasses.MISSING:
+                default = self.default(field.default)
+            elif field.default_factory in (list, dict, set, frozenset):
+                default = f"field(default_factory={getattr(field.default_factory, '__name__', '')})"
+            # A field whose default has no simple form becomes required.
             ordered = ordered and not (optional and not default)
-            optional = optional or bool(default and one.init)
-            fields.append(f"    {one.name}: {types.get(one.name, 'Any')}{f' = {default}' if default else ''}")
+            optional = optional or bool(default and field.init)
+            fields.append(f"    {field.name}: {types.get(field.name, 'Any')}{f' = {default}' if default else ''}")
         settings = ["frozen=True"] * kind.__dataclass_params__.frozen + ["kw_only=True"] * (not ordered)
         return [
             f"@dataclass{'(' + ', '.join(settings) + ')' if settings else ''}",

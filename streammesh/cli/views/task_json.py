@@ -1,4 +1,4 @@
-"""Shows a task: its record for programs."""
+"""Render a task record as JSON."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from streammesh.tasks.record import TaskRecord
 
 
-#: Fields of a record that hold JSON, those that hold points in time, and those that only the engine needs.
+#: Record fields whose values are JSON.
 _JSON = ("payload", "result", "progress")
 _ORDER = (
     "state",
@@ -38,7 +38,7 @@ _ORDER = (
 
 
 def record_json(record: TaskRecord) -> dict[str, Any]:
-    """The record for programs: JSON fields decoded, numbers as numbers."""
+    """Return a task record for JSON output, with its JSON and numeric fields decoded."""
     value: dict[str, Any] = {"id": record.id}
     for name in sorted(record.fields, key=_rank):
         text = record.fields[name]
@@ -52,14 +52,14 @@ def record_json(record: TaskRecord) -> dict[str, Any]:
 
 
 def decoded(text: str) -> Any:
-    """JSON text as a value; other text as it is."""
+    """Decode JSON, or return the text unchanged if it is not valid JSON."""
     from streammesh.errors import PayloadError
     from streammesh.serialization import codec
 
     try:
         return codec.decode(text)
     except PayloadError:
-        # Somebody typed it into redis-cli, and no handler could read it either.
+        # For example, a malformed payload that was added with redis-cli.
         return text
 
 
