@@ -38,7 +38,7 @@ agent.run()
         ("tests.cli.shop:number", "is a int, not an Agent; the module has the agents tests.cli.shop:agent"),
         ("tests.cli.conftest", "has no Agent (make one: agent = Agent"),
         ("tests/cli/shop.py:agent", "--app takes a module, not a file: --app tests.cli.shop:agent"),
-        (":agent", "is no app; expected module:agent"),
+        (":agent", "invalid --app ':agent'; expected module:agent"),
         ("tests.cli.shop:silent", "agent 'silent' has no handler"),
     ],
 )
@@ -145,7 +145,7 @@ def test_several_processes_are_watched_over(cli: Cli, spawn: Spawner, tmp_path: 
     eventually_sync(ready.exists)
     assert json.loads(ready.read_text())["state"] == "ready"
     os.kill(agents["shop.1"], signal.SIGKILL)
-    parent.says("was killed by signal 9; started again in 0.5 s")
+    parent.says("was killed by signal 9; restarting in 0.5 s")
     parent.says(" ready ", 3)
     eventually_sync(lambda: set(cli.ok("agents", "ls", "-q").lines) == {"shop.2", "shop.3"})
     cli.ok("call", "greet", "name=x", "-q")
@@ -167,7 +167,7 @@ def convert(ctx: TaskContext) -> int:
     parent = spawn("agent", "--app", "ending", "--processes", "2", cwd=tmp_path)
     parent.says(" ready ", 2)
     assert cli.ok("call", "convert", "--timeout", "30s").json == 2
-    parent.says("ended with code 0; started again in 0.5 s")
+    parent.says("exited with code 0; restarting in 0.5 s")
     parent.says(" ready ", 3)
     parent.send(signal.SIGTERM)
     assert parent.ends() == 143
@@ -200,7 +200,7 @@ def test_children_drain_when_their_parent_is_killed(cli: Cli, spawn: Spawner) ->
 def test_what_another_start_would_not_change_is_not_tried_again(spawn: Spawner) -> None:
     parent = spawn("agent", "--app", "tests.cli.shop:silent", "--processes", "2")
     assert parent.ends() == 2
-    assert "started again" not in parent.err
+    assert "restarting in" not in parent.err
 
 
 def test_a_second_signal_stops_at_once(cli: Cli, spawn: Spawner) -> None:
@@ -255,7 +255,7 @@ def test_reload_starts_anew_when_a_file_changes(cli: Cli, spawn: Spawner, tmp_pa
     eventually_sync(lambda: cli("call", "version", "--timeout", "5s", "-q").out.strip() == "2", timeout=20)
     # Half of a file was saved.
     app.write_text("def version(:")
-    agent.says("started again when a file changes")
+    agent.says("waiting for a file to change")
     app.write_text(APP_SOURCE.format(3))
     eventually_sync(lambda: cli("call", "version", "--timeout", "5s", "-q").out.strip() == "3", timeout=20)
     agent.send(signal.SIGTERM)

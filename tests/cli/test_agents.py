@@ -95,7 +95,7 @@ def test_pause_holds_and_resume_lets_go(shop: Cli) -> None:
     assert shop.ok("caps", "pause", "greet", "--by", "ada").out == "greet\n"
     again = shop("caps", "pause", "greet", "--by", "ada", "--json")
     assert again.json == {"capability": "greet", "paused": True, "changed": False}
-    assert "was paused already" in again.err
+    assert "was already paused" in again.err
     shop.ok("enqueue", "greet", "name=x", "--id", "p")
     assert "‖ paused by ada" in shop.ok("caps", "ls").out
     assert "‖ paused by ada" in shop.ok("info", "--sample", "0").out
@@ -153,7 +153,7 @@ def test_members_tells_who_came_and_went(shop: Cli) -> None:
     assert (first["type"], first["reason"], first["agent"]) == ("joined", "new", "shop.1")
     later = shop.ok("agents", "members", "--json", "--after", first["cursor"]).objects
     assert first not in later
-    assert shop.ok("agents", "members").lines[0].split() == ["PLACE", "WHAT", "AGENT", "REASON", "CAPABILITIES"]
+    assert shop.ok("agents", "members").lines[0].split() == ["CURSOR", "WHAT", "AGENT", "REASON", "CAPABILITIES"]
 
 
 def test_evict_takes_an_id_and_says_what_it_did(shop: Cli) -> None:

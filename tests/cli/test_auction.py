@@ -9,7 +9,7 @@ def test_open_show_and_cancel_while_it_waits_in_the_queue(cli: Cli) -> None:
     assert cli.ok("auction", "open", "summarize", "text=hi", "--id", "doc-1").out == "doc-1\n"
     again = cli.ok("auction", "open", "summarize", "text=hi", "--id", "doc-1", "--json")
     assert again.json == {"id": "doc-1", "created": False}
-    assert "no second one" in again.err
+    assert "already exists" in again.err
     assert cli("auction", "open", "summarize", "text=other", "--id", "doc-1").code == 6
     assert [one["state"] for one in cli.ok("auction", "ls", "--json").objects] == ["queued"]
     assert cli.ok("auction", "ls", "-q").lines == ["doc-1"]
@@ -20,7 +20,7 @@ def test_open_show_and_cancel_while_it_waits_in_the_queue(cli: Cli) -> None:
     assert [line["type"] for line in cli.ok("auction", "show", "doc-1", "--json").json["audit"]] == ["open", "queued"]
     assert cli.ok("auction", "cancel", "doc-1").out == "doc-1 cancelled\n"
     assert cli("auction", "cancel", "doc-1").code == 6
-    assert "no auction is open" in cli.ok("auction", "ls").err
+    assert "no open auctions" in cli.ok("auction", "ls").err
 
 
 def test_waiting_for_one_that_nobody_bids_for(cli: Cli) -> None:

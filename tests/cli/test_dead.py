@@ -38,7 +38,7 @@ def test_ls_and_its_filters(shop: Cli, letters: list[str]) -> None:
     assert text.split("\n")[0].split() == ["ID", "CAPABILITY", "REASON", "ATTEMPTS", "AT", "ERROR"]
     limited = shop("dead", "ls", "--limit", "1")
     assert len(limited.lines) == 2
-    assert "2 older ones are not shown" in limited.err
+    assert "2 older entries are not shown" in limited.err
 
 
 def test_show_has_the_traceback(shop: Cli, letters: list[str]) -> None:
@@ -52,17 +52,17 @@ def test_a_letter_that_is_not_there_is_exit_4(shop: Cli, letters: list[str]) -> 
     for verb in ("show", "replay", "rm"):
         outcome = shop("dead", verb, "nowhere")
         assert (outcome.code, outcome.out) == (4, "")
-        assert "there is no dead letter of nowhere" in outcome.err
+        assert "there is no dead letter for nowhere" in outcome.err
 
 
 @pytest.mark.parametrize("verb", ["replay", "rm"])
 def test_many_need_a_word_and_a_yes(shop: Cli, letters: list[str], verb: str) -> None:
     nothing = shop("dead", verb)
     assert nothing.code == 2
-    assert "say which" in nothing.err
+    assert "select the dead letters" in nothing.err
     unasked = shop("dead", verb, "--all")
     assert unasked.code == 2
-    assert "3 dead letters are meant; say --yes" in unasked.err
+    assert "3 dead letters match; pass --yes" in unasked.err
     assert shop("dead", verb, "--error", "(").code == 2
     dry = shop.ok("dead", verb, "--all", "--dry-run", "-q")
     assert sorted(dry.lines) == letters
@@ -87,7 +87,7 @@ def test_rm_takes_them_away(shop: Cli, letters: list[str]) -> None:
     ]
     assert shop.ok("dead", "ls").out == ""
     assert "no dead letters" in shop("dead", "ls").err
-    assert "no dead letters are meant" in shop("dead", "replay", "--all", "--yes").err
+    assert "no dead letters match" in shop("dead", "replay", "--all", "--yes").err
 
 
 def test_a_letter_that_was_a_message_cannot_be_replayed(cli: Cli) -> None:
@@ -97,5 +97,5 @@ def test_a_letter_that_was_a_message_cannot_be_replayed(cli: Cli) -> None:
         redis.xadd(f"{{{cli.namespace}}}:dead:inbox", {"id": "m1", "payload": "1", "reason": "message_failed"})
     refused = cli("dead", "replay", "m1")
     assert (refused.code, refused.out) == (6, "")
-    assert "m1 (is a message: only who sent it can send it again)" in refused.err
+    assert "m1 (is a message, which only its sender can resend)" in refused.err
     assert cli.ok("dead", "rm", "m1").lines == ["m1"]

@@ -43,32 +43,32 @@ def test_one_task_for_many_calls(cli: Cli) -> None:
     assert cli.ok("enqueue", "greet", "--unique", "k", "--id", "a", "--in", "5m").lines == ["a"]
     again = cli.ok("enqueue", "greet", "--unique", "k", "--within", "1h")
     assert again.lines == ["a"]
-    assert "already delayed: a task has that unique key" in again.err
+    assert "already delayed: a task with this unique key" in again.err
     assert cli.ok("enqueue", "greet", "--unique", "k", "--replace", "--id", "b").lines == ["b"]
     assert (cli.state("a"), cli.state("b")) == ("cancelled", "queued")
     (first,) = cli.ok("enqueue", "greet", "names:=[1]", "--debounce", "5m", "--longest", "1h", "--collect").lines
     later = cli.ok("enqueue", "greet", "names:=[2]", "--debounce", "5m", "--collect")
     assert later.lines == [first]
-    assert "joins a task that waits" in later.err
+    assert "merged into an existing debounced task" in later.err
     assert cli.ok("task", "show", first, "--json").json["payload"] == {"names": [1, 2]}
 
 
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["--in", "5m", "--at", "2100-01-01"], "--in and --at are both given"),
-        (["--in", "soon"], "is no duration"),
+        (["--in", "5m", "--at", "2100-01-01"], "--in cannot be combined with --at"),
+        (["--in", "soon"], "is not a duration"),
         (["--priority", "urgent"], "'urgent' is not one of"),
         (["--id", "no spaces"], "task id 'no spaces' is not usable"),
         (["-p", "[1]"], "the payload is a JSON array; expected an object"),
         (["-p", '{"a": NaN}'], "the payload is not JSON"),
         (["-p", "@nowhere.json"], "cannot be read from nowhere.json"),
         (["--header", "x"], "expected name=value"),
-        (["--id-from", "x"], "--id-from is for --lines"),
-        (["--lines", "a=b"], "leave the fields out"),
-        (["--within", "5m"], "belong to --unique KEY"),
-        (["--collect"], "belong to --debounce DURATION"),
-        (["--lines", "--unique", "a"], "are for one"),
+        (["--id-from", "x"], "--id-from requires --lines"),
+        (["--lines", "a=b"], "cannot be combined with fields"),
+        (["--within", "5m"], "require --unique KEY"),
+        (["--collect"], "require --debounce DURATION"),
+        (["--lines", "--unique", "a"], "cannot be combined with --unique"),
         (["--unique", "a", "--debounce", "5s"], "give one"),
     ],
 )
@@ -103,7 +103,7 @@ def test_lines_are_a_task_each(cli: Cli, tmp_path: Path) -> None:
     file.write_text(lines)
     again = cli.ok("enqueue", "greet", "--lines", "-p", f"@{file}", "--id-from", "key", "--json")
     assert again.objects[7] == {"id": "k7", "created": False}
-    assert "0 enqueued, 2500 known already" in again.err
+    assert "0 enqueued, 2500 already existed" in again.err
 
 
 def test_a_bad_line_fails_alone_and_says_where(cli: Cli) -> None:
@@ -141,7 +141,7 @@ def test_call_prints_the_result(shop: Cli) -> None:
     assert said == {"id": "known", "state": "succeeded", "result": {"hello": "Ada"}}
     again = shop.ok("call", "greet", "name=Ada", "--id", "known")
     assert again.json == {"hello": "Ada"}
-    assert "the outcome of task known" in again.err
+    assert "task known already exists" in again.err
     assert shop("call", "greet", "name=Bob", "--id", "known").code == 6
 
 
@@ -182,7 +182,7 @@ def test_ctrl_c_ends_a_call_with_130_and_says_that_the_task_goes_on(spawn: Spawn
     caller.says("no live agent offers greet")
     caller.send(signal.SIGINT)
     assert caller.ends() == 130
-    assert "task patient goes on: streammesh task wait patient" in caller.err
+    assert "task patient continues; to keep waiting: streammesh task wait patient" in caller.err
     assert "Traceback" not in caller.err
 
 

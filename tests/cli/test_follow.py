@@ -50,7 +50,7 @@ async def test_texts_stand_behind_each_other(capsys: pytest.CaptureFixture[str])
     said = capsys.readouterr()
     assert said.out == 'Once up\nOnce\n{"a": 1}\n'
     assert "warning: 3 chunks are missing" in said.err
-    assert "attempt 2 begins: what it gave out before is void" in said.err
+    assert "attempt 2 started; discard its earlier output" in said.err
 
 
 async def test_json_has_a_line_for_each_part(capsys: pytest.CaptureFixture[str]) -> None:

@@ -111,7 +111,7 @@ def judged(mesh: Mesh, name: str, key: bytes, way: str, good: Mapping[str, Outco
     seen = mesh.look(name)
     known = key.decode().partition("}:")[2]
     what = f"{name} with {known} {way}: {seen.code} {seen.out[-200:]} {seen.err[-400:]}"
-    if "fault in streammesh itself" in seen.err or seen.code not in (0, 1, 2, 4):
+    if "internal error in streammesh" in seen.err or seen.code not in (0, 1, 2, 4):
         return what
     if known == "meta":
         return "" if seen.code in (0, 1, 2) and (seen.code == 0 or "meta" in seen.err + seen.out) else what
@@ -176,5 +176,5 @@ def _every_key(client: redis.Redis, namespace: str) -> dict[bytes, Any]:
 def test_looking_creates_nothing(mesh: Mesh, name: str) -> None:
     cli = Cli(mesh.cli.url, f"typo-{secrets.token_hex(4)}")
     seen = cli(*words(name, LOOKS[name], mesh.there))
-    assert "fault in streammesh itself" not in seen.err
+    assert "internal error in streammesh" not in seen.err
     assert _every_key(mesh.client, cli.namespace) == {}

@@ -68,7 +68,7 @@ def test_the_digest_names_owners_versions_and_who_is_behind(chat: Cli) -> None:
 
     eventually_sync(known, timeout=20)
     text = chat.ok("gossip", "digest")
-    assert text.lines[0].split() == ["AGENT", "ROOT", "OWNERS", "BEHIND", "TOMBSTONES", "BEGUN", "EQUAL"]
+    assert text.lines[0].split() == ["AGENT", "ROOT", "OWNERS", "BEHIND", "TOMBSTONES", "EXCHANGES", "EQUAL"]
     assert text.lines[-1].startswith("3 agents · ")
     assert chat.ok("gossip", "digest", "west", "-q").lines == [id["west"]]
 
@@ -112,7 +112,7 @@ def test_what_is_not_there_is_exit_4_and_what_may_not_be_is_2(chat: Cli) -> None
         assert "no live agent has the id or name 'noth'" in outcome.err
     nothing = chat("gossip", "get", "nobodys")
     assert (nothing.code, nothing.out) == (4, "")
-    assert "nobody tells anything under 'nobodys'" in nothing.err
+    assert "no agent publishes anything under 'nobodys'" in nothing.err
     own = chat("gossip", "set", "mesh.card", "{}", "--agent", "north")
     assert (own.code, own.out) == (2, "")
     assert "'mesh.card'" in own.err
@@ -127,7 +127,7 @@ def test_where_gossip_is_off_it_is_said_how_to_turn_it_on(cli: Cli, spawn: Spawn
         outcome = cli("gossip", *verb)
         assert (outcome.code, outcome.out) == (6, "")
         assert (
-            "gossip is off at mute.1: agents gossip from ten of them on, or with Agent(..., gossip=True)" in outcome.err
+            "gossip is off at mute.1: it starts automatically at ten agents, or with Agent(..., gossip=True)" in outcome.err
         )
     assert cli.ok("gossip", "peers").out == ""
     assert cli.ok("info", "--sample", "0", "--json").json["gossip"] is None
@@ -145,7 +145,7 @@ def test_who_has_not_heard_of_something_is_behind(cli: Cli, spawn: Spawner) -> N
     assert id["north"] not in seen["agents"][id["north"]]["behind"]
     text = cli.ok("gossip", "digest")
     assert text.lines[-1] == "2 agents · 2 root hashes · not converged"
-    assert f"! knows less of {id['north']}" in text.out
+    assert f"! behind on {id['north']}" in text.out
     assert cli("gossip", "get", "secret", "--at", "south").code == 4
     eventually_sync(lambda: "gossip: 2 agents · 2 root hashes · not converged" in cli.ok("info", "--sample", "0").lines)
 

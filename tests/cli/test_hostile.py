@@ -234,7 +234,7 @@ def test_no_command_lets_a_control_character_of_a_stranger_out(client: redis.Red
             continue
         assert unclean(seen.out, "--color" in way) == "", (call, seen.out)
         assert unclean(seen.err, "--color" in way) == "", (call, seen.err)
-        assert "fault in streammesh itself" not in seen.err, (call, seen.err)
+        assert "internal error in streammesh" not in seen.err, (call, seen.err)
         if "--json" in way and name != "stubs":
             for line in seen.out.splitlines():
                 json.loads(line)

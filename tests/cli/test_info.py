@@ -131,7 +131,7 @@ def test_a_mesh_in_memory_has_no_redis_cli() -> None:
     cli = Cli("memory://cli-test", "mesh")
     outcome = cli("keys")
     assert outcome.code == 0
-    assert "redis-cli cannot reach it" in outcome.err
+    assert "redis-cli cannot reach" in outcome.err
     assert "fakeredis" in cli.ok("info", "--sample", "0").out
     assert cli("doctor").code == 0
     assert cli.ok("enqueue", "greet", "--id", "a", "-q").out == "a\n"

@@ -133,7 +133,7 @@ def test_an_ascii_terminal_gets_every_screen(cli: Cli) -> None:
             cwd=ROOT,
             env={**os.environ, "PYTHONIOENCODING": "ascii:strict"},
         )
-        assert b"fault in streammesh" not in ran.stderr
+        assert b"internal error in streammesh" not in ran.stderr
 
 
 def test_the_app_may_come_from_the_environment(cli: Cli, spawn: Spawner) -> None:

@@ -33,7 +33,7 @@ def test_durations(text: str, seconds: float) -> None:
 
 @pytest.mark.parametrize("text", ["", "soon", "5 parsecs", "-5", "5m!", "1h 3x"])
 def test_what_is_no_duration_says_what_would_be_one(text: str) -> None:
-    with pytest.raises(click.BadParameter, match="is no duration; expected seconds, or for example"):
+    with pytest.raises(click.BadParameter, match="is not a duration; expected seconds or"):
         DURATION.convert(text, None, None)
 
 
@@ -42,7 +42,7 @@ def test_moments_carry_a_zone() -> None:
     assert MOMENT.convert("2030-01-02T03:04:05", None, None).tzinfo is not None
     assert UNTIL.convert("2030-01-02", None, None).year == 2030
     assert UNTIL.convert("5m", None, None) == 300
-    with pytest.raises(click.BadParameter, match="ISO-8601"):
+    with pytest.raises(click.BadParameter, match="ISO 8601"):
         MOMENT.convert("tomorrow", None, None)
 
 
@@ -66,9 +66,9 @@ def test_a_payload_from_fields_files_and_json(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("field", "says"),
     [
-        ("name", "is no field; expected name=text"),
-        ("=x", "is no field"),
-        ("text=@nowhere.txt", "there is no file nowhere.txt; for text that begins with @ say text:="),
+        ("name", "is not a field; expected name=text"),
+        ("=x", "is not a field"),
+        ("text=@nowhere.txt", "there is no file nowhere.txt; for text that starts with @, use text:="),
         ("data:=@nowhere.json", "cannot be read from nowhere.json: No such file"),
     ],
 )

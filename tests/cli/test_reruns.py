@@ -38,7 +38,7 @@ def test_a_step_of_a_run_that_has_failed_is_done_again_by_a_fork(press: Cli) -> 
     for words in (("dead", "replay"), ("task", "retry")):
         refused = press(*words, letter)
         assert (refused.code, refused.out) == (6, "")
-        assert f"do the step again in a new run: streammesh {cure}" in refused.err
+        assert f"repeat the step in a new run: streammesh {cure}" in refused.err
     assert press.ok("dead", "ls", "-q", "-c", "set-type").lines == [letter]
     press.ok(*cure.split(), "--id", "again", "--input", '{"words": ["ink"]}')
     in_state(press, "again", "parked")

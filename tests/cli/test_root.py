@@ -195,7 +195,7 @@ def test_a_fault_of_ours_is_one_line_and_with_v_the_traceback(cli: Cli, monkeypa
     monkeypatch.setattr("streammesh.cli.exit_codes._LIBRARY_PATHS", ("/",))
     quiet, loud = cli("info"), cli("info", "-v")
     assert (quiet.code, loud.code) == (1, 1)
-    assert "a fault in streammesh itself: ZeroDivisionError: oops" in quiet.err
+    assert "internal error in streammesh: ZeroDivisionError: oops" in quiet.err
     assert "Traceback" not in quiet.err
     assert "Traceback" in loud.err
 
@@ -207,7 +207,7 @@ def test_a_fault_of_the_application_is_told_as_its_own(cli: Cli, monkeypatch: py
     monkeypatch.setattr("streammesh.cli.commands.info.headline", stumble)
     seen = cli("info")
     assert (seen.code, "the application failed: ZeroDivisionError: oops" in seen.err) == (1, True)
-    assert "streammesh itself" not in seen.err
+    assert "internal error in streammesh" not in seen.err
 
 
 #: With an option a Python begins as usual, and is not forked: its own streams are what is tested.
@@ -235,7 +235,7 @@ def test_a_full_disk_under_the_output_is_named(cli: Cli) -> None:
     with open("/dev/full", "w") as full:
         done = subprocess.run(asked, stdout=full, stderr=subprocess.PIPE, text=True, cwd=ROOT, check=False)
     assert done.returncode == 1
-    assert done.stderr.startswith("error: the output cannot be written: No space left on device\n")
+    assert done.stderr.startswith("error: cannot write the output: No space left on device\n")
 
 
 def test_colour_is_for_terminals_or_when_asked_for(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -284,7 +284,7 @@ def test_without_a_url_a_private_server_is_told_or_refused(tmp_path: Path) -> No
     assert not (tmp_path / ".streammesh").exists()
     told = streammesh("info", "--sample", "0")
     assert told.returncode == 0
-    assert "no server was named: one is started in ./.streammesh" in told.stderr
+    assert "an embedded server for this directory is starting in ./.streammesh" in told.stderr
     for silent in (
         streammesh("info", "-q", "--sample", "0"),
         streammesh("info", "--sample", "0", "-u", "memory://x", STREAMMESH_EMBEDDED="0"),
@@ -302,13 +302,13 @@ def test_closed_streams_are_no_fault(url: str, closed: str) -> None:
 
 def test_a_time_without_a_zone_is_told(cli: Cli) -> None:
     told = cli.ok("enqueue", "greet", "--at", "2999-12-01")
-    assert "2999-12-01 has no time zone, and is taken as that of this machine: 2999-12-01T00:00:00" in told.err
+    assert "2999-12-01 has no time zone; assuming local time: 2999-12-01T00:00:00" in told.err
     assert "time zone" not in cli.ok("enqueue", "greet", "--at", "2999-12-01T00:00Z").err
     assert "time zone" not in cli.ok("-q", "enqueue", "greet", "--at", "2999-12-01").err
 
 
 def test_what_finds_nothing_says_what_there_is(cli: Cli) -> None:
-    assert "no event of type bogus is kept; there are: none" in cli.ok("events", "--type", "bogus").err
+    assert "no events of type bogus; the log has: none" in cli.ok("events", "--type", "bogus").err
     task = cli.ok("enqueue", "greet", "--in", "1h").out.strip()
     cli.ok("task", "cancel", task)
     assert "there are: task.cancelled" in cli.ok("events", "--type", "bogus").err

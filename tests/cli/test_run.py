@@ -89,7 +89,7 @@ def test_two_starts_with_one_id(press: Cli) -> None:
         (["start", "page@0"], "invalid version in 'page@0'"),
         (["start", "page@2", "--version", "1"], "page@2 conflicts with --version 1"),
         (["start", "Page!"], "workflow 'Page!' is not usable"),
-        (["start", "page", "words"], "'words' is no field"),
+        (["start", "page", "words"], "'words' is not a field"),
         (["start", "page", "--signal", "=1"], "invalid --signal '=1'; expected NAME=JSON"),
         (["start", "page", "--signal", "approved=yes"], "payload of signal 'approved'"),
         (["start", "page", "--version", "0"], "--version"),
@@ -259,7 +259,7 @@ def test_a_filter_means_all_runs_that_match(press: Cli) -> None:
         assert "select the runs to cancel by IDs" in press("run", "cancel", *arguments).err
     unasked = press("run", "pause", *batch)
     assert (unasked.code, unasked.out) == (2, "")
-    assert "2 runs are meant; say --yes to pause them" in unasked.err
+    assert "2 runs match; pass --yes to pause them" in unasked.err
     dry = press.ok("run", "pause", *batch, "--dry-run")
     assert (sorted(dry.lines), dry.err) == (["many-0", "many-2"], "2 would be paused\n")
     assert sorted(press.ok("run", "pause", *batch, "--yes").lines) == ["many-0", "many-2"]

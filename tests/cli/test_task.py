@@ -46,7 +46,7 @@ def test_ls_shows_every_state_newest_first(shop: Cli, held: str) -> None:
     assert shop.ok("task", "ls", "-q", "-c", "greet").lines == ["ls-done", "ls-delayed"]
     limited = shop("task", "ls", "-q", "--limit", "2")
     assert len(limited.lines) == 2
-    assert "--limit shows more" in shop("task", "ls", "--limit", "2").err
+    assert "use --limit for more" in shop("task", "ls", "--limit", "2").err
 
 
 def test_ls_and_explain_know_what_a_bare_xadd_brought(cli: Cli) -> None:
@@ -126,7 +126,7 @@ def test_cancel_a_waiting_a_running_and_a_finished_one(shop: Cli, held: str) -> 
     eventually_sync(lambda: shop.state(held) == "cancelled")
     closed = shop("task", "cancel", held)
     assert closed.code == 6
-    assert "has ended already (cancelled)" in closed.err
+    assert "has already finished (cancelled)" in closed.err
     assert shop("task", "cancel", held, "--json").json["verdict"] == "closed"
     assert shop("task", "wait", held).code == 1
 
@@ -137,7 +137,7 @@ def test_retry_a_finished_and_an_open_one(shop: Cli, held: str) -> None:
     eventually_sync(lambda: shop.state("r1") == "dead")
     refused = shop("task", "retry", held)
     assert refused.code == 6
-    assert "has not ended (running)" in refused.err
+    assert "has not finished (running)" in refused.err
 
 
 def test_tail_follows_one_task_until_it_has_ended(shop: Cli) -> None:

@@ -129,7 +129,7 @@ def test_what_came_to_a_boundary_is_counted_and_told(cli: Cli) -> None:
 
     flow = asyncio.run(work())
     assert cli.ok("info", "--json").json["refused"] == {"hops": 1}
-    assert "boundaries of flows: hops 1" in cli.ok("info").out
+    assert "flow boundaries reached: hops 1" in cli.ok("info").out
     (event,) = cli.ok("events", "--json", "--type", "boundary.reached", "--correlation", flow).objects
     assert (event["guard"], event["limit"], event["what"]) == ("hops", "16", "message say")
     assert len(cli.ok("trace", flow, "-q").lines) == 17

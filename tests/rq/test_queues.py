@@ -47,7 +47,7 @@ def test_info_shows_both(cli: Cli, queue: Queue) -> None:
     mine = next(one for one in said["rq"] if one["queue"] == queue.name)
     assert (mine["waiting"], mine["started"], mine["workers"]) == (1, 0, 0)
     assert [(one["capability"], one["waiting"]) for one in said["mesh"]] == [("summarize", 1)]
-    assert "QUEUE OF RQ" in cli.ok("rq", "info").out
+    assert "RQ QUEUE" in cli.ok("rq", "info").out
 
 
 def test_a_job_that_the_mesh_refuses_stays_in_its_queue_alone(cli: Cli, queue: Queue, client: Redis) -> None:

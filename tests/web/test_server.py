@@ -85,7 +85,7 @@ def test_what_would_let_everybody_in_is_refused(cli: Cli, tmp_path: Path) -> Non
         ("--host", "::"): "--token-file FILE",
         ("--token-file", str(empty)): "is empty",
         ("--token-file", str(short)): "16 are the fewest",
-        ("--base-path", "mesh"): "is no path",
+        ("--base-path", "mesh"): "expected a path",
         ("--host", "192.0.2.1", "--token-file", str(ROOT / "LICENSE")): "cannot listen on 192.0.2.1",
     }.items():
         outcome = cli("web", *words)
