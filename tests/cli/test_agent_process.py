@@ -36,7 +36,7 @@ agent.run()
             "has no 'agnt', did you mean agent?; it has the agents tests.cli.shop:agent, tests.cli.shop:other",
         ),
         ("tests.cli.shop:number", "is a int, not an Agent; the module has the agents tests.cli.shop:agent"),
-        ("tests.cli.conftest", "has no Agent (make one: agent = Agent"),
+        ("tests.cli.conftest", "has no Agent (define one: agent = Agent"),
         ("tests/cli/shop.py:agent", "--app takes a module, not a file: --app tests.cli.shop:agent"),
         (":agent", "invalid --app ':agent'; expected module:agent"),
         ("tests.cli.shop:silent", "agent 'silent' has no handler"),
@@ -67,7 +67,7 @@ def test_an_app_that_cannot_be_served_is_exit_2(cli: Cli, app: str, says: str) -
         ),
         (
             "from streammesh import Agent\none, two = Agent('a'), Agent('b')\n",
-            "has the agents {module}:one, {module}:two; say which",
+            "has the agents {module}:one, {module}:two; select one",
         ),
     ],
 )
@@ -298,8 +298,8 @@ def dev(spawn: Spawner, folder: Path, *more: str) -> Process:
 
 def test_dev_is_a_server_and_agents_and_ctrl_c_drains(spawn: Spawner, tmp_path: Path) -> None:
     process = dev(spawn, tmp_path)
-    assert f"server     unix://{tmp_path}/.streammesh/valkey.sock" in process.out
-    look = next(line for line in process.out.splitlines() if line.startswith("look ")).split(maxsplit=1)[1]
+    assert f"server   unix://{tmp_path}/.streammesh/valkey.sock" in process.out
+    look = next(line for line in process.out.splitlines() if line.startswith("inspect ")).split(maxsplit=1)[1]
     assert look == f"redis-cli -s {tmp_path}/.streammesh/valkey.sock"
     called = spawn("call", "version", "--id", "kept", cwd=tmp_path)
     assert (called.ends(), called.out) == (0, "3\n")
@@ -329,7 +329,7 @@ def test_dev_listens_on_a_port(spawn: Spawner, tmp_path: Path) -> None:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     process = dev(spawn, tmp_path, "--port", str(port), "--agents", "2")
-    assert f"server     redis://127.0.0.1:{port}" in process.out
+    assert f"server   redis://127.0.0.1:{port}" in process.out
     password = (tmp_path / ".streammesh/password").read_text().strip()
     assert password not in process.out + process.err
     assert Cli(f"redis://:{password}@127.0.0.1:{port}", "mesh").ok("agents", "ls", "-q").lines == ["fresh.1", "fresh.2"]

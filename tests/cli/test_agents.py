@@ -15,7 +15,7 @@ def test_ls_show_and_ping(shop: Cli) -> None:
     assert {"greet", "hold"} <= set(agent["capabilities"])
     assert agent["types"] == ["gossip", "info", "ping", "stats"]
     heads, row = shop.ok("agents", "ls").lines
-    assert heads.split() == ["AGENT", "STATE", "BUSY", "BEAT", "LEASE", "HOST", "PID", "CAPABILITIES"]
+    assert heads.split() == ["AGENT", "STATE", "BUSY", "HEARTBEAT", "LEASE", "HOST", "PID", "CAPABILITIES"]
     assert row.startswith("shop.1  ready ")
     assert shop.ok("agents", "ls", "-q", "-c", "greet").lines == ["shop.1"]
     assert shop.ok("agents", "ls", "-q", "-c", "other").lines == []
@@ -153,7 +153,7 @@ def test_members_tells_who_came_and_went(shop: Cli) -> None:
     assert (first["type"], first["reason"], first["agent"]) == ("joined", "new", "shop.1")
     later = shop.ok("agents", "members", "--json", "--after", first["cursor"]).objects
     assert first not in later
-    assert shop.ok("agents", "members").lines[0].split() == ["CURSOR", "WHAT", "AGENT", "REASON", "CAPABILITIES"]
+    assert shop.ok("agents", "members").lines[0].split() == ["CURSOR", "EVENT", "AGENT", "REASON", "CAPABILITIES"]
 
 
 def test_evict_takes_an_id_and_says_what_it_did(shop: Cli) -> None:

@@ -110,14 +110,14 @@ def test_a_bad_line_fails_alone_and_says_where(cli: Cli) -> None:
     outcome = cli("enqueue", "greet", "--lines", stdin='{"n": 1}\n\n{"n": 2}\n[3]\n{"n": 4}\n')
     assert (outcome.code, len(outcome.lines)) == (2, 3)
     assert "line 4: the payload is a JSON array" in outcome.err
-    assert "not enqueued: line 4; all others are" in outcome.err
+    assert "not enqueued: line 4; fix and resubmit only these" in outcome.err
     assert len(cli.ok("task", "ls", "-q").lines) == 3
 
 
 def test_the_number_of_each_bad_line_is_told(cli: Cli) -> None:
     outcome = cli("enqueue", "greet", "--lines", stdin="[]\n" * 30 + "{}\n[]\n")
     assert outcome.err.count("the payload is a JSON array") == 20
-    assert "not enqueued: line 1-30, 32; all others are" in outcome.err
+    assert "not enqueued: line 1-30, 32; fix and resubmit only these" in outcome.err
 
 
 def test_a_line_with_a_known_id_and_another_payload_is_exit_6(cli: Cli) -> None:

@@ -30,13 +30,15 @@ def test_the_options_of_lists_are_the_same_everywhere() -> None:
     seen: dict[str, set[str]] = {}
     for one in _commands(root, click.Context(root)):
         for option in one.params:
+            if getattr(option, "hidden", False):
+                continue
             for name in {"--state", "--status", "--since", "--limit", "-n"}.intersection(option.opts):
                 seen.setdefault(name, set()).add(" ".join([*option.opts, option.metavar or "", str(option.multiple)]))
     assert seen == {
         "--state": {"--state -s  True"},
         "--since": {"--since DURATION|TIME False"},
-        "--limit": {"--limit -n  False"},
-        "-n": {"--limit -n  False"},
+        "--limit": {"--limit -n N False"},
+        "-n": {"--limit -n N False"},
     }
 
 

@@ -127,7 +127,8 @@ def test_where_gossip_is_off_it_is_said_how_to_turn_it_on(cli: Cli, spawn: Spawn
         outcome = cli("gossip", *verb)
         assert (outcome.code, outcome.out) == (6, "")
         assert (
-            "gossip is off at mute.1: it starts automatically at ten agents, or with Agent(..., gossip=True)" in outcome.err
+            "gossip is off at mute.1: it starts automatically at ten agents, or with Agent(..., gossip=True)"
+            in outcome.err
         )
     assert cli.ok("gossip", "peers").out == ""
     assert cli.ok("info", "--sample", "0", "--json").json["gossip"] is None

@@ -311,7 +311,7 @@ def test_what_finds_nothing_says_what_there_is(cli: Cli) -> None:
     assert "no events of type bogus; the log has: none" in cli.ok("events", "--type", "bogus").err
     task = cli.ok("enqueue", "greet", "--in", "1h").out.strip()
     cli.ok("task", "cancel", task)
-    assert "there are: task.cancelled" in cli.ok("events", "--type", "bogus").err
+    assert "the log has: task.cancelled" in cli.ok("events", "--type", "bogus").err
     assert "1 capability is known (--all shows them)" in cli.ok("info", "--sample", "0").out
     assert "no live agent offers nope" in cli.ok("auction", "open", "nope").err
 

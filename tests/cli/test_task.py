@@ -104,7 +104,7 @@ def test_wait_prints_results_and_the_worst_decides(shop: Cli, held: str) -> None
     assert (both.code, [one["state"] for one in both.objects]) == (1, ["succeeded", "failed"])
     late = shop("task", "wait", held, "--timeout", "100ms")
     assert late.code == 5
-    assert "did not finish within 0.1 s" in late.err
+    assert "no result after 0.1 s" in late.err
 
 
 def test_stream_ends_as_the_task_does(shop: Cli) -> None:

@@ -81,6 +81,7 @@ READ_COMMANDS = {
     "topic": ["XREVRANGE {key} + - COUNT 5"],
     "topics": ["HGETALL {key}"],
     "control": ["XREVRANGE {key} + - COUNT 5"],
+    "reopening": ["HGETALL {key}"],
     "gated": ["HGETALL {key}"],
     "limits": ["SMEMBERS {key}"],
     "limit": ["HGETALL {key}"],
