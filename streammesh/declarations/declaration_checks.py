@@ -116,8 +116,8 @@ def check_options(method: str, function: Any, args: Sequence[Any], options: Coll
         if name in signature.parameters and name not in bound:
             function_name = getattr(function, "__name__", "function")
             raise ConfigError(
-                f"{name}= is an option of {method}, and {function_name} has a parameter of that name; for the function write "
-                f"{method}(functools.partial({function_name}, {name}=…), …)"
+                f"{name}= is an option of {method}, and {function_name} has a parameter of that name; "
+                f"for the function write {method}(functools.partial({function_name}, {name}=…), …)"
             )
 
 

@@ -26,7 +26,7 @@ from streammesh.declarations.signature import Arguments, for_callers
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, UnknownAgent
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
-from streammesh.serialization.value_errors import Misfit
+from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.names import check_name
@@ -184,7 +184,7 @@ class Given:
             return result
         try:
             return self.shape.build(result)
-        except Misfit as error:
+        except ValueMismatch as error:
             raise InvalidPayload(
                 f"the result of {self.name} is not what its function says that it returns: {error}; its record has it "
                 "as it is"
@@ -250,8 +250,8 @@ def auctioned_payload(
         declaration = _declared("capability", callee)
         if name := min(declaration.takes.allowed.intersection(options), default=""):
             raise ConfigError(
-                f"{name}= is an option of an auction, and {declaration.name} has a parameter of that name; give the payload as "
-                f"a dict, as in auction(…, {{{name!r}: …}})"
+                f"{name}= is an option of an auction, and {declaration.name} has a parameter of that name; "
+                f"give the payload as a dict, as in auction(…, {{{name!r}: …}})"
             )
     return checked_payload("capability", callee, codec.either(payload, fields))
 

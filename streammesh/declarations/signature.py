@@ -29,7 +29,7 @@ from streammesh.serialization.pydantic_models import as_shown, describe_mismatch
 from streammesh.serialization.scalar_builders import KINDS
 from streammesh.serialization.unions import find_ambiguous_union
 from streammesh.serialization.value_builders import Shape, shape_of
-from streammesh.serialization.value_errors import Misfit, Unbuildable
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.wire.printable import logger
 
 #: Maximum entries in each cache of this module.
@@ -157,7 +157,7 @@ class Arguments:
                     problem = describe_mismatch(
                         value, shape.build(codec.decode(codec.encode(value))), custom_serializer, shape.unsure
                     )
-                except (Misfit, PayloadError):
+                except (ValueMismatch, PayloadError):
                     # Validation errors are reported when the payload is sent or received.
                     continue
                 if problem:
@@ -172,13 +172,13 @@ class Arguments:
         if self.rest is not None:
             try:
                 given |= self.rest({name: value for name, value in given.items() if name not in self.allowed})
-            except Misfit as error:
+            except ValueMismatch as error:
                 raise InvalidPayload(f"the {what} does not fit: {error}") from error.raised
         for name, shape in self.shapes:
             if name in given and type(value := given[name]) is not shape.right:
                 try:
                     given[name] = shape.build(value)
-                except Misfit as error:
+                except ValueMismatch as error:
                     raise InvalidPayload(
                         f"the field {name!r} of the {what} does not fit: {error.within(name) if error.place else error}"
                     ) from error.raised
@@ -305,7 +305,7 @@ def written(
     if shape is not None and custom_serializer:
         # Use an `Annotated` serializer only if the plain form does not round-trip. Many are meant for display.
         for by_serializer in (False, True):
-            with suppress(Misfit, PayloadError):
+            with suppress(ValueMismatch, PayloadError):
                 body = codec.encode(
                     serialized(_result_annotation(function), result) if by_serializer else result, what=what
                 )
@@ -323,7 +323,7 @@ def written(
         return _as_shown(function, result, what, error)
     # The caller reports validation errors when it deserializes the result.
     if shape is not None and (custom_serializer or shape.unsure or holds_classes(result)):
-        with suppress(Misfit):
+        with suppress(ValueMismatch):
             if problem := describe_mismatch(result, shape.build(codec.decode(body)), custom_serializer, shape.unsure):
                 if strict:
                     raise InvalidPayload(f"the {what} cannot be built again: {problem}")

@@ -38,7 +38,7 @@ from streammesh.serialization.annotations import hints_of, is_typed_dict, member
 from streammesh.serialization.numpy_values import is_array
 from streammesh.serialization.pydantic_models import describe_mismatch, fields_of
 from streammesh.serialization.value_builders import shape_of
-from streammesh.serialization.value_errors import Misfit, Unbuildable
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.wire import option_checks
 from streammesh.wire.lineage import lineage
 
@@ -160,7 +160,7 @@ class Batch:
 
     def describe_mismatch(self, payload: Any, fields: dict[str, Any]) -> str:
         """How a caller's ``payload``, which has these ``fields``, would arrive as another class; else ''."""
-        with suppress(Misfit):
+        with suppress(ValueMismatch):
             return describe_mismatch(payload, self.build(fields))
         return ""
 
@@ -374,7 +374,7 @@ class _Call:
             try:
                 payloads.append(batch.build(item.fields))
                 fit.append(item)
-            except Misfit as misfit:
+            except ValueMismatch as misfit:
                 self.unfit.append((item, Unfit(f"the payload does not fit: {misfit}", "invalid_payload")))
             except BaseException as error:
                 self.unfit.append((item, error))
@@ -525,7 +525,7 @@ def _kind(function: Callable[..., Any], payloads: str) -> Any:
 
 def _fields(where: str, kind: Any) -> tuple[list[inspect.Parameter], Callable[[dict[str, Any]], Any]]:
     """The fields of a payload that is annotated as ``kind``, as parameters that take any JSON, and what builds it of
-    them; that raises Misfit."""
+    them; that raises ValueMismatch."""
     word, rest = inspect.Parameter.KEYWORD_ONLY, inspect.Parameter("fields", inspect.Parameter.VAR_KEYWORD)
     if kind is Any or (typing.get_origin(kind) or kind) in (dict, collections.abc.Mapping):
         fields = [rest]
@@ -570,7 +570,7 @@ def _names(kind: Any) -> set[str] | None:
 def _of_known_names(names: set[str], build: Callable[[Any], Any], fields: dict[str, Any]) -> Any:
     """pydantic would drop a misspelt field in silence."""
     if unknown := fields.keys() - names:
-        raise Misfit(f"it has the unknown {', '.join(sorted(unknown))}; it takes {', '.join(sorted(names))}")
+        raise ValueMismatch(f"it has the unknown {', '.join(sorted(unknown))}; it takes {', '.join(sorted(names))}")
     return build(fields)
 
 

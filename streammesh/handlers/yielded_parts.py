@@ -15,7 +15,7 @@ from streammesh.runs.step_arguments.argument_copies import snapshot
 from streammesh.runtime.give_way import give_way
 from streammesh.serialization import codec
 from streammesh.serialization.pydantic_builder import has_serializer
-from streammesh.serialization.value_errors import Misfit, Unbuildable
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 
 #: The most bytes of all parts that a worker process sends to its agent for ``result=``.
 PARTS = 64 * 1024 * 1024
@@ -36,7 +36,7 @@ def made_of(handler: Handler, parts: list[Any], *, built: bool = False) -> Any:
     are ``built``."""
     if handler.result is None:
         return parts
-    with suppress(Misfit, Unbuildable, PayloadError):
+    with suppress(ValueMismatch, Unbuildable, PayloadError):
         if shape := returned(handler.function):
             parts = shape.build(codec.decode(written(handler.function, parts)) if built else parts)
     return handler.result(parts)

@@ -15,7 +15,7 @@ from streammesh.runs.engine.typed_journal_values import with_defaults
 from streammesh.serialization import codec
 from streammesh.serialization.json_schema import schema_of
 from streammesh.serialization.value_builders import Shape
-from streammesh.serialization.value_errors import Misfit
+from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.wire import option_checks
 from streammesh.wire.text_checks import check_text, truncated
 
@@ -50,9 +50,9 @@ async def ask(
         answer = await commands.outcome(path, ("ask",))
         try:
             if reworded and "options" in body and answer not in body["options"]:
-                raise Misfit(f"{answer!r:.80} is no longer one of the options")
+                raise ValueMismatch(f"{answer!r:.80} is no longer one of the options")
             return answer if shape is None else with_defaults(commands, path, shape.build, answer)
-        except Misfit as misfit:
+        except ValueMismatch as misfit:
             # Only the workflow can run custom validators. An invalid answer does not fail the run: it asks again.
             body["problem"] = truncated(str(misfit), MAX_NAME_CHARS)
             path = commands.path(place)

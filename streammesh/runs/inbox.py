@@ -20,7 +20,7 @@ from streammesh.errors import (
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.serialization.json_schema import check_value
-from streammesh.serialization.value_errors import Misfit
+from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.store.lenient_replies import legible, list_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
@@ -67,7 +67,7 @@ class Question:
             raise InvalidPayload(f"{answer!r:.80} does not answer {self.id}; expected one of {', '.join(self.options)}")
         try:
             check_value(answer, self.schema or {})
-        except Misfit as misfit:
+        except ValueMismatch as misfit:
             raise InvalidPayload(
                 f"the answer does not fit question {self.id}: {misfit}; see streammesh inbox show {self.id}"
             ) from None

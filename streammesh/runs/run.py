@@ -42,7 +42,7 @@ from streammesh.runs.step_arguments.argument_copies import as_drawn
 from streammesh.runs.updates import answered_by
 from streammesh.runs.user_redis_writes import write
 from streammesh.serialization import codec
-from streammesh.serialization.value_errors import Misfit, Unbuildable
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.voting.decision import Decision
 from streammesh.voting.motion import Motion, VoteOptions, Voters
 from streammesh.voting.scatter_gather import Collected, Collection, collected
@@ -295,7 +295,7 @@ class Run:
         commands.local(path, name, function, args, kwargs, at_most_once, retries, shape)
         result = await commands.outcome(path)
 
-        def refused(misfit: Misfit) -> StepFailed:
+        def refused(misfit: ValueMismatch) -> StepFailed:
             message = f"what the step {name!r} returned is not what its annotation says: {misfit}"
             return StepFailed(message, path=path)
 

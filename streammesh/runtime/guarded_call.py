@@ -148,8 +148,8 @@ async def on_loop(function: Callable[..., Awaitable[Any]], /, *args: Any, **kwar
 async def in_own_task(work: Coroutine[Any, Any, Any]) -> Any:
     """Await ``work`` in a separate task, so that it cannot cancel the caller.
 
-    If the caller is cancelled, ``work`` gets CANCEL_TIMEOUT_S seconds to finish and is then abandoned. Exceptions from ``work``
-    propagate. Raises Raised if ``work`` cancels itself.
+    If the caller is cancelled, ``work`` gets CANCEL_TIMEOUT_S seconds to finish and is then abandoned.
+    Exceptions from ``work`` propagate. Raises Raised if ``work`` cancels itself.
     """
     task = unlisted(work)
     try:

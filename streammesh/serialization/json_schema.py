@@ -21,7 +21,7 @@ from uuid import UUID
 from streammesh.serialization import codec
 from streammesh.serialization.annotations import hints_of
 from streammesh.serialization.pydantic_builder import is_pydantic, schema_by_pydantic
-from streammesh.serialization.value_errors import Misfit
+from streammesh.serialization.value_errors import ValueMismatch
 
 _PLAIN: dict[type, dict[str, Any]] = {
     str: {"type": "string"},
@@ -116,7 +116,7 @@ def _default(field: dataclasses.Field[Any]) -> dict[str, Any]:
 
 
 def check_value(value: Any, schema: Mapping[str, Any], root: Mapping[str, Any] | None = None) -> None:
-    """Validate the types, fields, items and enums of a JSON value. Raises Misfit with the path of the error.
+    """Validate the types, fields, items and enums of a JSON value. Raises ValueMismatch with the path of the error.
 
     ``root`` is the top-level schema, which holds `$defs`.
     """
@@ -128,12 +128,12 @@ def check_value(value: Any, schema: Mapping[str, Any], root: Mapping[str, Any] |
     listed = [schema["const"]] if "const" in schema else schema.get("enum")
     # Compare as JSON, because True == 1 in Python.
     if listed is not None and codec.encode(value) not in map(codec.encode, listed):
-        raise Misfit(f"expected one of {', '.join(codec.encode(choice).decode() for choice in listed)}")
+        raise ValueMismatch(f"expected one of {', '.join(codec.encode(choice).decode() for choice in listed)}")
     # A list of types is not checked here. Deserialization checks it.
     kinds, label = _TYPES.get(str(schema.get("type")), ((), ""))
     if kinds and type(value) not in kinds:
         got = next((label for kinds, label in _TYPES.values() if type(value) in kinds), type(value).__name__)
-        raise Misfit(f"expected {label}, got {got}")
+        raise ValueMismatch(f"expected {label}, got {got}")
     if isinstance(value, dict):
         _check_fields(value, schema, root)
     if isinstance(value, list) and "items" in schema:
@@ -146,9 +146,9 @@ def _check_any_of(value: Any, schemas: list[Mapping[str, Any]], root: Mapping[st
     for schema in schemas:
         try:
             return check_value(value, schema, root)
-        except Misfit as error:
+        except ValueMismatch as error:
             errors.append(str(error))
-    raise Misfit("; or ".join(errors))
+    raise ValueMismatch("; or ".join(errors))
 
 
 def _check_fields(value: dict[str, Any], schema: Mapping[str, Any], root: Mapping[str, Any]) -> None:
@@ -156,16 +156,16 @@ def _check_fields(value: dict[str, Any], schema: Mapping[str, Any], root: Mappin
     accepted = ", ".join(name if name in schema.get("required", ()) else f"{name}?" for name in known)
     for name in schema.get("required", ()):
         if name not in value:
-            raise Misfit(f"the field {name} is missing; expected {accepted}")
+            raise ValueMismatch(f"the field {name} is missing; expected {accepted}")
     for name, item in value.items():
         if name in known:
             _check_at(f".{name}", item, known[name], root)
         elif schema.get("additionalProperties") is False:
-            raise Misfit(f"there is no field {name:.40}; expected {accepted}")
+            raise ValueMismatch(f"there is no field {name:.40}; expected {accepted}")
 
 
 def _check_at(place: str, value: Any, schema: Any, root: Mapping[str, Any]) -> None:
     try:
         check_value(value, schema, root)
-    except Misfit as error:
+    except ValueMismatch as error:
         raise error.within(place) from None

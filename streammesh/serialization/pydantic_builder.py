@@ -13,7 +13,7 @@ from streammesh.errors import InvalidPayload
 from streammesh.serialization import codec
 from streammesh.serialization.annotations import hints_of, name_of
 from streammesh.serialization.pydantic_models import has_non_finite, is_table
-from streammesh.serialization.value_errors import Misfit, Unbuildable
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.wire.error_text import error_text, message_of
 
 #: Validators whose result changes over time, keyed by their marker in the repr of a core schema.
@@ -70,14 +70,14 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
             else:
                 built = validator.validate_json(text, by_alias=True, by_name=True)
         except ValidationError as error:
-            raise _to_misfit(error.errors(include_url=False, include_context=False, include_input=False)) from None
+            raise _to_mismatch(error.errors(include_url=False, include_context=False, include_input=False)) from None
         except InvalidPayload:
             raise
         except BaseException as error:
             # Pydantic lets some exceptions from validators propagate unchanged.
-            raise Misfit(error_text(error), error) from None
+            raise ValueMismatch(error_text(error), error) from None
         if _NAN_STRING.search(text) and _parsed_nan(adapter, built):
-            raise Misfit("a text in it stands for NaN or an infinity, which no float may be; use null")
+            raise ValueMismatch("a text in it stands for NaN or an infinity, which no float may be; use null")
         return built
 
     return build
@@ -138,7 +138,7 @@ def _non_init_hints(kind: Any) -> list[tuple[str, Any]]:
 def _built(annotation: Any, value: Any) -> Any:
     try:
         return _builder(annotation)(value)
-    except (Misfit, Unbuildable) as error:
+    except (ValueMismatch, Unbuildable) as error:
         # Pydantic tries the next union member only after a ValueError.
         raise ValueError(str(error)) from None
 
@@ -226,12 +226,12 @@ def lapsing_check(annotation: Any) -> str:
     return ""
 
 
-def _to_misfit(errors: list[Any]) -> Misfit:
+def _to_mismatch(errors: list[Any]) -> ValueMismatch:
     texts = []
     for error in errors[:3]:
         place = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in error["loc"])
         texts.append((place, str(error["msg"])))
     if len(errors) == 1:
-        return Misfit(texts[0][1]).within(texts[0][0])
+        return ValueMismatch(texts[0][1]).within(texts[0][0])
     listed = "; ".join(f"{place.removeprefix('.')}: {text}" if place else text for place, text in texts)
-    return Misfit(listed + (f"; and {len(errors) - 3} more" if len(errors) > 3 else ""))
+    return ValueMismatch(listed + (f"; and {len(errors) - 3} more" if len(errors) > 3 else ""))

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from streammesh.serialization.value_errors import Misfit
+from streammesh.serialization.value_errors import ValueMismatch
 
 _EXACT_SECONDS = re.compile(r"-?[0-9]{1,14}\.[0-9]{6}")
 KINDS = {
@@ -29,27 +29,27 @@ def _got(value: Any) -> str:
     return KINDS.get(type(value), type(value).__name__)
 
 
-def expected(what: str, value: Any) -> Misfit:
+def expected(what: str, value: Any) -> ValueMismatch:
     """Return the error for a ``value`` that is not the expected ``what``."""
     # Name only the type, because error messages are logged.
-    return Misfit(f"expected {what}, got {_got(value)}")
+    return ValueMismatch(f"expected {what}, got {_got(value)}")
 
 
 def exactly(kinds: tuple[type, ...], what: str, value: Any) -> Any:
-    """Return ``value`` if its type is exactly one of ``kinds``, or raise Misfit."""
+    """Return ``value`` if its type is exactly one of ``kinds``, or raise ValueMismatch."""
     if type(value) not in kinds:
         raise expected(what, value)
     return value
 
 
 def of_text(kind: str, parse: Callable[[str], Any], value: Any) -> Any:
-    """Parse a string, or raise a Misfit that names ``kind``."""
+    """Parse a string, or raise a ValueMismatch that names ``kind``."""
     if type(value) is not str:
         raise expected(f"a string for {kind}", value)
     try:
         return parse(value)
     except (ValueError, TypeError):
-        raise Misfit(f"the string is no {kind}") from None
+        raise ValueMismatch(f"the string is no {kind}") from None
 
 
 def _decimal(value: Any) -> Decimal:
@@ -61,7 +61,9 @@ def _decimal(value: Any) -> Decimal:
     if found is None or not found.is_finite():
         raise expected("a number, as a string, for Decimal", value)
     if type(value) is float and float(f"{value:.15g}") != value:
-        raise Misfit("a number with more than 15 digits may have been rounded on its way; give a Decimal as a string")
+        raise ValueMismatch(
+            "a number with more than 15 digits may have been rounded on its way; give a Decimal as a string"
+        )
     return found
 
 
@@ -91,7 +93,7 @@ SIMPLE: Mapping[Any, Callable[[Any], Any]] = {
 
 
 def whole_key(name: str) -> int:
-    """Parse an object key as an integer, or raise Misfit."""
+    """Parse an object key as an integer, or raise ValueMismatch."""
     try:
         number = int(name)
     except ValueError:
@@ -102,7 +104,7 @@ def whole_key(name: str) -> int:
 
 
 def member_key(kind: type[Enum], members: Mapping[str | None, Enum], name: str) -> Enum:
-    """Return the enum member for an object key, or raise Misfit."""
+    """Return the enum member for an object key, or raise ValueMismatch."""
     if name not in members:
         raise expected(f"one of {', '.join(map(str, members))} as key for {kind.__name__}", name)
     return members[name]

@@ -17,7 +17,7 @@ from uuid import UUID
 
 from streammesh.serialization.annotations import hints_of, is_typed_dict, members
 from streammesh.serialization.pydantic_models import fields_of
-from streammesh.serialization.value_errors import Misfit
+from streammesh.serialization.value_errors import ValueMismatch
 
 Build = Callable[[Any], Any]
 
@@ -89,9 +89,9 @@ def unless_changed(kind: Any, build: Callable[[Any], Any]) -> Callable[[Any], An
     def checked(value: Any) -> Any:
         built = build(value)
         if type(value) is str and isinstance(built, UUID | Decimal | PurePath) and str(built) != value:
-            raise Misfit("it would be another text")
+            raise ValueMismatch("it would be another text")
         if type(value) is str and isinstance(built, date | time) and "-" not in value and ":" not in value:
-            raise Misfit("it has neither - nor :")
+            raise ValueMismatch("it has neither - nor :")
         return built
 
     return (
@@ -115,7 +115,7 @@ def typed_dicts_by_keys(kinds: list[Any], builds: list[Build]) -> list[Build]:
     def unless_later(index: int, keys: set[str], value: Any) -> Any:
         if type(value) is dict and not value.keys() <= keys:
             for other in (builds[later] for later, known in typed if later > index and value.keys() <= known):
-                with suppress(Misfit):
+                with suppress(ValueMismatch):
                     return other(value)
         return builds[index](value)
 
@@ -144,7 +144,7 @@ def memoized(build: Callable[[Any], Any]) -> Callable[[Any], Any]:
         if key not in known:
             try:
                 known[key] = value, build(value), ""
-            except Misfit as error:
+            except ValueMismatch as error:
                 message = str(error)
                 known[key] = (
                     value,
@@ -153,7 +153,7 @@ def memoized(build: Callable[[Any], Any]) -> Callable[[Any], Any]:
                 )
         _, built, problem = known[key]
         if problem:
-            raise Misfit(problem)
+            raise ValueMismatch(problem)
         return built
 
     return once

@@ -12,7 +12,7 @@
     Any, object, TypeVar, no annotation     unchanged
 
 Values are never coerced: "1" is not an int. A type with no JSON form, such as bytes or a plain class, raises
-Unbuildable at declaration. A value that does not match raises Misfit with its path.
+Unbuildable at declaration. A value that does not match raises ValueMismatch with its path.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from streammesh.serialization.pydantic_builder import by_pydantic, is_bare_model
 from streammesh.serialization.pydantic_models import fields_of
 from streammesh.serialization.scalar_builders import KINDS, SIMPLE, exactly, expected, member_key, of_text, whole_key
 from streammesh.serialization.unions import memoized, typed_dicts_by_keys, unless_changed
-from streammesh.serialization.value_errors import Misfit, Unbuildable
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.wire.error_text import error_text
 
 Build = Callable[[Any], Any]
@@ -292,7 +292,7 @@ class _ShapeCompiler:
             for name, raw in check(value).items():
                 try:
                     built[key(name) if key is not None else name] = item.build(raw) if item is not None else raw
-                except Misfit as error:
+                except ValueMismatch as error:
                     raise error.within(f".{name:.40}") from None
             return built
 
@@ -328,11 +328,11 @@ class _ShapeCompiler:
             for name, build_member in known:
                 try:
                     return build_member(value)
-                except Misfit as error:
+                except ValueMismatch as error:
                     if len(known) == 1:
                         raise
                     errors.append(f"no {name} ({error})")
-            raise Misfit(f"it is {', '.join(errors)}")
+            raise ValueMismatch(f"it is {', '.join(errors)}")
 
         recursive = len(known) > 1 and self._repeats > before
         return Shape(memoized(build) if recursive else build, plain=all(shape and shape.plain for _, shape in shapes))
@@ -454,7 +454,7 @@ def _build_at(value: Any, shape: Shape | None, place: str) -> Any:
         return value
     try:
         return shape.build(value)
-    except Misfit as error:
+    except ValueMismatch as error:
         raise error.within(place) from None
 
 
@@ -463,27 +463,29 @@ def _build_items(items: list[Any], build: Build) -> list[Any]:
     try:
         for item in items:
             built.append(build(item))
-    except Misfit as error:
+    except ValueMismatch as error:
         raise error.within(f"[{len(built)}]") from None
     return built
 
 
-def _object_error(kind: Any, value: Any, known: abc.Set[str] | None, required: set[str], accepted: str) -> Misfit:
+def _object_error(
+    kind: Any, value: Any, known: abc.Set[str] | None, required: set[str], accepted: str
+) -> ValueMismatch:
     if type(value) is not dict:
         return expected(f"an object for {kind.__name__}", value)
     names = value.keys()
     missing = ", ".join(sorted(required - names))
     unknown = ", ".join(sorted(names - known))[:200] if known is not None and not names <= known else ""
     parts = ([f"misses {missing}"] if missing else []) + ([f"has the unknown {unknown}"] if unknown else [])
-    return Misfit(f"the object for {kind.__name__} {' and '.join(parts)}; it takes {accepted}")
+    return ValueMismatch(f"the object for {kind.__name__} {' and '.join(parts)}; it takes {accepted}")
 
 
 def _construct(make: Callable[..., Any], *args: Any, **fields: Any) -> Any:
-    """Call a constructor, which may be user code, and turn any exception into a Misfit."""
+    """Call a constructor, which may be user code, and turn any exception into a ValueMismatch."""
     try:
         return make(*args, **fields)
     except BaseException as error:
-        raise Misfit(error_text(error), error) from None
+        raise ValueMismatch(error_text(error), error) from None
 
 
 def _key(annotation: Any) -> Callable[[str], Any] | None:

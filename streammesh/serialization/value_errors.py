@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Misfit(Exception):
+class ValueMismatch(Exception):
     """A value does not match its annotation.
 
     ``place`` is the path of the value, such as `lines[3].price`. ``raised`` is the exception from the user's
@@ -19,7 +19,7 @@ class Misfit(Exception):
             BaseException.__setattr__(raised, "__cause__", None)
         self.place = ""
 
-    def within(self, place: str) -> Misfit:
+    def within(self, place: str) -> ValueMismatch:
         """Prepend ``place`` to the path and return this error."""
         self.place = place + self.place
         return self

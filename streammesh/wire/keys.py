@@ -18,7 +18,7 @@ The registry, membership, control, broadcast and limits are in shard 0. Scripts 
 and build the same names.
 
     {mesh}:meta                    HASH    layout, shards, tags, created_at, epoch (the last one assigned)
-    {mesh}:tasks:<capability>      STREAM  group `agents`: unfinished tasks; suffix `:high` or `:low` for those priorities
+    {mesh}:tasks:<capability>      STREAM  group `agents`: unfinished tasks; priority suffixes `:high` and `:low`
     {mesh}:confirmed               STRING  written before a client waits for replicas or disks; TTL a minute
     {mesh}:sent:<message>          STRING  a message sent by a handler, or on a topic (topic/id); TTL a minute
     {mesh}:inbox:<agent>           STREAM  group `agents`: tasks for one agent
@@ -93,7 +93,7 @@ and build the same names.
     {mesh}:gossip:<agent>          STREAM  gossip frames for one agent, bounded; TTL
     {mesh}:topic:<topic>           STREAM  a topic's messages, kept for at most a week; one group per subscriber group
     {mesh}:topic:<topic>:readers   ZSET    subscriber without a group -> ms until which it counts as present; TTL
-    {mesh}:topics                  HASH    topic -> messages published so far (*: broadcasts); with a group: its position
+    {mesh}:topics                  HASH    topic -> messages published (*: broadcasts); with a group: its position
     {mesh}:control                 STREAM  operator actions (pause, resume, drain, cancel), bounded
     {mesh}:rq                      STREAM  finished RQ jobs, for the bridges that wait for them, bounded
 """

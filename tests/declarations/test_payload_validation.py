@@ -119,7 +119,7 @@ REFUSED: dict[str, Callable[[Agent], object]] = {
     "cron='at seven'": lambda agent: agent.cron("at seven"),
     "debounce": lambda _: Debounce(cast(Any, "5m")),
     "until": lambda _: Unique(until="dead"),
-    "shards='2'": lambda _: Mesh.connect("memory://", shards=cast(Any, "2")),
+    "shards must be an integer.*'2'": lambda _: Mesh.connect("memory://", shards=cast(Any, "2")),
     "unsafe": lambda _: Mesh.connect("memory://", unsafe=cast(Any, "false")),
     "dotted name": lambda agent: agent.rq(cast(Any, returns_bytes)),
     "returns bytes": lambda agent: agent.capability("x")(returns_bytes),

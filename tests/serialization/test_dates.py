@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import shape_of
-from streammesh.serialization.value_errors import Misfit
+from streammesh.serialization.value_errors import ValueMismatch
 
 
 @pytest.mark.parametrize("annotation", [datetime | date, date | datetime, datetime | date | str | None])
@@ -41,5 +41,5 @@ def test_no_decimal_is_made_of_a_number_that_may_have_been_rounded() -> None:
     assert shape.build(codec.decode("1234567890123.45")) == Decimal("1234567890123.45")
     for text in ("1.123456789012345678", "12345678901234567.89"):
         assert shape.build(text) == Decimal(text)
-        with pytest.raises(Misfit, match="give a Decimal as a string"):
+        with pytest.raises(ValueMismatch, match="give a Decimal as a string"):
             shape.build(codec.decode(text))

@@ -24,7 +24,7 @@ from streammesh.declarations.signature import written
 from streammesh.errors import InvalidPayload
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import shape_of
-from streammesh.serialization.value_errors import Misfit, Unbuildable
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 
 
 class Square(pydantic.BaseModel):
@@ -204,7 +204,7 @@ class Reading(pydantic.BaseModel):
 def test_no_text_becomes_a_float_that_is_no_number(text: str) -> None:
     shape = shape_of(Reading)
     assert shape is not None
-    with pytest.raises(Misfit, match="NaN or an infinity"):
+    with pytest.raises(ValueMismatch, match="NaN or an infinity"):
         shape.build({"value": text})
     assert shape.build({"value": "1.5", "name": text}) == Reading(value=1.5, name=text)
 
@@ -229,7 +229,7 @@ def test_a_table_of_sqlmodel_is_built_and_checked_or_refused() -> None:
     shape, tables = shape_of(list[Table]), [Table(due=date(2027, 1, 1))]
     assert shape is not None
     assert shape.build(codec.decode(codec.encode(tables))) == tables
-    with pytest.raises(Misfit):
+    with pytest.raises(ValueMismatch):
         shape.build([{"due": "soon"}])
     with pytest.raises(Unbuildable, match="the table Table"):
         shape_of(pydantic.create_model("Order", table=(Table, ...)))
@@ -448,7 +448,7 @@ def test_fields_without_init_are_set_again_under_an_annotated(turn: bool) -> Non
     assert shape is not None
     assert shape.build(codec.decode(codec.encode(events))) == (events[::-1] if turn else events)
     assert shape.build([{"kind": "sent"}]) == [Sent()]
-    with pytest.raises(Misfit, match="decimal"):
+    with pytest.raises(ValueMismatch, match="decimal"):
         shape.build([{"kind": "sent", "total": "much"}])
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import shape_of
-from streammesh.serialization.value_errors import Misfit
+from streammesh.serialization.value_errors import ValueMismatch
 
 
 @dataclass
@@ -42,6 +42,6 @@ def test_a_deep_tree_is_built() -> None:
 
 
 def test_a_deep_tree_with_a_wrong_leaf_is_refused_in_few_words() -> None:
-    with pytest.raises(Misfit, match="it is no And") as refused:
+    with pytest.raises(ValueMismatch, match="it is no And") as refused:
         built(chain(7))
     assert len(str(refused.value)) < 2000

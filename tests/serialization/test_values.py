@@ -25,7 +25,7 @@ from streammesh.declarations.signature import returned
 from streammesh.errors import InvalidPayload, PayloadError, PayloadTooLarge
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import shape_of
-from streammesh.serialization.value_errors import Misfit, Unbuildable
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.wire.text_checks import is_text
 from tests.serialization.generic_classes import Cell, Dates, Ids, Page, Turned
 
@@ -332,7 +332,7 @@ def test_what_does_not_fit_says_where_and_not_what_it_was(case: int) -> None:
     annotation, value, said = MISFITS[case]
     shape = shape_of(annotation)
     assert shape is not None
-    with pytest.raises(Misfit, match=re.escape(said)) as caught:
+    with pytest.raises(ValueMismatch, match=re.escape(said)) as caught:
         shape.build(value)
     assert "pydantic" not in str(caught.value)
 
@@ -396,7 +396,7 @@ def test_what_a_constructor_raises_is_a_misfit() -> None:
 
     shape = shape_of(list[Leaves])
     assert shape is not None
-    with pytest.raises(Misfit, match=r"\[0\]: SystemExit: no"):
+    with pytest.raises(ValueMismatch, match=r"\[0\]: SystemExit: no"):
         shape.build([{"n": 1}])
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from streammesh.errors import PayloadError
 from streammesh.serialization import codec
 from streammesh.serialization.pydantic_models import ARRAYS, fields_of, has_factory, is_default, makes_defaults, same
-from streammesh.serialization.value_errors import Misfit
+from streammesh.serialization.value_errors import ValueMismatch
 
 __all__ = ["differs_at", "leave_unset", "made_fields", "not_derived", "with_fields"]
 
@@ -33,7 +33,7 @@ def made_fields(build: Callable[[Any], Any], given: Any, built: Any) -> tuple[li
     # The date of today is the same in both, until midnight. But a defaultdict would come back as a dict.
     for only_varying in (False, True) if found else ():
         made = _written((place, value) for place, value, other in found if not only_varying or differs_at(value, other))
-        with suppress(Misfit, PayloadError):
+        with suppress(ValueMismatch, PayloadError):
             codec.encode(made)
             rebuilt = build(with_fields(given, made))
             if only_varying:
@@ -48,7 +48,7 @@ def not_derived(build: Callable[[Any], Any], given: Any, old: Any, made: list[An
     try:
         # In this order: a clock that ticks in between makes the first and the last one differ.
         first, before, last = build(given), build(old), build(given)
-    except (Misfit, PayloadError):
+    except (ValueMismatch, PayloadError):
         return made
     now = {place: (value, again) for place, value, again in _made(given, first, last, ())}
     then = {place: value for place, value, _ in _made(old, before, before, ())}

@@ -15,7 +15,7 @@ from streammesh.errors import InvalidPayload, PayloadError
 from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.made_fields import differs_at, leave_unset, made_fields, not_derived, with_fields
 from streammesh.serialization.pydantic_models import makes_defaults
-from streammesh.serialization.value_errors import Misfit
+from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import truncated
 
@@ -29,7 +29,10 @@ _log = logger("streammesh.agent")
 
 
 def fitted(
-    commands: Commands, build: Callable[[Any], T], value: Any, refused: Callable[[Misfit], Exception] | None = None
+    commands: Commands,
+    build: Callable[[Any], T],
+    value: Any,
+    refused: Callable[[ValueMismatch], Exception] | None = None,
 ) -> T:
     """Deserialize the value that the current task has just received, as `with_defaults` does.
 
@@ -44,12 +47,12 @@ def fitted(
     else:
         try:
             return with_defaults(commands, place, build, value)
-        except (Misfit, PayloadError) as invalid:
+        except (ValueMismatch, PayloadError) as invalid:
             message = str(invalid)
     if typed:
         _reserve(commands, "unfit")
         message = message if path in commands.cursor.known else truncated(message)
-    error = refused(Misfit(message)) if refused else InvalidPayload(message)
+    error = refused(ValueMismatch(message)) if refused else InvalidPayload(message)
     if typed:
         commands.check_past(path, str(error))
         commands.issue("patched", "unfit", {"payload": message}, None, path)
@@ -105,7 +108,7 @@ def _with_known(build: Callable[[Any], Any], value: Any, kept: list[Any], *, onl
     def fits(fields: list[Any]) -> bool:
         try:
             build(with_fields(value, fields, only_missing=only_missing))
-        except (Misfit, PayloadError):
+        except (ValueMismatch, PayloadError):
             return False
         return True
 
