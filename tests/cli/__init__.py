@@ -1,1 +1,1 @@
-"""The command line as people and scripts use it, on real servers and with real processes."""
+"""Tests of the command line, against real servers and processes."""

@@ -5,7 +5,7 @@ import os
 from streammesh import Agent, Message
 from streammesh.agent.collaboration import gossip
 
-# A test need not wait for what takes seconds in a mesh.
+# Shorter intervals than in production keep the tests fast.
 gossip.GOSSIP_INTERVAL_S = float(os.environ.get("CHAT_INTERVAL", "0.1"))
 
 north = Agent("north", lease=2.0, grace=2.0, gossip=True)

@@ -1,4 +1,4 @@
-"""How the tests call `streammesh`: in this process for speed, as a process of its own where that is what is tested."""
+"""Fixtures that run `streammesh` in this process for speed, or as a subprocess to test process behavior."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Outcome:
 
 
 class Cli:
-    """`cli("enqueue", "greet", "name=Ada")` on one mesh, in this process."""
+    """Runs commands in this process against one mesh: `cli("enqueue", "greet", "name=Ada")`."""
 
     def __init__(self, url: str, namespace: str) -> None:
         self.url = url
@@ -66,13 +66,13 @@ class Cli:
         return Outcome(code, out.getvalue(), err.getvalue())
 
     def ok(self, *arguments: str, stdin: str = "") -> Outcome:
-        """The same, and it must succeed."""
+        """Run a command and assert that it succeeds."""
         outcome = self(*arguments, stdin=stdin)
         assert outcome.code == 0, outcome
         return outcome
 
     def redis(self, *words: str | int) -> Any:
-        """One command to the server, past everything that is tested here."""
+        """Send a command directly to Redis."""
         with redis.Redis.from_url(self.url, decode_responses=True, protocol=2) as client:
             return client.execute_command(*words)
 
@@ -81,7 +81,7 @@ class Cli:
 
 
 class Process:
-    """`streammesh` as a process of its own; stdout and stderr go to files."""
+    """A `streammesh` subprocess whose stdout and stderr go to files."""
 
     def __init__(self, folder: Path, arguments: list[str], environment: dict[str, str], cwd: Path) -> None:
         self._out, self._err = folder / f"{secrets.token_hex(4)}.out", folder / f"{secrets.token_hex(4)}.err"
@@ -105,7 +105,7 @@ class Process:
         return self._err.read_text()
 
     def says(self, word: str, times: int = 1, timeout: float = 20.0) -> None:
-        """Wait until that many lines hold the word."""
+        """Wait until ``word`` has appeared ``times`` times in the output."""
 
         def said() -> bool:
             text = self.out + self.err
@@ -122,7 +122,7 @@ class Process:
         return self.popen.wait(timeout)
 
     def kill(self) -> None:
-        """The process and what it has started."""
+        """Terminate the process, and kill it if it does not exit."""
         if self.popen.poll() is None:
             self.popen.terminate()
             try:
@@ -133,7 +133,7 @@ class Process:
 
 
 class Spawner:
-    """`spawn("agent", "--app", APP)`: starts processes, and ends them when the test is over."""
+    """Starts subprocesses, as in `spawn("agent", "--app", APP)`, and stops them after the test."""
 
     def __init__(self, folder: Path, url: str, namespace: str) -> None:
         self._folder = folder
@@ -164,7 +164,7 @@ def _own_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def cli(url: str, namespace: str) -> Cli:
-    """A mesh of its own for each test, without an agent."""
+    """A new mesh for each test, without an agent."""
     return Cli(url, namespace)
 
 
@@ -183,7 +183,7 @@ def _served(app: str, server: Server, folder: Path) -> Iterator[Cli]:
     try:
         spawner("agent", "--app", app).says(" ready ")
         cli = Cli(server.url, namespace)
-        # It joins as `starting`; its first beat says that it is ready.
+        # The agent registers as `starting`, and becomes ready with its first heartbeat.
         eventually_sync(lambda: cli("agents", "ls", "--json").json["state"] == "ready")
         yield cli
     finally:
@@ -198,7 +198,7 @@ def shop(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
 
 @pytest.fixture(scope="module")
 def press(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cli]:
-    """The same with `tests.cli.press`."""
+    """A mesh with one agent of `tests.cli.press`, for all tests of a module."""
     yield from _served(PRESS, server, tmp_path_factory.mktemp("press"))
 
 

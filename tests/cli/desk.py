@@ -1,4 +1,4 @@
-"""An app whose runs wait for several things at once, for the tests of what `run` says about them."""
+"""An app whose runs wait for several things concurrently, for the tests of `run`."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ async def order(run: Run, question: bool = True) -> list[str]:
     await run.child("note", wait=False)
     asked = [run.ask("Send it\nby air?", to="sales")] if question else []
     async with asyncio.timeout(3600):
-        return [str(one) for one in await asyncio.gather(run.signal("signed"), run.signal("paid"), *asked)]
+        return [str(item) for item in await asyncio.gather(run.signal("signed"), run.signal("paid"), *asked)]
 
 
 @agent.workflow("note")

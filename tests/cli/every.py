@@ -1,4 +1,4 @@
-"""Every command of the tree, with arguments that mean what is in a mesh."""
+"""Enumerate all commands, with arguments that refer to objects in a mesh."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import click
 from streammesh.cli.main import root
 from streammesh.cli.session import Command
 
-#: Commands that go on until they are stopped: what they print is printed by others as well.
+#: Commands that run until they are stopped. Other commands cover their output.
 ENDLESS = frozenset(("agent", "dev", "web", "bridge", "run stream"))
 
 
 def every() -> Iterator[tuple[str, Command]]:
-    """``("task ls", command)`` for each command that ends by itself."""
+    """Yield ``("task ls", command)`` for each command that exits by itself."""
 
     def walk(group: click.Group, context: click.Context, above: str) -> Iterator[tuple[str, Command]]:
         for name in group.list_commands(context):
@@ -28,9 +28,7 @@ def every() -> Iterator[tuple[str, Command]]:
 
 
 def words(name: str, command: Command, there: Mapping[str, str]) -> list[str]:
-    """The words of a call; ``there`` says what is there, by what it is: task, run, vote, auction, schedule, agent,
-    capability …
-    """
+    """Return a command's arguments. ``there`` maps a kind of object, such as task or run, to an existing name."""
     noun = name.partition(" ")[0]
     kind = {"dead": "letter", "trace": "task", "agents": "agent", "gossip": "key", "caps": "capability"}.get(noun, noun)
     values = {
@@ -77,7 +75,7 @@ def words(name: str, command: Command, there: Mapping[str, str]) -> list[str]:
         "vote cast": ["--as", there["agent"]],
         "gossip set": ["--agent", there["agent"]],
         "acl": ["--role", "observer"],
-        # Any file with a long word will do.
+        # Any file with enough characters works as a token.
         "inbox link": ["--token-file", __file__],
         "dead rm": ["-y"],
         "dead replay": ["-y"],

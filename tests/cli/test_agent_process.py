@@ -1,4 +1,4 @@
-"""`agent` as a process: apps, options, signals, bursts, several processes, reload, readiness."""
+"""The `agent` process: app loading, options, signals, burst mode, supervision, reload and readiness."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.cli.conftest import APP, ROOT, Cli, Process, Spawner
 from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually_sync
 
-#: Without a guard: the agent would work while its module is imported, and once more after that.
+#: This app has no main guard, so it would start its agent on import.
 STARTED = """
 from streammesh import Agent
 agent = Agent("eager")
@@ -89,8 +89,8 @@ def test_a_module_with_a_fault_is_named_with_its_line(
 
 def test_options_take_the_place_of_the_agent_s_own(cli: Cli, spawn: Spawner) -> None:
     spawn("agent", "--app", APP, "--name", "clerk", "--slots", "7", "--lease", "1s", "--grace", "2s").says(" ready ")
-    (one,) = cli.ok("agents", "ls", "--json").objects
-    assert (one["name"], one["slots"], one["lease"]) == ("clerk", 7, 1.0)
+    (item,) = cli.ok("agents", "ls", "--json").objects
+    assert (item["name"], item["slots"], item["lease"]) == ("clerk", 7, 1.0)
     bad = cli("agent", "--app", APP, "--lease", "0.01")
     assert bad.code == 2
     assert "lease=0.01 is not usable: expected 0.2 to 3600 seconds" in bad.err
@@ -140,7 +140,7 @@ def test_several_processes_are_watched_over(cli: Cli, spawn: Spawner, tmp_path: 
     ready = tmp_path / "ready"
     parent = spawn("agent", "--app", APP, "--processes", "2", "--ready-file", str(ready))
     parent.says(" ready ", 2)
-    agents = {one["id"]: one["pid"] for one in cli.ok("agents", "ls", "--json").objects}
+    agents = {item["id"]: item["pid"] for item in cli.ok("agents", "ls", "--json").objects}
     assert len(agents) == 2
     eventually_sync(ready.exists)
     assert json.loads(ready.read_text())["state"] == "ready"
@@ -156,7 +156,7 @@ def test_several_processes_are_watched_over(cli: Cli, spawn: Spawner, tmp_path: 
 
 
 def test_a_process_that_a_handler_ends_is_started_again(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
-    """It says 0, as a program that is done."""
+    """A crashed child can exit with 0, like one that has finished."""
     (tmp_path / "ending.py").write_text("""from streammesh import Agent, TaskContext
 import os
 agent = Agent("ending", lease=1.0)
@@ -193,7 +193,7 @@ def test_children_drain_when_their_parent_is_killed(cli: Cli, spawn: Spawner) ->
     parent.says(" ready ", 2)
     parent.popen.kill()
     eventually_sync(lambda: cli.ok("agents", "ls", "-q").lines == [], timeout=20)
-    kinds = {one["state"] for one in cli.ok("agents", "ls", "--gone", "1h", "--json").objects}
+    kinds = {item["state"] for item in cli.ok("agents", "ls", "--gone", "1h", "--json").objects}
     assert kinds == {"left"}
 
 
@@ -218,10 +218,10 @@ def test_a_second_signal_stops_at_once(cli: Cli, spawn: Spawner) -> None:
 
 
 def test_one_signal_to_all_processes_of_a_service_drains(cli: Cli, spawn: Spawner) -> None:
-    """As systemd sends it: a child gets it from there, and from its parent."""
+    """systemd signals the whole group, so a child gets the signal directly and from its parent."""
     parent = spawn("agent", "--app", APP, "--processes", "2")
     parent.says(" ready ", 2)
-    children = [int(one["pid"]) for one in cli.ok("agents", "ls", "--json").objects]
+    children = [int(item["pid"]) for item in cli.ok("agents", "ls", "--json").objects]
     cli.ok("enqueue", "hold", "seconds:=2", "--id", "t", "-q")
     eventually_sync(lambda: cli.state("t") == "running")
     for child in children:
@@ -253,7 +253,7 @@ def test_reload_starts_anew_when_a_file_changes(cli: Cli, spawn: Spawner, tmp_pa
 
     eventually_sync(changed, timeout=20)
     eventually_sync(lambda: cli("call", "version", "--timeout", "5s", "-q").out.strip() == "2", timeout=20)
-    # Half of a file was saved.
+    # Simulate a half-saved file.
     app.write_text("def version(:")
     agent.says("waiting for a file to change")
     app.write_text(APP_SOURCE.format(3))
@@ -313,12 +313,12 @@ def test_dev_is_a_server_and_agents_and_ctrl_c_drains(spawn: Spawner, tmp_path: 
 
 def test_dev_keeps_nothing_when_asked(spawn: Spawner, tmp_path: Path) -> None:
     process = dev(spawn, tmp_path, "--ephemeral", "--json")
-    said = json.loads(process.out)
-    assert said["url"].startswith("unix://")
-    assert Path(said["data"]).is_dir()
+    output = json.loads(process.out)
+    assert output["url"].startswith("unix://")
+    assert Path(output["data"]).is_dir()
     process.send(signal.SIGTERM)
     assert process.ends() == 143
-    assert not Path(said["data"]).exists()
+    assert not Path(output["data"]).exists()
     assert not (tmp_path / ".streammesh").exists()
 
 

@@ -1,4 +1,4 @@
-"""`agents` and `caps`: who is here, whether they answer, draining, pausing."""
+"""The `agents` and `caps` commands: listing, pinging, draining and pausing."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_drain_that_takes_too_long_is_exit_5(cli: Cli, spawn: Spawner) -> None:
 
 
 def test_caps_are_listed_with_what_they_take(shop: Cli) -> None:
-    listed = {one["capability"]: one for one in shop.ok("caps", "ls", "--json").objects}
+    listed = {item["capability"]: item for item in shop.ok("caps", "ls", "--json").objects}
     assert listed["greet"]["takes"] == "name, times?"
     assert (listed["greet"]["agents"], listed["greet"]["paused_by"]) == (1, None)
     assert "Says hello." in shop.ok("caps", "ls").out

@@ -1,4 +1,4 @@
-"""`auction`: opened, looked into and cancelled from a shell."""
+"""The `auction` commands: open, show and cancel."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def test_open_show_and_cancel_while_it_waits_in_the_queue(cli: Cli) -> None:
     assert again.json == {"id": "doc-1", "created": False}
     assert "already exists" in again.err
     assert cli("auction", "open", "summarize", "text=other", "--id", "doc-1").code == 6
-    assert [one["state"] for one in cli.ok("auction", "ls", "--json").objects] == ["queued"]
+    assert [item["state"] for item in cli.ok("auction", "ls", "--json").objects] == ["queued"]
     assert cli.ok("auction", "ls", "-q").lines == ["doc-1"]
     assert "no_bids" in cli.ok("auction", "ls").out
     shown = cli.ok("auction", "show", "doc-1").out

@@ -1,4 +1,4 @@
-"""`dead`: filters, dry runs, the question before anything is done to many, replay, removal."""
+"""The `dead` commands: filters, dry runs, confirmation, replay and removal."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from tests.support.eventually import eventually_sync
 
 @pytest.fixture
 def letters(shop: Cli) -> list[str]:
-    """Two of `broken`, one of `greet`; nothing else."""
+    """Create exactly three dead letters: two of `broken` and one of `greet`."""
     shop("dead", "rm", "--all", "--yes")
     shop("call", "broken", "text=one", "--id", "d1")
     shop("call", "broken", "text=two", "--id", "d2")
     shop("call", "greet", "wrong=1", "--id", "d3")
-    # The ids are used again by each test: a known id would be the old task.
+    # Each test reuses the IDs, and an existing ID would refer to the old task.
     for id in ("d1", "d2", "d3"):
         if shop("dead", "show", id).code == 4:
             shop.ok("task", "retry", id)
@@ -31,9 +31,9 @@ def test_ls_and_its_filters(shop: Cli, letters: list[str]) -> None:
     assert shop.ok("dead", "ls", "-q", "--error", "^invalid_payload").lines == ["d3"]
     assert sorted(shop.ok("dead", "ls", "-q", "--since", "1h").lines) == letters
     assert shop.ok("dead", "ls", "-q", "--since", "2100-01-01").lines == []
-    one = next(one for one in shop.ok("dead", "ls", "--json").objects if one["id"] == "d1")
-    assert (one["reason"], one["error"]) == ("failed", "ValueError: cannot do this: one")
-    assert (one["payload"], one["attempts"] >= 1) == ({"text": "one"}, True)
+    item = next(item for item in shop.ok("dead", "ls", "--json").objects if item["id"] == "d1")
+    assert (item["reason"], item["error"]) == ("failed", "ValueError: cannot do this: one")
+    assert (item["payload"], item["attempts"] >= 1) == ({"text": "one"}, True)
     text = shop.ok("dead", "ls").out
     assert text.split("\n")[0].split() == ["ID", "CAPABILITY", "REASON", "ATTEMPTS", "AT", "ERROR"]
     limited = shop("dead", "ls", "--limit", "1")
@@ -91,7 +91,7 @@ def test_rm_takes_them_away(shop: Cli, letters: list[str]) -> None:
 
 
 def test_a_letter_that_was_a_message_cannot_be_replayed(cli: Cli) -> None:
-    """A message is for one agent; a task is for anybody."""
+    """A message is addressed to one agent, so it cannot be replayed like a task."""
     with Redis.from_url(cli.url) as redis:
         redis.zadd(f"{{{cli.namespace}}}:letters", {"inbox": 1})
         redis.xadd(f"{{{cli.namespace}}}:dead:inbox", {"id": "m1", "payload": "1", "reason": "message_failed"})

@@ -137,8 +137,8 @@ def test_a_line_without_a_usable_id(cli: Cli, line: str) -> None:
 def test_call_prints_the_result(shop: Cli) -> None:
     assert shop.ok("call", "greet", "name=Ada", "times:=2").json == {"hello": "AdaAda"}
     assert shop.ok("call", "headers", "--header", "tenant=blue").json == {"tenant": "blue"}
-    said = shop.ok("call", "greet", "name=Ada", "--id", "known", "--json").json
-    assert said == {"id": "known", "state": "succeeded", "result": {"hello": "Ada"}}
+    output = shop.ok("call", "greet", "name=Ada", "--id", "known", "--json").json
+    assert output == {"id": "known", "state": "succeeded", "result": {"hello": "Ada"}}
     again = shop.ok("call", "greet", "name=Ada", "--id", "known")
     assert again.json == {"hello": "Ada"}
     assert "task known already exists" in again.err
@@ -156,11 +156,11 @@ def test_call_prints_the_result(shop: Cli) -> None:
     ],
 )
 def test_call_tells_what_became_of_it(shop: Cli, arguments: list[str], code: int, state: str, says: str) -> None:
-    plain, said = shop("call", *arguments), shop("call", *arguments, "--json")
-    assert (plain.code, plain.out, said.code) == (code, "", code)
+    plain, output = shop("call", *arguments), shop("call", *arguments, "--json")
+    assert (plain.code, plain.out, output.code) == (code, "", code)
     assert f" {state}: " in plain.err
     assert says in plain.err
-    assert (said.json["state"], says in said.json["error"]) == (state, True)
+    assert (output.json["state"], says in output.json["error"]) == (state, True)
     for id in shop.ok("task", "ls", "-q", "--state", "running").lines:
         shop("task", "cancel", id)
 

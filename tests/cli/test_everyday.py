@@ -1,4 +1,4 @@
-"""People meet these each day: the same options everywhere, names that the shell completes, narrow terminals."""
+"""Usability: consistent options, shell completion of names, and narrow terminals."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from tests.support.closed_port import CLOSED
 
 def _commands(group: click.Group, context: click.Context) -> Iterator[click.Command]:
     for name in group.list_commands(context):
-        one = group.get_command(context, name)
-        assert one is not None
-        yield from _commands(one, context) if isinstance(one, click.Group) else [one]
+        item = group.get_command(context, name)
+        assert item is not None
+        yield from _commands(item, context) if isinstance(item, click.Group) else [item]
 
 
 def test_the_options_of_lists_are_the_same_everywhere() -> None:
     seen: dict[str, set[str]] = {}
-    for one in _commands(root, click.Context(root)):
-        for option in one.params:
+    for item in _commands(root, click.Context(root)):
+        for option in item.params:
             if getattr(option, "hidden", False):
                 continue
             for name in {"--state", "--status", "--since", "--limit", "-n"}.intersection(option.opts):
@@ -130,6 +130,6 @@ def test_a_table_folds_where_the_terminal_is_narrow(monkeypatch: pytest.MonkeyPa
         monkeypatch.setenv("COLUMNS", str(columns))
         lines = Output(json=False, quiet=False, color=False, time=None).tabular(heads, [row])
         assert max(map(cells, lines)) <= columns
-        said = " ".join(lines)
-        assert all(word in said for word in (*heads, *row[:5], "ValueError"))
+        output = " ".join(lines)
+        assert all(word in output for word in (*heads, *row[:5], "ValueError"))
         assert (len(lines) == 2) == (columns == 200)

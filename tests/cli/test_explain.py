@@ -1,4 +1,4 @@
-"""`task explain`: one causal line for every state that a task can be in."""
+"""`task explain` gives a one-line cause for every task state."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from tests.support.eventually import eventually_sync
 
 
 def explained(cli: Cli, id: str) -> tuple[str, str, str]:
-    said = cli.ok("task", "explain", id, "--json").json
-    assert cli.ok("task", "explain", id).out.startswith(f"{said['state']}: ")
+    output = cli.ok("task", "explain", id, "--json").json
+    assert cli.ok("task", "explain", id).out.startswith(f"{output['state']}: ")
     assert len(cli.ok("task", "explain", id).lines) == 1
-    return said["state"], said["cause"], said["text"]
+    return output["state"], output["cause"], output["text"]
 
 
 def test_what_has_ended(shop: Cli) -> None:
@@ -48,7 +48,7 @@ def test_what_is_delayed(shop: Cli) -> None:
     assert (state, word) == ("delayed", "delayed")
     assert "starts in 59m" in text or "starts in 1h00m" in text
     shop.ok("enqueue", "flaky", "--id", "again")
-    # It is tried again meanwhile: one look has to show it.
+    # The task is retried in the meantime, so check a single snapshot.
     why = re.compile(r"delayed: next attempt in .*, after error in attempt \d: ConnectionError: not now")
     eventually_sync(lambda: why.match(shop.ok("task", "explain", "again").out) is not None)
 
@@ -128,7 +128,7 @@ def test_what_is_due_while_nobody_is_there(cli: Cli) -> None:
 
 
 def test_it_would_start_at_once(cli: Cli) -> None:
-    """Only for a moment on a healthy mesh: here an agent is registered that does not read."""
+    """This state is brief in a healthy mesh, so register an agent that never claims tasks."""
     cli.ok("enqueue", "greet", "--id", "t")
     prefix = f"{{{cli.namespace}}}:"
     now = cli.redis("TIME")[0]

@@ -1,4 +1,4 @@
-"""The output of `task stream` and `run stream`: texts as they come, and what is void or missing on stderr."""
+"""The output of `task stream` and `run stream`, including restarts and gaps."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PARTS: list[Chunk | Restarted] = [
 
 
 class Told:
-    """A task that gives out PARTS, of which some are missing after the first two."""
+    """A task that emits PARTS, with a gap after the first two."""
 
     id = "t-1"
 
@@ -45,21 +45,21 @@ def output(*, json: bool) -> Output:
 
 
 async def test_texts_stand_behind_each_other(capsys: pytest.CaptureFixture[str]) -> None:
-    told: Any = Told()
-    assert await chunks(output(json=False), told, "") == 0
-    said = capsys.readouterr()
-    assert said.out == 'Once up\nOnce\n{"a": 1}\n'
-    assert "warning: 3 chunks are missing" in said.err
-    assert "attempt 2 started; discard its earlier output" in said.err
+    reported: Any = Told()
+    assert await chunks(output(json=False), reported, "") == 0
+    printed = capsys.readouterr()
+    assert printed.out == 'Once up\nOnce\n{"a": 1}\n'
+    assert "warning: 3 chunks are missing" in printed.err
+    assert "attempt 2 started; discard its earlier output" in printed.err
 
 
 async def test_json_has_a_line_for_each_part(capsys: pytest.CaptureFixture[str]) -> None:
-    told: Any = Told(TaskDead("out of ink", id="t-1"))
-    assert await chunks(output(json=True), told, "") == 1
-    said = capsys.readouterr()
-    assert said.out.splitlines()[1:4] == [
+    reported: Any = Told(TaskDead("out of ink", id="t-1"))
+    assert await chunks(output(json=True), reported, "") == 1
+    printed = capsys.readouterr()
+    assert printed.out.splitlines()[1:4] == [
         '{"value": "up", "attempt": 1, "step": "", "cursor": "1-0/1"}',
         '{"restarted": true, "attempt": 2, "step": "", "cursor": "2-0/-1"}',
         '{"value": "Once\\n", "attempt": 2, "step": "tell.0", "cursor": "3-0/0"}',
     ]
-    assert "t-1 did not succeed: out of ink" in said.err
+    assert "t-1 did not succeed: out of ink" in printed.err

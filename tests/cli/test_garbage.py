@@ -1,4 +1,4 @@
-"""Looking, whatever is in the server: each command that looks, with each key of a mesh spoilt in each way."""
+"""Every read-only command handles every kind of corruption of every key."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.support.servers import Server
 
 LOOKS = {name: command for name, command in every() if command.looks}
 WAYS = ("other", "garbled", "huge")
-#: One in so many of all pairs is tried each time, the rest with --slow.
+#: Only one in this many combinations runs by default. The rest run with --slow.
 SAMPLE = 29
 
 
 @dataclass(frozen=True)
 class Mesh:
-    """A mesh with something of everything, and how to put it right again."""
+    """A mesh with every kind of object, which can be restored after each corruption."""
 
     cli: Cli
     client: redis.Redis
@@ -81,7 +81,7 @@ def mesh(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[M
             process.popen.wait(10)
         client = redis.Redis.from_url(server.url)
         keys = sorted(client.scan_iter(f"{{{namespace}}}:*", count=1000))
-        # Nothing may go by itself meanwhile.
+        # No key may expire during the test.
         for key in keys:
             client.persist(key)
         agent = cli.ok("agents", "ls", "-q").lines[-1]
@@ -107,7 +107,7 @@ def mesh(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[M
 
 
 def judged(mesh: Mesh, name: str, key: bytes, way: str, good: Mapping[str, Outcome]) -> str:
-    """The fault of that look; '' when it has none."""
+    """Describe what is wrong with a command's outcome, or return an empty string."""
     seen = mesh.look(name)
     known = key.decode().partition("}:")[2]
     what = f"{name} with {known} {way}: {seen.code} {seen.out[-200:]} {seen.err[-400:]}"
@@ -115,7 +115,7 @@ def judged(mesh: Mesh, name: str, key: bytes, way: str, good: Mapping[str, Outco
         return what
     if known == "meta":
         return "" if seen.code in (0, 1, 2) and (seen.code == 0 or "meta" in seen.err + seen.out) else what
-    # A command that does not need that very key works as before.
+    # A command that does not read the corrupt key must still work.
     listing = name.endswith(" ls") or name in ("info", "keys", "top")
     if listing and seen.code and known.encode() not in (seen.err + seen.out).encode():
         return what
@@ -154,7 +154,7 @@ def tried(mesh: Mesh, some: list[tuple[str, bytes, str]]) -> list[str]:
             wrong += [judged(mesh, name, key, way, {}) for name, other, how in some if (other, how) == (key, way)]
         finally:
             mesh.mend(key)
-    return [one for one in wrong if one]
+    return [item for item in wrong if item]
 
 
 @pytest.mark.full

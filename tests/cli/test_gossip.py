@@ -1,6 +1,4 @@
-"""`gossip`: what agents tell each other, whether all know the same, and what `info` says of that; with processes that
-gossip.
-"""
+"""The `gossip` commands and the gossip line of `info`, with real agent processes."""
 
 from __future__ import annotations
 
@@ -32,7 +30,7 @@ def chat(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
 
 
 def ids(cli: Cli) -> dict[str, str]:
-    return {one["name"]: one["id"] for one in cli.ok("agents", "ls", "--json").objects}
+    return {item["name"]: item["id"] for item in cli.ok("agents", "ls", "--json").objects}
 
 
 def test_what_is_set_on_one_is_known_everywhere_and_they_converge(chat: Cli) -> None:
@@ -64,7 +62,7 @@ def test_the_digest_names_owners_versions_and_who_is_behind(chat: Cli) -> None:
     def known() -> bool:
         seen = chat.ok("gossip", "digest", "--json").json["agents"]
         assert set(seen) == set(id.values())
-        return all(set(one["versions"]) == set(seen) and not one["behind"] for one in seen.values())
+        return all(set(item["versions"]) == set(seen) and not item["behind"] for item in seen.values())
 
     eventually_sync(known, timeout=20)
     text = chat.ok("gossip", "digest")

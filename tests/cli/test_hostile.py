@@ -1,4 +1,4 @@
-"""The text of strangers reaches no terminal and no log as it is: every command, in every way of output."""
+"""No command, in any output format, passes control characters from stored data to a terminal or log."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def client(server: Server) -> Iterator[redis.Redis]:
 
 
 def raw(word: object) -> bytes:
-    """The bytes of a word; U+DCFF stands for the byte 0xff, which is no text."""
+    """Encode a string. U+DCFF becomes the byte 0xff, which is not valid UTF-8."""
     return str(word).encode("utf-8", "surrogateescape")
 
 
 def sow(client: redis.Redis, namespace: str) -> dict[str, str]:
-    """A mesh of which a stranger wrote every key, with names that can be typed where a command wants one."""
+    """A mesh with untrusted data in every key, and with valid names to pass to the commands."""
     tag = f"{{{namespace}}}:"
     now, at = int(client.time()[0]) * 1000, "2026-11-22T07:00:00.000Z"
     b = BAD
@@ -214,7 +214,7 @@ def sow(client: redis.Redis, namespace: str) -> dict[str, str]:
 
 
 def unclean(text: str, styled: bool) -> str:
-    """The parts of the text that a terminal would obey."""
+    """Return the control sequences in the text that a terminal would interpret."""
     if styled:
         for style in ("31", "32", "33", "34", "35", "36", "1", "0", "31m\x1b[1"):
             text = text.replace(f"\x1b[{style}m", "")
@@ -242,7 +242,7 @@ def test_no_command_lets_a_control_character_of_a_stranger_out(client: redis.Red
 
 @pytest.mark.parametrize("name", ["task", "run", "vote", "schedule", "auction"])
 def test_the_sown_mesh_is_seen(client: redis.Redis, server: Server, name: str) -> None:
-    """Or the test above would prove nothing."""
+    """Check that the data reaches the output, because otherwise the test above could not fail."""
     cli = Cli(server.url, f"t-{secrets.token_hex(5)}")
     sow(client, cli.namespace)
     seen = cli.ok(name, "ls")

@@ -1,4 +1,4 @@
-"""`inbox`: questions of runs are found and answered from a shell, also while no agent is alive."""
+"""The `inbox` commands, with and without a live agent."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ def test_questions_are_listed_shown_and_answered(cli: Cli, spawn: Spawner) -> No
     asked(cli, "r7/ask.0")
     assert re.search(r"r7/ask\.0 +finance +\S+ +\S+ +Refund order 7\?", cli.ok("inbox", "ls").out)
     assert cli.ok("inbox", "ls", "--to", "sales").out == ""
-    one = cli.ok("inbox", "ls", "--to", "finance", "--json").json
-    assert one == cli.ok("inbox", "show", "r7/ask.0", "--json").json
-    assert (one["question"], one["options"], one["run"]) == ("Refund order 7?", ["refund", "refuse"], "r7")
+    item = cli.ok("inbox", "ls", "--to", "finance", "--json").json
+    assert item == cli.ok("inbox", "show", "r7/ask.0", "--json").json
+    assert (item["question"], item["options"], item["run"]) == ("Refund order 7?", ["refund", "refuse"], "r7")
     assert "inbox answer r7/ask.0 refuse\n" in cli.ok("inbox", "show", "r7/ask.0").err
-    said = cli.ok("run", "explain", "r7").out
+    output = cli.ok("run", "explain", "r7").out
     assert re.match(
-        r"parked: waits for an answer from finance \(for \S+\): Refund order 7\? \(streammesh inbox show r", said
+        r"parked: waits for an answer from finance \(for \S+\): Refund order 7\? \(streammesh inbox show r", output
     )
     answer = cli.ok("inbox", "answer", "r7/ask.0", "refund", "--by", "jane", "--note", "damaged in transit")
     assert answer.out == "r7/ask.0\n"
     asked(cli, "r7/ask.1")
     assert re.search(r"succeeded .* jane via cli: damaged in transit", cli.ok("run", "show", "r7").out)
-    (step,) = [one for one in cli.ok("run", "show", "r7", "--json").json["steps"] if one["path"] == "ask.0"]
+    (step,) = [item for item in cli.ok("run", "show", "r7", "--json").json["steps"] if item["path"] == "ask.0"]
     assert [step[name] for name in ("to", "by", "via", "note")] == ["finance", "jane", "cli", "damaged in transit"]
     assert "amount:=… reason=…" in cli.ok("inbox", "show", "r7/ask.1").err
     mine = cli.ok("inbox", "answer", "r7/ask.1", "amount:=480", "reason=broken", "--json").json
@@ -47,7 +47,7 @@ def test_questions_are_listed_shown_and_answered(cli: Cli, spawn: Spawner) -> No
     asked(cli, "r7/ask.2")
     cli.ok("inbox", "answer", "r7/ask.2", "no, thanks")
     assert cli.ok("run", "wait", "r7", "--timeout", "10s").json == ["refund", 480, "broken", "no, thanks"]
-    kinds = [one["type"] for one in cli.ok("events", "--type", "ask.", "--json").objects]
+    kinds = [item["type"] for item in cli.ok("events", "--type", "ask.", "--json").objects]
     assert kinds == ["ask.opened", "ask.answered"] * 3
 
 
@@ -99,8 +99,8 @@ def test_what_cannot_be_an_answer_is_refused_with_its_exit_code(cli: Cli, spawn:
         assert says in outcome.err
     cli.ok("inbox", "answer", "r7/ask.0", "-p", '"refund"')
     asked(cli, "r7/ask.1")
-    misfit = cli("inbox", "answer", "r7/ask.1", "amount=much")
-    assert (misfit.code, "amount: expected a whole number, got a string" in misfit.err) == (2, True)
+    invalid = cli("inbox", "answer", "r7/ask.1", "amount=much")
+    assert (invalid.code, "amount: expected a whole number, got a string" in invalid.err) == (2, True)
     cli.ok("run", "terminate", "r7")
     assert cli("inbox", "answer", "r7/ask.1", "amount:=1").code == 6
     assert cli.ok("inbox", "ls", "--json").out == ""

@@ -1,4 +1,4 @@
-"""`info`, `top`, `keys`, `doctor`: numbers that are right, lines that can be pasted, judgements with a cure."""
+"""The `info`, `top`, `keys` and `doctor` commands."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_info_is_the_golden_screen(cli: Cli) -> None:
         (r"in 59m\d\ds|in 1h00m", "in 1h00m"),
     ]:
         screen = re.sub(pattern, instead, screen)
-    # The age of the oldest is a matter of milliseconds: the column keeps its place, the figure does not matter.
+    # The age of the oldest task varies, so mask its value but keep the column width.
     screen = re.sub(r" +#s", "      #s", screen)
     assert screen == (GOLDEN / "info.txt").read_text()
 
@@ -88,9 +88,9 @@ def test_top_without_a_terminal_is_a_table_for_each_look(shop: Cli) -> None:
 def test_every_line_that_keys_prints_works(shop: Cli) -> None:
     shop.ok("call", "greet", "name=x")
     listed = shop.ok("keys", "--json").objects
-    kinds = {one["key"]: one["type"] for one in listed if "key" in one}
+    kinds = {item["key"]: item["type"] for item in listed if "key" in item}
     assert kinds[f"{{{shop.namespace}}}:tasks:<capability>"] == "STREAM"
-    lines = [line for one in listed for line in one["lines"]]
+    lines = [line for item in listed for line in item["lines"]]
     assert len(lines) >= 20
     text = shop.ok("keys").out
     assert all(line in text for line in lines if "replies" not in line)
@@ -139,7 +139,7 @@ def test_a_mesh_in_memory_has_no_redis_cli() -> None:
 
 def verdicts(cli: Cli, url: str | None = None) -> tuple[int, dict[str, tuple[str, str, str]]]:
     outcome = cli("doctor", "--json", url=url)
-    found = {one["subject"]: (one["verdict"], one["text"], one["cure"]) for one in outcome.json["findings"]}
+    found = {item["subject"]: (item["verdict"], item["text"], item["cure"]) for item in outcome.json["findings"]}
     assert outcome.json["healthy"] == (outcome.code == 0)
     return outcome.code, found
 

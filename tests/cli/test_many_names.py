@@ -1,4 +1,4 @@
-"""A mesh of very many capabilities and letters: whoever looks goes through a page, and says so."""
+"""With very many capabilities and dead letters, commands read one page and report the truncation."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_a_look_goes_through_a_page_and_what_agents_offer_is_in_it(mesh: M
     async with working(mesh, agent):
         seen = await mesh.status.overview()
         assert (len(seen.capabilities), seen.known) == (PAGE, NAMES + 1)
-        assert [one.capability for one in seen.capabilities if one.agents] == ["zoom"]
+        assert [item.capability for item in seen.capabilities if item.agents] == ["zoom"]
         names, known = await mesh.status.page(NAMES + 1)
         assert known == NAMES + 1 == len(names)
     for look in (
@@ -77,7 +77,7 @@ async def test_a_look_goes_through_a_page_and_what_agents_offer_is_in_it(mesh: M
     assert not (await TaskListing(mesh.store, mesh.keys).tasks({TaskState.QUEUED})).complete
     with pytest.MonkeyPatch.context() as patch:
         count = Counting(mesh, patch)
-        findings = {one.subject: one.text for one in await examine_mesh(mesh.store, mesh.keys)}
+        findings = {item.subject: item.text for item in await examine_mesh(mesh.store, mesh.keys)}
         assert count.commands < 20 * PAGE
     assert findings["capabilities"].startswith(f"{PAGE} of {NAMES + 1} were looked at")
     assert "stream" not in findings, "a capability beyond the page is none that was never offered"
@@ -91,9 +91,9 @@ async def test_a_death_goes_through_what_the_dead_offered_alone(mesh: Mesh, url:
         before = await redis.info("commandstats")
         assert (await mesh.registry.expire()).dead == (id,)
         after = await redis.info("commandstats")
-    calls = {name: one["calls"] - before.get(name, {"calls": 0})["calls"] for name, one in after.items()}
+    calls = {name: item["calls"] - before.get(name, {"calls": 0})["calls"] for name, item in after.items()}
     assert calls["cmdstat_srem"] >= 2
-    # Other tests use the same server meanwhile: far from one for each name.
+    # Other tests share the server, so check only that there is far less than one command per name.
     assert sum(calls.values()) < NAMES
     assert await mesh.store.command("SMEMBERS", mesh.keys.cap_agents("cap1")) == []
 
@@ -124,18 +124,18 @@ async def test_letters_are_read_from_the_newest_and_no_further_than_shown(url: s
             count = Counting(mesh, patch)
             letters, older, _ = await mesh.dead.newest(100)
             assert count.elements <= 2 * 1002 + 400  # the names, and letters of two of them
-        assert [one.id for one in letters] == [f"d{n}" for n in range(2900, 3000)]
+        assert [item.id for item in letters] == [f"d{n}" for n in range(2900, 3000)]
         assert older == 2900
-        assert [one.payload for one in letters] == [f"[{n}]" for n in range(2900, 3000)]
+        assert [item.payload for item in letters] == [f"[{n}]" for n in range(2900, 3000)]
         bare, older, _ = await mesh.dead.newest(1, payloads=False)
         assert (bare[0].id, bare[0].payload, older) == ("d2999", "", 2999)
         assert await mesh.dead.payload(bare[0]) == "[2999]"
         every, older, _ = await mesh.dead.newest(5000)
-        assert ([one.id for one in every], older) == ([f"d{n}" for n in range(3000)], 0)
+        assert ([item.id for item in every], older) == ([f"d{n}" for n in range(3000)], 0)
         odd, _, _ = await mesh.dead.newest(2, error="odd")
-        assert [one.id for one in odd] == ["d1007", "d2007"]
+        assert [item.id for item in odd] == ["d1007", "d2007"]
         late, _, _ = await mesh.dead.newest(5000, since=iso(1_700_000_002_990))
-        assert [one.id for one in late] == [f"d{n}" for n in range(2990, 3000)]
+        assert [item.id for item in late] == [f"d{n}" for n in range(2990, 3000)]
         await mesh.store.command("HSET", mesh.keys.task("d5"), "capability", "zoom", "letter", "6-0")
         with pytest.MonkeyPatch.context() as patch:
             count = Counting(mesh, patch)

@@ -1,6 +1,4 @@
-"""The commands on meshes that are not everyday's: several shards, a full server, bytes that are no text,
-odd locales.
-"""
+"""Commands in unusual conditions: several shards, a full server, invalid UTF-8 and unusual locales."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ from tests.support.servers import Server
 
 @pytest.mark.full
 def test_a_disk_that_is_full_is_said_with_its_cure(tmp_path: Path) -> None:
-    """The folder of the server is one in which nobody can write."""
+    """The server's data directory is not writable."""
     server = Server("valkey", tmp_path, {"save": "3600 1", "enable-protected-configs": "yes"})
     server.start()
     try:
@@ -35,13 +33,13 @@ def test_a_disk_that_is_full_is_said_with_its_cure(tmp_path: Path) -> None:
         assert (refused.code, refused.out) == (3, "")
         assert "cannot write to its disk" in refused.err
         assert "MISCONF" in refused.err
-        (disk,) = [one for one in cli("doctor", "--json").json["findings"] if one["subject"] == "disk"]
+        (disk,) = [item for item in cli("doctor", "--json").json["findings"] if item["subject"] == "disk"]
         assert disk["verdict"] == "fault"
         assert "MISCONF" in disk["text"]
         assert "free disk space on the server" in disk["cure"]
         assert cli.ok("task", "ls", "-q").lines == ["before"]
     finally:
-        # It would not go before it has saved.
+        # The server would not exit until it has saved.
         server.kill()
 
 
@@ -80,7 +78,10 @@ def test_three_shards_look_like_one_mesh(sharded: Cli) -> None:
     for n in range(6):
         assert "starts in" in sharded.ok("task", "explain", f"later{n}").out
         assert sharded.ok("task", "cancel", f"later{n}").code == 0
-    assert {one["type"] for one in sharded.ok("task", "tail", "-F", "--json").objects} >= {"task.dead", "agent.joined"}
+    assert {item["type"] for item in sharded.ok("task", "tail", "-F", "--json").objects} >= {
+        "task.dead",
+        "agent.joined",
+    }
 
 
 def test_a_full_server_refuses_the_task_and_says_so(tmp_path: Path) -> None:
@@ -96,7 +97,7 @@ def test_a_full_server_refuses_the_task_and_says_so(tmp_path: Path) -> None:
         assert "is out of memory and refused the write; raise maxmemory" in outcome.err
         assert cli.ok("task", "ls", "-q").lines == ["before"]
         assert "fault" in [
-            one["verdict"] for one in cli("doctor", "--json").json["findings"] if one["subject"] == "memory"
+            item["verdict"] for item in cli("doctor", "--json").json["findings"] if item["subject"] == "memory"
         ]
     finally:
         server.stop()
@@ -138,8 +139,8 @@ def test_an_ascii_terminal_gets_every_screen(cli: Cli) -> None:
 
 def test_the_app_may_come_from_the_environment(cli: Cli, spawn: Spawner) -> None:
     spawn("agent", STREAMMESH_APP=APP, STREAMMESH_AGENT_NAME="clerk", STREAMMESH_AGENT_SLOTS="5").says(" ready ")
-    (one,) = eventually_sync(lambda: cli.ok("agents", "ls", "--json").objects)
-    assert (one["name"], one["slots"]) == ("clerk", 5)
+    (item,) = eventually_sync(lambda: cli.ok("agents", "ls", "--json").objects)
+    assert (item["name"], item["slots"]) == ("clerk", 5)
 
 
 def test_errors_are_coloured_only_where_it_is_wanted(cli: Cli) -> None:

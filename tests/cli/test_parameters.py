@@ -1,4 +1,4 @@
-"""People type durations, points in time, fields and payloads, and read in words what is wrong with them."""
+"""Parsing of durations, timestamps, fields and payloads, and the errors for invalid values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command itself: help, version, completion, misspelt words, global options, how every call ends."""
+"""The root command: help, version, completion, typos, global options and exit codes."""
 
 from __future__ import annotations
 
@@ -40,21 +40,21 @@ def test_the_help_is_the_golden_text(cli: Cli, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_the_help_documents_every_exit_code(cli: Cli) -> None:
-    said = cli.ok("--help").out
+    output = cli.ok("--help").out
     assert set(EXIT_CODES) == {0, 1, 2, 3, 4, 5, 6, 130, 143}
     for code, meaning in EXIT_CODES.items():
-        assert f"  {code} " in said
-        assert meaning in " ".join(said.split())
+        assert f"  {code} " in output
+        assert meaning in " ".join(output.split())
 
 
 @pytest.mark.parametrize(("path", "command"), ALL, ids=[" ".join(path) for path, _ in ALL])
 def test_every_command_explains_itself(cli: Cli, path: tuple[str, ...], command: click.Command) -> None:
-    said = cli.ok(*path, "--help").out
-    assert (command.help or "").splitlines()[0] in " ".join(said.split())
+    output = cli.ok(*path, "--help").out
+    assert (command.help or "").splitlines()[0] in " ".join(output.split())
     for parameter in command.params:
         assert isinstance(parameter, click.Argument) or parameter.hidden or parameter.help, parameter  # type: ignore[attr-defined]
     if not isinstance(command, click.Group):
-        assert "--json" in said
+        assert "--json" in output
 
 
 def test_every_command_of_the_issue_is_there() -> None:
@@ -134,9 +134,9 @@ def test_a_misspelt_word_is_guessed(cli: Cli, typed: list[str], meant: str) -> N
 
 def test_without_a_command_the_help_goes_to_stderr(capsys: pytest.CaptureFixture[str]) -> None:
     assert run([]) == 2
-    said = capsys.readouterr()
-    assert said.out == ""
-    assert said.err.startswith("Usage: streammesh")
+    output = capsys.readouterr()
+    assert output.out == ""
+    assert output.err.startswith("Usage: streammesh")
 
 
 def test_global_options_stand_before_or_after_the_command(cli: Cli) -> None:
@@ -191,7 +191,7 @@ def test_a_fault_of_ours_is_one_line_and_with_v_the_traceback(cli: Cli, monkeypa
         raise ZeroDivisionError("oops")
 
     monkeypatch.setattr("streammesh.cli.commands.info.headline", stumble)
-    # No file is the application's.
+    # Treat every frame as library code.
     monkeypatch.setattr("streammesh.cli.exit_codes._LIBRARY_PATHS", ("/",))
     quiet, loud = cli("info"), cli("info", "-v")
     assert (quiet.code, loud.code) == (1, 1)
@@ -210,7 +210,7 @@ def test_a_fault_of_the_application_is_told_as_its_own(cli: Cli, monkeypatch: py
     assert "internal error in streammesh" not in seen.err
 
 
-#: With an option a Python begins as usual, and is not forked: its own streams are what is tested.
+#: An interpreter option bypasses the fork server, so the test sees the process's real streams.
 USUAL = ("-s",)
 
 
@@ -282,9 +282,9 @@ def test_without_a_url_a_private_server_is_told_or_refused(tmp_path: Path) -> No
     assert (refused.returncode, refused.stdout) == (2, "")
     assert "set STREAMMESH_REDIS_URL=redis://HOST:6379" in refused.stderr
     assert not (tmp_path / ".streammesh").exists()
-    told = streammesh("info", "--sample", "0")
-    assert told.returncode == 0
-    assert "an embedded server for this directory is starting in ./.streammesh" in told.stderr
+    reported = streammesh("info", "--sample", "0")
+    assert reported.returncode == 0
+    assert "an embedded server for this directory is starting in ./.streammesh" in reported.stderr
     for silent in (
         streammesh("info", "-q", "--sample", "0"),
         streammesh("info", "--sample", "0", "-u", "memory://x", STREAMMESH_EMBEDDED="0"),
@@ -301,8 +301,8 @@ def test_closed_streams_are_no_fault(url: str, closed: str) -> None:
 
 
 def test_a_time_without_a_zone_is_told(cli: Cli) -> None:
-    told = cli.ok("enqueue", "greet", "--at", "2999-12-01")
-    assert "2999-12-01 has no time zone; assuming local time: 2999-12-01T00:00:00" in told.err
+    reported = cli.ok("enqueue", "greet", "--at", "2999-12-01")
+    assert "2999-12-01 has no time zone; assuming local time: 2999-12-01T00:00:00" in reported.err
     assert "time zone" not in cli.ok("enqueue", "greet", "--at", "2999-12-01T00:00Z").err
     assert "time zone" not in cli.ok("-q", "enqueue", "greet", "--at", "2999-12-01").err
 

@@ -1,4 +1,4 @@
-"""`run` says what a parked run waits for: the same in the list, in the explanation and for programs."""
+"""`run ls`, `run explain` and --json agree on what a parked run is waiting for."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def parked(cli: Cli, id: str, *more: str) -> None:
 
 
 def listed(cli: Cli, id: str) -> str:
-    """The line of the run in the list."""
+    """Return the run's line in `run ls`."""
     (line,) = [line for line in cli.ok("run", "ls").lines if line.startswith(f"{id} ")]
     return line
 
 
 def signals(cli: Cli, id: str) -> dict[str, str]:
-    """The state of each signal that the run has got, by its name."""
+    """Return the state of each signal that the run has received, by name."""
     steps = cli.ok("run", "show", id, "--json").json["steps"]
     return {step["name"]: step["state"] for step in steps if step["what"] == "signal"}
 
@@ -45,14 +45,16 @@ def signals(cli: Cli, id: str) -> dict[str, str]:
 def test_the_list_and_the_explanation_say_the_real_waits_first(desk: Cli) -> None:
     parked(desk, "both")
     line, text = listed(desk, "both"), desk.ok("run", "explain", "both").out
-    for said in (line, text):
-        places = [said.index(word) for word in (" from sales", "Send it (", "signal paid", "signal signed", "; timer")]
-        assert places == sorted(places), said
-        assert "child" not in said, "nobody waits for it"
-        assert said.strip().endswith("; and 1 more"), "the update"
-    (one,) = [one for one in desk.ok("run", "ls", "--json").objects if one["id"] == "both"]
+    for output in (line, text):
+        places = [
+            output.index(word) for word in (" from sales", "Send it (", "signal paid", "signal signed", "; timer")
+        ]
+        assert places == sorted(places), output
+        assert "child" not in output, "nobody waits for it"
+        assert output.strip().endswith("; and 1 more"), "the update"
+    (item,) = [item for item in desk.ok("run", "ls", "--json").objects if item["id"] == "both"]
     shown = desk.ok("run", "show", "both", "--json").json
-    for waits in (one["waits"], shown["waits"]):
+    for waits in (item["waits"], shown["waits"]):
         assert [(wait["kind"], wait["name"]) for wait in waits] == [
             ("ask", "Send it"),
             ("signal", "paid"),
@@ -61,7 +63,9 @@ def test_the_list_and_the_explanation_say_the_real_waits_first(desk: Cli) -> Non
             ("signal", "update amend"),
         ]
     assert shown["cause"] == "ask"
-    (child,) = [one for one in desk.ok("run", "ls", "--workflow", "note", "--json").objects if one["parent"] == "both"]
+    (child,) = [
+        item for item in desk.ok("run", "ls", "--workflow", "note", "--json").objects if item["parent"] == "both"
+    ]
     assert "file-it at file-it.0" in listed(desk, child["id"])
     desk.ok("run", "terminate", "both", child["id"])
 

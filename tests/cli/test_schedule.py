@@ -1,4 +1,4 @@
-"""`schedule`: added, looked at, paused, started by hand and removed from a shell."""
+"""The `schedule` commands: add, show, pause, run-now and rm."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_ls_show_and_next(cli: Cli) -> None:
     assert "! no live agent has digest" in morning
     assert "task tidy        every 1m30s" in often
     assert cli.ok("schedule", "ls", "-q").lines == ["morning", "often"]
-    assert [one["name"] for one in cli.ok("schedule", "ls", "--json").objects] == ["morning", "often"]
+    assert [item["name"] for item in cli.ok("schedule", "ls", "--json").objects] == ["morning", "often"]
     shown = cli.ok("schedule", "show", "morning").out
     assert "starts   workflow digest" in shown
     assert "jitter   up to 300 s" in shown

@@ -1,4 +1,4 @@
-"""`task`: lists, records, waiting, cancelling, running again, following."""
+"""The `task` commands: ls, show, wait, cancel, retry and tail."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_ls_shows_every_state_newest_first(shop: Cli, held: str) -> None:
     shop("call", "broken", "--id", "ls-dead")
     shop.ok("call", "greet", "name=x", "--id", "ls-done")
     shop.ok("enqueue", "nobody-offers-this", "--id", "ls-queued")
-    listed = {one["id"]: one for one in shop.ok("task", "ls", "--json").objects}
+    listed = {item["id"]: item for item in shop.ok("task", "ls", "--json").objects}
     assert {id: listed[id]["state"] for id in listed if id.startswith("ls-")} == {
         "ls-delayed": "delayed",
         "ls-failed": "failed",
@@ -101,7 +101,7 @@ def test_wait_prints_results_and_the_worst_decides(shop: Cli, held: str) -> None
     shop("call", "refuse", "--id", "w2")
     assert shop.ok("task", "wait", "w1").json == {"hello": "a"}
     both = shop("task", "wait", "w1", "w2", "--json")
-    assert (both.code, [one["state"] for one in both.objects]) == (1, ["succeeded", "failed"])
+    assert (both.code, [item["state"] for item in both.objects]) == (1, ["succeeded", "failed"])
     late = shop("task", "wait", held, "--timeout", "100ms")
     assert late.code == 5
     assert "no result after 0.1 s" in late.err
@@ -145,7 +145,7 @@ def test_tail_follows_one_task_until_it_has_ended(shop: Cli) -> None:
     seen = shop("task", "tail", "followed", "--json")
     assert seen.code == 0
     assert seen.objects[-1]["result"] == "held"
-    assert any("progress" in one for one in seen.objects)
+    assert any("progress" in item for item in seen.objects)
     assert shop("task", "tail", "followed").out.splitlines()[-1].startswith("succeeded")
     shop("call", "refuse", "--id", "refused")
     assert shop("task", "tail", "refused").code == 1
@@ -156,9 +156,11 @@ def test_tail_shows_past_events_and_goes_on(shop: Cli, spawn: Spawner) -> None:
     past = shop.ok("task", "tail", "--no-follow", "--since", "1h")
     assert "task.dead" in past.out
     assert "cannot do this: \\x1b[31m" in past.out
-    kinds = {one["type"] for one in shop.ok("task", "tail", "-F", "--json").objects}
+    kinds = {item["type"] for item in shop.ok("task", "tail", "-F", "--json").objects}
     assert {"agent.joined", "task.dead"} <= kinds
-    assert {one["capability"] for one in shop.ok("task", "tail", "-F", "--json", "-c", "broken").objects} == {"broken"}
+    assert {item["capability"] for item in shop.ok("task", "tail", "-F", "--json", "-c", "broken").objects} == {
+        "broken"
+    }
     tail = spawn("-u", shop.url, "-N", shop.namespace, "task", "tail", "--json")
 
     def told() -> bool:

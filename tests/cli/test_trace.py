@@ -1,4 +1,4 @@
-"""`trace` rebuilds one tree of a flow, and `events` tells what happened."""
+"""The `trace` and `events` commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`vote`: opened, looked at, answered by hand, counted again, cancelled."""
+"""The `vote` commands: open, show, cast, recount and cancel."""
 
 from __future__ import annotations
 
@@ -8,19 +8,24 @@ from tests.cli.conftest import Cli
 
 
 def opened(cli: Cli, id: str, **rules: object) -> None:
-    """A vote of two agents that nobody has seen: nobody is here who would find them dead."""
+    """Open a vote of two agents that do not exist. No agent is running that would declare them dead."""
     motion = Motion.make("What do we drink?", ["tea", "milk"], deadline=600, **rules)  # type: ignore[arg-type]
     with Mesh.connect(cli.url, namespace=cli.namespace) as mesh:
         mesh.wait(lambda m: m.votes.open(motion, {"ann.1": 1, "bob.2": 2}, id=id))
 
 
 def test_open_asks_and_tells(shop: Cli) -> None:
-    said = shop.ok(
+    output = shop.ok(
         "vote", "open", "What do we drink?", "tea", "milk", "--topic", "taste", "-p", '"milk"', "--json"
     ).json
-    assert (said["outcome"], said["winner"], said["turnout"], said["confidence"]) == ("decided", "milk", 1.0, 1.0)
-    assert shop.ok("vote", "recount", said["id"], "--json").json["agrees"] is True
-    assert "the record agrees" in shop.ok("vote", "recount", said["id"]).out
+    assert (output["outcome"], output["winner"], output["turnout"], output["confidence"]) == (
+        "decided",
+        "milk",
+        1.0,
+        1.0,
+    )
+    assert shop.ok("vote", "recount", output["id"], "--json").json["agrees"] is True
+    assert "the record agrees" in shop.ok("vote", "recount", output["id"]).out
     text = shop.ok(
         "vote",
         "open",
@@ -46,7 +51,7 @@ def test_open_asks_and_tells(shop: Cli) -> None:
 
 
 def test_open_says_what_is_wrong(cli: Cli) -> None:
-    for words, code, said in (
+    for words, code, output in (
         (["?", "tea"], 2, "2 to 100"),
         (["?", "tea", "tea"], 2, "twice"),
         (["?", "tea", "milk"], 4, "no live agent votes on topic 'default'"),
@@ -57,7 +62,7 @@ def test_open_says_what_is_wrong(cli: Cli) -> None:
     ):
         ended = cli("vote", "open", *words)
         assert ended.code == code, (words, ended)
-        assert said in ended.err, words
+        assert output in ended.err, words
 
 
 def test_by_hand(cli: Cli) -> None:
@@ -79,8 +84,8 @@ def test_by_hand(cli: Cli) -> None:
     shown = cli.ok("vote", "show", "v").out
     assert ["ann.1", "1", "tea"] in [line.split() for line in shown.splitlines()]
     assert ["bob.2", "2", "abstain"] in [line.split() for line in shown.splitlines()]
-    told = cli.ok("vote", "show", "v", "--json").json
-    assert (told["decision"]["winner"], told["electorate"], told["ballots"]) == (
+    reported = cli.ok("vote", "show", "v", "--json").json
+    assert (reported["decision"]["winner"], reported["electorate"], reported["ballots"]) == (
         "tea",
         {"ann.1": 1, "bob.2": 2},
         {"ann.1": "1", "bob.2": "abstain"},
@@ -94,7 +99,7 @@ def test_ls_and_cancel(cli: Cli) -> None:
     opened(cli, "second", method="approval")
     assert cli.ok("vote", "ls", "-q").lines == ["second", "first"]
     assert cli.ok("vote", "cancel", "first", "--by", "ada").out == "cancelled\n"
-    listed = {one["id"]: one for one in cli.ok("vote", "ls", "--json").objects}
+    listed = {item["id"]: item for item in cli.ok("vote", "ls", "--json").objects}
     assert (listed["first"]["state"], listed["first"]["about"], listed["second"]["method"]) == (
         "cancelled",
         "cancelled by ada",
