@@ -29,7 +29,7 @@ from streammesh.declarations.declaration_checks import check_decorator, check_ta
 from streammesh.declarations.declared import Declaration, declare
 from streammesh.errors import ConfigError
 from streammesh.handlers.around import Around, ThreadHook, Work
-from streammesh.handlers.handler import BatchOptions, Handler, Isolation, Options, TaskDecorator
+from streammesh.handlers.handler import BatchOptions, CapabilityOptions, Handler, Isolation, TaskDecorator
 from streammesh.handlers.lifespan import Lifespan, given_by
 from streammesh.handlers.thread_hooks import check_hook
 from streammesh.limits.limit import Limit
@@ -181,7 +181,7 @@ class Agent:
         all tasks of a call have the same key. ``timeout`` is for one call; a parameter ``list[TaskContext]`` gets the
         contexts; other options as for `capability`. Raises ConfigError.
         """
-        from streammesh.handlers.batch import Batch, one_task
+        from streammesh.handlers.batch import BatchHandler, one_task
 
         check_decorator("batch", name)
         option_checks.known_only(given, BatchOptions.__annotations__, "agent.batch")
@@ -190,7 +190,7 @@ class Agent:
         def declared(function: Any) -> Any:
             self._check_new(name)
             gives = given_by(self.lifespans)
-            batch = Batch(name, function, size=size, wait=wait, at_once=at_once, by=by, timeout=timeout)
+            batch = BatchHandler(name, function, size=size, wait=wait, at_once=at_once, by=by, timeout=timeout)
             handler = Handler.make(name, task := one_task(batch, gives), gives=gives, **given)
             self.handlers[name] = replace(
                 handler, slots=batch.slots, bind_slots=batch.bind_slots, timeout=batch.timeout
@@ -236,7 +236,7 @@ class Agent:
             raise ConfigError(f"agent {self.name!r} has a limit {name!r} already")
         self.limits[made.name] = made
 
-    async def announce(self, capability: str, function: Callable[..., Any], **given: Unpack[Options]) -> None:
+    async def announce(self, capability: str, function: Callable[..., Any], **given: Unpack[CapabilityOptions]) -> None:
         """Add a capability while serving; options as for `capability`. Returns when the others can see it.
 
         It ends with this serving: the next one offers only the capabilities declared with `capability`. Raises
@@ -315,7 +315,13 @@ class Agent:
         timeout = option_checks.seconds(timeout, f"rq {function!r}: timeout", least=0.001)
         bridge = self.bridges.setdefault(url or "", Bridge(url))
         work = bridged(bridge, function, queue, timeout, callbacks=callbacks)
-        rest: Options = {"retries": retries, "retry": retry, "retention": retention, "limits": limits, "fair": fair}
+        rest: CapabilityOptions = {
+            "retries": retries,
+            "retry": retry,
+            "retention": retention,
+            "limits": limits,
+            "fair": fair,
+        }
         self.capability(capability or function, **rest)(work)
 
     def workflow(

@@ -1,4 +1,4 @@
-"""Code around the work of an agent: for tracing, error reports, a database session for each task."""
+"""Middleware that wraps tasks, runs and steps, for example to trace them or to open a database session."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Any
 from streammesh.runtime.generator_context import generator_context
 from streammesh.runtime.guarded_call import Raised, on_loop
 
-#: Seconds after which the log names a step that the code around it does not let begin.
-SLOW = 10.0
+#: A warning is logged when middleware delays the start of a step for this long.
+SLOW_MIDDLEWARE_S = 10.0
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -54,7 +54,7 @@ class Around:
         return bool(self._functions)
 
     def filled(self, fill: Callable[[_Function], _Function]) -> Around:
-        """The same with what lifespans yield, which ``fill`` gives a function."""
+        """Return a copy in which ``fill`` has bound lifespan resources to each middleware function."""
         return Around([fill(function) for function in self._given], self.thread_hooks)
 
     async def call(
@@ -68,7 +68,7 @@ class Around:
         return await on_loop(self._within, work, inner, inside) if self._functions else await inner()
 
     async def outside(self, work: Work, inner: Callable[[], Awaitable[Any]]) -> Any:
-        """As `call`, where ``inner`` is the agent's own code: its errors are raised as they are."""
+        """Work like `call`, but for the agent's own code: errors of ``inner`` propagate without a Raised wrapper."""
         failures: list[BaseException] = []
 
         async def own() -> Any:
@@ -81,25 +81,29 @@ class Around:
         try:
             return await self.call(work, own)
         except Raised:
-            me = asyncio.current_task()
-            # A TaskGroup around the work cancels it where another of its tasks fails: that one is the cause.
-            theirs = failures and isinstance(failures[0], asyncio.CancelledError) and me and not me.cancelling()
-            if not failures or theirs:
+            task = asyncio.current_task()
+            # If middleware uses a TaskGroup and a sibling task fails, report that failure, not the cancellation.
+            cancelled_by_middleware = (
+                failures and isinstance(failures[0], asyncio.CancelledError) and task and not task.cancelling()
+            )
+            if not failures or cancelled_by_middleware:
                 raise
         raise failures[0]
 
     async def _within(self, work: Work, inner: Callable[[], Awaitable[Any]], inside: Callable[[], None]) -> Any:
         result, failure = None, None
         async with AsyncExitStack() as stack:
-            # Other code around it is open already, for its run, and may hold what this one waits for.
-            late = asyncio.get_running_loop().call_later(SLOW, _warn, work) if work.kind == "step" else None
+            # The middleware is already open for the step's run, and may hold a resource that this call needs.
+            warning = (
+                asyncio.get_running_loop().call_later(SLOW_MIDDLEWARE_S, _warn, work) if work.kind == "step" else None
+            )
             try:
                 for function in self._functions:
                     await stack.enter_async_context(function(work))
             finally:
                 inside()
-                if late is not None:
-                    late.cancel()
+                if warning is not None:
+                    warning.cancel()
             try:
                 result = await inner()
             except BaseException as error:
@@ -115,9 +119,9 @@ class Around:
 
 def _warn(work: Work) -> None:
     _log.warning(
-        "run=%s step %s has waited %.0f s for the code around it (@agent.around). That code is open around its run as "
-        'well: take a connection of a pool, or a lock, only where work.kind != "run"',
+        "run=%s step %s has waited %.0f s for its middleware (@agent.around). The middleware also wraps the run, so "
+        'acquire pooled connections and locks only if work.kind != "run"',
         work.id,
         work.name,
-        SLOW,
+        SLOW_MIDDLEWARE_S,
     )

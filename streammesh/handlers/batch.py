@@ -1,7 +1,7 @@
-"""Handlers that do many tasks in one call: bulk inserts, embeddings, requests that take a hundred items.
+"""Batch handlers, which process many tasks in one call.
 
-Each task is claimed, settled, retried and taken over by itself. For the agent the handler of such a capability is a
-function of one task, made here: it puts the task into a batch, and waits for its place in the result.
+Each task is still claimed, settled, retried and taken over individually. The agent sees an ordinary single-task
+handler, which adds the task to a batch and waits for its result.
 """
 
 from __future__ import annotations
@@ -48,24 +48,23 @@ P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
 
-#: The longest time, in seconds, for which a task waits for others.
-LONGEST_WAIT = 60.0
-#: The most tasks of one batch.
-LARGEST = 10_000
-#: The most keys for which an agent claims extra tasks to fill their batches.
-MOST_KEYS = 256
-#: Calls in threads that may go on after their time before the next ones keep their turns; and the most seconds for
-#: which an agent then takes no tasks.
-LEFT, DEAF = 1_000, 30.0
-#: The parameter by which the function of one task gets its context: no field of a payload that somebody declares.
+MAX_WAIT_S = 60.0
+MAX_BATCH_SIZE = 10_000
+#: The maximum number of keys for which an agent claims extra tasks to fill batches.
+MAX_FILLING_KEYS = 256
+#: Beyond this many timed-out threads, further timed-out calls count against ``at_once`` until they return.
+MAX_ABANDONED_THREADS = 1_000
+#: The longest pause in claiming while timed-out calls use all of ``at_once``.
+MAX_REFUSAL_S = 30.0
+#: The wrapper's context parameter, named so that it cannot collide with a payload field.
 _CONTEXT = "__context"
 _LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
 
 
 class BatchDecorator(Protocol):
-    """The decorator of `Agent.batch`. Callers give one payload, and get one result: ``mesh.call(embed, Text("…"))``."""
+    """The decorator returned by `Agent.batch`. Callers pass one payload and receive one result."""
 
-    # Callers never get the Reject that stands for a task: it is raised.
+    # A Reject in the result list is raised to the caller, so it is not part of the result type.
     @overload
     def __call__(
         self, function: Callable[Concatenate[list[T], P], Coroutine[Any, Any, list[R | Reject]]], /
@@ -94,7 +93,7 @@ class BatchDecorator(Protocol):
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Item:
-    """A task in a batch: the fields of its payload, and the future of its result, of which ``write`` makes JSON."""
+    """One task in a batch. ``write`` serializes its result."""
 
     fields: dict[str, Any]
     context: TaskContext
@@ -104,7 +103,7 @@ class _Item:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Group:
-    """Tasks that are done together, once their time has come. ``given`` is what lifespans yield."""
+    """The tasks for one call. ``given`` holds the lifespan resources."""
 
     key: str
     given: Mapping[str, Any]
@@ -115,13 +114,16 @@ class _Group:
 
     @property
     def open(self) -> list[_Item]:
-        """Those that somebody still waits for."""
-        return [one for one in self.items if not one.result.done()]
+        """The items that are still awaited."""
+        return [item for item in self.items if not item.result.done()]
 
 
-class Batch:
-    """How ``function`` is called with up to ``size`` tasks at once: when there are so many, or ``wait`` seconds after
-    the first of them; ``at_once`` calls side by side. With ``by_key`` all tasks of a call have the same key."""
+class BatchHandler:
+    """Calls ``function`` with up to ``size`` tasks, with at most ``at_once`` concurrent calls.
+
+    A call starts when the batch is full, or ``wait`` seconds after its first task arrived. With ``by="key"``, all tasks
+    in a call have the same key.
+    """
 
     def __init__(
         self,
@@ -136,22 +138,22 @@ class Batch:
     ) -> None:
         where = f"batch {capability!r}"
         if by not in (None, "key"):
-            raise ConfigError(f"{where}: by={by!r:.80} is not usable: expected 'key', or leave it out")
+            raise ConfigError(f"{where}: invalid by={by!r:.80}; expected 'key' or None")
         self.capability = capability
         self.function = function
-        self.size = option_checks.whole(size, f"{where}: size", least=1, most=LARGEST)
-        self.wait = option_checks.seconds(wait, f"{where}: wait", most=LONGEST_WAIT)
+        self.size = option_checks.whole(size, f"{where}: size", least=1, most=MAX_BATCH_SIZE)
+        self.wait = option_checks.seconds(wait, f"{where}: wait", most=MAX_WAIT_S)
         self.at_once = option_checks.whole(at_once, f"{where}: at_once", least=1, most=1000)
         self.by_key = by == "key"
         self.timeout = None if timeout is None else option_checks.seconds(timeout, f"{where}: timeout", least=0.001)
         self.payloads, self.contexts = _parameters(where, function)
-        self.fields, self.build = _fields(where, _kind(function, self.payloads))
+        self.fields, self.build = _fields(where, _payload_type(function, self.payloads))
         self.resize: Callable[[int], None] = lambda slots: None
         self._gatherer: _Gatherer | None = None
 
     @property
     def slots(self) -> int:
-        """How many tasks an agent holds for it, unless batches of several keys are filling."""
+        """The number of tasks that an agent holds, not counting extra tasks claimed to fill per-key batches."""
         return self.size * self.at_once
 
     def bind_slots(self, resize: Callable[[int], None]) -> None:
@@ -159,7 +161,7 @@ class Batch:
         self.resize = resize
 
     def describe_mismatch(self, payload: Any, fields: dict[str, Any]) -> str:
-        """How a caller's ``payload``, which has these ``fields``, would arrive as another class; else ''."""
+        """Return an error message if ``payload`` would deserialize as a different class, or '' otherwise."""
         with suppress(ValueMismatch):
             return describe_mismatch(payload, self.build(fields))
         return ""
@@ -167,7 +169,7 @@ class Batch:
     async def add(
         self, fields: dict[str, Any], context: TaskContext, given: Mapping[str, Any], write: Callable[[Any], bytes]
     ) -> bytes:
-        """Put a task into a call, and wait for its result, as ``write`` makes JSON of it. Raises Raised."""
+        """Add a task to a batch and return its result, serialized by ``write``. Raises Raised."""
         loop = asyncio.get_running_loop()
         if self._gatherer is None or self._gatherer.loop is not loop:
             self._gatherer = _Gatherer(self, loop)
@@ -175,60 +177,61 @@ class Batch:
 
 
 class _Gatherer:
-    """The tasks of a batch that wait for others, and the calls that are under way on one loop."""
+    """Collects tasks into batches and runs the calls on one event loop."""
 
-    def __init__(self, batch: Batch, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, batch: BatchHandler, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._batch = batch
         self._gathering: dict[str, _Group] = {}
         self._due: deque[_Group] = deque()
-        self._running = self._inside = 0
+        self._running = self._waiting_tasks = 0
         #: The number of tasks in `_gathering`.
         self._gathered = 0
-        #: Held by the one task that is tried alone.
+        #: Allows one suspected poison task to run at a time.
         self._alone = asyncio.Lock()
-        #: For a plain def. Calls that go on after their time are left behind; when there are LEFT of them, the next
-        #: ones keep their turns until they end.
-        self._threads = ThreadPoolExecutor(batch.at_once + LEFT, thread_name_prefix=batch.capability)
-        self._behind: list[_Call] = []
+        #: Runs plain functions. The extra threads replace those abandoned after a timeout.
+        self._threads = ThreadPoolExecutor(batch.at_once + MAX_ABANDONED_THREADS, thread_name_prefix=batch.capability)
+        self._abandoned: list[_Call] = []
         self._held, self._held_since = 0, 0.0
 
     async def add(self, item: _Item, given: Mapping[str, Any]) -> bytes:
-        """Wait for the result of a task. One with which an agent died goes alone: were it to blame, it would take the
-        others along. Raises Refuse where no turn can come."""
+        """Wait for a task's result. Raises Refuse if timed-out calls use all of ``at_once``.
+
+        A task that was running when an agent crashed runs alone, so that another crash does not affect other tasks.
+        """
         context = item.context
         if self._held >= self._batch.at_once:
-            raise self._deaf()
+            raise self._refusal()
         if not context.deaths:
             return await self._result(item, self._join(item, given))
-        await _note_turn(context, "later")
+        await _record_solo_attempt(context, "later")
         async with self._alone:
-            await _note_turn(context, "now")
+            await _record_solo_attempt(context, "now")
             try:
                 group = _Group("", given, [item])
-                self._let(group)
+                self._schedule(group)
                 return await self._result(item, group)
             finally:
-                # The next one may end this process before the outcome of this one is settled.
-                await _note_turn(context, "later")
+                # The next suspect may crash this process before this task is settled.
+                await _record_solo_attempt(context, "later")
 
     def _join(self, item: _Item, given: Mapping[str, Any]) -> _Group:
-        """Put a task into the group that gathers."""
+        """Add a task to the open group for its key."""
         batch = self._batch
         key = item.context.key if batch.by_key else ""
         group = self._gathering.get(key)
         if group is None:
             group = self._gathering[key] = _Group(key, given)
-            group.timer = self.loop.call_later(batch.wait, self._let, group)
+            group.timer = self.loop.call_later(batch.wait, self._schedule, group)
         group.items.append(item)
         self._gathered += 1
         extra = self._make_room()
         if len(group.items) >= batch.size:
-            self._let(group)
-        elif self._inside + 1 >= batch.slots + extra and not (batch.by_key and self._running):
-            # The agent claims no more until some of these have ended. Batches by key wait for a running call to end.
-            for one in list(self._gathering.values()):
-                self._let(one)
+            self._schedule(group)
+        elif self._waiting_tasks + 1 >= batch.slots + extra and not (batch.by_key and self._running):
+            # No more tasks can be claimed, so waiting is pointless. Per-key batches wait for a running call first.
+            for pending in list(self._gathering.values()):
+                self._schedule(pending)
         return group
 
     def _make_room(self) -> int:
@@ -240,29 +243,29 @@ class _Gatherer:
         batch, keys = self._batch, len(self._gathering)
         if not batch.by_key:
             return 0
-        extra = min(2 * self._gathered, keys * batch.size, LARGEST) if 1 < keys <= MOST_KEYS else 0
+        extra = min(2 * self._gathered, keys * batch.size, MAX_BATCH_SIZE) if 1 < keys <= MAX_FILLING_KEYS else 0
         batch.resize(batch.slots + extra)
         return extra
 
     async def _result(self, item: _Item, group: _Group) -> bytes:
-        self._inside += 1
+        self._waiting_tasks += 1
         try:
             return await item.result
         finally:
-            self._inside -= 1
+            self._waiting_tasks -= 1
             if group.work is not None and not group.open:
-                # All of them were stopped.
+                # All of its tasks were stopped.
                 self._give_up(group, group.work)
 
-    def _let(self, group: _Group) -> None:
-        """The group may begin, when it is its turn. Until then others may join it, as long as there is room."""
+    def _schedule(self, group: _Group) -> None:
+        """Queue the group for a call. Tasks may still join until it is full or the call starts."""
         if group.timer is not None:
             group.timer.cancel()
         if group not in self._due:
             self._due.append(group)
         if len(group.items) >= self._batch.size:
             self._close(group)
-        self._begin()
+        self._start_due()
 
     def _close(self, group: _Group) -> None:
         if self._gathering.get(group.key) is group:
@@ -270,7 +273,7 @@ class _Gatherer:
             self._gathered -= len(group.items)
             self._make_room()
 
-    def _begin(self) -> None:
+    def _start_due(self) -> None:
         while self._due and self._running < self._batch.at_once:
             group = self._due.popleft()
             self._close(group)
@@ -279,18 +282,18 @@ class _Gatherer:
                 group.work = unlisted(self._work(group))
 
     async def _work(self, group: _Group) -> None:
-        # It belongs to many flows, so what it causes begins one of its own.
+        # A batch serves many traces, so work that it enqueues starts a new trace.
         lineage.set(None)
         batch, items = self._batch, group.open
-        timer = CallTimeout(self.loop, batch.timeout, self._late, group) if batch.timeout is not None else None
+        timer = CallTimeout(self.loop, batch.timeout, self._on_timeout, group) if batch.timeout is not None else None
         call = group.call = _Call(batch, items, group.given)
-        # To build payloads may run the user's code: where the function does.
+        # Deserializing payloads can run user code, so it happens in the handler's thread.
         work: Callable[[], Any] = call.on_loop if is_async(batch.function) else call.in_thread
         try:
-            left = partial(self._left, call)
+            left = partial(self._on_abandoned, call)
             results = await call_function(work, threads=self._threads, left=left, finish=call.written)
             _fail_each(call.unfit)
-            _share_out(call.items, results)
+            _set_results(call.items, results)
         except BaseException as error:
             _fail_each(call.unfit)
             _fail(items, error if isinstance(error, Raised) else Raised(error))
@@ -299,72 +302,72 @@ class _Gatherer:
                 timer.cancel()
             self._held -= call.held
             self._running -= 1
-            self._begin()
+            self._start_due()
 
-    def _left(self, call: _Call) -> bool:
-        """Whether a call that was given up keeps its turn until its thread ends."""
-        self._behind = [one for one in self._behind if not one.over]
-        said = "a call of %s goes on though nobody waits for it any more: its thread is left behind, beside %d others"
-        _log.warning(said, self._batch.capability, len(self._behind))
-        if len(self._behind) < LEFT:
-            self._behind.append(call)
+    def _on_abandoned(self, call: _Call) -> bool:
+        """Record an abandoned call. Return whether it counts against ``at_once`` until its thread exits."""
+        self._abandoned = [other for other in self._abandoned if not other.over]
+        message = "a timed-out or cancelled call of %s is still running; abandoning its thread (%d already abandoned)"
+        _log.warning(message, self._batch.capability, len(self._abandoned))
+        if len(self._abandoned) < MAX_ABANDONED_THREADS:
+            self._abandoned.append(call)
             return False
         self._hold(call)
         return True
 
     def _hold(self, call: _Call) -> None:
-        """A call that was given up keeps its turn. Where all do, no task waits for one: they go back to the queue."""
+        """Count an abandoned call against ``at_once``. If no capacity remains, requeue the waiting tasks."""
         if not call.held:
             call.held = True
             self._held += 1
             self._held_since = self.loop.time()
         if self._held >= self._batch.at_once:
             for group in [*self._due, *self._gathering.values()]:
-                _fail(group.open, Raised(self._deaf()))
+                _fail(group.open, Raised(self._refusal()))
 
-    def _deaf(self) -> Refuse:
-        said = f"all turns of {self._batch.capability} are held by calls that go on after their time"
-        # Most end soon, as after a rollback.
-        return Refuse(said, retry_after=min(DEAF, CANCEL_TIMEOUT_S + self.loop.time() - self._held_since))
+    def _refusal(self) -> Refuse:
+        message = f"all concurrent calls of {self._batch.capability} have timed out and are still running"
+        # Start with a short pause, because most calls return soon, for example after a rollback.
+        return Refuse(message, retry_after=min(MAX_REFUSAL_S, CANCEL_TIMEOUT_S + self.loop.time() - self._held_since))
 
-    def _late(self, group: _Group) -> None:
+    def _on_timeout(self, group: _Group) -> None:
         batch = self._batch
-        said = f"{batch.capability} took longer than {batch.timeout:.3g} s for {len(group.items)} tasks"
+        message = f"{batch.capability} took longer than {batch.timeout:.3g} s for {len(group.items)} tasks"
         if not is_async(batch.function):
-            said += "; its thread cannot be stopped, and goes on"
-        _fail(group.items, Raised(TimeoutError(said)))
+            message += "; its thread cannot be stopped and is still running"
+        _fail(group.items, Raised(TimeoutError(message)))
         for item in group.items:
             item.context.cancel_requested = True
         if group.work is not None:
             self._give_up(group, group.work)
 
     def _give_up(self, group: _Group, work: asyncio.Task[None]) -> None:
-        """Cancel a call for which nobody waits. It may swallow that: then the end of the loop has to find it."""
+        """Cancel an abandoned call. It may ignore the cancellation, so make it visible to loop shutdown."""
 
-        def look() -> None:
+        def check_stopped() -> None:
             if not work.done() and group.call is not None:
-                said = "a call of %s goes on though it was cancelled: it keeps its turn until it ends"
-                _log.warning(said, self._batch.capability)
+                message = "a call of %s ignored its cancellation and counts against at_once until it returns"
+                _log.warning(message, self._batch.capability)
                 self._hold(group.call)
 
         if not work.cancelling():
-            self.loop.call_later(CANCEL_TIMEOUT_S, look)
+            self.loop.call_later(CANCEL_TIMEOUT_S, check_stopped)
         cancel_once_started(work)
         listed(work)
 
 
 class _Call:
-    """A call of the function of ``batch`` for ``items``."""
+    """One call of a batch function."""
 
-    def __init__(self, batch: Batch, items: list[_Item], given: Mapping[str, Any]) -> None:
+    def __init__(self, batch: BatchHandler, items: list[_Item], given: Mapping[str, Any]) -> None:
         self._batch = batch
         self._given = given
         self.items = items
-        #: Whether the function has returned, and whether it keeps its turn though it was given up.
+        #: Whether the function has returned, and whether it was abandoned but still counts against ``at_once``.
         self.over = self.held = False
-        #: Tasks whose payloads do not fit, and why; the others are done without them.
+        #: Tasks with invalid payloads, and their errors. The call proceeds without them.
         self.unfit: list[tuple[_Item, BaseException]] = []
-        #: The list that the function gets, and its payloads in the order of the tasks.
+        #: The list passed to the function, and a copy in task order to detect reordering.
         self._payloads: list[Any] = []
         self._in_order: list[Any] = []
 
@@ -374,12 +377,12 @@ class _Call:
             try:
                 payloads.append(batch.build(item.fields))
                 fit.append(item)
-            except ValueMismatch as misfit:
-                self.unfit.append((item, Unfit(f"the payload does not fit: {misfit}", "invalid_payload")))
+            except ValueMismatch as error:
+                self.unfit.append((item, Unfit(f"the payload does not fit: {error}", "invalid_payload")))
             except BaseException as error:
                 self.unfit.append((item, error))
         self.items, self._in_order = fit, [*payloads]
-        contexts = {batch.contexts: [one.context for one in fit]} if batch.contexts else {}
+        contexts = {batch.contexts: [item.context for item in fit]} if batch.contexts else {}
         return {batch.payloads: payloads, **contexts, **self._given}
 
     def in_thread(self) -> Any:
@@ -401,8 +404,10 @@ class _Call:
         return await self._batch.function(**arguments) if self.items else []
 
     def written(self, results: Any) -> list[bytes | BaseException]:
-        """For each task its place of what the function has returned, as JSON, or its error. At once: the next call may
-        fill the same objects anew. Raises Unfit."""
+        """Return each task's serialized result or error. Raises Unfit.
+
+        Serialization cannot be deferred, because the next call may reuse the same objects.
+        """
         count = len(self.items)
         if results is None:
             results = [None] * count
@@ -410,21 +415,24 @@ class _Call:
             results = list(results)
         if not isinstance(results, Sequence) or isinstance(results, str | bytes) or len(results) != count:
             got = f"{len(results)} results" if isinstance(results, list | tuple) else f"a {type(results).__name__}"
-            said = f"{self._batch.capability} returned {got} for {count} tasks; expected a list with one for each"
-            raise Unfit(f"{said}, or None", "invalid_result")
+            raise Unfit(
+                f"{self._batch.capability} returned {got} for {count} tasks; expected a list with one result per task, "
+                "or None",
+                "invalid_result",
+            )
         given, now = [*map(id, self._in_order)], [*map(id, self._payloads)]
         written = list(map(_written_or_error, self.items, results))
-        if given != now and sorted(given) == sorted(now) and not _all_alike(written):
+        if given != now and sorted(given) == sorted(now) and not _all_equal(written):
             raise Unfit(
-                f"{self._batch.capability} has changed the order of its list, so a task may get the result of another; "
-                "sort a copy, and return the results in the order in which the payloads came",
+                f"{self._batch.capability} reordered its input list, so results may not match their tasks; sort a "
+                "copy, and return the results in the original order",
                 "invalid_result",
             )
         return written
 
 
-def _all_alike(written: list[bytes | BaseException]) -> bool:
-    return all(one is written[0] or (type(one) is bytes and one == written[0]) for one in written)
+def _all_equal(written: list[bytes | BaseException]) -> bool:
+    return all(result is written[0] or (type(result) is bytes and result == written[0]) for result in written)
 
 
 def _written_or_error(item: _Item, result: Any) -> bytes | BaseException:
@@ -434,13 +442,13 @@ def _written_or_error(item: _Item, result: Any) -> bytes | BaseException:
         return error
 
 
-async def _note_turn(context: TaskContext, turn: Literal["later", "now"]) -> None:
-    """Note whether the next death of this agent counts for the task."""
+async def _record_solo_attempt(context: TaskContext, turn: Literal["later", "now"]) -> None:
+    """Record whether the next crash of this agent counts against the task."""
     with suppress(MeshError):
         await context.mesh.queue.try_alone(context.agent, context.id, context.attempt, turn)
 
 
-def _share_out(items: Sequence[_Item], results: list[bytes | BaseException]) -> None:
+def _set_results(items: Sequence[_Item], results: list[bytes | BaseException]) -> None:
     for item, result in zip(items, results, strict=True):
         if item.result.done():
             continue
@@ -461,121 +469,121 @@ def _fail(items: Iterable[_Item], error: Raised) -> None:
             item.result.set_exception(error)
 
 
-# -- how the function is read
+# -- signature inspection
 
 
 def _parameters(where: str, function: Callable[..., Any]) -> tuple[str, str]:
-    """The parameter that gets the payloads, and that for the contexts ('' for none). Raises ConfigError."""
+    """Return the names of the payloads parameter and the contexts parameter ('' if absent). Raises ConfigError."""
     check_function(where, function)
     payloads, contexts = [], ""
-    for one in signature_of(function).parameters.values():
-        annotation = annotation_of(function, one.annotation)
-        # The name may be imported for type checkers alone.
-        unresolved = annotation is Any and re.search(r"\bTaskContext\b", str(one.annotation))
+    for parameter in signature_of(function).parameters.values():
+        annotation = annotation_of(function, parameter.annotation)
+        # TaskContext may be imported only under TYPE_CHECKING.
+        unresolved = annotation is Any and re.search(r"\bTaskContext\b", str(parameter.annotation))
         if unresolved or (typing.get_origin(annotation) in _LISTS and typing.get_args(annotation)[0] is TaskContext):
-            contexts = one.name
-        elif one.default is not injected:
-            payloads.append((one.name, annotation))
+            contexts = parameter.name
+        elif parameter.default is not injected:
+            payloads.append((parameter.name, annotation))
     lists = [name for name, kind in payloads if typing.get_origin(kind) in _LISTS or kind in _LISTS]
     bare = [name for name, kind in payloads if kind in (Any, inspect.Parameter.empty)]
     if not lists and not bare:
         raise ConfigError(
-            f"{where}: expected a function of a list of payloads, as in async def f(items: list[Text]) -> list[Answer]"
-            "; it may also take a list[TaskContext]"
+            f"{where}: expected a function that takes a list of payloads and optionally a list[TaskContext], such as "
+            "async def f(items: list[Text]) -> list[Answer]"
         )
     return (lists or bare)[0], contexts
 
 
-def one_task(batch: Batch, gives: Collection[Any]) -> Callable[..., Any]:
-    """The function of one task: its parameters are the fields of a payload, as the batch's annotation says, and it
-    returns JSON. Raises ConfigError."""
+def one_task(batch: BatchHandler, gives: Collection[Any]) -> Callable[..., Any]:
+    """Build the single-task handler, which takes a payload's fields and returns JSON. Raises ConfigError."""
     function, where = batch.function, f"batch {batch.capability!r}"
     shared, fields = [], batch.fields
-    for one in signature_of(function).parameters.values():
-        annotation = annotation_of(function, one.annotation)
-        if one.name in (batch.payloads, batch.contexts):
+    for parameter in signature_of(function).parameters.values():
+        annotation = annotation_of(function, parameter.annotation)
+        if parameter.name in (batch.payloads, batch.contexts):
             continue
-        if one.default is not injected and annotation not in gives:
-            raise ConfigError(f"{where}: nobody gives the parameter {one.name!r}; a batch takes one list of payloads")
-        if any(one.name == field.name for field in fields):
-            raise ConfigError(f"{where}: {one.name!r} is a parameter, and a field of the payloads; rename one of them")
-        shared.append(inspect.Parameter(one.name, one.KEYWORD_ONLY, default=injected, annotation=annotation))
+        if parameter.default is not injected and annotation not in gives:
+            raise ConfigError(f"{where}: unexpected parameter {parameter.name!r}; a batch takes one list of payloads")
+        if any(parameter.name == field.name for field in fields):
+            raise ConfigError(f"{where}: {parameter.name!r} is both a parameter and a payload field; rename one")
+        shared.append(
+            inspect.Parameter(parameter.name, parameter.KEYWORD_ONLY, default=injected, annotation=annotation)
+        )
 
     async def task(**given: Any) -> bytes:
-        context, resources = given.pop(_CONTEXT), {one.name: given.pop(one.name) for one in shared}
+        context, resources = given.pop(_CONTEXT), {parameter.name: given.pop(parameter.name) for parameter in shared}
         return await batch.add(given, context, resources, partial(written_result, task))
 
     context = inspect.Parameter(_CONTEXT, inspect.Parameter.KEYWORD_ONLY, annotation=TaskContext)
     result = _result(function)
-    rest = [one for one in fields if one.kind is one.VAR_KEYWORD]
-    named = [one for one in fields if one.kind is not one.VAR_KEYWORD]
-    made = typing.cast(Any, task)
-    made.__signature__ = inspect.Signature([context, *shared, *named, *rest], return_annotation=result)
-    made.__annotations__ = {"return": result}
-    made.__doc__ = inspect.getdoc(function)
-    made.__module__, made.__qualname__ = function.__module__, getattr(function, "__qualname__", batch.capability)
+    rest = [field for field in fields if field.kind is field.VAR_KEYWORD]
+    named = [field for field in fields if field.kind is not field.VAR_KEYWORD]
+    wrapper = typing.cast(Any, task)
+    wrapper.__signature__ = inspect.Signature([context, *shared, *named, *rest], return_annotation=result)
+    wrapper.__annotations__ = {"return": result}
+    wrapper.__doc__ = inspect.getdoc(function)
+    wrapper.__module__, wrapper.__qualname__ = function.__module__, getattr(function, "__qualname__", batch.capability)
     return task
 
 
-def _kind(function: Callable[..., Any], payloads: str) -> Any:
-    """The annotation of one payload."""
+def _payload_type(function: Callable[..., Any], payloads: str) -> Any:
+    """Return the annotation of a single payload."""
     args = typing.get_args(annotation_of(function, signature_of(function).parameters[payloads].annotation))
     return args[0] if args else dict
 
 
 def _fields(where: str, kind: Any) -> tuple[list[inspect.Parameter], Callable[[dict[str, Any]], Any]]:
-    """The fields of a payload that is annotated as ``kind``, as parameters that take any JSON, and what builds it of
-    them; that raises ValueMismatch."""
-    word, rest = inspect.Parameter.KEYWORD_ONLY, inspect.Parameter("fields", inspect.Parameter.VAR_KEYWORD)
+    """Return the fields of ``kind`` as untyped parameters, and a payload builder that raises ValueMismatch."""
+    keyword, rest = inspect.Parameter.KEYWORD_ONLY, inspect.Parameter("fields", inspect.Parameter.VAR_KEYWORD)
     if kind is Any or (typing.get_origin(kind) or kind) in (dict, collections.abc.Mapping):
         fields = [rest]
     elif is_typed_dict(kind):
         hints = hints_of(kind)[0]
         optional = {name: {} if name in kind.__required_keys__ else {"default": None} for name in hints}
-        fields = [inspect.Parameter(name, word, annotation=Any, **optional[name]) for name in hints]
+        fields = [inspect.Parameter(name, keyword, annotation=Any, **optional[name]) for name in hints]
     elif not isinstance(kind, type) or not (
         dataclasses.is_dataclass(kind) or hasattr(kind, "__pydantic_fields__") or hasattr(kind, "_field_defaults")
     ):
         raise ConfigError(
-            f"{where}: its payloads are objects, and list[{name_of(kind)}] has none; write a dataclass with their "
-            "fields, or list[dict[str, Any]]"
+            f"{where}: payloads must be JSON objects, but the annotation is list[{name_of(kind)}]; use a list of "
+            "dataclasses or list[dict[str, Any]]"
         )
     elif _has_other_names(kind):
         fields = [rest]
     else:
-        fields = [one.replace(kind=word, annotation=Any) for one in signature_of(kind).parameters.values()]
+        fields = [field.replace(kind=keyword, annotation=Any) for field in signature_of(kind).parameters.values()]
     try:
         shape = shape_of(kind)
     except Unbuildable as error:
-        raise ConfigError(
-            f"{where}: its payloads are annotated {name_of(kind)}, which cannot be built: {error}"
-        ) from None
+        raise ConfigError(f"{where}: the payload type {name_of(kind)} cannot be deserialized: {error}") from None
     build = dict if shape is None else shape.build
     names = _names(kind) if fields == [rest] else None
-    return fields, build if names is None else partial(_of_known_names, names, build)
+    return fields, build if names is None else partial(_build_strictly, names, build)
 
 
 def _names(kind: Any) -> set[str] | None:
-    """All names that the JSON of a model may have; None where that is no model, or they are not known."""
+    """Return the field names and aliases that a Pydantic model accepts, or None if they are unknown."""
     if not hasattr(kind, "model_config") or kind.model_config.get("extra") == "allow":
         return None
     fields = {**kind.model_fields, **kind.model_computed_fields}
-    aliases = {getattr(field, word, None) for field in fields.values() for word in ("alias", "serialization_alias")}
+    aliases = {
+        getattr(field, attribute, None) for field in fields.values() for attribute in ("alias", "serialization_alias")
+    }
     read = [getattr(field, "validation_alias", None) for field in fields.values()]
-    if not all(one is None or isinstance(one, str) for one in read):
+    if not all(alias is None or isinstance(alias, str) for alias in read):
         return None
-    return {one for one in (*fields, *aliases, *read) if one}
+    return {name for name in (*fields, *aliases, *read) if name}
 
 
-def _of_known_names(names: set[str], build: Callable[[Any], Any], fields: dict[str, Any]) -> Any:
-    """pydantic would drop a misspelt field in silence."""
+def _build_strictly(names: set[str], build: Callable[[Any], Any], fields: dict[str, Any]) -> Any:
+    """Reject unknown fields, which Pydantic would silently drop."""
     if unknown := fields.keys() - names:
-        raise ValueMismatch(f"it has the unknown {', '.join(sorted(unknown))}; it takes {', '.join(sorted(names))}")
+        raise ValueMismatch(f"unknown fields: {', '.join(sorted(unknown))}; expected {', '.join(sorted(names))}")
     return build(fields)
 
 
 def _has_other_names(kind: Any) -> bool:
-    """Whether the JSON of a class may have other names than its constructor: then it checks them when it is built."""
+    """Return whether the JSON field names may differ from the constructor's parameters."""
     if getattr(kind, "model_config", {}).get("extra") == "allow" or getattr(kind, "model_computed_fields", None):
         return True
     return any(
@@ -586,25 +594,25 @@ def _has_other_names(kind: Any) -> bool:
 
 
 def _result(function: Callable[..., Any]) -> Any:
-    """The annotation of one result. An error may stand in its place: callers get it raised."""
+    """Return the annotation of a single result, without exception types, which are raised to the caller."""
     written = annotation_of(function, signature_of(function).return_annotation)
     if written in (None, NoneType):
         return None
     if NoneType in members(written):
-        # It may return nothing: then each task has None.
-        some = [one for one in members(written) if one is not NoneType]
-        return typing.Optional[_of_one(some)]  # noqa: UP045
-    return _of_one(members(written))
+        # If the function returns None, every task's result is None.
+        some = [member for member in members(written) if member is not NoneType]
+        return typing.Optional[_item_annotation(some)]  # noqa: UP045
+    return _item_annotation(members(written))
 
 
-def _of_one(allowed: list[Any]) -> Any:
-    """The annotation of an item of the one list among the ``allowed`` types."""
+def _item_annotation(allowed: list[Any]) -> Any:
+    """Return the item type if ``allowed`` is exactly one list type, and Any otherwise."""
     written, *others = allowed or [Any]
     args, origin = typing.get_args(written), typing.get_origin(written)
     if others or not args or not (origin in _LISTS or (origin is tuple and args[-1] is Ellipsis)):
         return Any
     if typing.get_origin(args[0]) in (typing.Union, UnionType):
-        values = [one for one in typing.get_args(args[0]) if not _is_error(one)]
+        values = [member for member in typing.get_args(args[0]) if not _is_error(member)]
         return typing.Union[tuple(values)] if values else Any  # noqa: UP007
     return args[0]
 

@@ -1,4 +1,4 @@
-"""TaskContext: the data and operations that a handler has for its task."""
+"""The context object that a handler receives for its task."""
 
 from __future__ import annotations
 
@@ -21,39 +21,33 @@ if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.handlers.around import ThreadHook
 
-__all__ = [
-    "AtOnce",
-    "ChunkSink",
-    "TaskContext",
-    "count_spent",
-]
 
 _Result = TypeVar("_Result")
 
 
 class ChunkSink(Protocol):
-    """Takes the chunks of handlers, as JSON, to those who read them, and counts the tokens that they use."""
+    """Delivers handlers' serialized chunks to readers, and records token usage."""
 
     def give(self, context: TaskContext, chunk: bytes) -> None:
-        """Take a chunk, from any thread."""
+        """Buffer a chunk. Safe to call from any thread."""
 
     async def drain(self, context: TaskContext) -> None:
-        """Wait until there is room for more."""
+        """Wait until the buffer has room."""
 
     def spend(self, context: TaskContext, limit: str, tokens: float) -> None:
-        """Count tokens of a limit."""
+        """Record tokens used against a rate limit."""
 
 
 class AtOnce:
-    """Stands for an agent's loop where there is none."""
+    """A stand-in for the agent's event loop that runs callbacks immediately."""
 
     @staticmethod
     def call_soon_threadsafe(callback: Callable[..., object], *args: Any) -> None:
         callback(*args)
 
 
-class _ToFunction:
-    """Gives the chunks of a test's context to a function."""
+class _CallbackSink:
+    """Passes the chunks of a fake context to a callback."""
 
     def __init__(self, emit: Callable[[Any], None]) -> None:
         self._emit = emit
@@ -63,10 +57,10 @@ class _ToFunction:
         self._emit(codec.decode(chunk))
 
     async def drain(self, context: TaskContext) -> None:
-        """There is always room."""
+        """Return immediately, because nothing is buffered."""
 
     def spend(self, context: TaskContext, limit: str, tokens: float) -> None:
-        """Count tokens, for the test to look at."""
+        """Record tokens in ``context.spent``."""
         count_spent(context, limit, tokens)
 
 
@@ -77,11 +71,23 @@ def count_spent(context: TaskContext, limit: str, tokens: float) -> None:
 
 @dataclass(slots=True, eq=False)
 class TaskContext:
-    """The data and operations that a handler has for its task; a parameter annotated with it receives it.
+    """Information about the current task, with methods to report progress and stream output.
 
-    In a process of its own (``isolation="process"``) a handler has no ``mesh``, and cannot `run`; all else is there.
+    To receive it, annotate a handler parameter with `TaskContext`. Use `TaskContext.fake` in unit tests. Attributes:
 
-    ``attempt`` only grows (the fence), ``failures`` counts the attempts that failed, ``deadline`` is ms since 1970.
+    - ``id`` and ``capability``: the task ID and the capability name.
+    - ``attempt``: the attempt number, starting at 1. It only increases, so you can use it as a fencing token.
+    - ``failures``: the number of earlier attempts that failed.
+    - ``deaths``: the number of agents that crashed while running this task.
+    - ``key``: the ``key=`` that the caller passed, or "".
+    - ``headers``: the headers that the caller passed.
+    - ``deadline``: the task's deadline in milliseconds since the Unix epoch, or None.
+    - ``correlation``: the ID shared by all work that stems from the same original request.
+    - ``cancel_requested``: True once the task is cancelled, times out or is interrupted by shutdown. Threads cannot be
+      interrupted, so a long-running ``def`` handler should check it regularly and return.
+    - ``mesh``: the agent's `Mesh` client.
+
+    With ``isolation="process"``, everything is available except ``mesh`` and `run`.
     """
 
     id: str
@@ -97,21 +103,20 @@ class TaskContext:
     chunks: ChunkSink
     #: The lineage that the task passes on to everything that it causes.
     line: Lineage
-    #: For whom or what it is (``key=`` of the call); '' where nobody has said.
+    #: The ``key=`` that the caller passed, or "".
     key: str = ""
-    #: How many agents have died while they worked on it.
+    #: The number of agents that crashed while running this task.
     deaths: int = 0
-    #: Limit -> the tokens that this attempt has used, where the handler says so: see `spend`.
+    #: The tokens reported with `spend` in this attempt, by limit name.
     spent: dict[str, float] = field(default_factory=dict)
-    #: True once the task is cancelled, its time is over, or the agent stops: a handler in a thread should check it now
-    #: and then, and return.
+    #: True once the task is cancelled, times out or is interrupted by shutdown.
     cancel_requested: bool = field(default=False)
-    #: The work that threads of its agent's handlers `run` on the loop now. `asyncio.all_tasks()` does not list it: code
-    #: of another handler that cancels all that it finds there does no harm. When the agent closes, it is listed.
+    #: The `run` calls in progress across the agent. They are hidden from `asyncio.all_tasks()` until shutdown, so a
+    #: handler that cancels every task does not affect them.
     beside: set[asyncio.Task[Any]] = field(default_factory=set, repr=False)
-    #: Those of this attempt.
+    #: The `run` calls in progress for this attempt.
     waits: set[asyncio.Task[Any]] = field(default_factory=set, repr=False)
-    #: The number of chunks so far; and the bytes that a thread has given since it last waited for the loop.
+    #: The number of chunks emitted, and the bytes emitted since the thread last waited for the event loop.
     emitted: int = field(default=0)
     stride: int = field(default=0)
     #: The agent's `Agent.around_thread` hooks, which a batch calls in its own thread.
@@ -119,12 +124,12 @@ class TaskContext:
 
     @property
     def agent(self) -> str:
-        """The id of the agent that works on it."""
+        """The ID of the agent that is running the task."""
         return self.line.agent
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """When its schedule wanted it to start (UTC), however late that was; None without one."""
+        """The time (UTC) at which a scheduled task was due, even if it started late. None for other tasks."""
         return scheduled_time(self.id)
 
     @staticmethod
@@ -140,20 +145,27 @@ class TaskContext:
         progress: Callable[[Any], None] = lambda _: None,
         emit: Callable[[Any], None] = lambda _: None,
     ) -> TaskContext:
-        """A context for a unit test that calls a handler as a function; ``progress`` and ``emit`` get what it reports
-        and gives out, at once."""
+        """Create a context for calling a handler directly in a unit test.
+
+        The ``progress`` and ``emit`` callbacks are called synchronously with each progress report and chunk. The other
+        arguments set the attributes of the same name.
+        """
         line = Lineage(id, id, agent="test.1")
 
         def report(_: TaskContext, value: Any) -> None:
             progress(value)
 
-        loop, chunks = cast(Any, AtOnce()), _ToFunction(emit)
+        loop, chunks = cast(Any, AtOnce()), _CallbackSink(emit)
         return TaskContext(
             id, capability, attempt, failures, headers or {}, deadline, id, mesh, loop, report, chunks, line
         )
 
     def progress(self, done: Any, total: Any = None, note: str = "") -> None:
-        """Report the progress of the task (from any thread); written at once when idle, else the newest of a burst."""
+        """Report the task's progress. Safe to call from any thread.
+
+        The report is written immediately unless a write is in progress. Of several rapid reports, only the latest is
+        kept.
+        """
         value: dict[str, Any] = {"done": done}
         if total is not None:
             value["total"] = total
@@ -162,43 +174,46 @@ class TaskContext:
         self.loop.call_soon_threadsafe(self.report, self, value)
 
     def emit(self, chunk: Any) -> None:
-        """Give out a part of the result while the task is at work, such as the next words of an answer; from any
-        thread. ``task.stream()`` reads it elsewhere.
+        """Stream a chunk of output to readers of ``task.stream()``. Safe to call from any thread.
 
-        Chunks are written in order, and before the outcome; those of 20 ms together. A thread waits here while more
-        than 1 MiB is unwritten. An ``async def`` that gives out as much says ``await ctx.drain()`` between chunks:
-        else they are dropped from there on, and readers get a StreamGap. Raises InvalidPayload, and PayloadTooLarge
-        beyond 64 KiB.
+        Chunks are written in order, in batches every 20 ms, and before the task's outcome. In a thread, this method
+        blocks while more than 1 MiB is buffered. An ``async def`` handler that emits that much must call ``await
+        ctx.drain()`` between chunks. Otherwise, the remaining chunks are dropped and readers get `StreamGap`.
+
+        Raises `InvalidPayload` if the chunk is not JSON-serializable, and `PayloadTooLarge` if it exceeds 64 KiB.
         """
         self.chunks.give(self, codec.encode(chunk, what="chunk", limit=codec.CHUNK_BYTES))
 
     async def drain(self) -> None:
-        """Wait until there is room for more chunks."""
+        """Wait until the chunk buffer has room. Call this between `emit` calls in an ``async def`` handler."""
         await self.chunks.drain(self)
 
     def spend(self, limit: str, tokens: float) -> None:
-        """Say how many tokens of a limit with a rate the task has really used, such as those of a language model; from
-        any thread. Several calls add up.
+        """Report how many tokens of a rate limit the task actually used, such as LLM tokens.
 
-        The task took an estimate when it began (``cost=`` of its call, 1 unless given). When the attempt ends, however
-        it ends, the difference is taken as well, or given back. Raises InvalidName, ConfigError.
+        The task was charged an estimate when it started: the caller's ``cost=``, or 1. When the attempt ends, with any
+        outcome, the difference is charged or refunded. Repeated calls add up. Safe to call from any thread.
+
+        Raises `InvalidName` for an invalid limit name, and `ConfigError` for an invalid number of tokens.
         """
         self.chunks.spend(self, check_name(limit, "limit"), number(tokens, "tokens", least=0, most=10**9))
 
     def run(self, work: Coroutine[Any, Any, _Result], timeout: float | None = None) -> _Result:
-        """From a handler in a thread: run ``work`` (such as ``ctx.mesh.enqueue(…)``) on the agent's loop and return its
-        result.
+        """Run a coroutine on the agent's event loop from a ``def`` handler, and return its result.
 
-        Work that waits when the attempt is asked to stop is cancelled, and CancelledError (of `concurrent.futures`)
-        raised; what is begun afterwards, to tidy up, is not. Raises ConfigError in an ``async def`` handler, whose loop
-        it would stop: there it is ``await work``; and in a process made by a fork.
+        For example, ``ctx.run(ctx.mesh.enqueue("send_email", to=address))``. ``timeout`` is in seconds.
+
+        If the attempt is asked to stop, pending calls raise `concurrent.futures.CancelledError`. Later calls run
+        normally, so the handler can clean up.
+
+        Raises `ConfigError` in a forked process, and in an ``async def`` handler, which should use ``await work``.
         """
         home = self.mesh.store.home
         try:
             if asyncio._get_running_loop() is self.loop:
                 raise ConfigError(
-                    "ctx.run(…) waits, and would stop the agent's own loop for ever; it is for handlers in threads: "
-                    "here write `await …`"
+                    "ctx.run(…) would deadlock the agent's event loop. It is for handlers in threads; use `await …` "
+                    "here"
                 )
             if home is not None:
                 home.check_process()

@@ -1,4 +1,4 @@
-"""Handlers: the function of a capability, how a payload becomes its arguments, and the outcome of a failure."""
+"""Handler definitions and the validation of their options."""
 
 from __future__ import annotations
 
@@ -26,19 +26,6 @@ from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
 from streammesh.wire.text_checks import is_text
 
-__all__ = [
-    "SHADOWED",
-    "BatchOptions",
-    "Handler",
-    "Isolation",
-    "Options",
-    "TaskDecorator",
-    "declaring",
-    "is_shadowed",
-    "place",
-]
-
-
 Isolation = Literal["inline", "thread", "process", "rq"]
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -46,7 +33,7 @@ G = TypeVar("G", bound=AsyncIterator[Any] | Iterator[Any])
 
 
 class BatchOptions(TypedDict, total=False):
-    """The options that all handlers have, as in `Agent.capability`."""
+    """The options shared by `Agent.capability` and `Agent.batch`."""
 
     retries: int
     retry: tenacity.BaseRetrying | None
@@ -57,8 +44,8 @@ class BatchOptions(TypedDict, total=False):
     fair: bool
 
 
-class Options(BatchOptions, total=False):
-    """The options of a capability, as in `Agent.capability`."""
+class CapabilityOptions(BatchOptions, total=False):
+    """The options of `Agent.capability`."""
 
     timeout: float | timedelta | None
     isolation: Isolation | None
@@ -66,27 +53,28 @@ class Options(BatchOptions, total=False):
     result: Callable[[list[Any]], Any] | None
 
 
-#: The most characters of a capability's metadata, names and values together: every heartbeat carries them.
-METADATA = 1024
+#: The combined length of metadata keys and values. It is small because every heartbeat carries the metadata.
+MAX_METADATA_CHARS = 1024
 
-#: The shortest timeout, in seconds: the resolution of a loop's clock.
-SHORTEST_TIMEOUT = 0.001
+#: The resolution of the event loop's clock.
+MIN_TIMEOUT_S = 0.001
 
-#: The most parts of a retry policy that are checked.
-LARGEST_POLICY = 1000
+#: Bounds the walk over a retry policy.
+MAX_POLICY_PARTS = 1000
 
-#: The least bytes of address space that a handler's process can be limited to: an interpreter with streammesh takes
-#: half of it.
-LEAST_MEMORY = 256 * 1024 * 1024
+#: The smallest address space limit. An interpreter with streammesh loaded uses about half of it.
+MIN_MEMORY_BYTES = 256 * 1024 * 1024
 
 
-#: Set while a module is only loaded, by a worker process or for `--app`: the handlers that are declared there.
+#: Collects declared handlers while a worker process or `--app` imports a module.
 declaring: ContextVar[list[Handler] | None] = ContextVar("streammesh_declaring", default=None)
 
 
 class TaskDecorator(Protocol):
-    """The decorator of `Agent.capability`: it declares a function. A TaskContext comes first, or has a default: callers
-    do not give it."""
+    """The decorator returned by `Agent.capability`.
+
+    A TaskContext parameter must come first or have a default, because callers do not pass it.
+    """
 
     @overload
     def __call__(  # type: ignore[overload-overlap]
@@ -96,7 +84,7 @@ class TaskDecorator(Protocol):
     def __call__(
         self, function: Callable[P, Coroutine[Any, Any, R]], /
     ) -> DeclaredFunction[Callable[P, Coroutine[Any, Any, R]], P, R]: ...
-    # Of a generator the result is a list, or made by `result=`.
+    # A generator's result is a list, or whatever `result=` returns.
     @overload
     def __call__(  # type: ignore[overload-overlap]
         self, function: Callable[Concatenate[TaskContext, P], G], /
@@ -113,7 +101,7 @@ class TaskDecorator(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Handler:
-    """A capability and the function behind it."""
+    """A capability with its function and options."""
 
     capability: str
     function: Callable[..., Any]
@@ -125,16 +113,16 @@ class Handler:
     takes: Arguments
     skill: Skill
     memory: int | None = None
-    #: Whether the function is a generator; then ``result`` makes the result of the list of its parts.
+    #: Whether the function is a generator. If so, ``result`` combines the yielded chunks.
     yields: bool = False
     result: Callable[[list[Any]], Any] | None = None
     limits: tuple[str, ...] = ()
     fair: bool = False
-    #: Slots of its own, for a batch; 0 where its tasks run in those of the agent.
+    #: A batch handler's dedicated slots. Other handlers have 0 and use the agent's slots.
     slots: int = 0
-    #: For a batch: takes the function with which the batch changes the number of those slots.
+    #: Registers the callback with which a batch handler resizes its slots.
     bind_slots: Callable[[Callable[[int], None]], None] | None = None
-    #: The name of the agent that has declared it: a module may have several, each with this capability.
+    #: The declaring agent's name. Several agents in one module may declare the same capability.
     agent: str = ""
     #: The `Agent.around_thread` hooks, set only for a call in another process.
     thread_hooks: tuple[ThreadHook, ...] = ()
@@ -157,8 +145,7 @@ class Handler:
         fair: bool = False,
         gives: Collection[Any] = (),
     ) -> Handler:
-        """Check a handler when it is declared; ``gives`` are the types that lifespans yield. Raises ConfigError with
-        the mistake and the correct form."""
+        """Validate a declaration and build its handler. ``gives`` lists the lifespan types. Raises ConfigError."""
         capability = check_name(capability, "capability")
         where = f"capability {capability!r}"
         check_function(where, function, yields=None)
@@ -166,7 +153,7 @@ class Handler:
         isolation = _isolation(where, isolation, asynchronous=asynchronous)
         policy = _policy(where, retries, retry)
         seconds = option_checks.seconds
-        timeout = None if timeout is None else seconds(timeout, f"{where}: timeout", least=SHORTEST_TIMEOUT)
+        timeout = None if timeout is None else seconds(timeout, f"{where}: timeout", least=MIN_TIMEOUT_S)
         retention = None if retention is None else seconds(retention, f"{where}: retention")
         skill = _skill(where, version, metadata or {})
         takes = Arguments.of(where, function, context=TaskContext, gives=gives)
@@ -175,12 +162,12 @@ class Handler:
         if isolation == "rq" and find_spec("rq") is None:
             raise ConfigError(f"{where}: isolation='rq' needs RQ: pip install '/path/to/streammesh[rq]'")
         if isolation in ("process", "rq"):
-            _can_be_loaded(where, isolation, function)
+            _check_importable(where, isolation, function)
         if memory is not None:
-            _can_limit(where, isolation, memory)
-        _fits_apart(where, isolation, takes, yields=yields)
+            _check_memory(where, isolation, memory)
+        _check_isolated(where, isolation, takes, yields=yields)
         if result is not None:
-            _makes_result(where, result, yields=yields)
+            _check_result_function(where, result, yields=yields)
         return Handler(
             capability,
             function,
@@ -199,27 +186,27 @@ class Handler:
         )
 
     def declared_by(self, agent: str) -> Handler:
-        """The same as one of ``agent``; a process that only loads the module finds it in `declaring`."""
+        """Return a copy that belongs to ``agent``, and add it to `declaring` if that is set."""
         handler = replace(self, agent=agent)
         if (loading := declaring.get()) is not None:
             loading.append(handler)
         return handler
 
     def bind(self, payload: dict[str, Any]) -> dict[str, Any]:
-        """The keyword arguments in ``payload``. Raises InvalidPayload when it does not fit."""
+        """Convert ``payload`` to keyword arguments. Raises InvalidPayload."""
         return self.takes.bind(payload, "payload", self.capability)
 
     @property
     def apart(self) -> bool:
-        """Whether it runs in a process of its own."""
+        """Whether the handler runs in a separate process."""
         return self.isolation in ("process", "rq")
 
     def usage(self) -> str:
-        """The parameters in one line."""
+        """Describe the parameters in one line."""
         return self.takes.usage()
 
     def card(self) -> dict[str, str]:
-        """The fields of the capability's hash."""
+        """Return the fields of the capability's Redis hash."""
         doc = (inspect.getdoc(self.function) or "").strip().partition("\n")[0]
         fields = {"takes": self.usage(), "isolation": self.isolation}
         if doc:
@@ -230,29 +217,26 @@ class Handler:
 
 
 def _isolation(where: str, isolation: Isolation | None, *, asynchronous: bool) -> Isolation:
-    """Where the function runs, by default on the loop or in a thread."""
+    """Validate ``isolation``. The default is the event loop for coroutines and a thread for plain functions."""
     isolation = isolation or ("inline" if asynchronous else "thread")
     if isolation not in ("inline", "thread", "process", "rq"):
-        raise ConfigError(
-            f"{where}: isolation={isolation!r} is not known; expected 'inline', 'thread', 'process' or 'rq'"
-        )
+        raise ConfigError(f"{where}: unknown isolation={isolation!r}; expected 'inline', 'thread', 'process' or 'rq'")
     if isolation == "inline" and not asynchronous:
         raise ConfigError(
-            f"{where}: a plain def cannot run inline, it would stop the whole agent; leave isolation out, or use async "
-            "def"
+            f"{where}: a plain def cannot run inline because it would block the agent; omit isolation or use async def"
         )
     if isolation == "thread" and asynchronous:
         raise ConfigError(
-            f"{where}: an async def runs on the loop; leave isolation out, or use 'process', or a plain def"
+            f"{where}: an async def cannot run in a thread; omit isolation, use 'process', or use a plain def"
         )
     return isolation
 
 
 def _policy(where: str, retries: int, retry: tenacity.BaseRetrying | None) -> tenacity.BaseRetrying | None:
-    """The retry policy; None for none."""
+    """Return the retry policy, or None if the handler is not retried."""
     if retries and retry is not None:
         raise ConfigError(
-            f"{where}: retries= and retry= are both given; put stop_after_attempt into the policy instead"
+            f"{where}: retries= and retry= cannot be combined; put stop_after_attempt in the policy instead"
         )
     retries = option_checks.whole(retries, f"{where}: retries")
     if retry is not None:
@@ -263,164 +247,172 @@ def _policy(where: str, retries: int, retry: tenacity.BaseRetrying | None) -> te
     return tenacity.Retrying(
         stop=tenacity.stop_after_attempt(retries + 1),
         wait=DEFAULT_WAIT,
-        # Not only an Exception: everything that a handler raises is a failure of its task.
+        # Any BaseException from a handler counts as a task failure.
         retry=tenacity.retry_if_exception_type(BaseException),
     )
 
 
-#: A policy has one of these where tenacity calls no function.
+#: The values of tenacity's hook attributes when no hook is set.
 _NO_HOOK = (None, tenacity.before_nothing, tenacity.after_nothing)
-_PARTS = {"stop": "stop_after_attempt(3)", "wait": "wait_fixed(5)", "retry": "retry_if_exception_type(OSError)"}
+_POLICY_EXAMPLES = {
+    "stop": "stop_after_attempt(3)",
+    "wait": "wait_fixed(5)",
+    "retry": "retry_if_exception_type(OSError)",
+}
 
 
 def _check_policy(where: str, retry: Any) -> None:
-    cure = "give retry=tenacity.Retrying(stop=…, wait=…, retry=…), or retries=N for N more attempts"
+    hint = "pass retry=tenacity.Retrying(stop=…, wait=…, retry=…), or retries=N for N more attempts"
     if isinstance(retry, type):
-        raise ConfigError(f"{where}: retry= is the class {retry.__name__}, not a policy made of it; {cure}")
+        raise ConfigError(f"{where}: retry= is the class {retry.__name__}, not an instance; {hint}")
     if isinstance(retry, int):
-        raise ConfigError(f"{where}: retry={retry!r} is a number; did you mean retries={int(retry)}? Else {cure}")
+        raise ConfigError(f"{where}: retry={retry!r} is a number; did you mean retries={int(retry)}? Otherwise {hint}")
     if not isinstance(retry, tenacity.BaseRetrying):
-        hint = " (tenacity.retry is a decorator: the server does the waiting here, not the function)"
-        raise ConfigError(f"{where}: retry={retry!r} is no policy{hint if callable(retry) else ''}; {cure}")
+        note = " (the tenacity.retry decorator is not supported)" if callable(retry) else ""
+        raise ConfigError(f"{where}: retry={retry!r} is not a retry policy{note}; {hint}")
     called = {name: getattr(retry, name) for name in ("before", "after", "before_sleep", "retry_error_callback")}
     if hooks := [name for name, hook in called.items() if hook not in _NO_HOOK]:
         raise ConfigError(
-            f"{where}: retry= has {hooks[0]}=…, which nobody calls: the server does the waiting; leave it out (the "
-            "agent's log has a line for each attempt that fails), or catch the error in the function"
+            f"{where}: retry= has {hooks[0]}=…, but tenacity hooks are never called; remove it (the agent logs every "
+            "failed attempt), or catch the error in the handler"
         )
-    for name, example in _PARTS.items():
+    for name, example in _POLICY_EXAMPLES.items():
         part = getattr(retry, name)
-        misplaced = _is_of_tenacity(part) and isinstance(part, tenacity.wait.wait_base) != (name == "wait")
+        misplaced = _is_tenacity_object(part) and isinstance(part, tenacity.wait.wait_base) != (name == "wait")
         misplaced |= name == "retry" and isinstance(part, tenacity.stop.stop_base)
         if isinstance(part, type) or not callable(part) or misplaced:
-            raise ConfigError(f"{where}: retry= has {name}={part!r:.80}; expected one such as tenacity.{example}")
+            raise ConfigError(f"{where}: retry= has {name}={part!r:.80}; expected a value such as tenacity.{example}")
     waiting: list[Any] = [retry.retry, retry.stop, retry.wait]
-    for _ in range(LARGEST_POLICY):
+    for _ in range(MAX_POLICY_PARTS):
         if not waiting:
             return
         part = waiting.pop()
         if is_async(part):
-            raise ConfigError(f"{where}: retry= asks an async def, {part!r}, which nobody awaits; make it a plain def")
+            raise ConfigError(
+                f"{where}: retry= uses an async def, {part!r}, which is never awaited; make it a plain def"
+            )
         if isinstance(part, tenacity.retry_if_result | tenacity.retry_if_not_result):
             raise ConfigError(
-                f"{where}: retry= asks about the result, and a result is final; raise Retry(after=…) in the function "
-                "for one that is not good enough"
+                f"{where}: retry= cannot depend on the result, because a result is final; raise Retry(after=…) in the "
+                "handler instead"
             )
-        if _is_of_tenacity(part):
+        if _is_tenacity_object(part):
             _check_arguments(where, part)
-        waiting += part if isinstance(part, list | tuple) else vars(part).values() if _is_of_tenacity(part) else ()
+        waiting += part if isinstance(part, list | tuple) else vars(part).values() if _is_tenacity_object(part) else ()
 
 
 def _check_arguments(where: str, part: Any) -> None:
-    """tenacity takes any, such as a text from the environment, and would fail with the first task that does."""
+    """Catch wrong argument types now. Tenacity would accept them and raise when the first task fails."""
     name = type(part).__name__
     if isinstance(count := getattr(part, "max_attempt_number", getattr(part, "max_delay", 0)), str | None):
-        raise ConfigError(f"{where}: retry= has {name}({count!r:.80}); expected a number, as by int(…)")
+        raise ConfigError(f"{where}: retry= has {name}({count!r:.80}); expected a number, so convert it with int(…)")
     if isinstance(kind := getattr(part, "predicate", None), type) and issubclass(kind, BaseException):
-        raise ConfigError(f"{where}: {name} of retry= takes a function; write retry_if_exception_type({kind.__name__})")
+        raise ConfigError(f"{where}: {name} in retry= takes a function; use retry_if_exception_type({kind.__name__})")
     try:
         isinstance(None, getattr(part, "exception_types", getattr(part, "exception_cause_types", ())))
     except TypeError:
-        raise ConfigError(f"{where}: {name} of retry= takes a class of errors, or a tuple of them") from None
+        raise ConfigError(f"{where}: {name} in retry= takes an exception class or a tuple of them") from None
 
 
-def _is_of_tenacity(part: object) -> bool:
+def _is_tenacity_object(part: object) -> bool:
     return type(part).__module__.partition(".")[0] == "tenacity"
 
 
 def _skill(where: str, version: int, metadata: Mapping[str, str]) -> Skill:
     option_checks.whole(version, f"{where}: version", least=1)
     if not isinstance(metadata, Mapping):
-        raise ConfigError(f"{where}: metadata={metadata!r} is not usable; expected a dict of texts")
-    if not all(is_text(word) for pair in metadata.items() for word in pair):
-        raise ConfigError(f"{where}: metadata={metadata!r} is not usable; expected names and values that are texts")
-    if sum(len(name) + len(value) for name, value in metadata.items()) > METADATA:
+        raise ConfigError(f"{where}: invalid metadata={metadata!r}; expected a dict of strings")
+    if not all(is_text(text) for pair in metadata.items() for text in pair):
+        raise ConfigError(f"{where}: invalid metadata={metadata!r}; keys and values must be strings")
+    if sum(len(name) + len(value) for name, value in metadata.items()) > MAX_METADATA_CHARS:
         raise ConfigError(
-            f"{where}: its metadata is too long; {METADATA} characters are allowed, it travels with every beat"
+            f"{where}: metadata is too long; the limit is {MAX_METADATA_CHARS} characters, because every heartbeat "
+            "carries it"
         )
     return Skill(version, dict(metadata))
 
 
 def place(function: Callable[..., Any]) -> str:
-    """The name by which another process finds a function: ``module:qualified name``."""
+    """Return the ``module:qualname`` by which another process imports the function."""
     return f"{function.__module__}:{function.__qualname__}"
 
 
 def is_shadowed(function: Callable[..., Any]) -> bool:
-    """Whether its `place` leads to another object: `functools.wraps` gives a wrapper the name of what it wraps."""
+    """Return whether the function's `place` resolves to a different object, such as a `functools.wraps` wrapper."""
     found: Any = sys.modules.get(function.__module__)
     for name in function.__qualname__.split("."):
         found = getattr(found, name, None)
     return found is not None and found != function
 
 
-#: For a function that `is_shadowed`, and that the import of its module does not declare.
-SHADOWED = (
-    "that name leads to another function than the declared one, as where a decorator is applied later; write a def "
-    "with its decorators at the top of a module, and declare that"
-)
+#: The error for a shadowed function that is not declared when its module is imported.
+SHADOWED = "that name refers to a different function, for example because a decorator was applied later; define the function with its decorators at the top level of a module, and declare that"
 
 
-def _is_imported(module: str) -> bool:
-    """Whether the code at the top of ``module`` is being executed."""
+def _is_being_imported(module: str) -> bool:
+    """Return whether the top-level code of ``module`` is on the call stack."""
     frames = (frame for frame, _ in traceback.walk_stack(None))
     return any(frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == module for frame in frames)
 
 
-def _can_be_loaded(where: str, isolation: str, function: Callable[..., Any]) -> None:
+def _check_importable(where: str, isolation: str, function: Callable[..., Any]) -> None:
     if sys.platform == "win32":
-        raise ConfigError(f"{where}: isolation={isolation!r} needs Linux or macOS; leave isolation out")
+        raise ConfigError(f"{where}: isolation={isolation!r} needs Linux or macOS; omit isolation")
     name = getattr(function, "__qualname__", "")
     bound = getattr(function, "__self__", None)
     if name and "<" not in name and (bound is None or isinstance(bound, type)):
-        if is_shadowed(function) and not _is_imported(function.__module__):
+        if is_shadowed(function) and not _is_being_imported(function.__module__):
             raise ConfigError(
-                f"{where}: with isolation={isolation!r} another process imports {place(function)}, and {SHADOWED}"
+                f"{where}: with isolation={isolation!r} another process imports {place(function)}, but {SHADOWED}"
             )
         main = sys.modules.get("__main__")
         if function.__module__ != "__main__" or getattr(main, "__spec__", None) or hasattr(main, "__file__"):
             return
         raise ConfigError(
-            f"{where}: with isolation={isolation!r} another process imports the function, and what was typed into a "
-            f"prompt it cannot; write {name} into a module"
+            f"{where}: with isolation={isolation!r} another process imports the function, so it cannot be defined at "
+            f"an interactive prompt; move {name} into a module"
         )
     raise ConfigError(
-        f"{where}: with isolation={isolation!r} another process imports the function, so it has to be a def at the top "
-        f"of a module; {getattr(function, '__module__', '?')}:{name or type(function).__name__} is not"
+        f"{where}: with isolation={isolation!r} another process imports the function, so it must be a def at the top "
+        f"level of a module; {getattr(function, '__module__', '?')}:{name or type(function).__name__} is not"
     )
 
 
-def _fits_apart(where: str, isolation: str, takes: Arguments, *, yields: bool) -> None:
-    """Refuse what another process cannot have."""
+def _check_isolated(where: str, isolation: str, takes: Arguments, *, yields: bool) -> None:
+    """Reject features that are unavailable in a separate process."""
     if takes.injected and isolation in ("process", "rq"):
         raise ConfigError(
-            f"{where}: a handler in a process of its own cannot take what a lifespan yields ({takes.injected[0][0]}); "
-            "use a thread, or leave it out"
+            f"{where}: a handler in a separate process cannot take a lifespan resource ({takes.injected[0][0]}); use a "
+            "thread or remove the parameter"
         )
     if isolation == "rq" and (takes.context or yields):
-        what = "take a TaskContext" if takes.context else "yield parts of its result"
-        raise ConfigError(f"{where}: a handler that RQ runs cannot {what}; use isolation='process', or leave it out")
+        feature = "take a TaskContext" if takes.context else "yield chunks"
+        raise ConfigError(
+            f"{where}: a handler that RQ runs cannot {feature}; use isolation='process' or omit isolation"
+        )
 
 
 def _check_result(where: str, function: Callable[..., Any]) -> None:
     if annotation_of(function, signature_of(function).return_annotation) in (bytes, bytearray):
-        raise ConfigError(f"{where}: it returns bytes, which JSON has not; return base64.b64encode(…).decode()")
-
-
-def _makes_result(where: str, result: Any, *, yields: bool) -> None:
-    if not yields:
-        raise ConfigError(f"{where}: result= is for a handler that yields; this one returns its result: leave it out")
-    if not callable(result) or is_async(result) or is_generator(result):
-        raise ConfigError(f"{where}: result={result!r:.80} is not usable; expected a def of one list, such as ''.join")
-
-
-def _can_limit(where: str, isolation: str, memory: int) -> None:
-    if type(memory) is not int or memory < LEAST_MEMORY:
         raise ConfigError(
-            f"{where}: memory={memory!r} is not usable; expected bytes, {LEAST_MEMORY} (256 MiB) or more, such as 512 "
-            "* 1024**2"
+            f"{where}: the handler returns bytes, which JSON does not support; return base64.b64encode(…).decode()"
+        )
+
+
+def _check_result_function(where: str, result: Any, *, yields: bool) -> None:
+    if not yields:
+        raise ConfigError(f"{where}: result= is for a handler that yields, and this handler does not; omit result=")
+    if not callable(result) or is_async(result) or is_generator(result):
+        raise ConfigError(
+            f"{where}: invalid result={result!r:.80}; expected a plain function that takes a list, such as ''.join"
+        )
+
+
+def _check_memory(where: str, isolation: str, memory: int) -> None:
+    if type(memory) is not int or memory < MIN_MEMORY_BYTES:
+        raise ConfigError(
+            f"{where}: invalid memory={memory!r}; expected at least {MIN_MEMORY_BYTES} bytes (256 MiB), such as 512 * "
+            "1024**2"
         )
     if isolation not in ("process", "rq"):
-        raise ConfigError(
-            f"{where}: memory= limits a process of the handler's own; add isolation='process', or leave memory out"
-        )
+        raise ConfigError(f"{where}: memory= requires a separate process; add isolation='process' or omit memory=")

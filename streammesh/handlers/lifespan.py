@@ -1,4 +1,4 @@
-"""Opens a pool or an HTTP client before an agent works, and closes it afterwards. Handlers get it by annotation."""
+"""Lifespans: resources, such as connection pools, that an agent opens at startup and injects into handlers."""
 
 from __future__ import annotations
 
@@ -28,52 +28,54 @@ if TYPE_CHECKING:
 
 _log = logger("streammesh.agent")
 
-#: Seconds that a lifespan may take to open before the log says so.
-SLOW = 10.0
+#: A warning is logged when a lifespan takes this long to open.
+SLOW_STARTUP_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class Lifespan:
-    """A function declared with `Agent.lifespan`; ``gives`` is the type that it yields, None where it does not say."""
+    """A function declared with `Agent.lifespan`. ``gives`` is the type that it yields, or None if unannotated."""
 
     function: Callable[..., AsyncIterator[Any]]
     gives: Any
 
     @staticmethod
     def make(function: Any) -> Lifespan:
-        """Raises ConfigError."""
+        """Validate and wrap a lifespan function. Raises ConfigError."""
         name = getattr(function, "__name__", repr(function))
         if getattr(function, "__globals__", {}).get("__name__") == "contextlib":
-            # It was declared over @asynccontextmanager, as other frameworks want it.
+            # Accept functions decorated with @asynccontextmanager, as other frameworks require.
             function = function.__wrapped__
         if not inspect.isasyncgenfunction(function):
-            raise ConfigError(f"lifespan {name}: expected an async def with one yield, as in: yield pool")
+            raise ConfigError(f"lifespan {name}: expected an async def with one yield, such as `yield pool`")
         written = annotation_of(function, signature_of(function).return_annotation)
         args = typing.get_args(written)
         return Lifespan(function, args[0] if args and args[0] is not type(None) else None)
 
     def arguments(self, earlier: Resources, mesh: Mesh) -> Callable[..., AsyncIterator[Any]]:
-        """The function with its arguments: the mesh, and what lifespans before it have yielded. Raises ConfigError."""
+        """Bind the mesh and the resources of earlier lifespans to the function. Raises ConfigError."""
         given = {}
-        for one in signature_of(self.function).parameters.values():
-            kind = annotation_of(self.function, one.annotation)
-            if one.default is injected or (
-                isinstance(kind, type) and kind not in (one.empty, Any) and not _is(mesh, kind)
+        for parameter in signature_of(self.function).parameters.values():
+            kind = annotation_of(self.function, parameter.annotation)
+            if parameter.default is injected or (
+                isinstance(kind, type) and kind not in (parameter.empty, Any) and not _is_instance(mesh, kind)
             ):
                 try:
-                    given[one.name] = earlier.of(kind)
+                    given[parameter.name] = earlier.of(kind)
                 except LookupError:
                     where = f"lifespan {getattr(self.function, '__name__', self.function)}"
-                    raise ConfigError(f"{_missing(where, {one.name: kind})} before it") from None
+                    raise ConfigError(f"{_missing(where, {parameter.name: kind})} before it") from None
             else:
-                given[one.name] = mesh
+                given[parameter.name] = mesh
         return partial(self.function, **given)
 
 
 def given_by(lifespans: Iterable[Lifespan]) -> list[Any]:
-    """The types that handlers get from them without the default `injected`. A parameter that is annotated with a type
-    of JSON, such as ``dict[str, Any]``, is a field of the payload."""
-    return [one.gives for one in lifespans if one.gives is not None and not _is_json(one.gives)]
+    """Return the types that are injected by annotation alone, without the `injected` default.
+
+    JSON types such as ``dict[str, Any]`` are excluded, because such parameters are payload fields.
+    """
+    return [lifespan.gives for lifespan in lifespans if lifespan.gives is not None and not _is_json(lifespan.gives)]
 
 
 def _is_json(kind: Any) -> bool:
@@ -87,36 +89,39 @@ def _is_json(kind: Any) -> bool:
 
 
 class Resources:
-    """All that the lifespans of a running agent have yielded, by type."""
+    """The values yielded by a running agent's lifespans, indexed by type."""
 
     def __init__(self, found: Sequence[tuple[Any, Any]] = ()) -> None:
         self._found = found
 
     def of(self, kind: Any) -> Any:
-        """The one that is annotated as ``kind``, or is an instance of it. Raises LookupError."""
+        """Return the resource annotated as ``kind``, or else the first instance of ``kind``. Raises LookupError."""
         for gives, value in self._found:
             if gives == kind:
                 return value
         for _, value in self._found:
-            if _is(value, kind):
+            if _is_instance(value, kind):
                 return value
         raise LookupError(kind)
 
     def arguments(self, handler: Handler) -> Mapping[str, Any]:
-        """Those that a handler takes."""
+        """Return the resources that a handler takes, by parameter name."""
         return {name: self.of(kind) for name, kind in handler.takes.injected}
 
     def filled(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """``function`` with the parameters given whose default is `injected`. Raises ConfigError where no lifespan
-        yields such a thing."""
-        if _wants_nothing(function):
+        """Bind resources to the parameters that default to `injected`. Raises ConfigError if one is missing."""
+        if _has_no_defaults(function):
             return function
         try:
             parameters = signature_of(function).parameters.values()
         except (TypeError, ValueError):
-            # Such as a function written in C.
+            # C functions may have no signature.
             return function
-        wanted = {one.name: annotation_of(function, one.annotation) for one in parameters if one.default is injected}
+        wanted = {
+            parameter.name: annotation_of(function, parameter.annotation)
+            for parameter in parameters
+            if parameter.default is injected
+        }
         if not wanted:
             return function
         try:
@@ -125,7 +130,7 @@ class Resources:
             raise _missing(f"{getattr(function, '__qualname__', function)}", wanted) from None
 
     def check(self, handlers: Iterable[Handler]) -> None:
-        """Raise ConfigError where a handler takes something that no lifespan has yielded."""
+        """Raise ConfigError if a handler needs a resource that no lifespan yielded."""
         for handler in handlers:
             for name, kind in handler.takes.injected:
                 try:
@@ -134,16 +139,16 @@ class Resources:
                     raise _missing(f"capability {handler.capability!r}", {name: kind}) from None
 
 
-def _is(value: Any, kind: Any) -> bool:
-    """Whether a value is an instance of ``kind``; of a Protocol: whether it has all that this names."""
+def _is_instance(value: Any, kind: Any) -> bool:
+    """Work like `isinstance`, but also check protocols that are not runtime-checkable."""
     if getattr(kind, "_is_protocol", False):
-        # A class of our own: only that can be asked, and the user's stays as it is.
+        # Use a subclass so that the user's protocol is not modified.
         kind = typing.runtime_checkable(type(kind.__name__, (kind, typing.Protocol), {}))
     return isinstance(kind, type) and kind is not Any and isinstance(value, kind)
 
 
-def _wants_nothing(function: Callable[..., Any]) -> bool:
-    """Whether it is a plain function without defaults: most steps are, and signatures are slow."""
+def _has_no_defaults(function: Callable[..., Any]) -> bool:
+    """Detect plain functions without defaults, so that most steps skip the slow signature inspection."""
     return (
         type(function) is FunctionType
         and function.__defaults__ is None
@@ -155,35 +160,35 @@ def _wants_nothing(function: Callable[..., Any]) -> bool:
 def _missing(where: str, wanted: Mapping[str, Any]) -> ConfigError:
     if unknown := [name for name, kind in wanted.items() if kind in (Any, inspect.Parameter.empty)]:
         return ConfigError(
-            f"{where} wants {unknown[0]}, whose type is not known: annotate it with the class that a lifespan "
-            "yields, and import that class at run time, not for type checkers alone"
+            f"{where} needs {unknown[0]}, whose type is unknown; annotate it with the class that a lifespan yields, "
+            "and import that class at run time, not only under TYPE_CHECKING"
         )
     listed = ", ".join(f"{name} (a {getattr(kind, '__name__', kind)})" for name, kind in wanted.items())
-    return ConfigError(f"{where} wants {listed}, which no @agent.lifespan yields")
+    return ConfigError(f"{where} needs {listed}, which no @agent.lifespan yields")
 
 
 class StoppedOpening(Exception):
-    """The agent was stopped while a lifespan opened."""
+    """The agent was stopped while a lifespan was opening."""
 
 
 @asynccontextmanager
 async def opened(
     lifespans: Sequence[Lifespan], mesh: Mesh, stopping: asyncio.Event, grace: float
 ) -> AsyncIterator[Resources]:
-    """Open them in order; they are closed in reverse, also after an error.
+    """Open the lifespans in order, and close them in reverse order, even after an error.
 
-    One that is still opening when ``stopping`` is set is cancelled (StoppedOpening); all have ``grace`` seconds to
-    close, one at least.
+    If ``stopping`` is set during startup, the opening lifespan is cancelled and StoppedOpening is raised. Closing is
+    limited to ``grace`` seconds in total, with a minimum of one second.
     """
     found: list[tuple[Any, Any]] = []
     stack = AsyncExitStack()
     cause: BaseException | None = None
     try:
-        async with _until(stopping):
-            for one in lifespans:
-                function = one.arguments(Resources(found), mesh)
-                with _told_when_slow(getattr(one.function, "__name__", repr(one.function))):
-                    found.append((one.gives, await stack.enter_async_context(asynccontextmanager(function)())))
+        async with _cancel_on_stop(stopping):
+            for lifespan in lifespans:
+                function = lifespan.arguments(Resources(found), mesh)
+                with _warn_if_slow(getattr(lifespan.function, "__name__", repr(lifespan.function))):
+                    found.append((lifespan.gives, await stack.enter_async_context(asynccontextmanager(function)())))
         yield Resources(found)
     except BaseException as error:
         cause = error
@@ -196,14 +201,14 @@ async def opened(
         except TimeoutError:
             if not scope.expired():
                 raise
-            _log.error("a lifespan did not close within %.1f s, and is left as it is", max(1.0, grace))
+            _log.error("a lifespan did not close within %.1f s and was abandoned", max(1.0, grace))
 
 
 @contextmanager
-def _told_when_slow(name: str) -> Iterator[None]:
-    """Log that the agent waits for a lifespan: nobody else sees that it is there."""
-    said = "the agent does not work yet: its lifespan %s has been opening for %.0f s"
-    waiting = asyncio.get_running_loop().call_later(SLOW, _log.warning, said, name, SLOW)
+def _warn_if_slow(name: str) -> Iterator[None]:
+    """Warn about a slow lifespan. The agent is not registered yet, so the log is the only sign of it."""
+    message = "the agent has not started yet: its lifespan %s has been opening for %.0f s"
+    waiting = asyncio.get_running_loop().call_later(SLOW_STARTUP_S, _log.warning, message, name, SLOW_STARTUP_S)
     try:
         yield
     finally:
@@ -211,21 +216,21 @@ def _told_when_slow(name: str) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _until(stopping: asyncio.Event) -> AsyncIterator[None]:
-    """Cancel the block, as StoppedOpening, when ``stopping`` is set."""
-    me, stopped = asyncio.current_task(), False
-    assert me is not None
+async def _cancel_on_stop(stopping: asyncio.Event) -> AsyncIterator[None]:
+    """Cancel the block and raise StoppedOpening when ``stopping`` is set."""
+    task, stopped = asyncio.current_task(), False
+    assert task is not None
 
     async def watch() -> None:
         nonlocal stopped
         await stopping.wait()
-        stopped = me.cancel()
+        stopped = task.cancel()
 
     watching = unlisted(watch())
     try:
         yield
     except asyncio.CancelledError:
-        if not stopped or me.uncancel():
+        if not stopped or task.uncancel():
             raise
         raise StoppedOpening from None
     finally:

@@ -1,4 +1,4 @@
-"""Whether a failed task is retried, and when: tenacity's arithmetic, asked once for each failure."""
+"""Evaluates a tenacity retry policy once per failure."""
 
 from __future__ import annotations
 
@@ -8,26 +8,25 @@ from typing import Any, Literal
 
 import tenacity
 
-#: The wait between attempts where a capability has `retries=` but no policy of its own: seconds, doubling, with jitter.
+#: The backoff for `retries=`: exponential with jitter, up to 60 seconds.
 DEFAULT_WAIT = tenacity.wait_random_exponential(multiplier=1.0, max=60.0)
 
 
-#: The attribute of an error from another process, where its retry policy was asked there: the answer of `next_delay`.
+#: The exception attribute that holds the result of `next_delay` when a worker process has already evaluated it.
 JUDGED = "streammesh_wait"
 
 
 def next_delay(
     policy: tenacity.BaseRetrying | None, error: BaseException, failures: int, elapsed: float
 ) -> float | Literal["failed", "attempts"]:
-    """Seconds until the next attempt after ``error``; or why there is none: 'failed' where the policy does not retry
-    such an error, 'attempts' where all are used up.
+    """Return the seconds until the next attempt, or the reason why there is none.
 
-    The arithmetic is tenacity's, asked once per failure with the counters of the record: nothing waits in this process.
-    ``elapsed`` is seconds since its first attempt began.
+    The reason is 'failed' if the policy does not retry ``error``, and 'attempts' if retries are exhausted. ``elapsed``
+    is the time in seconds since the first attempt started. This function never sleeps.
     """
-    judged: float | Literal["failed", "attempts"] | None = vars(error).get(JUDGED)
-    if judged is not None:
-        return judged
+    decided: float | Literal["failed", "attempts"] | None = vars(error).get(JUDGED)
+    if decided is not None:
+        return decided
     if policy is None:
         return "failed"
     state = tenacity.RetryCallState(retry_object=policy, fn=None, args=(), kwargs={})
@@ -37,18 +36,18 @@ def next_delay(
     outcome.set_exception(error)
     state.outcome = outcome
     state.outcome_timestamp = elapsed
-    # The record does not keep the sum of the waits. A policy that stops by it stops early, rather than never.
+    # The task record has no total wait time. Overestimating makes a policy that uses it stop early, not never.
     state.idle_for = elapsed if failures else 0.0
-    # That one asks for it, whatever the policy says.
+    # TryAgain requests a retry regardless of the predicate.
     verdict: Any = isinstance(error, tenacity.TryAgain) or policy.retry(state)
     if inspect.isawaitable(verdict):
         if inspect.iscoroutine(verdict):
             verdict.close()
-        raise TypeError("its predicate gave something to await; make it a plain def")
+        raise TypeError("its predicate returned an awaitable; make it a plain def")
     if not verdict:
         return "failed"
-    asked: Any = policy.wait(state)
-    wait = asked.total_seconds() if isinstance(asked, timedelta) else float(asked)
-    # A Retry-After may name a time that has passed.
+    delay: Any = policy.wait(state)
+    wait = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
+    # A Retry-After time may already have passed.
     state.upcoming_sleep = wait = 0.0 if wait < 0 else wait
     return "attempts" if policy.stop(state) else wait

@@ -1,4 +1,4 @@
-"""Handlers that yield: each part is given out as it comes, and the result is made of all of them."""
+"""Generator handlers, whose yielded chunks are streamed and then combined into the result."""
 
 from __future__ import annotations
 
@@ -17,23 +17,22 @@ from streammesh.serialization import codec
 from streammesh.serialization.pydantic_builder import has_serializer
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 
-#: The most bytes of all parts that a worker process sends to its agent for ``result=``.
+#: The maximum total bytes of chunks that a worker process sends to its agent for ``result=``.
 PARTS = 64 * 1024 * 1024
 
 
 def generate(handler: Handler, context: TaskContext, arguments: dict[str, Any]) -> Any:
-    """Run a plain generator, and make the result of its parts."""
-    return made_of(handler, collect(handler, context, arguments), built=_has_own_form(handler))
+    """Run a generator handler and return its combined result."""
+    return made_of(handler, collect(handler, context, arguments), built=_has_custom_serializer(handler))
 
 
 async def generate_async(handler: Handler, context: TaskContext, arguments: dict[str, Any]) -> Any:
-    """Run an async generator, and make the result of its parts."""
-    return made_of(handler, await collect_async(handler, context, arguments), built=_has_own_form(handler))
+    """Run an async generator handler and return its combined result."""
+    return made_of(handler, await collect_async(handler, context, arguments), built=_has_custom_serializer(handler))
 
 
 def made_of(handler: Handler, parts: list[Any], *, built: bool = False) -> Any:
-    """The result that the handler makes of its parts, which it gets as its annotation says; they are JSON, unless they
-    are ``built``."""
+    """Apply ``result=`` to the chunks, converted to their annotated type. Unless ``built``, the chunks are JSON."""
     if handler.result is None:
         return parts
     with suppress(ValueMismatch, Unbuildable, PayloadError):
@@ -43,15 +42,14 @@ def made_of(handler: Handler, parts: list[Any], *, built: bool = False) -> Any:
 
 
 def for_the_agent(handler: Handler, result: Any) -> bytes:
-    """The JSON that a worker process sends. Parts of which the agent makes the result may be larger than a result."""
-    if handler.result is None or _has_own_form(handler):
+    """Serialize a worker process's reply. Chunks that the agent will combine may exceed the result size limit."""
+    if handler.result is None or _has_custom_serializer(handler):
         return written(handler.function, result)
     return codec.encode(result, limit=PARTS, what="list of the parts")
 
 
 def collect(handler: Handler, context: TaskContext, arguments: dict[str, Any]) -> list[Any]:
-    """Run a plain generator to its end, and return its parts as they are after JSON. It ends between two parts where
-    the task was asked to stop."""
+    """Exhaust a generator and return its chunks after a JSON round trip. Check for cancellation between chunks."""
     parts: list[Any] = []
     kinds: set[type] = set()
     with closing(handler.function(**arguments)) as yielded:
@@ -62,34 +60,35 @@ def collect(handler: Handler, context: TaskContext, arguments: dict[str, Any]) -
                 if end.value is None:
                     return parts
                 raise TypeError(
-                    f"{handler.capability} yields, so its result is made of the parts, and it returned a "
-                    f"{type(end.value).__name__} as well; yield that, or leave it out"
+                    f"{handler.capability} is a generator, so its result is built from the yielded chunks, but it also "
+                    f"returned a {type(end.value).__name__}; yield that value or remove it"
                 ) from None
-            parts.append(_give(handler, context, part, kinds))
+            parts.append(_emit(handler, context, part, kinds))
     raise asyncio.CancelledError
 
 
 async def collect_async(handler: Handler, context: TaskContext, arguments: dict[str, Any]) -> list[Any]:
-    """The same for an async generator; it waits at a ``yield`` while too much is unwritten, and lets others work on its
-    loop where it has everything at hand."""
+    """Work like `collect` for an async generator, applying backpressure and yielding to the event loop."""
     parts: list[Any] = []
     kinds: set[type] = set()
     since = time.monotonic()
     async with aclosing(handler.function(**arguments)) as yielded:
         async for part in yielded:
-            parts.append(_give(handler, context, part, kinds))
+            parts.append(_emit(handler, context, part, kinds))
             await context.drain()
             since = await give_way(since)
     return parts
 
 
-def _give(handler: Handler, context: TaskContext, part: Any, kinds: set[type]) -> Any:
-    """Give out a part, and return it as its readers get it: the generator may change the object afterwards. The first
-    part of each class is checked as a result is; ``kinds`` are those that came before. Where a serializer of the
-    annotation is to write the result, it returns a copy."""
+def _emit(handler: Handler, context: TaskContext, part: Any, kinds: set[type]) -> Any:
+    """Emit a chunk and return a copy, because the generator may mutate the original.
+
+    The copy is a JSON round trip, unless the annotation has a custom serializer. The first chunk of each class is
+    validated like a result. ``kinds`` holds the classes already seen.
+    """
     text = codec.encode(part, what="chunk", limit=codec.CHUNK_BYTES)
     if type(part) not in kinds:
-        if _has_own_form(handler):
+        if _has_custom_serializer(handler):
             context.chunks.give(context, text)
             return snapshot(part)
         kinds.add(type(part))
@@ -99,7 +98,7 @@ def _give(handler: Handler, context: TaskContext, part: Any, kinds: set[type]) -
     return codec.decode(text)
 
 
-def _has_own_form(handler: Handler) -> bool:
+def _has_custom_serializer(handler: Handler) -> bool:
     with suppress(Unbuildable):
         shape = returned(handler.function)
         return shape is not None and any(map(has_serializer, shape.pydantic))

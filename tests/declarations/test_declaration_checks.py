@@ -99,7 +99,7 @@ def test_what_cannot_be_called_as_it_is_is_refused(decorator: str, wrong: str) -
         (
             generator,
             {"isolation": "rq"},
-            "a handler that RQ runs cannot yield parts of its result; use isolation='process'",
+            "a handler that RQ runs cannot yield chunks; use isolation='process'",
         ),
         (async_generator, {"isolation": "thread"}, "an async def runs on the loop"),
         (generator, {"isolation": "inline"}, "a plain def cannot run inline"),
@@ -220,7 +220,7 @@ ASYNC_POLICIES = {
 
 @pytest.mark.parametrize("policy", ASYNC_POLICIES)
 def test_a_policy_that_has_to_be_awaited_is_refused(policy: str) -> None:
-    with pytest.raises(ConfigError, match="which nobody awaits"):
+    with pytest.raises(ConfigError, match="never awaited"):
         Agent("confused").capability("x", retry=ASYNC_POLICIES[policy])(double)
 
 
@@ -285,7 +285,7 @@ def test_spans_of_time_may_be_timedeltas() -> None:
 )
 def test_options_of_an_agent_are_checked(options: dict[str, Any]) -> None:
     (name,) = options
-    with pytest.raises(ConfigError, match=rf"{name}=.* is not usable"):
+    with pytest.raises(ConfigError, match=f"{name}="):
         Agent("confused", **options)
 
 
@@ -316,7 +316,7 @@ AWAITED: dict[str, Callable[..., Any]] = {
     "a partial": functools.partial(double),
     "a partial of an object": functools.partial(Doubling()),
     "a method": Shop().method,
-    "something to await": in_a_future,
+    "an awaitable": in_a_future,
 }
 
 

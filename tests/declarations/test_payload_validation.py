@@ -259,7 +259,7 @@ async def test_headers_with_the_names_of_fields_of_messages_reach_the_handler(me
 
 WRONG_POLICIES: dict[str, dict[str, Any]] = {
     "expected a number": {"stop": tenacity.stop_after_attempt(cast(Any, "3")) | tenacity.stop_after_delay(5)},
-    "a class of errors": {"retry": tenacity.retry_if_exception_type(cast(Any, [OSError]))},
+    "an exception class": {"retry": tenacity.retry_if_exception_type(cast(Any, [OSError]))},
     "takes a function": {"retry": tenacity.retry_if_exception(cast(Any, OSError))},
     "such as tenacity.stop_after_attempt": {"stop": tenacity.wait_fixed(1)},
 }

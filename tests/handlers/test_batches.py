@@ -113,7 +113,7 @@ async def test_no_task_gets_a_result_where_the_function_has_sorted_its_list(mesh
     await serve(agent)
     rows = [{"n": n, "quiet": False} for n in range(3)]
     found = [one async for one in mesh.map("sorts", rows, raising=False)]
-    assert all(isinstance(one, TaskDead) and "has changed the order of its list" in str(one) for one in found), found
+    assert all(isinstance(one, TaskDead) and "reordered its input list" in str(one) for one in found), found
     assert [one async for one in mesh.map("sorts", [row | {"quiet": True} for row in rows])] == [None] * 3
 
 
@@ -147,7 +147,7 @@ async def test_payloads_are_built_where_the_function_runs_and_a_bad_one_fails_al
 async def test_a_call_that_does_not_end_holds_up_no_other_task(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, left: int
 ) -> None:
-    monkeypatch.setattr(batch, "LEFT", left)
+    monkeypatch.setattr(batch, "MAX_ABANDONED_THREADS", left)
     over = threading.Event()
 
     def offered(name: str) -> Agent:
@@ -303,19 +303,19 @@ async def test_a_task_that_kills_its_agent_buries_only_itself(mesh: Mesh, tmp_pa
 
 def test_mistakes_are_named_with_their_cure() -> None:
     agent = Agent("ann")
-    with pytest.raises(ConfigError, match="a list of payloads, as in"):
+    with pytest.raises(ConfigError, match="takes a list of payloads"):
         agent.batch("a")(test_mistakes_are_named_with_their_cure)  # type: ignore[arg-type]
 
     async def words(items: list[str]) -> list[int]:
         return [len(one) for one in items]
 
-    with pytest.raises(ConfigError, match=r"list\[str\] has none; write a dataclass"):
+    with pytest.raises(ConfigError, match=r"list\[str\]; use a list of dataclasses"):
         agent.batch("a")(words)
 
     async def pair(items: list[Text], other: int) -> list[int]:
         return [other for _ in items]
 
-    with pytest.raises(ConfigError, match="nobody gives the parameter 'other'"):
+    with pytest.raises(ConfigError, match="unexpected parameter 'other'"):
         agent.batch("a")(pair)
     with pytest.raises(ConfigError, match="size=0 is not usable"):
         agent.batch("a", size=0)(words)
@@ -340,7 +340,7 @@ async def test_the_log_names_a_call_that_swallows_its_cancellation(
 
     await serve(agent)
     await mesh.enqueue("embed")
-    await eventually(lambda: "a call of embed goes on though it was cancelled" in caplog.text)
+    await eventually(lambda: "a call of embed ignored its cancellation" in caplog.text)
     # The next task does not wait here for a turn that may never come.
     task = await mesh.enqueue("embed")
 
@@ -418,7 +418,7 @@ async def test_a_model_with_an_alias_takes_no_misspelt_field(mesh: Mesh, serve: 
 
     await serve(agent)
     task = await mesh.enqueue("mails", {"from": "ada", "too": "bob"})
-    with pytest.raises(TaskDead, match="has the unknown too"):
+    with pytest.raises(TaskDead, match="unknown fields: too"):
         await task.result(10)
     await mesh.store.command("DEL", mesh.keys.dead("mails", mesh.keys.shard_of(task.id)))
 
@@ -464,8 +464,8 @@ async def test_a_task_is_put_off_briefly_for_a_slow_clean_up(
 
     await serve(agent)
     await mesh.enqueue("save", slow=True)
-    await eventually(lambda: "it keeps its turn" in caplog.text)
+    await eventually(lambda: "counts against at_once" in caplog.text)
     task = await mesh.enqueue("save", slow=False)
     await eventually(put_off)
     cleaned.set()
-    await task.result(batch.DEAF / 2)
+    await task.result(batch.MAX_REFUSAL_S / 2)

@@ -88,7 +88,7 @@ async def test_an_agent_does_not_start_without_what_it_needs(mesh: Mesh) -> None
     assert await mesh.agents() == []
     with pytest.raises(ConfigError, match="one yield"):
         agent.lifespan(a)  # type: ignore[type-var]
-    with pytest.raises(ConfigError, match=r"cannot take what a lifespan yields \(pool\)"):
+    with pytest.raises(ConfigError, match=r"cannot take a lifespan resource \(pool\)"):
         agent.capability("b", isolation="process")(at_the_top)
 
 
@@ -368,7 +368,7 @@ async def test_a_run_is_stuck_where_the_code_around_it_never_lets_it_begin(
 async def test_an_agent_ends_though_its_lifespan_neither_opens_nor_closes(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(lifespan, "SLOW", 0.01)
+    monkeypatch.setattr(lifespan, "SLOW_STARTUP_S", 0.01)
     agent, begun = Agent("shop", grace=0.1), asyncio.Event()
 
     @agent.lifespan
@@ -386,7 +386,7 @@ async def test_an_agent_ends_though_its_lifespan_neither_opens_nor_closes(
     async with asyncio.timeout(10):
         serving = asyncio.create_task(agent.serve(mesh))
         await begun.wait()
-        await eventually(lambda: "does not work yet: its lifespan slow has been opening" in caplog.text)
+        await eventually(lambda: "has not started yet: its lifespan slow has been opening" in caplog.text)
         agent.stop()
         await serving
         closes = True
@@ -530,7 +530,7 @@ async def test_a_thread_that_the_code_around_it_gives_up_takes_its_slot(mesh: Me
 async def test_a_step_that_waits_for_what_its_run_holds_is_named(
     mesh: Mesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(around, "SLOW", 0.01)
+    monkeypatch.setattr(around, "SLOW_MIDDLEWARE_S", 0.01)
     agent, pool = Agent("a"), asyncio.Semaphore(1)
 
     @agent.around
@@ -560,5 +560,5 @@ async def test_a_parameter_whose_type_is_not_known_is_named(mesh: Mesh) -> None:
 
     count.__annotations__["pool"] = "unknown.Pool"
     agent.capability("count")(count)
-    with pytest.raises(ConfigError, match="wants pool, whose type is not known"):
+    with pytest.raises(ConfigError, match="needs pool, whose type is unknown"):
         await agent.serve(mesh)

@@ -34,7 +34,9 @@ if __name__ == "__main__":
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 def test_a_wrapper_in_another_module_is_refused(isolation: Any) -> None:
     for wrapper in (functools.wraps(where)(lambda: 0), functools.update_wrapper(functools.partial(where), where)):
-        with pytest.raises(ConfigError, match=r"imports tests\.isolation\.slow:where, and that name leads to another"):
+        with pytest.raises(
+            ConfigError, match=r"imports tests\.isolation\.slow:where, but that name refers to a different"
+        ):
             Agent("wrapping").capability("where", isolation=isolation)(wrapper)
 
 
@@ -44,5 +46,5 @@ def test_a_wrapper_in_the_same_module_runs_or_is_told(url: str, tmp_path: Path, 
     (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
     with at_work(url, tmp_path, "library.py") as agent:
         assert [agent.mesh.call(name, timeout=30) for name in ("top", "plain")] == ["refused", "all data"]
-        with pytest.raises(TaskDead, match="that name leads to another function than the declared one"):
+        with pytest.raises(TaskDead, match="that name refers to a different function"):
             agent.mesh.call("later", timeout=30)

@@ -298,7 +298,7 @@ def test_what_cannot_be_meant_is_said() -> None:
         agent.rq("build")
     with pytest.raises(ConfigError, match="timeout=0"):
         agent.rq("reports.build", timeout=0)
-    with pytest.raises(ConfigError, match="at the top of a module"):
+    with pytest.raises(ConfigError, match="at the top level of a module"):
 
         @agent.capability("inner", isolation="rq")
         def inner() -> None: ...
