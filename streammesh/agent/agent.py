@@ -1,12 +1,4 @@
-"""The agent: a plain worker process that claims tasks, runs handlers under a lease, and settles the outcomes.
-
-agent = Agent("librarian")
-
-@agent.capability("summarize", retries=3, timeout=30)
-async def summarize(text: str, sentences: int = 3) -> dict: ...
-
-agent.run("redis://localhost:6379")
-"""
+"""The Agent class, which declares handlers and serves them on a mesh."""
 
 from __future__ import annotations
 
@@ -56,18 +48,29 @@ if TYPE_CHECKING:
 __all__ = ["Agent"]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
-_Span = TypeVar("_Span", bound=Callable[..., AsyncIterator[Any]])
+_Middleware = TypeVar("_Middleware", bound=Callable[..., AsyncIterator[Any]])
 _Hook = TypeVar("_Hook", bound=Callable[[Work], Iterator[Any]])
-_Opened = TypeVar("_Opened", bound=Callable[..., AsyncIterator[Any] | contextlib.AbstractAsyncContextManager[Any]])
+_LifespanFunction = TypeVar(
+    "_LifespanFunction", bound=Callable[..., AsyncIterator[Any] | contextlib.AbstractAsyncContextManager[Any]]
+)
 _log = logger("streammesh.agent")
 
 
 class Agent:
-    """Handlers under a name. The process that serves them gets an id of its own: ``<name>.<epoch>``.
+    """A worker that claims tasks and workflow runs from a mesh and executes them.
 
-    ``slots`` is how many tasks run at once, ``lease`` the seconds after which a silent agent counts as dead (it beats
-    four times in one), ``grace`` the seconds that running tasks have when the agent stops. ``gossip`` says whether it
-    takes part in the gossip (None: from ten agents on); see `gossip`.
+    Declare its work with decorators such as `capability` and `workflow`. Then start it with `run`, `serve` or
+    ``streammesh agent``. Each process that serves the agent gets a unique ID of the form ``<name>.<epoch>``.
+
+    Options, with durations in seconds or as a ``timedelta``:
+
+    - ``slots``: the maximum number of tasks that run concurrently.
+    - ``lease``: how long the agent may miss heartbeats before it is declared dead and other agents take over its work.
+      The range is 0.2 to 3600 seconds. The agent sends four heartbeats per lease.
+    - ``grace``: how long running tasks may take to finish during a graceful shutdown.
+    - ``gossip``: whether to take part in the gossip protocol. None enables it once the mesh has ten agents.
+
+    Raises `InvalidName` for an invalid name, and `ConfigError` for an invalid option.
     """
 
     def __init__(
@@ -101,7 +104,7 @@ class Agent:
         self.topics: list[DeclaredTopic] = []
         self.limits: dict[str, Limit] = {}
         self._serving: AgentRuntime | None = None
-        self._halted = False
+        self._stop_pending = False
 
     def capability(
         self,
@@ -119,22 +122,33 @@ class Agent:
         limits: Iterable[str] = (),
         fair: bool = False,
     ) -> TaskDecorator:
-        """Declare a handler: its parameters are the payload's fields, its return value (any JSON) is the result.
+        """Declare the decorated function as the handler for tasks of the capability ``name``.
 
-        ``async def`` runs on the loop, ``def`` in a thread, ``isolation="process"`` in a process that a timeout kills.
-        ``retries`` more attempts follow a failure, after waits that double;
-        ``retry=tenacity.Retrying(wait=, stop=, retry=)`` sets the whole policy (the waiting is done in the server).
-        ``timeout`` is seconds for one attempt, ``retention`` seconds that the finished record is kept,
-        ``memory`` bytes of address space that its process may take (on Linux). A parameter annotated TaskContext
-        receives the context. ``version`` and ``metadata`` are for callers that look for an agent (`Mesh.find`,
-        `Mesh.request`): the capability has one queue, and any agent with a free slot claims from it. ``limits`` are
-        names of limits (see `limit`), all of which have to let a task begin; with ``fair`` the keys of waiting tasks
-        take turns. Raises ConfigError.
+        The payload's fields are passed as keyword arguments, and the return value, which must be JSON-serializable, is
+        the task's result. A parameter annotated `TaskContext` receives the context. You can still call the function
+        directly, or pass it in place of the name: ``mesh.call(summarize, text="…")``.
 
-        A function that yields gives out each part at once, as by `TaskContext.emit`; its result is the list of them, or
-        made of that by ``result``, such as ``"".join``.
+        Options, with durations in seconds or as a ``timedelta``:
 
-        The function stays as it is, and every call takes it in place of the name: ``mesh.call(summarize, text="…")``.
+        - ``retries``: the number of additional attempts after a failure, with exponential backoff and jitter.
+        - ``retry``: a ``tenacity.Retrying(wait=…, stop=…, retry=…)`` policy, as an alternative to ``retries``. The task
+          waits in Redis between attempts and uses no slot.
+        - ``timeout``: the time limit for one attempt.
+        - ``isolation``: where the handler runs. By default, an ``async def`` runs on the event loop (``"inline"``) and
+          a ``def`` runs in a ``"thread"``. With ``"process"``, it runs in a worker process that is killed on timeout.
+          With ``"rq"``, it runs in an RQ work-horse.
+        - ``memory``: the address space limit of that process in bytes, at least 256 MiB. It is enforced only on Linux.
+        - ``retention``: how long the task record is kept after the task finishes.
+        - ``limits``: names of limits declared with `limit`. A task starts only when all of them allow it.
+        - ``fair``: if true, waiting tasks are served round-robin by key.
+        - ``version`` and ``metadata``: labels for selecting an agent with `Mesh.find` and `Mesh.request`. They do not
+          route tasks: a capability has one queue, and any agent with a free slot claims from it.
+        - ``result``: for a generator, a function that combines the yielded chunks, such as ``"".join``.
+
+        A generator streams each value that it yields, as `TaskContext.emit` does. Without ``result``, the task's result
+        is the list of those values.
+
+        Raises `ConfigError` for an invalid option or function, a duplicate name, or an agent that is already running.
         """
         check_decorator("capability", name)
         name = check_name(name, "capability")
@@ -172,14 +186,22 @@ class Agent:
         timeout: float | timedelta | None = None,
         **given: Unpack[BatchOptions],
     ) -> BatchDecorator:
-        """Declare a handler that does many tasks in one call: ``async def embed(texts: list[Text]) -> list[Vector]``.
+        """Declare a handler that processes many tasks in one call.
 
-        It is called with up to ``size`` payloads, as soon as there are so many, or ``wait`` seconds after the first of
-        them came; ``at_once`` calls run side by side. It returns a result for each, in order (or None); an error in a
-        place, such as ``Reject("empty")``, is that of this task alone, and one that it raises is that of all. Each task
-        is retried, cancelled and taken over by itself; one with which an agent died is tried alone. With ``by="key"``
-        all tasks of a call have the same key. ``timeout`` is for one call; a parameter ``list[TaskContext]`` gets the
-        contexts; other options as for `capability`. Raises ConfigError.
+        The function takes a list of payloads, as in ``async def embed(texts: list[Text]) -> list[Vector]``. It returns
+        one result per payload in the same order, or None. An exception in the returned list, such as
+        ``Reject("empty")``, fails only that task. A raised exception fails every task in the call. A parameter
+        annotated ``list[TaskContext]`` receives the contexts.
+
+        - ``size``: the maximum number of payloads per call, up to 10,000. A full batch starts immediately.
+        - ``wait``: how long the first task waits for the batch to fill, up to 60 seconds.
+        - ``at_once``: the maximum number of concurrent calls.
+        - ``by``: with ``"key"``, all tasks in a call have the same key.
+        - ``timeout``: the time limit in seconds for one call.
+        - ``retries``, ``retry``, ``retention``, ``version``, ``metadata``, ``limits`` and ``fair``: as in `capability`.
+
+        Each task is retried, cancelled and taken over individually. A task that was running when an agent crashed is
+        retried in a batch by itself. Raises `ConfigError` for an invalid option or function.
         """
         from streammesh.handlers.batch import BatchHandler, one_task
 
@@ -195,21 +217,21 @@ class Agent:
             self.handlers[name] = replace(
                 handler, slots=batch.slots, bind_slots=batch.bind_slots, timeout=batch.timeout
             )
-            said = Declaration(
+            declaration = Declaration(
                 "capability", name, handler.skill.version, task, handler.takes, whole=batch.describe_mismatch
             )
-            return declare(function, said)
+            return declare(function, declaration)
 
         return declared
 
     def _check_new(self, capability: str) -> None:
         if self.serving is not None:
             raise ConfigError(
-                f"agent {self.name!r} is at work already, and would not offer {capability!r}; declare it before, or "
-                f"add it by await agent.announce({capability!r}, function)"
+                f"cannot declare {capability!r} because agent {self.name!r} is already running; declare it before the "
+                f"agent starts, or use await agent.announce({capability!r}, function)"
             )
         if capability in self.handlers:
-            raise ConfigError(f"agent {self.name!r} has a handler for capability {capability!r} already")
+            raise ConfigError(f"agent {self.name!r} already has a handler for capability {capability!r}")
 
     def limit(
         self,
@@ -222,66 +244,78 @@ class Agent:
         strict: bool = False,
         on_dead: Literal["next", "stop"] = "next",
     ) -> None:
-        """Declare a limit for all agents of the mesh; capabilities name it: ``capability("ask", limits=["openai"])``.
+        """Declare a concurrency or rate limit that applies across all agents in the mesh.
 
-        At most ``concurrency`` of their tasks run at once, and ``rate=(500, 60)`` lets 500 begin in 60 seconds, one
-        after the other; ``burst=10`` lets ten begin at once after a pause, and so up to nine more in those 60 seconds.
-        With ``each="key"`` every key of tasks (`Mesh.enqueue`) has a limit of its own. ``strict=True`` lets one task of
-        a key run at a time, in the order in which they were enqueued, through retries and crashes; with
-        ``on_dead="stop"`` a dead one holds up those behind it until somebody retries or skips it. The mesh keeps what
-        was declared last; an operator may change it (``streammesh limits set``). Raises ConfigError.
+        Apply it to a capability by name: ``@agent.capability("ask", limits=["openai"])``.
+
+        - ``concurrency``: the maximum number of tasks that run concurrently.
+        - ``rate``: ``(500, 60)`` allows 500 task starts per 60 seconds, evenly spaced.
+        - ``burst``: the number of tasks that may start together after an idle period. With ``burst=10``, up to nine
+          more tasks than the rate allows may start in one period.
+        - ``each``: with ``"key"``, the limit applies separately to each task key (see `Mesh.enqueue`).
+        - ``strict``: run one task per key at a time in enqueue order, even across retries and crashes.
+        - ``on_dead``: with ``"stop"``, a dead letter blocks the later tasks of its key until you retry or skip it.
+
+        The mesh uses the most recent declaration. Operators can override it with ``streammesh limits set``. Raises
+        `ConfigError` for an invalid option or a duplicate name.
         """
-        made = Limit.make(name, concurrency, rate, burst, each, strict, on_dead)
-        if made.name in self.limits:
-            raise ConfigError(f"agent {self.name!r} has a limit {name!r} already")
-        self.limits[made.name] = made
+        limit = Limit.make(name, concurrency, rate, burst, each, strict, on_dead)
+        if limit.name in self.limits:
+            raise ConfigError(f"agent {self.name!r} already has a limit {name!r}")
+        self.limits[limit.name] = limit
 
     async def announce(self, capability: str, function: Callable[..., Any], **given: Unpack[CapabilityOptions]) -> None:
-        """Add a capability while serving; options as for `capability`. Returns when the others can see it.
+        """Add a capability to the running agent, and return once it is visible in the registry.
 
-        It ends with this serving: the next one offers only the capabilities declared with `capability`. Raises
-        ConfigError.
+        The options are those of `capability`. The capability lasts until the agent stops, and a later `serve` does not
+        offer it. Raises `ConfigError` if the agent is not running or already offers the capability.
         """
-        await self._offering().announce(Handler.make(capability, function, **given))
+        await self._offered().announce(Handler.make(capability, function, **given))
 
     async def withdraw(self, capability: str) -> None:
-        """Remove a capability while serving; returns when its running tasks have ended, and the others can see it.
+        """Remove a capability from the running agent, and return once its tasks have finished and the registry shows
+        it.
 
-        From the call on none of its tasks is begun. Waiting tasks stay for other agents, also for those that come
-        later; tasks addressed to this agent are handed on. If the call is cancelled before its end, the capability is
-        offered as before. A handler of that capability must not await it. Raises ConfigError.
+        The agent immediately stops starting tasks of the capability. Queued tasks remain for current and future agents,
+        and tasks addressed to this agent are reassigned. If you cancel the call, the capability stays on offer. Do not
+        await it from a handler of the same capability, which would deadlock.
+
+        Raises `ConfigError` if the agent is not running, does not offer the capability, or declared it with `batch`.
         """
-        await self._offering().withdraw(capability)
+        await self._offered().withdraw(capability)
 
-    def _offering(self) -> OfferedCapabilities:
+    def _offered(self) -> OfferedCapabilities:
         if self._serving is None or not self._serving.id:
-            raise ConfigError(f"agent {self.name!r} is not at work; declare what it offers with @agent.capability")
+            raise ConfigError(f"agent {self.name!r} is not running; declare capabilities with @agent.capability")
         return self._serving.parts.offered
 
     def can_handle(self, capability: str) -> Callable[[_Function], _Function]:
-        """Declare a function that decides whether this agent does a task of ``capability``; it is called after the
-        claim.
+        """Declare a predicate that decides whether this agent runs a task of ``capability`` that it has claimed.
 
-        ``function(payload, load: Load)``, async or plain (then in a thread), returns True or None to do it, False or
-        ``Refuse(reason, retry_after)`` to hand it on to another agent, ``Defer(seconds)`` to delay it. No failure is
-        counted and nothing is lost; `streammesh.agent.tasks.refused_tasks` says where it goes. A handler may
-        raise Refuse and Defer too, before it has done anything.
+        The predicate is called as ``function(payload, load: Load)``. A plain ``def`` runs in a thread. It returns:
+
+        - True or None to run the task.
+        - False or ``Refuse(reason, retry_after)`` to pass the task to another agent.
+        - ``Defer(seconds)`` to delay the task.
+
+        Refusing or deferring does not count as a failure. A handler may also raise `Refuse` or `Defer`, provided that
+        it has had no side effects yet.
         """
         check_decorator("can_handle", capability)
         capability = check_name(capability, "capability")
         where, takes = f"can_handle of capability {capability!r}", "two parameters, as in async def f(payload, load)"
-        return self._kept(self.predicates, capability, where, partial(check_takes, where, count=2, takes=takes))
+        return self._registering(self.predicates, capability, where, partial(check_takes, where, count=2, takes=takes))
 
-    def _kept(
-        self, place: dict[str, Callable[..., Any]], name: str, what: str, check: Callable[[Any], None]
+    def _registering(
+        self, registry: dict[str, Callable[..., Any]], name: str, description: str, check: Callable[[Any], None]
     ) -> Callable[[_Function], _Function]:
-        """A decorator that checks a function and keeps it as ``name`` in ``place``; ``what`` it is, for an error."""
+        """Return a decorator that validates a function and stores it in ``registry`` under ``name``."""
 
         def declare(function: _Function) -> _Function:
             check(function)
-            if name in place:
-                raise ConfigError(f"agent {self.name!r} has a function for this already: {what}")
-            place[name] = function
+            if name in registry:
+                raise ConfigError(f"agent {self.name!r} already has a function for {description}")
+            registry[name] = function
             return function
 
         return declare
@@ -301,70 +335,91 @@ class Agent:
         limits: Iterable[str] = (),
         fair: bool = False,
     ) -> None:
-        """Offer a function that RQ's workers run: ``agent.rq("reports.build", queue="high")``.
+        """Offer a function that existing RQ workers run, as in ``agent.rq("reports.build", queue="high")``.
 
-        Each task becomes one job of that queue (JSON serializer: start them as ``rq worker -S json high``) and ends as
-        the job does; RQ enforces ``timeout`` (seconds), and cancelling the task cancels or stops the job.
-        ``capability`` is the function's name unless given, ``url`` the mesh's own server. ``callbacks=False`` where
-        RQ's workers do not have streammesh installed: then the end of a job is seen about a second later. Retries and
-        limits are those of the mesh, each retry a job of its own. RQ's workers run any function for anybody who may
-        write to their server. Raises ConfigError.
+        Each attempt becomes one RQ job and takes that job's outcome. Cancelling the task cancels or stops the job. Jobs
+        use the JSON serializer, so start the workers with ``rq worker -S json high``.
+
+        - ``function``: the import path of the function.
+        - ``queue``: the name of the RQ queue.
+        - ``capability``: the capability name. The default is ``function``.
+        - ``url``: the URL of RQ's Redis server. The default is the mesh's server.
+        - ``timeout``: the job timeout in seconds, which RQ enforces.
+        - ``callbacks``: pass False if the RQ workers do not have streammesh installed. The agent then notices a
+          finished job about a second later.
+        - ``retries``, ``retry``, ``retention``, ``limits`` and ``fair``: as in `capability`.
+
+        Anyone who can write to RQ's server can make its workers run any function. Raises `ConfigError` for an invalid
+        option.
         """
         from streammesh.rq.task_as_job import Bridge, bridged
 
         timeout = option_checks.seconds(timeout, f"rq {function!r}: timeout", least=0.001)
         bridge = self.bridges.setdefault(url or "", Bridge(url))
         work = bridged(bridge, function, queue, timeout, callbacks=callbacks)
-        rest: CapabilityOptions = {
+        options: CapabilityOptions = {
             "retries": retries,
             "retry": retry,
             "retention": retention,
             "limits": limits,
             "fair": fair,
         }
-        self.capability(capability or function, **rest)(work)
+        self.capability(capability or function, **options)(work)
 
     def workflow(
         self, name: str, *, version: int = 1, retention: float | timedelta = RUN_RETENTION
     ) -> WorkflowDecorator:
-        """Declare a workflow: ``async def f(run: Run, **input)``. Runs keep the version that they were started with.
+        """Declare the decorated ``async def f(run: Run, **input)`` as the workflow ``name``.
 
-        ``retention`` is seconds that a run is kept after its end, with its journal and its id; a week unless given.
-        `Mesh.start` may say otherwise for one run. Raises ConfigError.
+        - ``version``: the workflow version. A run keeps the version that it started with.
+        - ``retention``: how long a finished run is kept, including its journal and ID, in seconds or as a
+          ``timedelta``. The default is one week. `Mesh.start` can override it for a single run.
+
+        Raises `ConfigError` for an invalid option or function, or if the version is already declared.
         """
         from streammesh.runs.workflow import Workflow
 
         check_decorator("workflow", name)
 
         def declared(function: Any) -> Any:
-            made = Workflow.make(name, version, function, retention)
-            if made.stream in self.workflows:
-                raise ConfigError(f"agent {self.name!r} has version {version} of workflow {name!r} already")
-            self.workflows[made.stream] = made
-            return declare(function, Declaration("workflow", made.name, made.version, function, made.takes, skipped=1))
+            workflow = Workflow.make(name, version, function, retention)
+            if workflow.stream in self.workflows:
+                raise ConfigError(f"agent {self.name!r} already has version {version} of workflow {name!r}")
+            self.workflows[workflow.stream] = workflow
+            return declare(
+                function, Declaration("workflow", workflow.name, workflow.version, function, workflow.takes, skipped=1)
+            )
 
         return declared
 
-    def lifespan(self, function: _Opened) -> _Opened:
-        """Declare what each process of the agent opens before it works, and closes after it: ``async def`` with one
-        yield.
+    def lifespan(self, function: _LifespanFunction) -> _LifespanFunction:
+        """Declare a resource that each agent process opens at startup and closes at shutdown.
 
-        Handlers get what it yields by annotation, like a TaskContext: ``async def fetch(url: str, client: Client =
-        injected)``; without the default where the lifespan is declared first and says ``-> AsyncIterator[Client]``.
-        It may take the mesh. An error in it ends the start. Raises ConfigError.
+        Decorate an ``async def`` that yields the resource once. It may take the `Mesh` and the resources of earlier
+        lifespans as parameters. If it raises before yielding, the agent does not start.
+
+        Handlers receive the resource by type: ``async def fetch(url: str, client: Client = injected)``. You can omit
+        ``= injected`` if the lifespan is declared before the handler and annotated ``-> AsyncIterator[Client]``.
+
+        Raises `ConfigError` if the function is not an async generator, or if another lifespan yields the same type.
         """
-        made = Lifespan.make(function)
-        if made.gives is not None and any(made.gives == other.gives for other in self.lifespans):
+        lifespan = Lifespan.make(function)
+        if lifespan.gives is not None and any(lifespan.gives == other.gives for other in self.lifespans):
             raise ConfigError(
-                f"agent {self.name!r} has a lifespan that yields a {name_of(made.gives)} already; handlers get it by "
-                "its type, so let this one yield a class of its own"
+                f"agent {self.name!r} already has a lifespan that yields a {name_of(lifespan.gives)}; resources are "
+                "injected by type, so yield a different class"
             )
-        self.lifespans.append(made)
+        self.lifespans.append(lifespan)
         return function
 
-    def around(self, function: _Span) -> _Span:
-        """Declare code around every task, step and activation of a run (after its replay): ``async def f(work: Work)``
-        with one yield. It sees their errors; an error of its own fails that one. Raises ConfigError.
+    def around(self, function: _Middleware) -> _Middleware:
+        """Declare middleware that wraps every task, step and run activation.
+
+        Decorate an ``async def f(work: Work)`` that yields once. For an activation, it is entered after the replay.
+        Errors from the work are raised at the ``yield`` and cannot be swallowed. An error in the middleware fails the
+        work. The middleware that is declared first is the outermost.
+
+        Raises `ConfigError` if the function has the wrong form.
         """
         check_takes("around", function, 1, "one parameter, the Work, as in async def f(work): …; yield", yields=True)
         self.surroundings.append(function)
@@ -384,14 +439,17 @@ class Agent:
     def cron(
         self, expression: str, *, tz: str = "UTC", name: str | None = None, **options: Unpack[ScheduleOptions]
     ) -> Callable[[_Function], _Function]:
-        """Declare when a capability or workflow is started, above its own decorator: ``@agent.cron("0 7 * * mon-fri",
-        tz="Europe/Berlin")``.
+        """Start a capability or workflow on a cron schedule.
 
-        Agents put it into the mesh when they start; there is one schedule, however many they are. ``name`` is that of
-        the capability or workflow unless given, the other options are those of `Mesh.schedule`. One that is no longer
-        declared is shown as stale, and stays until somebody removes it. Raises ConfigError.
+        Place ``@agent.cron("0 7 * * mon-fri", tz="Europe/Berlin")`` above the function's ``@agent.capability`` or
+        ``@agent.workflow`` decorator. ``name`` defaults to the name of the capability or workflow. The other options
+        are those of `Mesh.schedule`.
+
+        Agents store the schedule in the mesh at startup. It fires once per occurrence, however many agents declare it.
+        If you delete the declaration, the schedule is marked stale but keeps firing until you remove it. Raises
+        `ConfigError` for an invalid option or a duplicate name.
         """
-        return self._scheduled("cron", name, {"cron": expression, "tz": tz, **options})
+        return self._scheduling("cron", name, {"cron": expression, "tz": tz, **options})
 
     def every(
         self,
@@ -403,26 +461,31 @@ class Agent:
         name: str | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> Callable[[_Function], _Function]:
-        """As `cron`, at an interval: ``@agent.every(minutes=5)``."""
-        return self._scheduled("every", name, {"every": interval(unnamed, days, hours, minutes, seconds), **options})
+        """Start a capability or workflow at a fixed interval, as in ``@agent.every(minutes=5)``. See `cron`."""
+        return self._scheduling("every", name, {"every": interval(unnamed, days, hours, minutes, seconds), **options})
 
-    def _scheduled(
+    def _scheduling(
         self, decorator: str, name: str | None, options: Mapping[str, Any]
     ) -> Callable[[_Function], _Function]:
         check_terms(decorator, options)
 
         def declared(function: _Function) -> _Function:
-            one = DeclaredSchedule.make(function, name, decorator, options)
-            if one.name in self.schedules:
-                raise ConfigError(f"agent {self.name!r} has a schedule {one.name!r} already; give this one a name=")
-            self.schedules[one.name] = one
+            schedule = DeclaredSchedule.make(function, name, decorator, options)
+            if schedule.name in self.schedules:
+                raise ConfigError(
+                    f"agent {self.name!r} already has a schedule {schedule.name!r}; pass a different name="
+                )
+            self.schedules[schedule.name] = schedule
             return function
 
         return declared
 
     def topic(self, name: str) -> Callable[[_Function], _Function]:
-        """Declare that each message of a topic starts a capability or workflow, once in the mesh, from the first agent
-        on; above its own decorator: ``@agent.topic("orders")``. The message is the payload. Raises ConfigError.
+        """Start a capability or workflow for each message published to the topic ``name``.
+
+        Place ``@agent.topic("orders")`` above the function's ``@agent.capability`` or ``@agent.workflow`` decorator.
+        The message becomes the payload. Each message starts one task or run in the whole mesh, beginning when the first
+        such agent starts. Raises `ConfigError` if the function is not declared or is already subscribed.
         """
         check_decorator("topic", name)
 
@@ -433,58 +496,64 @@ class Agent:
         return declared
 
     def on(self, type: str) -> Callable[[_Function], _Function]:
-        """Declare a handler for messages of a type: it gets the Message; its return value answers a request.
+        """Declare a handler for messages of the given type.
 
-        Nobody sends ``broadcast.gap``: its handler is called where broadcasts were dropped before this agent read them,
-        with {"lost": how many, "after": entry, "first": entry, "error": text of the BroadcastGap}.
+        The handler receives the `Message`. If the message is a request, the return value is the reply.
+
+        A handler for the special type ``broadcast.gap`` is called when broadcasts were trimmed before this agent read
+        them. The payload has the fields ``lost`` (the count), ``after`` and ``first`` (the entry IDs around the gap)
+        and ``error`` (the text of the `BroadcastGap`).
         """
         check_decorator("on", type)
         where, takes = f"messages of type {type!r}", "one parameter, the Message, as in async def f(message)"
         check = partial(check_takes, where, count=1, takes=takes)
-        return self._kept(self.listeners, check_type(type), where, check)
+        return self._registering(self.listeners, check_type(type), where, check)
 
     def on_join(self, function: _Function) -> _Function:
-        """Declare a function of a `Membership`: called for each agent that joins while this one serves, in order."""
+        """Declare a callback that receives a `Membership`, in order, for each agent that joins while this agent "
+        "runs."""
         check_takes("on_join", function, 1, "one parameter, the Membership, as in async def f(membership)")
         self.watching.append((frozenset({"joined"}), function))
         return function
 
     def on_leave(self, function: _Function) -> _Function:
-        """Declare a function of a `Membership`: called for each agent that left (reason left) or died (reason expired),
-        in order.
+        """Declare a callback that receives a `Membership`, in order, for each agent that leaves or dies.
 
-        Events from the time when no agent of this process served are in `Mesh.members`, from a cursor on.
+        The reason is ``left`` after a graceful shutdown, and ``expired`` after a missed lease. To read events from a
+        time when this agent was not running, pass a cursor to `Mesh.members`.
         """
         check_takes("on_leave", function, 1, "one parameter, the Membership, as in async def f(membership)")
         self.watching.append((frozenset({"left", "died"}), function))
         return function
 
     def bids(self, capability: str) -> Callable[[_Function], _Function]:
-        """Declare how this agent bids in auctions of a capability: ``f(call: CallForBids) -> Bid | Refusal``.
+        """Declare this agent's auction strategy for a capability: ``f(call: CallForBids) -> Bid | Refusal``.
 
-        It is called only while a slot is free. Without it the agent bids by load. Raises ConfigError.
+        The function is called only while a slot is free. Without a strategy, the agent bids according to its load.
+        Raises `ConfigError` if the function has the wrong form or the capability already has a strategy.
         """
         check_decorator("bids", capability)
         capability = check_name(capability, "capability")
         where, takes = f"bids for capability {capability!r}", "one parameter, the CallForBids, as in async def f(call)"
-        return self._kept(self.bidders, capability, where, partial(check_takes, where, count=1, takes=takes))
+        return self._registering(self.bidders, capability, where, partial(check_takes, where, count=1, takes=takes))
 
     def votes(self, topic: str = "default") -> Callable[[_Function], _Function]:
-        """Declare a voter: ``async def f(ballot: Ballot)`` answers an option, a list of them (approval, ranked), or
-        None to abstain.
+        """Declare this agent's voter for a topic: ``async def f(ballot: Ballot)``.
 
-        If it raises, or answers anything else, that is reported as an invalid ballot.
+        Return an option, a list of options for an approval or ranked vote, or None to abstain. An exception or any
+        other return value is recorded as an invalid ballot.
         """
         check_decorator("votes", topic)
         topic = check_id(topic, "topic of votes")
         where, takes = f"votes on topic {topic!r}", "one parameter, the Ballot, as in async def f(ballot)"
-        return self._kept(self.voters, topic, where, partial(check_takes, where, count=1, takes=takes))
+        return self._registering(self.voters, topic, where, partial(check_takes, where, count=1, takes=takes))
 
     def include(self, other: Agent) -> None:
-        """Take over every handler of another agent, so that one process offers them all.
-        Raises ConfigError on a clash.
+        """Add all declarations of another agent to this agent, so that one process serves both.
+
+        Raises `ConfigError` if both agents declare the same name.
         """
-        both: tuple[tuple[Mapping[str, Any], dict[str, Any]], ...] = (
+        registries: tuple[tuple[Mapping[str, Any], dict[str, Any]], ...] = (
             (other.handlers, self.handlers),
             (other.listeners, self.listeners),
             (other.workflows, self.workflows),
@@ -492,17 +561,17 @@ class Agent:
             (other.voters, self.voters),
             (other.predicates, self.predicates),
             (other.schedules, self.schedules),
-            ({name: one for name, one in other.limits.items() if self.limits.get(name) != one}, self.limits),
+            ({name: limit for name, limit in other.limits.items() if self.limits.get(name) != limit}, self.limits),
         )
-        for names, mine in both:
-            for name in names:
+        for theirs, mine in registries:
+            for name in theirs:
                 if name in mine:
                     raise ConfigError(
-                        f"agent {self.name!r} has a handler for {name!r} already; {other.name!r} brings another"
+                        f"cannot include agent {other.name!r}: agent {self.name!r} already has a handler for {name!r}"
                     )
-        for names, mine in both:
-            mine.update(names)
-        # Under the other agent's name, not by URL alone: the handlers that were taken over hold their own bridges.
+        for theirs, mine in registries:
+            mine.update(theirs)
+        # Prefix the keys, because included handlers hold their own bridges even for the same URL.
         self.bridges.update({f"{other.name} {url}": bridge for url, bridge in other.bridges.items()})
         self.watching += other.watching
         self.topics += other.topics
@@ -511,16 +580,24 @@ class Agent:
         self.thread_hooks += other.thread_hooks
 
     async def serve(self, mesh: Mesh, *, burst: bool = False, ready_file: Path | str | None = None) -> None:
-        """Serve on an open mesh until `stop`; with ``burst`` until nothing waits. Leaves the registry in order, also
-        when it is cancelled: that counts as a `stop`."""
-        # Not before: callers, and the processes of handlers, import an agent's module for its functions alone.
+        """Run the agent on an open `Mesh` in the current event loop, until `stop` is called.
+
+        Use this to embed an agent in an async application. Cancelling the call drains the agent, as `stop` does, before
+        ``CancelledError`` propagates.
+
+        - ``burst``: return when no work is waiting.
+        - ``ready_file``: a file that the agent touches while it is healthy, for health checks.
+
+        Raises `ConfigError` if the agent is already running or has no handlers.
+        """
+        # Imported late, because clients and worker processes import an agent's module only for its functions.
         from streammesh.agent.assembly import Declared
         from streammesh.agent.runtime import AgentRuntime
 
         ready_file = check_start(self.name, ready_file)
         if self._serving is not None and not self._serving.forked:
             raise ConfigError(
-                f"agent {self.name!r} is being served already; make a second Agent, or start a second process"
+                f"agent {self.name!r} is already running; create a second Agent or start a second process"
             )
         declared = Declared(
             self.name,
@@ -548,7 +625,7 @@ class Agent:
         )
         declared.check()
         serving = self._serving = AgentRuntime(mesh, declared)
-        if self._halted:
+        if self._stop_pending:
             serving.stop()
         try:
             await serving.serve(burst=burst)
@@ -563,32 +640,32 @@ class Agent:
             await bridge.close()
 
     def stop(self) -> None:
-        """Drain: claim nothing new, hand back tasks that have not begun, finish running ones within ``grace``. Returns
-        at once.
+        """Start a graceful shutdown (drain) and return immediately. Safe to call from any thread.
 
-        From any thread. It also stops a `serve` that was put on the loop and has not begun; without one it does
-        nothing.
+        The agent stops claiming work, hands back tasks that have not started, and gives running tasks ``grace`` seconds
+        to finish. This also stops a `serve` task that is scheduled but has not started. If the agent is not running,
+        the call has no effect.
         """
         if self._serving is not None:
             self._serving.stop()
             return
         with contextlib.suppress(RuntimeError):
             loop = asyncio.get_running_loop()
-            self._halted = True
-            # By then everything that was on the loop before this call has begun.
-            loop.call_soon(self._forget_halt)
+            self._stop_pending = True
+            # This callback runs after any `serve` task that is already scheduled has started.
+            loop.call_soon(self._clear_pending_stop)
 
-    def _forget_halt(self) -> None:
-        self._halted = False
+    def _clear_pending_stop(self) -> None:
+        self._stop_pending = False
 
     @property
     def gossip(self) -> GossipLoop | None:
-        """The gossip of the agent while it serves (set, get, cards, observed)."""
+        """The running agent's gossip state, with ``set``, ``get``, ``cards`` and ``observed``. None if not running."""
         return self._serving.joined.gossip if self._serving is not None and self._serving.joined is not None else None
 
     @property
     def serving(self) -> AgentRuntime | None:
-        """The running agent, from when it has joined until it has ended: its id, its claims, counters."""
+        """The running agent's state, including its ``id``. None before it joins the mesh and after it stops."""
         return self._serving if self._serving is not None and self._serving.id else None
 
     def run(
@@ -601,15 +678,21 @@ class Agent:
         unsafe: bool = False,
         credential_provider: CredentialProvider | None = None,
     ) -> int:
-        """Connect and serve until SIGTERM or SIGINT, which drain; a second one stops at once. Returns the exit code.
+        """Connect to Redis and run the agent until SIGTERM or SIGINT. Return the exit code.
 
-        0 when it ended by itself, 130 or 143 after a signal. Unless the application has set up `logging`, the agent
-        logs to stderr, from INFO on, as with ``streammesh agent``. The application's own handlers for these signals are
-        restored at the end. Threads, tasks and child processes that handlers left behind do not keep the process alive
-        when the program is over. Code in C that holds the interpreter for three leases (10 s at least) ends the
-        process, by SIGVTALRM, with the tracebacks of all threads on stderr; so does, with the code 70 and a line in the
-        log, a loop that stands still for twelve leases (30 s at least). Raises ConfigError anywhere but in the main
-        thread, and where an event loop runs already: there it is ``await agent.serve(mesh)``.
+        The first signal starts a graceful shutdown, and a second signal exits immediately. The exit code is 0 if the
+        agent stopped by itself, 130 after SIGINT and 143 after SIGTERM. Previous signal handlers are restored on
+        return. ``burst`` and ``ready_file`` work as in `serve`. The other options are those of `Mesh.connect`.
+
+        Unless the application has configured `logging`, the agent logs to stderr at INFO level. Threads, tasks and
+        child processes that handlers abandoned do not keep the process alive at exit. Two watchdogs terminate a hung
+        process:
+
+        - If a C extension holds the GIL for three leases (at least 10 s), SIGVTALRM kills the process after all thread
+          tracebacks are written to stderr.
+        - If the event loop is blocked for twelve leases (at least 30 s), the agent logs it and exits with code 70.
+
+        Raises `ConfigError` outside the main thread or inside a running event loop. Use `serve` there.
         """
         ready_file = check_start(self.name, ready_file)
 
@@ -631,5 +714,5 @@ class Agent:
         return process.run()
 
     def describe(self) -> Mapping[str, str]:
-        """Capability -> its parameters."""
+        """Return a one-line description of each capability's parameters, by capability name."""
         return {name: handler.usage() for name, handler in self.handlers.items()}

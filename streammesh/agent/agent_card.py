@@ -1,4 +1,4 @@
-"""The card of an agent: the data about itself that it registers when it joins, and sends with every heartbeat."""
+"""The agent card: the self-description that an agent registers at startup and sends with every heartbeat."""
 
 from __future__ import annotations
 
@@ -16,29 +16,31 @@ from streammesh.handlers.handler import Handler
 from streammesh.registry.a2a_card import write_skills
 from streammesh.registry.registry import Card
 
-__all__ = ["AgentCard"]
-
-#: The most tasks that a card names whose code still runs after their attempt.
-BEHIND = 50
-#: Seconds for which a repeated failure of a claim loop stays on the card. Longer than the pause between two restarts.
-FAILING = 10.0
+#: The maximum number of tasks listed on the card whose code is still running after their attempt ended.
+MAX_LISTED_ABANDONED = 50
+#: How long the card shows a failing claim loop. It must exceed the longest pause between restarts.
+FAILURE_VISIBLE_S = 10.0
 
 
 class AgentCard:
-    """The card of the agent ``name``, which offers ``handlers`` and does its tasks in ``slots``; ``said`` holds further
-    fields that never change."""
+    """Builds the current card of an agent. ``static_fields`` never change."""
 
     def __init__(
-        self, name: str, lease: float, handlers: dict[str, Handler], slots: Slots, said: Mapping[str, str | int]
+        self,
+        name: str,
+        lease: float,
+        handlers: dict[str, Handler],
+        slots: Slots,
+        static_fields: Mapping[str, str | int],
     ) -> None:
         self._name = name
         self._lease = lease
         self._handlers = handlers
         self.slots = slots
-        self._said = said
+        self._static_fields = static_fields
         self._boot = secrets.token_hex(8)
-        #: The handlers that were there last, and the digits for their parameters.
-        self._known: list[Handler] = []
+        #: A cache for `_parameter_hashes`.
+        self._hashed_handlers: list[Handler] = []
         self._takes = ""
         #: starting, ready, draining, left.
         self.state = "starting"
@@ -49,29 +51,31 @@ class AgentCard:
         self._failure, self._failed_at = type(error).__name__, time.monotonic()
 
     def now(self, root: str = "", deaf: str = "") -> Card:
-        """The card as of now; ``root`` is the root hash of the agent's gossip, ``deaf`` the types of messages that take
-        all slots for messages. From any thread."""
+        """Return the current card. Safe to call from any thread.
+
+        ``root`` is the gossip root hash, and ``deaf`` lists the message types that occupy all message slots.
+        """
         handlers = list(self._handlers.values())
-        behind = " ".join(held.id for held in list(self.slots.behind.copy())[:BEHIND])
+        behind = " ".join(held.id for held in list(self.slots.behind.copy())[:MAX_LISTED_ABANDONED])
         fields: dict[str, str | int | float] = {
             "state": self.state,
             "busy": self.slots.running,
-            **self._said,
-            "skills": write_skills((one.capability, one.skill) for one in handlers),
-            "takes": self._parameters(handlers),
+            **self._static_fields,
+            "skills": write_skills((handler.capability, handler.skill) for handler in handlers),
+            "takes": self._parameter_hashes(handlers),
             "host": socket.gethostname(),
             "pid": os.getpid(),
             "python": platform.python_version(),
             "root": root,
             "behind": behind,
             "deaf": deaf,
-            "failing": self._failure if time.monotonic() - self._failed_at < FAILING else "",
+            "failing": self._failure if time.monotonic() - self._failed_at < FAILURE_VISIBLE_S else "",
         }
-        return Card(self._name, self._boot, self._lease, tuple(one.capability for one in handlers), fields)
+        return Card(self._name, self._boot, self._lease, tuple(handler.capability for handler in handlers), fields)
 
-    def _parameters(self, handlers: list[Handler]) -> str:
-        """Four hex digits for the parameters of each handler: they differ where a release takes others."""
-        if list(map(id, handlers)) != list(map(id, self._known)):
-            said = [crc32(one.takes.usage().encode()) & 0xFFFF for one in handlers]
-            self._known, self._takes = handlers, "".join(f"{one:04x}" for one in said)
+    def _parameter_hashes(self, handlers: list[Handler]) -> str:
+        """Return four hex digits per handler, which reveal when two releases take different parameters."""
+        if list(map(id, handlers)) != list(map(id, self._hashed_handlers)):
+            self._takes = "".join(f"{crc32(handler.takes.usage().encode()) & 0xFFFF:04x}" for handler in handlers)
+            self._hashed_handlers = handlers
         return self._takes

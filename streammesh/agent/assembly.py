@@ -1,4 +1,4 @@
-"""The parts of a running agent, made in the order of need: nothing is assigned to a part afterwards."""
+"""Constructs the parts of a running agent in dependency order."""
 
 from __future__ import annotations
 
@@ -52,14 +52,13 @@ from streammesh.runs.workflow import Workflow
 from streammesh.runtime.recycling import Recycling
 from streammesh.store.link import ServerLinks
 
-#: Runs that one agent executes at once; parked ones do not count.
-RUNS = 256
+#: The number of runs that one agent executes concurrently. Parked runs do not count.
+MAX_ACTIVE_RUNS = 256
 
 
 @dataclass(frozen=True, slots=True)
 class Declared:
-    """Everything that an `Agent` declares: its functions by their purpose, and its settings. ``lease`` and ``grace`` in
-    seconds."""
+    """A snapshot of an `Agent`'s declarations and settings. ``lease`` and ``grace`` are in seconds."""
 
     name: str
     handlers: dict[str, Handler]
@@ -79,14 +78,14 @@ class Declared:
     schedules: Mapping[str, DeclaredSchedule]
     topics: Sequence[DeclaredTopic]
     limits: Mapping[str, Limit]
-    #: Whether it hands work to workers of RQ by the mesh's own server.
+    #: Whether the agent sends RQ jobs through the mesh's own server.
     bridged: bool = False
     recycling: Recycling = field(default_factory=Recycling)
-    #: All that the lifespans have yielded, once they are open.
+    #: Filled in once the lifespans are open.
     resources: Resources = field(default_factory=Resources)
 
     def check(self) -> None:
-        """Raises ConfigError where nothing can be served, and where what belongs together was not declared."""
+        """Raise ConfigError if there is nothing to serve, or if a declaration refers to something undeclared."""
         if not (self.handlers or self.listeners or self.workflows or self.voters):
             raise ConfigError(
                 f'agent {self.name!r} has no handler; declare one with @agent.capability("…") or @agent.on("…")'
@@ -95,21 +94,21 @@ class Declared:
             check_importable(self.around.thread_hooks)
         for capability in self.bids.keys() - self.handlers.keys():
             raise ConfigError(
-                f"agent {self.name!r} bids for {capability!r} and has no handler for it; declare one with "
+                f"agent {self.name!r} bids for {capability!r} but has no handler for it; declare one with "
                 "@agent.capability"
             )
         for capability in self.predicates.keys() - self.handlers.keys():
             raise ConfigError(
-                f"agent {self.name!r} has @agent.can_handle({capability!r}), and no such capability; it has: "
+                f"agent {self.name!r} has @agent.can_handle({capability!r}) but no such capability; it has: "
                 f"{', '.join(sorted(self.handlers)) or 'none'}"
             )
-        for one in self.handlers.values():
-            gates_word(one.capability, one.limits, one.fair, self.limits)
+        for handler in self.handlers.values():
+            gates_word(handler.capability, handler.limits, handler.fair, self.limits)
 
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The parts of a running agent. ``runs`` and ``run_executor`` are None where it has no workflow."""
+    """The parts of a running agent. ``runs`` and ``run_executor`` are None if it has no workflows."""
 
     id: str
     clock: ServerClock
@@ -119,7 +118,7 @@ class Parts:
     tasks: Claimer
     mail: Claimer
     runs: Claimer | None
-    #: Those of the capabilities that do many tasks at once, each with slots of its own.
+    #: One claimer per batch capability, each with dedicated slots.
     batches: Sequence[Claimer]
     task_executor: TaskExecutor
     run_executor: RunExecutor | None
@@ -137,12 +136,12 @@ class Parts:
 
     @property
     def claimers(self) -> list[Claimer]:
-        """All claimers, the one for tasks first."""
+        """All claimers, starting with the task claimer."""
         return [self.tasks, self.mail, *([self.runs] if self.runs else []), *self.batches]
 
     @property
     def task_claimers(self) -> list[Claimer]:
-        """Those for tasks."""
+        """The claimers of ordinary and batch tasks."""
         return [self.tasks, *self.batches]
 
 
@@ -155,29 +154,32 @@ def assemble(
     obey: Callable[[Mapping[str, str]], Awaitable[None]],
     deliver: Callable[[Beat | None, list[Renewal]], None],
 ) -> Parts:
-    """``obey`` gets each command of an operator, ``deliver`` each heartbeat, on the heartbeat's thread."""
+    """Build the parts. ``obey`` receives operator commands, and ``deliver`` receives replies on the heartbeat "
+    "thread."""
     counters, wakeup, beat_now = Counters(), MaintenanceWakeup(), threading.Event()
     watchers, threads, counted = Watchers(declared.watching), MessageThreads(id), CountedTasks(clock)
-    lanes = TaskStreams(mesh.keys, id, [name for name, one in declared.handlers.items() if not one.slots])
+    lanes = TaskStreams(mesh.keys, id, [name for name, handler in declared.handlers.items() if not handler.slots])
     tasks, mail = (Settler(mesh, id, slots, counted) for slots in (card.slots, Slots(MAIL_SLOTS)))
     detection = DetectionLoop(mesh, id, declared.lease, counters)
     gossip = GossipLoop(mesh, id, declared.gossip, detection, card.now, beat_now.set)
     refused = RefusedTasks(mesh, id, declared.predicates, card.slots, clock, lanes.closed)
-    given = declared.resources, declared.around, Workers(id, declared.grace, declared.recycling)
-    task_executor = TaskExecutor(mesh, id, declared.handlers, tasks, refused, clock, wakeup, *given)
+    environment = declared.resources, declared.around, Workers(id, declared.grace, declared.recycling)
+    task_executor = TaskExecutor(mesh, id, declared.handlers, tasks, refused, clock, wakeup, *environment)
     bidder = Bidder(mesh, id, declared.bids, lanes, tasks, task_executor.start, clock, wakeup, threads)
 
     def full_card() -> Any:
-        return card.now(gossip.root, with_mail.deaf)
+        return card.now(gossip.root, mail_executor.deaf)
 
-    own = {**builtin_handlers(id, full_card, tasks, counters, gossip), **declared.listeners, **stops(id, obey)}
-    voter = Voter(mesh, id, declared.voters, MessageHandlers(mesh, id, own, clock, threads), threads, wakeup)
-    messages = MessageHandlers(mesh, id, {**bidder.listeners(), **voter.listeners(), **own}, clock, threads)
-    with_mail = MessageExecutor(id, messages, threads, mail, clock)
-    hear, readers = MessageExecutor(id, messages, threads, tasks, clock).start, _readers(mesh, id)
+    listeners = {**builtin_handlers(id, full_card, tasks, counters, gossip), **declared.listeners, **stops(id, obey)}
+    voter = Voter(mesh, id, declared.voters, MessageHandlers(mesh, id, listeners, clock, threads), threads, wakeup)
+    messages = MessageHandlers(mesh, id, {**bidder.listeners(), **voter.listeners(), **listeners}, clock, threads)
+    mail_executor = MessageExecutor(id, messages, threads, mail, clock)
+    start_message, readers = MessageExecutor(id, messages, threads, tasks, clock).start, _readers(mesh, id)
     claiming = mesh.store.links("claim", mesh.keys.owner(id)), declared.lease
-    task_claimer = Claimer(mesh, id, lanes, tasks, readers(), *claiming, task_executor.start, hear, wakeup.within)
-    mail_claimer = Claimer(mesh, id, MailStreams(mesh.keys, id), mail, readers(), *claiming, with_mail.start_alone)
+    task_claimer = Claimer(
+        mesh, id, lanes, tasks, readers(), *claiming, task_executor.start, start_message, wakeup.within
+    )
+    mail_claimer = Claimer(mesh, id, MailStreams(mesh.keys, id), mail, readers(), *claiming, mail_executor.start_alone)
     run_executor, run_claimer = _runs(mesh, id, declared, clock, wakeup, readers(), claiming[0], counted)
     batches = _batches(mesh, id, declared, task_executor, wakeup, readers, claiming[0], counted)
     claimers = [task_claimer, mail_claimer, *([run_claimer] if run_claimer else []), *batches]
@@ -195,7 +197,7 @@ def assemble(
         task_executor=task_executor,
         run_executor=run_executor,
         message_threads=threads,
-        message_executor=with_mail,
+        message_executor=mail_executor,
         watchers=watchers,
         feed=FeedReader(mesh, id, messages, obey, watchers.tell),
         offered=OfferedCapabilities(mesh, id, declared.handlers, declared.limits, lanes, task_claimer, beat_now),
@@ -209,10 +211,10 @@ def assemble(
 
 
 def _readers(mesh: Mesh, id: str) -> Callable[[], list[ShardReader]]:
-    """Gives each claimer the blocking reads that it uses, one for each shard."""
+    """Return a factory that gives each claimer one blocking reader per shard."""
     shards = range(mesh.keys.shards)
     if len(shards) == 1:
-        # A connection for each costs little here, and no work ever ends the read of another kind.
+        # With one shard, a connection per claimer is cheap, and claimers never interrupt each other's reads.
         return lambda: [ShardReader(mesh, id, 0)]
     shared = [ShardReader(mesh, id, shard) for shard in shards]
     return lambda: shared
@@ -228,10 +230,10 @@ def _runs(
     links: ServerLinks,
     counted: CountedTasks,
 ) -> tuple[RunExecutor | None, Claimer | None]:
-    """The parts that execute runs; None for an agent without a workflow."""
+    """Build the run executor and claimer, or (None, None) for an agent without workflows."""
     if not declared.workflows:
         return None, None
-    runs = Settler(mesh, id, Slots(RUNS), counted)
+    runs = Settler(mesh, id, Slots(MAX_ACTIVE_RUNS), counted)
     executor = RunExecutor(
         mesh, id, declared.workflows, declared.slots, runs, clock, wakeup, declared.around, declared.resources.filled
     )
@@ -249,9 +251,8 @@ def _batches(
     links: ServerLinks,
     counted: CountedTasks,
 ) -> list[Claimer]:
-    """A claimer for each capability that does many tasks at once: a hundred that wait for each other take no slot from
-    the others."""
-    found = []
+    """Build a claimer per batch capability, so that tasks waiting for a batch do not occupy the agent's slots."""
+    claimers = []
     for name, handler in declared.handlers.items():
         if handler.slots:
             settler = Settler(mesh, id, Slots(handler.slots), counted)
@@ -259,10 +260,10 @@ def _batches(
                 handler.bind_slots(settler.slots.resize)
             lanes = TaskStreams(mesh.keys, id, (name,), inbox=False)
             start = executor.starting(settler)
-            found.append(
+            claimers.append(
                 Claimer(mesh, id, lanes, settler, readers(), links, declared.lease, start, None, wakeup.within)
             )
-    return found
+    return claimers
 
 
 def _maintenance(
@@ -276,7 +277,7 @@ def _maintenance(
     bidder: Bidder,
 ) -> Maintenance:
     async def start_scheduled(name: str) -> None:
-        # Its next occurrence may be near.
+        # The next occurrence may be due before the next regular wakeup.
         wait = await mesh.schedules.fire(name)
         if wait is not None:
             wakeup.within(wait)
@@ -285,18 +286,18 @@ def _maintenance(
         await mesh.timers.resume(task)
         wakeup.within(0.0)
 
-    async def go_on(name: str) -> None:
-        # Other work that is due comes between two steps.
+    async def continue_bulk(name: str) -> None:
+        # Do one step at a time, so that other due work is not delayed.
         if await mesh.bulk.go_on(name):
             wakeup.within(0)
 
-    #: Kind of a due thing -> the function that moves it on, where a script alone cannot.
+    #: Handlers for the kinds of due item that a Lua script cannot process alone.
     due: dict[str, Callable[[str], Awaitable[object]]] = {
         "vote": partial(mesh.votes.close, by=id),
         "schedule": start_scheduled,
         "auction": bidder.tend,
         "forwarded": resume,
-        "bulk": go_on,
+        "bulk": continue_bulk,
     }
     return Maintenance(mesh, id, claimers, lease, detection.health, wakeup, counters, due, bidder.notify_deaths)
 
@@ -313,8 +314,8 @@ def _heartbeat(
     declared: Declared,
 ) -> Heartbeat:
     def ticked() -> float:
-        """When the loops that claim and take over work last moved: a process in which one hangs is not alive."""
-        return min(maintenance.tick, *(one.ticked() for one in claimers))
+        """Return when the slowest claim or maintenance loop last made progress. A hung agent is not alive."""
+        return min(maintenance.tick, *(claimer.ticked() for claimer in claimers))
 
     return Heartbeat(
         mesh,
@@ -333,15 +334,15 @@ def _heartbeat(
 def snapshot(
     claimers: Sequence[Claimer], shard: int
 ) -> tuple[list[str], list[str], list[tuple[int, str, str, int]], float]:
-    """The claims of a shard, for the heartbeat to renew. Called on its thread."""
-    # Read before the claims: an entry that is claimed meanwhile is covered by one of the two.
-    under_way = max(one.under_way(shard) for one in claimers)
+    """Return a shard's claims for renewal. Runs on the heartbeat thread."""
+    # Read this before the claims, so that an entry claimed in between is covered by one of the two.
+    under_way = max(claimer.under_way(shard) for claimer in claimers)
     streams: list[str] = []
     raws: list[str] = []
     held: list[tuple[int, str, str, int]] = []
-    for one in claimers:
-        more, words, some = one.snapshot(shard)
-        held += [(at + len(streams), entry, id, attempt) for at, entry, id, attempt in some]
-        streams += more
-        raws += words
+    for claimer in claimers:
+        own_streams, own_raws, own_held = claimer.snapshot(shard)
+        held += [(at + len(streams), entry, id, attempt) for at, entry, id, attempt in own_held]
+        streams += own_streams
+        raws += own_raws
     return streams, raws, held, under_way

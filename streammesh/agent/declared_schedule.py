@@ -1,4 +1,4 @@
-"""Schedules that are declared beside their function: an agent puts them into the mesh when it starts."""
+"""Schedules declared with `Agent.cron` and `Agent.every`, which an agent stores in the mesh at startup."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _log = logger("streammesh.agent")
 
 
 def check_terms(decorator: str, options: Mapping[str, Any]) -> None:
-    """Raises ConfigError for an unknown or unusable option, and for ``@agent.cron`` without its expression."""
+    """Raise ConfigError for an unknown or invalid option, or for ``@agent.cron`` without an expression."""
     check_decorator(decorator, options.get("cron"))
     known_only(options, ScheduleTerms.__annotations__, f"@agent.{decorator}")
     timing(**options)
@@ -31,9 +31,9 @@ def check_terms(decorator: str, options: Mapping[str, Any]) -> None:
 def interval(
     unnamed: tuple[object, ...], days: float, hours: float, minutes: float, seconds: float | timedelta
 ) -> timedelta:
-    """That of ``@agent.every``. Raises ConfigError."""
+    """Return the interval given to ``@agent.every``. Raises ConfigError."""
     if unnamed:
-        raise ConfigError("@agent.every takes its interval by name: write @agent.every(minutes=5), or seconds=…")
+        raise ConfigError("@agent.every takes keyword arguments: write @agent.every(minutes=5), or seconds=…")
     try:
         span = seconds if isinstance(seconds, timedelta) else timedelta(seconds=seconds)
         return timedelta(days=days, hours=hours, minutes=minutes) + span
@@ -43,7 +43,7 @@ def interval(
 
 @dataclass(frozen=True, slots=True)
 class DeclaredSchedule:
-    """The schedule ``name`` of a declared function, with the options of `Mesh.schedule`."""
+    """A schedule for a declared function, with the options of `Mesh.schedule`."""
 
     name: str
     target: Declaration
@@ -51,7 +51,7 @@ class DeclaredSchedule:
 
     @staticmethod
     def make(function: Any, name: str | None, decorator: str, options: Mapping[str, Any]) -> DeclaredSchedule:
-        """Raises ConfigError for a function that was not declared before."""
+        """Validate the schedule. Raises ConfigError if the function is undeclared or the input is invalid."""
         target = declared_below(function, decorator)
         try:
             fields = codec.encode(codec.fields_of(options.get("input") or {}), what="input")
@@ -59,46 +59,47 @@ class DeclaredSchedule:
             target.takes.check_classes(options.get("input") or {}, target.name)
         except PayloadError as error:
             raise ConfigError(
-                f"@agent.{decorator} over {target.name}: {error}; give the schedule what the function takes, as in "
-                "input={…}"
+                f"@agent.{decorator} on {target.name}: {error}; pass the function's arguments as input={{…}}"
             ) from None
         task = None if target.kind == "workflow" else target.name
-        given = (options.get(one) for one in ("key", "cost", "unique", "debounce"))
+        given = (options.get(option) for option in ("key", "cost", "unique", "debounce"))
         task_options(task, options.get("input") or {}, *given)
         return DeclaredSchedule(check_name(name or target.name, "schedule"), target, options)
 
     async def put(self, mesh: Mesh, agent: str) -> None:
-        """Make it, or change it to what is declared now. The same again changes nothing; a paused one stays paused.
-        Raises ConfigError where a live agent of another name declares it for something else."""
+        """Create or update the schedule. This is idempotent, and a paused schedule stays paused.
+
+        Raises ConfigError if a live agent with a different name declares the schedule for another target.
+        """
         kind = "workflow" if self.target.kind == "workflow" else "task"
         options: dict[str, Any] = {kind: self.target.name, "version": self.target.version, **self.options}
-        # Once more where another agent has put it since the look: services start in the same moment.
+        # Retry if another agent wrote the schedule after the read. Services often start simultaneously.
         while True:
-            known = await self._of_another(mesh, agent)
+            known = await self._read_if_foreign(mesh, agent)
             if known is not None and (known.kind, known.target) != (kind, self.target.name):
-                await self._check_free(mesh, agent, known)
+                await self._check_no_conflict(mesh, agent, known)
             other = known.fields.get("declared", "") if known else ""
             if (await mesh.schedules.put(self.name, **options, declared=agent, replaces=other)).verdict != "taken":
                 break
         if known is not None and _terms((await mesh.schedules.read(self.name))[1]) != _terms(known):
-            said = "agent=%s has changed the schedule %s, which started %s as %s had put it"
-            _log.warning(said, agent, self.name, known.target, known.fields.get("declared", "somebody"))
+            message = "agent=%s changed the schedule %s, which previously started %s and was set by %s"
+            _log.warning(message, agent, self.name, known.target, known.fields.get("declared", "a client"))
 
-    async def _of_another(self, mesh: Mesh, agent: str) -> ScheduleRecord | None:
-        """The schedule of this name, where somebody else than ``agent`` has put it."""
+    async def _read_if_foreign(self, mesh: Mesh, agent: str) -> ScheduleRecord | None:
+        """Return the stored schedule, unless it is missing or ``agent`` declared it."""
         try:
             _, known = await mesh.schedules.read(self.name)
         except ScheduleNotFound:
             return None
         return known if known.fields.get("declared") != agent else None
 
-    async def _check_free(self, mesh: Mesh, agent: str, known: ScheduleRecord) -> None:
+    async def _check_no_conflict(self, mesh: Mesh, agent: str, known: ScheduleRecord) -> None:
         owner = known.fields.get("declared")
-        for one in await mesh.agents():
-            if one.name == owner and self.name in one.schedules:
+        for peer in await mesh.agents():
+            if peer.name == owner and self.name in peer.schedules:
                 raise ConfigError(
-                    f"agent {agent} declares the schedule {self.name} for {self.target.name}, and agent {owner} does "
-                    f"for {known.target}; give one of them another name=, or end agent {owner} first"
+                    f"agent {agent} declares the schedule {self.name} for {self.target.name}, but agent {owner} "
+                    f"declares it for {known.target}; give one of them another name=, or stop agent {owner} first"
                 )
 
 

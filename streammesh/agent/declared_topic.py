@@ -1,4 +1,4 @@
-"""Topics that are declared beside a function: each of their messages starts it."""
+"""Subscriptions declared with `Agent.topic`, which start a task or run for each message."""
 
 from __future__ import annotations
 
@@ -16,37 +16,41 @@ from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_name
 from streammesh.wire.printable import logger
 
-#: Messages of which the tasks are sent at once.
-AT_ONCE = 100
-#: The most characters of an id.
-LONGEST = 128
+MAX_CONCURRENT_STARTS = 100
+MAX_ID_CHARS = 128
 
 _log = logger("streammesh.agent")
 
 
 @dataclass(frozen=True, slots=True)
 class DeclaredTopic:
-    """The topic ``name``, of which each message starts a declared function."""
+    """A subscription of a declared function to the topic ``name``."""
 
     name: str
     target: Declaration
 
     @staticmethod
     def make(function: Any, name: str, others: Iterable[DeclaredTopic]) -> DeclaredTopic:
-        """Raises ConfigError for a function that was not declared before, or has the name of one of the ``others``."""
-        made = DeclaredTopic(check_name(name, "topic"), declared_below(function, "topic"))
-        if any((one.name, one.target.name) == (made.name, made.target.name) for one in others):
+        """Validate the subscription. Raises ConfigError if the function is undeclared or duplicates one of "
+        "``others``."""
+        topic = DeclaredTopic(check_name(name, "topic"), declared_below(function, "topic"))
+        if any((other.name, other.target.name) == (topic.name, topic.target.name) for other in others):
             raise ConfigError(
-                f"the topic {made.name!r} starts something called {made.target.name!r} already, and a name gets each "
-                "message once; keep @agent.topic over one version of a workflow, and give a capability another name"
+                f"the topic {topic.name!r} already starts {topic.target.name!r}, and each name receives a message only "
+                "once; put @agent.topic on only one version of a workflow, or rename the capability"
             )
-        return made
+        return topic
 
     async def read(self, mesh: Mesh) -> None:
-        """Start a task or run for each message, until cancelled. All agents share them, as a group that has the name of
-        the function; a message is done once its task or run is in the server."""
-        subscription = mesh.topics.subscribe(self.name, self.target.name, prefetch=AT_ONCE, mesh=mesh, by_hand=True)
-        room = asyncio.Semaphore(AT_ONCE)
+        """Start a task or run for each message, until cancelled.
+
+        Agents share the messages through a consumer group named after the target. A message is acknowledged once its
+        task or run is stored.
+        """
+        subscription = mesh.topics.subscribe(
+            self.name, self.target.name, prefetch=MAX_CONCURRENT_STARTS, mesh=mesh, by_hand=True
+        )
+        room = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
         async with subscription as messages, asyncio.TaskGroup() as starting:
             while True:
                 try:
@@ -58,9 +62,9 @@ class DeclaredTopic:
 
     async def _start(self, mesh: Mesh, message: Message) -> None:
         lineage.set(message.line)
-        # A message that comes twice starts one task.
+        # A deterministic ID makes redelivery idempotent.
         id = f"{self.name}:{message.entry}:{self.target.name}"
-        id = id if len(id) <= LONGEST else sha1(id.encode()).hexdigest()
+        id = id if len(id) <= MAX_ID_CHARS else sha1(id.encode()).hexdigest()
         failed, pause = "", 0.1
         while True:
             try:
@@ -69,7 +73,7 @@ class DeclaredTopic:
                 else:
                     await mesh.enqueue(self.target.name, message.payload, id=id)
             except StoreUnavailable as error:
-                # The server is full or away: the message stays with this agent, which goes on to renew it.
+                # Redis is full or unavailable. This agent keeps the message and continues to renew it.
                 _log.warning("topic=%s for=%s waits for the server: %s", self.name, self.target.name, error)
                 pause = min(5.0, 2 * pause)
                 await asyncio.sleep(pause)
@@ -78,6 +82,6 @@ class DeclaredTopic:
                 failed = str(error)
             break
         if failed:
-            said = "topic=%s for=%s message %s starts nothing, and is a dead letter: %s"
-            _log.error(said, self.name, self.target.name, message.entry, failed)
+            text = "topic=%s for=%s message %s could not be started and is now a dead letter: %s"
+            _log.error(text, self.name, self.target.name, message.entry, failed)
         await message.done(failed)

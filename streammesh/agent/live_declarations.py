@@ -19,7 +19,7 @@ from streammesh.limits.limit_store import LimitState
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.wire.printable import logger
 
-#: Seconds between two looks at the in-memory roster. A look costs no Redis command.
+#: Seconds between checks of the in-memory roster, which cost no Redis command.
 TICK = 1.0
 #: Seconds after a membership change until a second check, which undoes a write that raced with an agent's start. A
 #: schedule must be undeclared for this long before it is reported, so that a restart causes no warning.
@@ -29,7 +29,7 @@ _log = logger("streammesh.agent")
 
 
 class LiveDeclarations:
-    """The declarations of the running agent with the ID ``me``."""
+    """Restores the limits and schedules declared by the agent with the ID ``me``."""
 
     def __init__(self, mesh: Mesh, me: str, declared: Declared) -> None:
         self._mesh = mesh
@@ -70,76 +70,78 @@ class LiveDeclarations:
             self._undeclared.clear()
 
     def _newer(self) -> list[AgentInfo] | None:
-        """The agents that started after this one and are not draining, newest first. None if this agent has no say,
-        because it is draining or not in the registry."""
-        peers = {one.id: one for one in self._mesh.roster.cached() if one.state != "draining"}
+        """Return newer agents that are not draining, newest first. Return None if this agent is draining or "
+        "unlisted."""
+        peers = {peer.id: peer for peer in self._mesh.roster.cached() if peer.state != "draining"}
         if self._me not in peers:
             return None
-        newer = (one for one in peers.values() if one.epoch > peers[self._me].epoch)
-        return sorted(newer, key=lambda one: -one.epoch)
+        newer = (peer for peer in peers.values() if peer.epoch > peers[self._me].epoch)
+        return sorted(newer, key=lambda peer: -peer.epoch)
 
     async def _changed_limits(self) -> tuple[list[Limit], dict[str, str]]:
-        """The arguments for `Limits.declare`: what differs in Redis and is not declared by a newer agent."""
+        """Return the arguments for `Limits.declare`: whatever differs in Redis and no newer agent declares."""
         mesh, limits, newer = self._mesh, self._declared.limits, self._newer()
-        offered_by_newer = {name for one in newer or () for name in one.capabilities}
-        handlers = [one for one in self._declared.handlers.values() if one.capability not in offered_by_newer]
+        offered_by_newer = {name for peer in newer or () for name in peer.capabilities}
+        handlers = [
+            handler for handler in self._declared.handlers.values() if handler.capability not in offered_by_newer
+        ]
         if newer is None or not handlers:
             return [], {}
         changed = []
-        for name in sorted({name for one in handlers for name in one.limits}):
+        for name in sorted({name for handler in handlers for name in handler.limits}):
             stored = await mesh.limits.get(name)
             # An agent declares exactly the limits that its capabilities name.
             if stored and offered_by_newer.isdisjoint(stored.capabilities) and not _same(stored, limits[name]):
                 changed.append(limits[name])
-        stored_gates = await mesh.store.command("HMGET", mesh.keys.gated, *(one.capability for one in handlers))
+        stored_gates = await mesh.store.command("HMGET", mesh.keys.gated, *(handler.capability for handler in handlers))
         gates = {}
-        for one, before in zip(handlers, stored_gates, strict=True):
-            word = gates_word(one.capability, one.limits, one.fair, limits)
+        for handler, before in zip(handlers, stored_gates, strict=True):
+            declared = gates_word(handler.capability, handler.limits, handler.fair, limits)
             # "over" is a capability without limits whose queue is still emptying.
-            if (word or "over") != (before or "over") or any(limit.name in one.limits for limit in changed):
-                gates[one.capability] = word
+            if (declared or "over") != (before or "over") or any(limit.name in handler.limits for limit in changed):
+                gates[handler.capability] = declared
         return changed, gates
 
     async def _own_schedules(self) -> list[str]:
-        """The schedules that this agent declares and no newer agent does."""
+        """Return the schedules that this agent declares and no newer agent does."""
         newer = self._newer()
         if newer is None:
             return []
         own = set(self._declared.schedules)
-        self._schedules_of = {one.id: self._schedules_of[one.id] for one in newer if one.id in self._schedules_of}
-        for one in newer:
+        self._schedules_of = {peer.id: self._schedules_of[peer.id] for peer in newer if peer.id in self._schedules_of}
+        for peer in newer:
             if not own:
                 break
-            if one.id not in self._schedules_of:
-                names = await self._mesh.store.look("HGET", self._mesh.keys.agent(one.id), "schedules")
+            if peer.id not in self._schedules_of:
+                names = await self._mesh.store.look("HGET", self._mesh.keys.agent(peer.id), "schedules")
                 if names is not None:
-                    self._schedules_of[one.id] = names.split()
-            own.difference_update(self._schedules_of.get(one.id, ()))
+                    self._schedules_of[peer.id] = names.split()
+            own.difference_update(self._schedules_of.get(peer.id, ()))
         return sorted(own)
 
     async def _restore_schedule(self, name: str) -> None:
-        """A schedule that an operator has removed or replaced stays that way until an agent starts."""
+        """Rewrite a schedule, unless an operator has removed or replaced it since the agent started."""
         with contextlib.suppress(ScheduleNotFound):
             if "declared" in (await self._mesh.schedules.read(name))[1].fields:
                 await self._declared.schedules[name].put(self._mesh, self._declared.name)
 
     async def _report_undeclared(self, agents: Sequence[AgentInfo]) -> None:
-        found = [one for one in await self._mesh.schedules.undeclared(agents) if one.state == "active"]
+        found = [schedule for schedule in await self._mesh.schedules.undeclared(agents) if schedule.state == "active"]
         now = time.monotonic()
-        self._undeclared = {one.name: self._undeclared.get(one.name, now) for one in found}
+        self._undeclared = {schedule.name: self._undeclared.get(schedule.name, now) for schedule in found}
         self._reported &= self._undeclared.keys()
-        for one in found:
-            if one.name not in self._reported and now - self._undeclared[one.name] >= SETTLE:
-                self._reported.add(one.name)
-                said = (
-                    f"schedule {one.name} still starts the {one.kind} {one.target}, but no live agent declares it "
-                    f"(agent {one.fields['declared']} did); if it was removed from the code, run: "
-                    f"streammesh schedule rm {one.name}"
+        for schedule in found:
+            if schedule.name not in self._reported and now - self._undeclared[schedule.name] >= SETTLE:
+                self._reported.add(schedule.name)
+                message = (
+                    f"schedule {schedule.name} still starts the {schedule.kind} {schedule.target}, but no live agent declares it "
+                    f"(agent {schedule.fields['declared']} did); if it was removed from the code, run: "
+                    f"streammesh schedule rm {schedule.name}"
                 )
-                _log.warning("agent=%s %s", self._me, said)
+                _log.warning("agent=%s %s", self._me, message)
 
 
 def _same(stored: LimitState, limit: Limit) -> bool:
-    """Whether ``stored`` was declared as ``limit``. An operator's override makes no difference."""
+    """Return whether ``stored`` was declared as ``limit``, ignoring operator overrides."""
     declared = (",".join(limit.args()[1:5]), limit.each, limit.strict, limit.stops)
     return (stored.declared, stored.each, stored.strict, stored.stops) == declared

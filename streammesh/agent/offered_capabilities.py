@@ -1,8 +1,7 @@
-"""The capabilities of a serving agent: how they are registered, and added and removed at run time.
+"""Registers a running agent's capabilities, and adds and removes them at run time.
 
-A capability that is withdrawn is closed first (nothing more is claimed from its queue, tasks addressed to the agent are
-handed on), then its running tasks are finished, then it leaves the registry. Tasks in its queue stay there for the
-others.
+Withdrawal has three phases: stop claiming and reassign addressed tasks, finish running tasks, and update the registry.
+Queued tasks remain for other agents.
 """
 
 from __future__ import annotations
@@ -25,8 +24,7 @@ _log = logging.getLogger("streammesh.agent")
 
 
 class OfferedCapabilities:
-    """The capabilities of the agent ``me``, in ``handlers``, with the ``limits`` that they may name; ``beat_now``
-    triggers a heartbeat at once."""
+    """The capabilities that the agent ``me`` offers. Setting ``beat_now`` triggers an immediate heartbeat."""
 
     def __init__(
         self,
@@ -46,34 +44,34 @@ class OfferedCapabilities:
         self._claims = claims
         self._beat_now = beat_now
         self._beat = asyncio.Event()
-        self._over = False
+        self._ended = False
 
-    def beaten(self) -> None:
-        """A heartbeat has reached the server."""
-        if not self._over:
+    def on_heartbeat(self) -> None:
+        """Wake the callers that are waiting for a heartbeat."""
+        if not self._ended:
             self._beat.set()
             self._beat = asyncio.Event()
 
     def end(self) -> None:
-        """No more heartbeats will come: all waits for one end."""
-        self._over = True
+        """Release all waiters, because no more heartbeats will come."""
+        self._ended = True
         self._beat.set()
 
     async def describe(self) -> None:
-        """Write the cards of the capabilities into their hashes."""
-        # Only people read them, and a full server needs its memory for agents.
+        """Write each capability's description to its hash."""
+        # Descriptions are informational, so they must not keep an agent from starting on a full server.
         with contextlib.suppress(ServerFull):
-            await self._mesh.registry.describe({name: one.card() for name, one in self._handlers.items()})
+            await self._mesh.registry.describe({name: handler.card() for name, handler in self._handlers.items()})
 
     async def limit(self, *handlers: Handler) -> None:
-        """Write the limits of these capabilities into the mesh. Raises ConfigError."""
-        said = {one.capability: gates_word(one.capability, one.limits, one.fair, self._limits) for one in handlers}
-        named = {name for one in handlers for name in one.limits}
-        if said:
-            await self._mesh.limits.declare([self._limits[name] for name in sorted(named)], said)
+        """Store the limits of these capabilities in the mesh. Raises ConfigError."""
+        gates = {h.capability: gates_word(h.capability, h.limits, h.fair, self._limits) for h in handlers}
+        names = {name for handler in handlers for name in handler.limits}
+        if gates:
+            await self._mesh.limits.declare([self._limits[name] for name in sorted(names)], gates)
 
     async def announce(self, handler: Handler) -> None:
-        """Add a capability; returns when it is in the registry. Raises ConfigError when it is offered already."""
+        """Add a capability and wait until it is in the registry. Raises ConfigError if it is already offered."""
         name = handler.capability
         if name in self._handlers:
             raise ConfigError(f"agent {self._me} offers {name!r} already; withdraw it first")
@@ -88,55 +86,56 @@ class OfferedCapabilities:
         self._lanes.open(name)
         await self._claims.find_lanes()
         self._claims.wake()
-        await self._listed(name, True)
-        _log.info("agent=%s offers %s from now on", self._me, name)
+        await self._wait_for_registry(name, True)
+        _log.info("agent=%s now offers %s", self._me, name)
 
     async def withdraw(self, capability: str) -> None:
-        """Remove a capability; returns when its running tasks have ended and it is out of the registry.
+        """Remove a capability, and wait for its running tasks and the registry. Cancelling restores the capability.
 
-        A withdrawal that is cancelled before that leaves it offered. Raises ConfigError when it is not offered.
+        Raises ConfigError if the capability is not offered or is a batch.
         """
         if capability not in self._handlers or capability in self._lanes.closed:
             raise ConfigError(f"agent {self._me} does not offer {capability!r}; it offers {', '.join(self._handlers)}")
         if self._handlers[capability].slots:
-            raise ConfigError(f"{capability!r} is a batch, which is offered as long as the agent works; pause it")
+            raise ConfigError(f"{capability!r} is a batch, which cannot be withdrawn; pause it instead")
         self._lanes.close(capability)
         self._claims.wake()
         try:
-            await self._emptied(capability)
+            await self._wait_until_drained(capability)
         except BaseException:
             self._lanes.open(capability)
             self._claims.wake()
             raise
         del self._handlers[capability]
-        await self._listed(capability, False)
-        _log.info("agent=%s offers %s no more", self._me, capability)
+        await self._wait_for_registry(capability, False)
+        _log.info("agent=%s no longer offers %s", self._me, capability)
 
-    async def _emptied(self, capability: str) -> None:
-        """Wait until no task of it is held here, nor pending with this agent in its streams: heartbeats hand back
-        strays."""
-        while not self._over:
+    async def _wait_until_drained(self, capability: str) -> None:
+        """Wait until this agent holds no task of the capability. Heartbeats hand back stray pending entries."""
+        while not self._ended:
             beat = self._beat
-            held = [one for one in self._claims.settler.held.values() if one.capability == capability]
-            running = [one.work for one in held if one.work and not one.work.done() and not one.over]
+            held = [claim for claim in self._claims.settler.held.values() if claim.capability == capability]
+            running = [claim.work for claim in held if claim.work and not claim.work.done() and not claim.over]
             if running:
-                # Not for ever: code that was asked to stop, and goes on, is no longer waited for.
+                # Poll, so that the wait ends if a handler ignores its cancellation and is abandoned.
                 await asyncio.wait(running, timeout=1.0)
             await self._claims.settler.flushed()
-            if not any(one.capability == capability for one in self._claims.settler.held.values()):
+            if not any(claim.capability == capability for claim in self._claims.settler.held.values()):
                 streams = [stream for n in range(self._mesh.keys.shards) for stream, _ in self._lanes.of(capability, n)]
                 pending = [("XPENDING", stream, GROUP, "-", "+", 1, self._me) for stream in streams]
-                if not any(one and not isinstance(one, Exception) for one in await self._mesh.store.commands(pending)):
+                if not any(
+                    reply and not isinstance(reply, Exception) for reply in await self._mesh.store.commands(pending)
+                ):
                     return
             if not running:
                 await beat.wait()
 
-    async def _listed(self, capability: str, wanted: bool) -> None:
-        """Wait until the registry shows the change too."""
-        while not self._over:
+    async def _wait_for_registry(self, capability: str, wanted: bool) -> None:
+        """Wait until the registry reflects the change."""
+        while not self._ended:
             beat = self._beat
             self._beat_now.set()
             await beat.wait()
-            said = await self._mesh.store.command("HGET", self._mesh.keys.agent(self._me), "capabilities")
-            if (capability in (said or "").split()) == wanted:
+            registered = await self._mesh.store.command("HGET", self._mesh.keys.agent(self._me), "capabilities")
+            if (capability in (registered or "").split()) == wanted:
                 return

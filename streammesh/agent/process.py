@@ -1,4 +1,4 @@
-"""An agent as the program of its process: the signals that drain it, its event loop, and its end."""
+"""Runs an agent as the main program of a process, with its event loop, signal handling and exit."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ from streammesh.handlers.handler import declaring
 from streammesh.runs.engine.cpython.thread_interrupt import WAKE, waking
 from streammesh.runtime import forced_exit
 from streammesh.runtime.host_exit import patched_by_gevent
-from streammesh.runtime.protected_tasks import unlisted
+from streammesh.runtime.protected_tasks import running_loop, unlisted
 from streammesh.runtime.to_thread_executor import LoopThreads
 from streammesh.runtime.user_forks import reset_in_forks
 from streammesh.wire.printable import logger
 
-#: These signals drain the agent.
-DRAINING = (signal.SIGTERM, signal.SIGINT)
-#: Files that an agent keeps for its own end; and the seconds without a free file or thread after which it ends.
-SPARE, PATIENCE = 32, 3
-#: Seconds in which another signal is the first one again: systemd and the terminal send theirs to all processes, and a
-#: parent, such as that of `--processes`, passes its own on as well.
-ECHO = 0.5
+DRAIN_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+#: File descriptors held in reserve, so that the agent can hand back its work after a handler leaks all others.
+SPARE_FDS = 32
+#: The agent drains after this many consecutive checks, one per second, find no free descriptor or thread.
+MAX_EXHAUSTED_CHECKS = 3
+#: A repeated signal within this time is ignored. Systemd and terminals signal the whole process group, and a parent
+#: such as the `--processes` supervisor forwards the same signal.
+DUPLICATE_SIGNAL_S = 0.5
 
 _log = logger("streammesh.agent")
 
 
 class AgentProcess:
-    """The process of the agent ``name``, which does ``work`` until it ends or ``stop`` was called.
+    """Runs ``work`` until it finishes, and calls ``stop`` on a signal.
 
-    ``serving`` says whether the work has begun to serve; before, a signal cancels it. ``grace`` and ``lease`` are the
-    agent's, in seconds.
+    Until ``serving()`` is true, a signal cancels the work instead. ``grace`` and ``lease`` are in seconds.
     """
 
     def __init__(
@@ -51,15 +51,15 @@ class AgentProcess:
         serving: Callable[[], bool],
         stop: Callable[[], None],
     ) -> None:
-        if asyncio._get_running_loop() is not None:
+        if running_loop() is not None:
             raise ConfigError(
-                "an event loop runs here already (as in a notebook); in it write: async with Mesh.connect(…) as mesh: "
-                "await agent.serve(mesh)"
+                "agent.run() cannot be called from a running event loop, such as a notebook's; use: async with "
+                "Mesh.connect(…) as mesh: await agent.serve(mesh)"
             )
         if threading.current_thread() is not threading.main_thread():
             raise ConfigError(
-                "agent.run() takes the signals of the process, which only its main thread can; in another thread run, "
-                "with asyncio.run(…): async with Mesh.connect(…) as mesh: await agent.serve(mesh)"
+                "agent.run() handles signals, so it must be called from the main thread; in another thread, use "
+                "asyncio.run(…) with: async with Mesh.connect(…) as mesh: await agent.serve(mesh)"
             )
         self._name = name
         self._grace = grace
@@ -67,11 +67,9 @@ class AgentProcess:
         self._work = work
         self._serving = serving
         self._stop = stop
-        #: Ends the thread that watches a drain, once there is one.
-        self._end_watch: Callable[[], None] = lambda: None
+        self._stop_drain_watchdog: Callable[[], None] = lambda: None
         _open_standard_files()
-        #: Files that are closed when a handler has taken all others, so that the agent can hand back its work.
-        self._spare = [os.open(os.devnull, os.O_RDONLY) for _ in range(SPARE)]
+        self._spare = [os.open(os.devnull, os.O_RDONLY) for _ in range(SPARE_FDS)]
         self._exhausted = 0
         self._before = forced_exit.non_daemon_workers()
         self._loop = _loop(name)
@@ -80,46 +78,48 @@ class AgentProcess:
         self._running: asyncio.Task[None] | None = None
 
     def run(self) -> int:
-        """Do the work. Returns the exit code: 0 when it ended by itself, 130 or 143 after a signal."""
+        """Run the work and return the exit code: 0 if it finished, or 130 or 143 after a signal."""
         loop = self._loop
-        former = {number: signal.getsignal(number) for number in DRAINING}
-        for number in DRAINING:
-            # Python may raise an exception for a workflow in the second handler, before its first line: then the loop
-            # calls the first one.
+        previous = {number: signal.getsignal(number) for number in DRAIN_SIGNALS}
+        for number in DRAIN_SIGNALS:
+            # The watchdog's exception for a workflow may land in the plain signal handler before its first line, so
+            # register a fallback on the loop.
             with contextlib.suppress(NotImplementedError):
                 loop.add_signal_handler(number, self._on_wakeup, number)
             signal.signal(number, self._on_signal)
         if (wakeup := signal.set_wakeup_fd(-1)) != -1:
             signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
         if WAKE is not None and signal.getsignal(WAKE) is signal.SIG_DFL:
-            former[WAKE] = signal.signal(WAKE, waking)
-        left: list[asyncio.Task[Any]] = []
-        free = forced_exit.watch_gil(forced_exit.gil_timeout(self._lease))
-        moving = forced_exit.watch_loop(loop, forced_exit.loop_timeout(self._lease))
-        # Modules live as long as the process: the collector need not stop all work, for 30 ms and more, to see that.
+            previous[WAKE] = signal.signal(WAKE, waking)
+        abandoned: list[asyncio.Task[Any]] = []
+        stop_gil_watchdog = forced_exit.watch_gil(forced_exit.gil_timeout(self._lease))
+        stop_loop_watchdog = forced_exit.watch_loop(loop, forced_exit.loop_timeout(self._lease))
+        # Exempt long-lived objects from garbage collection, which would otherwise pause all work for 30 ms or more.
         gc.freeze()
         try:
-            over = False
-            while not over:
-                # It may be cancelled before its first line.
+            finished = False
+            while not finished:
+                # The task may be cancelled before it starts.
                 with contextlib.suppress(asyncio.CancelledError):
-                    over = forced_exit.run_until_done(loop, self._main())
-                over = over or (self._running is not None and self._running.cancelled())
+                    finished = forced_exit.run_until_done(loop, self._main())
+                finished = finished or (self._running is not None and self._running.cancelled())
         finally:
-            moving()
-            left = forced_exit.close_loop(loop)
-            for number in DRAINING:
-                # The loop has taken them back.
+            stop_loop_watchdog()
+            abandoned = forced_exit.close_loop(loop)
+            for number in DRAIN_SIGNALS:
+                # Closing the loop reset the signal handlers.
                 signal.signal(number, self._on_signal)
-            self._end_watch()
-            free()
-            self._free_files()
+            self._stop_drain_watchdog()
+            stop_gil_watchdog()
+            self._release_spare_fds()
             gc.unfreeze()
-            forced_exit.end_with(forced_exit.code_of(sys.exc_info()[1], self._code), self._grace, self._before, left)
-            for number, handler in former.items():
+            forced_exit.end_with(
+                forced_exit.code_of(sys.exc_info()[1], self._code), self._grace, self._before, abandoned
+            )
+            for number, handler in previous.items():
                 signal.signal(number, signal.SIG_DFL if handler is None else handler)
         if self._code == forced_exit.LOOP_BLOCKED_EXIT_CODE:
-            # Few scripts look at the code that `run` returns, and a supervisor has to start this one anew.
+            # Few scripts check the return value of `run`, and the supervisor must restart this process.
             raise SystemExit(self._code)
         return self._code
 
@@ -127,11 +127,13 @@ class AgentProcess:
     def _code(self) -> int:
         if self._caught:
             return 128 + self._caught
-        return forced_exit.LOOP_BLOCKED_EXIT_CODE if self._exhausted >= PATIENCE else 0
+        return forced_exit.LOOP_BLOCKED_EXIT_CODE if self._exhausted >= MAX_EXHAUSTED_CHECKS else 0
 
     async def _main(self) -> bool:
-        """Begin the work, and wait for its end. Handlers can find this task, as the first one of a loop, and may cancel
-        it and wait for it: then it ends with False, and another one takes its place."""
+        """Start the work and wait for it. Return False if this task was cancelled and must be replaced.
+
+        Handlers can find this task in `asyncio.all_tasks()`, and may cancel and await it.
+        """
         if self._running is None:
             self._running = unlisted(self._work())
             if self._caught:
@@ -142,27 +144,27 @@ class AgentProcess:
                 await asyncio.wait({work}, timeout=1.0)
             except asyncio.CancelledError:
                 return False
-            self._keep_signals()
-            self._look_around()
+            self._restore_signal_handlers()
+            self._check_resources()
         if not (self._caught and work.cancelled()):
             work.result()
         return True
 
-    def _keep_signals(self) -> None:
-        """A handler may have set signal handlers of its own: then nobody could drain this agent any more."""
-        for number in DRAINING:
+    def _restore_signal_handlers(self) -> None:
+        """Reinstall the signal handlers if user code replaced them, so that the agent can still be drained."""
+        for number in DRAIN_SIGNALS:
             if signal.getsignal(number) != self._on_signal:
                 signal.signal(number, self._on_signal)
                 _log.warning(
-                    "agent=%s something in this process took over %s, which drains the agent; it drains it again",
+                    "agent=%s other code in this process took over %s, which drains the agent; restored the agent's "
+                    "handler",
                     self._name,
                     signal.Signals(number).name,
                 )
 
-    def _look_around(self) -> None:
-        """Drain where handlers have taken all files or threads of this process for some seconds: it would hold what it
-        claims. Its supervisor starts a fresh one."""
-        if self._exhausted >= PATIENCE:
+    def _check_resources(self) -> None:
+        """Drain if the process has run out of file descriptors or threads, so that its supervisor can replace it."""
+        if self._exhausted >= MAX_EXHAUSTED_CHECKS:
             return
         try:
             os.close(os.dup(0))
@@ -170,22 +172,22 @@ class AgentProcess:
             self._exhausted = 0
         except (OSError, RuntimeError):
             self._exhausted += 1
-        if self._exhausted == PATIENCE:
-            self._free_files()
+        if self._exhausted == MAX_EXHAUSTED_CHECKS:
+            self._release_spare_fds()
             _log.critical(
-                "agent=%s this process has as many files or threads as it may (ulimit -n, -u), and something in it "
-                "does not close them: it drains, and ends with the code %d",
+                "agent=%s this process has run out of file descriptors or threads (ulimit -n, -u), probably because "
+                "of a leak; draining and exiting with code %d",
                 self._name,
                 forced_exit.LOOP_BLOCKED_EXIT_CODE,
             )
             self._drain()
 
-    def _free_files(self) -> None:
+    def _release_spare_fds(self) -> None:
         while self._spare:
             os.close(self._spare.pop())
 
     def _on_wakeup(self, number: int) -> None:
-        """On the loop, after a signal: drains where `_on_signal` did not come so far."""
+        """Start the drain from the loop if `_on_signal` was interrupted."""
         if not self._caught:
             self._on_signal(number, None)
         elif not self._drained:
@@ -193,24 +195,24 @@ class AgentProcess:
 
     def _on_signal(self, number: int, _: Any) -> None:
         if self._caught:
-            if time.monotonic() - self._caught_at < ECHO:
+            if time.monotonic() - self._caught_at < DUPLICATE_SIGNAL_S:
                 return
-            said = "agent=%s second signal: stopping at once, leases run out by themselves"
-            # Not in this thread: the interrupted code may hold a lock of the log.
-            teller = threading.Thread(target=_log.warning, args=(said, self._name), daemon=True)
+            message = "agent=%s second signal: exiting immediately; other agents take over when the lease expires"
+            # Log from another thread, because the interrupted code may hold the logging lock.
+            logging_thread = threading.Thread(target=_log.warning, args=(message, self._name), daemon=True)
             with contextlib.suppress(RuntimeError):
-                teller.start()
-                teller.join(0.5)
+                logging_thread.start()
+                logging_thread.join(0.5)
             os._exit(128 + number)
         else:
             self._caught_at, self._caught = time.monotonic(), number
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._drain)
-            self._end_watch = forced_exit.watch_drain(self._loop, self._grace, 128 + number)
+            self._stop_drain_watchdog = forced_exit.watch_drain(self._loop, self._grace, 128 + number)
 
     def _drain(self) -> None:
         self._drained = True
-        # A handler may have set a factory of tasks that raises, and the end takes tasks.
+        # Shutdown creates tasks, and a handler may have installed a task factory that raises.
         self._loop.set_task_factory(None)
         if not self._serving() and self._running is not None:
             self._running.cancel()
@@ -221,65 +223,65 @@ reset_in_forks(AgentProcess._on_signal)
 
 
 def _open_standard_files() -> None:
-    """Open the files 0, 1 and 2 where the program was started without them, as a daemon may be: else a connection gets
-    such a number, and the output of child processes goes into it."""
+    """Open descriptors 0 to 2 if they are closed. Otherwise a socket would get one and receive child output."""
     while (number := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(number, True)
     os.close(number)
 
 
 def _loop(name: str) -> asyncio.AbstractEventLoop:
-    """The loop of the agent ``name``: uvloop's where it is installed, else asyncio's. While it runs, no handler can
-    take over the signals that drain the agent: a signal that comes then would be lost."""
+    """Create the event loop, using uvloop if installed. Handlers cannot replace its drain signal handlers."""
     if sys.platform == "win32":
         return asyncio.new_event_loop()
     try:
-        from uvloop import Loop as Kind
+        from uvloop import Loop as BaseLoop
     except ImportError:
-        Kind = asyncio.SelectorEventLoop  # type: ignore[misc, assignment]
+        BaseLoop = asyncio.SelectorEventLoop  # type: ignore[misc, assignment]
     if patched_by_gevent("threading"):
-        # uvloop does not find the main thread then.
-        Kind = asyncio.SelectorEventLoop  # type: ignore[misc, assignment]
+        # With gevent, uvloop cannot identify the main thread.
+        BaseLoop = asyncio.SelectorEventLoop  # type: ignore[misc, assignment]
         _log.warning(
-            "agent=%s gevent has patched the threads: a handler that computes holds up all others, and the heartbeat; "
-            "call monkey.patch_all() in the web server alone, not in a module that the agent imports",
+            "agent=%s gevent has patched threading, so a CPU-bound handler blocks all other handlers and the "
+            "heartbeat; call monkey.patch_all() only in the web server, not in a module that the agent imports",
             name,
         )
 
-    class Loop(Kind):  # type: ignore[misc, valid-type, unused-ignore]
-        #: By `forced_exit.run_until_done`: it needs nothing of `host_loop`.
+    class Loop(BaseLoop):  # type: ignore[misc, valid-type, unused-ignore]
+        #: `forced_exit.run_until_done` already handles SystemExit, so `host_loop` need not protect this loop.
         outlives_exits = True
 
         def add_signal_handler(  # type: ignore[override, unused-ignore]
             self, sig: int, callback: Any, *args: Any
         ) -> None:
-            if sig not in DRAINING or not self.is_running():
+            if sig not in DRAIN_SIGNALS or not self.is_running():
                 super().add_signal_handler(sig, callback, *args)
             else:
                 _log.warning(
-                    "agent=%s something in this process wants to handle %s, which drains the agent; it goes on to do "
-                    "that",
+                    "agent=%s other code in this process wants to handle %s, which drains the agent; ignoring the "
+                    "request",
                     name,
                     signal.Signals(sig).name,
                 )
 
         def remove_signal_handler(self, sig: int) -> bool:
-            return (sig not in DRAINING or not self.is_running()) and super().remove_signal_handler(sig)
+            return (sig not in DRAIN_SIGNALS or not self.is_running()) and super().remove_signal_handler(sig)
 
     return Loop()
 
 
 def check_start(name: str, ready_file: Path | str | None) -> Path | None:
-    """The ready file as a path. Raises ConfigError where the script of the agent ``name`` is only loaded, for one of
-    its functions, and where that file cannot be written."""
+    """Validate a start and return the ready file's path.
+
+    Raises ConfigError if the agent's module is only being imported, or if the ready file cannot be written.
+    """
     if declaring.get() is not None:
         raise ConfigError(
-            f"agent {name!r} is started by its module while that is only loaded, for --app or for a worker process; "
-            'write the start under if __name__ == "__main__":'
+            f"agent {name!r} was started while its module was being imported for --app or a worker process; "
+            'start it under if __name__ == "__main__":'
         )
     if not isinstance(ready_file, str | os.PathLike | None):
-        raise ConfigError(f"ready_file={ready_file!r:.80} is not usable: expected the path of a file")
+        raise ConfigError(f"invalid ready_file={ready_file!r:.80}: expected a file path")
     path = None if ready_file is None else Path(ready_file)
     if path is not None and not path.parent.is_dir():
-        raise ConfigError(f"the ready file {path} cannot be written: there is no folder {path.parent}; make it first")
+        raise ConfigError(f"cannot write the ready file {path}: the directory {path.parent} does not exist; create it")
     return path

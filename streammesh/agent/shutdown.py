@@ -1,4 +1,4 @@
-"""The end of an agent's work: it claims nothing new, finishes its work, hands back the rest, and leaves."""
+"""Graceful shutdown: stop claiming, finish running work, hand back the rest and leave the registry."""
 
 from __future__ import annotations
 
@@ -23,17 +23,16 @@ from streammesh.wire.error_text import error_text
 #: The claim loops of each claimer.
 Loops = Mapping[Claimer, Sequence[asyncio.Task[None]]]
 
-#: Seconds beyond its grace that an agent waits for a server that is away, and three leases at least.
-AWAY = 30.0
+#: How long beyond its grace period a draining agent waits for an unavailable Redis. Three leases apply if longer.
+MIN_OUTAGE_WAIT_S = 30.0
 
 _log = logging.getLogger("streammesh.agent")
 
 
 async def drain(mesh: Mesh, parts: Parts, loops: Loops, grace: float, lease: float) -> None:
-    """Finish running work within ``grace`` seconds, and hand back the rest, unless the mesh is closed or its server
-    stays away."""
+    """Finish running work within ``grace`` seconds and hand back the rest. Give up if Redis stays unavailable."""
     ending, closed = unlisted(_finish_all(parts, loops, grace, lease)), unlisted(mesh.store.over.wait())
-    limit = grace + max(AWAY, 3 * lease)
+    limit = grace + max(MIN_OUTAGE_WAIT_S, 3 * lease)
     await asyncio.wait({ending, closed}, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
     closed.cancel()
     if ending.done():
@@ -44,77 +43,79 @@ async def drain(mesh: Mesh, parts: Parts, loops: Loops, grace: float, lease: flo
 
 
 async def _finish_all(parts: Parts, loops: Loops, grace: float, lease: float) -> None:
-    """Tasks first: meanwhile the agent still handles messages."""
+    """Drain tasks and runs first, so that the agent keeps handling messages in the meantime."""
     mail = parts.mail
     try:
-        await _halt([one for one in parts.claimers if one is not mail], loops)
+        await _stop_claiming([claimer for claimer in parts.claimers if claimer is not mail], loops)
         if parts.run_executor:
             parts.run_executor.drain()
         clock = asyncio.get_running_loop()
         until = clock.time() + grace
-        ending = [_finish(parts.id, one, grace, "tasks") for one in parts.task_claimers]
+        ending = [_finish(parts.id, claimer, grace, "tasks") for claimer in parts.task_claimers]
         await asyncio.gather(*ending, *([_finish(parts.id, parts.runs, grace, "runs")] if parts.runs else []))
-        await _halt([mail], loops)
+        await _stop_claiming([mail], loops)
         await _finish(parts.id, mail, max(until - clock.time(), min(grace, 1.0)), "messages")
-        for one in reversed(parts.claimers):
+        for claimer in reversed(parts.claimers):
             await asyncio.sleep(0)
-            await asyncio.wait_for(one.settler.flushed(), timeout=max(5.0, lease))
+            await asyncio.wait_for(claimer.settler.flushed(), timeout=max(5.0, lease))
     except (MeshError, TimeoutError) as error:
         _log.error(
-            "agent=%s could not hand everything back, leases run out by themselves: %s", parts.id, error_text(error)
+            "agent=%s could not hand back all work; it is taken over when the lease expires: %s",
+            parts.id,
+            error_text(error),
         )
 
 
 async def _abandon(parts: Parts, loops: Loops) -> None:
-    """Nothing can be settled or handed back any more: others get the work when the lease has run out."""
-    running = [loop for some in loops.values() for loop in some]
+    """Stop all work without settling it. Other agents take it over when the lease expires."""
+    running = [loop for group in loops.values() for loop in group]
     for loop in running:
         loop.cancel()
-    for one in parts.claimers:
-        for held in list(one.settler.held.values()):
+    for claimer in parts.claimers:
+        for held in list(claimer.settler.held.values()):
             if held.work:
                 running.append(held.work)
-                # For this agent it is as if others had it already: it settles nothing, and reports no failure.
-                one.slots.stop(held, StopReason.LOST)
+                # Treat the work as lost, so that nothing is settled and no failure is reported.
+                claimer.slots.stop(held, StopReason.LOST)
     _, left = await asyncio.wait(running, timeout=1.0)
     for task in left:
         listed(task)
 
 
-async def _halt(claimers: Sequence[Claimer], loops: Loops) -> None:
-    """Stop claiming, and hand back entries that have not begun."""
-    ending = [loop for one in claimers for loop in loops[one]]
-    for one in claimers:
-        one.slots.draining = True
-        one.wake()
+async def _stop_claiming(claimers: Sequence[Claimer], loops: Loops) -> None:
+    """Stop the claim loops and hand back entries that have not started."""
+    ending = [loop for claimer in claimers for loop in loops[claimer]]
+    for claimer in claimers:
+        claimer.slots.draining = True
+        claimer.wake()
     await asyncio.wait(ending, timeout=BLOCK + 1)
     for loop in ending:
         loop.cancel()
-    for one in claimers:
-        await one.hand_back()
+    for claimer in claimers:
+        await claimer.hand_back()
 
 
-async def _finish(me: str, claimer: Claimer, grace: float, what: str) -> None:
-    """Let running work end within ``grace`` seconds, and stop the rest."""
+async def _finish(me: str, claimer: Claimer, grace: float, kind: str) -> None:
+    """Wait up to ``grace`` seconds for running work, and then stop the rest."""
 
     def running() -> dict[asyncio.Task[None], Claim]:
         held = claimer.settler.held.values()
-        return {one.work: one for one in held if one.work and not one.work.done() and not one.over}
+        return {claim.work: claim for claim in held if claim.work and not claim.work.done() and not claim.over}
 
     if now := running():
-        if going := sum(not one.stopping for one in now.values()):
-            _log.info("agent=%s draining: %d %s have %.0f s", me, going, what, grace)
+        if active := sum(not claim.stopping for claim in now.values()):
+            _log.info("agent=%s draining: %d %s have %.0f s", me, active, kind, grace)
         await asyncio.wait(now, timeout=grace)
-        late = [one for one in claimer.settler.held.values() if one.work in running()]
+        late = [claim for claim in claimer.settler.held.values() if claim.work in running()]
         for held in late:
             claimer.slots.stop(held, StopReason.RELEASE)
         if late:
-            _log.warning("agent=%s %d %s did not finish in time and are handed back", me, len(late), what)
+            _log.warning("agent=%s %d %s did not finish in time and are handed back", me, len(late), kind)
             await claimer.slots.unwound(late)
 
 
 async def leave(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
-    """Leave the registry first, so that nobody sends any more; then move on the entries that are still in the inbox."""
+    """Leave the registry so that no new work is addressed to this agent, and then reassign its inbox."""
     try:
         async with asyncio.timeout(max(5.0, lease)):
             await mesh.registry.leave(parts.id, card)
@@ -123,18 +124,18 @@ async def leave(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
             for shard in range(mesh.keys.shards):
                 await sweep.drain(shard, parts.id, offered)
     except (MeshError, TimeoutError) as error:
-        _log.warning("agent=%s left without goodbye: %s", parts.id, error_text(error))
+        _log.warning("agent=%s could not deregister: %s", parts.id, error_text(error))
 
 
 async def close(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
-    """Leave the registry, and close threads and processes. The heartbeat was stopped before."""
+    """Leave the registry and close threads and processes. The heartbeat must already be stopped."""
     try:
         await in_own_thread(partial(parts.heartbeat.join, 5.0))
         if not mesh.store.closed:
             await leave(mesh, parts, card, lease)
     finally:
-        for one in parts.claimers:
-            await one.close()
+        for claimer in parts.claimers:
+            await claimer.close()
         if parts.run_executor:
             parts.run_executor.close()
         await parts.task_executor.close()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from streammesh.errors import ConfigError
 from streammesh.runtime.callers_thread import wait_here
-from streammesh.runtime.protected_tasks import unlist
+from streammesh.runtime.protected_tasks import running_loop, unlist
 from streammesh.serialization import codec
 from streammesh.wire.lineage import Lineage, lineage
 from streammesh.wire.names import check_name
@@ -210,7 +210,7 @@ class TaskContext:
         """
         home = self.mesh.store.home
         try:
-            if asyncio._get_running_loop() is self.loop:
+            if running_loop() is self.loop:
                 raise ConfigError(
                     "ctx.run(…) would deadlock the agent's event loop. It is for handlers in threads; use `await …` "
                     "here"

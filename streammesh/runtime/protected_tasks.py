@@ -55,6 +55,11 @@ class AgentCoroutine:
         return getattr(self._work, name)
 
 
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return this thread's running event loop, or None. Unlike the public function, this does not raise."""
+    return asyncio._get_running_loop()
+
+
 def in_workflow() -> bool:
     """Return whether the current code runs in a workflow, without importing the workflow engine."""
     return getattr(asyncio._get_running_loop(), "of_a_run", False)

@@ -24,7 +24,7 @@ from anyio.from_thread import BlockingPortal
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, MeshError
 from streammesh.runtime.callers_thread import wait_here
-from streammesh.runtime.protected_tasks import agent_loop, in_workflow
+from streammesh.runtime.protected_tasks import agent_loop, in_workflow, running_loop
 from streammesh.sync.log_relay import relay_log
 
 _Result = TypeVar("_Result")
@@ -293,7 +293,7 @@ class Portal:
                 "the sync client was called from its own event loop thread, which would deadlock; inside "
                 "mesh.wait(…), await the async client that your function receives"
             )
-        running = asyncio._get_running_loop()
+        running = running_loop()
         if running is not None and (running is agent_loop.get() or in_workflow()):
             # Do not reword: this can be raised in a workflow, so journals can contain a digest of the message.
             raise ConfigError(

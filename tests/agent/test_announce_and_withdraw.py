@@ -128,7 +128,7 @@ async def test_another_serving_offers_what_was_declared(mesh: Mesh) -> None:
     go = asyncio.Event()
     go.set()
     agent = reading("ann", go, [])
-    with pytest.raises(ConfigError, match="is not at work"):
+    with pytest.raises(ConfigError, match="is not running"):
         await agent.withdraw("read")
     for _ in range(2):
         async with Mesh.connect(mesh.url, namespace=mesh.namespace, patience=None) as own:

@@ -27,13 +27,13 @@ def leaking(when: str) -> Agent:
 
 
 async def test_a_cancellation_out_of_a_lifespan_that_opens_is_an_error(mesh: Mesh) -> None:
-    with pytest.raises(RuntimeError, match="has let out a cancellation that nobody asked for"):
+    with pytest.raises(RuntimeError, match="raised an unexpected CancelledError"):
         await leaking("opens").serve(mesh, burst=True)
 
 
 async def test_one_of_a_lifespan_that_closes_is_logged(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
     await leaking("closes").serve(mesh, burst=True)
-    assert "has let out a cancellation that nobody asked for, while it closed" in caplog.text
+    assert "raised an unexpected CancelledError while closing" in caplog.text
 
 
 async def test_a_run_around_which_code_fails_waits_in_the_server(mesh: Mesh) -> None:

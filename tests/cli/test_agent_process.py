@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from streammesh.agent.process import ECHO
+from streammesh.agent.process import DUPLICATE_SIGNAL_S
 from tests.cli.conftest import APP, ROOT, Cli, Process, Spawner
 from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually_sync
@@ -61,8 +61,8 @@ def test_an_app_that_cannot_be_served_is_exit_2(cli: Cli, app: str, says: str) -
         (
             STARTED,
             (
-                "started by its module while that is only loaded, for --app or for a worker process; "
-                "write the start under if __name__ == "
+                "started while its module was being imported for --app or a worker process; "
+                "start it under if __name__ == "
             ),
         ),
         (
@@ -126,7 +126,7 @@ def test_an_app_that_gevent_has_patched_is_served_with_a_warning(cli: Cli, spawn
     process = spawn("agent", "--app", "green:agent", "--burst", cwd=tmp_path)
     assert (process.ends(), cli.state("x"), cli.state("y")) == (0, "succeeded", "dead"), process.err
     assert 'isolation="process" needs threads, and gevent has patched them' in process.err
-    assert "gevent has patched the threads" in process.err
+    assert "gevent has patched threading" in process.err
 
 
 def test_a_burst_ends_when_nothing_waits(cli: Cli, spawn: Spawner) -> None:
@@ -211,7 +211,7 @@ def test_a_second_signal_stops_at_once(cli: Cli, spawn: Spawner) -> None:
     parent.send(signal.SIGINT)
     parent.says("draining: 1 tasks")
     # An earlier one would count as the first, once more.
-    later = time.monotonic() + 2 * ECHO
+    later = time.monotonic() + 2 * DUPLICATE_SIGNAL_S
     eventually_sync(lambda: time.monotonic() > later)
     parent.send(signal.SIGINT)
     assert parent.ends() == 130

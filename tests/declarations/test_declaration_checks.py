@@ -101,7 +101,7 @@ def test_what_cannot_be_called_as_it_is_is_refused(decorator: str, wrong: str) -
             {"isolation": "rq"},
             "a handler that RQ runs cannot yield chunks; use isolation='process'",
         ),
-        (async_generator, {"isolation": "thread"}, "an async def runs on the loop"),
+        (async_generator, {"isolation": "thread"}, "an async def cannot run in a thread"),
         (generator, {"isolation": "inline"}, "a plain def cannot run inline"),
         (generator, {"result": ", "}, "result=', ' is not usable; expected a def of one list"),
         (generator, {"result": double}, "expected a def of one list"),
@@ -257,7 +257,7 @@ def test_the_terms_of_a_schedule_are_checked_where_it_is_declared() -> None:
     agent = Agent("shop")
     with pytest.raises(ConfigError, match=r"@agent\.every takes numbers, such as minutes=5"):
         agent.every(minutes="5")  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match=r"@agent\.every takes its interval by name"):
+    with pytest.raises(ConfigError, match=r"@agent\.every takes keyword arguments"):
         agent.every(print)  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match=r"@agent\.cron takes no option jiter=; did you mean jitter=\?"):
         agent.cron("@daily", jiter=5)  # type: ignore[call-arg]

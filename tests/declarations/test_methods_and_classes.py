@@ -341,7 +341,7 @@ async def test_what_cannot_work_is_refused_when_it_is_declared(mesh: Mesh) -> No
     def willing(payload: dict[str, Any], load: Load) -> bool:
         return True
 
-    with pytest.raises(ConfigError, match=r"can_handle\('drwa'\), and no such capability; it has: draw"):
+    with pytest.raises(ConfigError, match=r"can_handle\('drwa'\) but no such capability; it has: draw"):
         await agent.serve(mesh)
 
 

@@ -74,7 +74,7 @@ async def test_an_agent_does_not_start_without_what_it_needs(mesh: Mesh) -> None
     @agent.capability("a")
     async def a(pool: Pool = injected) -> None: ...
 
-    with pytest.raises(ConfigError, match=r"wants pool \(a Pool\), which no @agent"):
+    with pytest.raises(ConfigError, match=r"needs pool \(a Pool\), which no @agent"):
         await agent.serve(mesh)
 
     @agent.lifespan
@@ -284,7 +284,7 @@ async def test_listeners_voters_bidders_and_steps_get_it_as_well_and_a_workflow_
     @agent.on("tell")
     async def tell(_: Message, where: dict = injected) -> None: ...
 
-    with pytest.raises(ConfigError, match=r"tell wants where \(a dict\), which no @agent.lifespan yields"):
+    with pytest.raises(ConfigError, match=r"tell needs where \(a dict\), which no @agent.lifespan yields"):
         await agent.serve(mesh)
 
 
@@ -449,7 +449,7 @@ async def test_a_lifespan_gets_what_an_earlier_one_has_opened(mesh: Mesh) -> Non
         yield 1
 
     with pytest.raises(
-        ConfigError, match=r"too_early wants pool \(a Pool\), which no @agent.lifespan yields before it"
+        ConfigError, match=r"too_early needs pool \(a Pool\), which no @agent.lifespan yields before it"
     ):
         await early.serve(mesh)
 
@@ -488,7 +488,7 @@ async def test_an_agent_drains_when_a_task_beside_its_lifespan_fails(
 
     serving = asyncio.create_task(agent.serve(mesh))
     assert await mesh.call("slow", timeout=20) == "draining"
-    assert "a lifespan ends early: a task of its group has failed" in caplog.text
+    assert "a lifespan ends early: a task in its task group failed" in caplog.text
     with pytest.raises(ExceptionGroup) as caught:
         await serving
     assert caught.group_contains(OSError, match="the login server is away")

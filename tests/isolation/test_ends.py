@@ -187,7 +187,7 @@ def test_a_finalizer_that_hangs_does_not_keep_the_agent(url: str, namespace: str
 @pytest.mark.parametrize("tasks", [1, 2])
 def test_a_burst_ends_where_threads_hang_in_all_slots(url: str, namespace: str, tmp_path: Path, tasks: int) -> None:
     said = burst(url, namespace, tmp_path, tasks, isolation="thread", deed="time.sleep(600)", grace=0.5)
-    assert ("has ended its burst, and work is left" in said) == (tasks == 2)
+    assert ("ended its burst with work remaining" in said) == (tasks == 2)
     assert said.endswith(f"exit code {tasks - 1}")
 
 

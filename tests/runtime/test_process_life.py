@@ -418,7 +418,7 @@ async def test_blocking_on_the_agents_own_loop_is_refused_at_once(url: str, name
             with warnings.catch_warnings():
                 warnings.simplefilter("error")
                 for capability in ("by-context", "by-client"):
-                    with pytest.raises(errors.TaskDead, match="agent's own loop"):
+                    with pytest.raises(errors.TaskDead, match=r"agent's (own|event) loop"):
                         await mesh.call(capability, timeout=PATIENCE)
             with pytest.raises(errors.RemoteError, match="agent's own loop"):
                 await mesh.request("by-client", timeout=PATIENCE)
@@ -552,7 +552,7 @@ def test_a_private_server_is_a_warning_in_code_and_can_be_refused(
 
 @pytest.mark.parametrize("kind", [Path, str])
 def test_a_ready_file_that_cannot_be_written_is_refused_at_the_start(tmp_path: Path, kind: type) -> None:
-    with pytest.raises(errors.ConfigError, match="there is no folder"):
+    with pytest.raises(errors.ConfigError, match=r"directory .* does not exist"):
         _idle().run(f"redis://{CLOSED}", ready_file=kind(tmp_path / "none" / "ready"))
 
 

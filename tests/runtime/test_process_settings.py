@@ -102,7 +102,7 @@ if __name__ == "__main__":
     )
     code, _, err = ended(program)
     assert code == 70, err
-    assert "has as many files or threads as it may (ulimit -n, -u)" in err
+    assert "has run out of file descriptors or threads (ulimit -n, -u)" in err
 
 
 def test_the_code_of_an_exit_in_a_lifespan_is_that_of_the_program(

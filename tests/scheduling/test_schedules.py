@@ -318,5 +318,5 @@ async def test_a_declared_schedule_is_not_taken_from_another_agent(
         assert [one.name for one in await mesh.agents()] == ["billing"]
     async with working(mesh, service("index")):
         assert [one.target for one in await mesh.schedules.all()] == ["index-job"]
-    assert "has changed the schedule nightly, which started billing-job as billing had put it" in caplog.text
+    assert "changed the schedule nightly, which previously started billing-job and was set by billing" in caplog.text
     await mesh.schedules.remove("nightly", "test")

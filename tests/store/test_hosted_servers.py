@@ -107,7 +107,7 @@ async def test_an_agent_whose_claim_loop_only_fails_is_not_ready(mesh: Mesh, tmp
             await mesh.enqueue("double", {"n": 1})
             await eventually(lambda: not ready.exists())
             assert "claims" in await faults()
-        monkeypatch.setattr(agent_card, "FAILING", 0.0)
+        monkeypatch.setattr(agent_card, "FAILURE_VISIBLE_S", 0.0)
         await eventually(ready.exists)
         assert "claims" not in await faults()
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, MeshError
 from streammesh.handlers.context import TaskContext, count_spent
-from streammesh.runtime.protected_tasks import unlisted
+from streammesh.runtime.protected_tasks import running_loop, unlisted
 from streammesh.tasks.result_stream import EmittedChunks
 from streammesh.wire.printable import logger
 
@@ -57,7 +57,7 @@ class ChunkWriter:
     def give(self, context: TaskContext, chunk: bytes) -> None:
         """Write a chunk soon; from any thread. A thread waits here while too much is unsent. On the loop nothing can
         wait: there the chunk is dropped, and its number is missing, which readers notice."""
-        if asyncio._get_running_loop() is self._loop:
+        if running_loop() is self._loop:
             if self._is_full(context):
                 context.emitted += 1
                 self._lose(context, "more than 1 MiB waits to be written; await ctx.drain() between chunks")
