@@ -1,4 +1,4 @@
-"""A client's handle on a run, by its id; it works also after a restart."""
+"""The client API for one run."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ R = TypeVar("R")
 
 
 class RunHandle(Generic[R]):
-    """A handle on one run; ``created`` is False when a run of that id was there already."""
+    """A client's reference to one run. Use it to wait for the result, send input and control the run.
+
+    A handle holds no state of the run, so any process can get one from the run's ``id``, even after a restart.
+    ``created`` is False if a run with that ID already existed.
+    """
 
     __slots__ = ("_call", "_journal", "_tasks", "created", "id")
 
@@ -39,8 +43,10 @@ class RunHandle(Generic[R]):
         self._call = call
 
     async def result(self, timeout: float | timedelta | None = None) -> R:
-        """Wait for the end and return the result; nothing is polled. Of a run that was started by its function, it is
-        what the function's annotation says. Raises RunFailed, RunCancelled, RunNotFound, ResultTimeout.
+        """Wait for the run to finish and return its result. The wait does not poll.
+
+        If the run was started by its function, the result is deserialized by the function's return annotation. Raises
+        RunFailed, RunCancelled or RunNotFound. Raises ResultTimeout after ``timeout`` seconds, and the run continues.
         """
         result: R = await self._tasks.results.result(f"run {self.id}", timeout)
         return result if self._call is None else self._call.built(result)
@@ -52,28 +58,32 @@ class RunHandle(Generic[R]):
     def stream(
         self, after: str = "", *, idle: float | timedelta | None = None
     ) -> AsyncIterator[Chunk | Restarted | Idle]:
-        """The chunks that the workflow gives out by `Run.emit`, and those of its steps with ``emit_to="run"``, until
-        the run has ended; as `Task.stream`. ``step`` is the path of the step, '' for the workflow itself. Raises
-        RunNotFound, StreamGap.
+        """Iterate over the run's chunks until the run finishes. The options are those of `Task.stream`.
+
+        Chunks come from `Run.emit` and from tasks called with ``emit_to="run"``. A chunk's ``step`` is the path of its
+        task, or '' for the workflow itself. Raises RunNotFound or StreamGap.
         """
         return self._tasks.chunks.read(f"run {self.id}", after, idle)
 
     async def head(self) -> RunRecord:
-        """The head of the run: its state and fields. Raises RunNotFound."""
+        """Return the run's record, with its current state. Raises RunNotFound."""
         return await self._journal.head(self.id)
 
     async def status(self) -> Mapping[str, Any]:
-        """The fields that the workflow set by `Run.set_status`, without waking it."""
+        """Return the fields set by `Run.set_status`, without waking the run. Raises RunNotFound."""
         status: Mapping[str, Any] = (await self.head()).status
         return status
 
     async def history(self) -> list[dict[str, Any]]:
-        """The journal, oldest record first."""
+        """Return the journal's records, oldest first. The list is empty if the run does not exist."""
         return await self._journal.history(self.id)
 
     async def signal(self, name: str, payload: Any = None, *, id: str = "") -> str:
-        """Send a signal; with an ``id`` it is accepted once, and no signal of another name with that id. Returns 'ok',
-        'duplicate' or 'closed'. Raises RunNotFound, HistoryFull."""
+        """Send a signal, which the workflow receives with `Run.signal`.
+
+        ``id`` is an idempotency key: the run accepts only one signal with that ID, whatever its name. Returns 'ok',
+        'duplicate', or 'closed' if the run has finished. Raises RunNotFound or HistoryFull.
+        """
         return await self._journal.deliver(self.id, "signal", name, payload, id)
 
     async def update(
@@ -86,48 +96,68 @@ class RunHandle(Generic[R]):
         timeout: float | timedelta | None = None,
         **fields: Any,
     ) -> Any:
-        """Ask the live workflow, and return the answer of the function that it declares by `Run.update`; its arguments
-        are ``payload``, or the other keywords.
+        """Call the handler that the workflow declared with `Run.update`, and return its answer.
 
-        The journal has it, and the same ``id`` again is the same update. Raises UpdateFailed where the function raised,
-        or the run ended without an answer; ResultTimeout after ``timeout`` seconds (the update goes on);
-        PayloadConflict where ``id`` is another update's; RunNotFound, HistoryFull.
+        Pass the handler's arguments as ``payload`` or as keyword arguments. The update is journaled. ``id`` is an
+        idempotency key: repeating an update with the same ID returns the first answer.
+
+        Raises:
+
+        - UpdateFailed if the handler raises, or the run finishes without answering.
+        - ResultTimeout after ``timeout`` seconds. The update is not cancelled.
+        - PayloadConflict if ``id`` was used with a different name or different arguments.
+        - RunNotFound or HistoryFull.
         """
-        # An id that the caller has made may come again.
-        asked, id = id is not None, check_id(id, "update id") if id is not None else new_id()
+        caller_chose_id = id is not None
+        id = new_id() if id is None else check_id(id, "update id")
         body = {"id": id, "given": codec.fields_of(codec.either(payload, fields))}
-        if (
-            await self._journal.deliver(self.id, "signal", update_signal(name), body, update=id, again=asked)
-            == "closed"
-        ):
-            raise UpdateFailed(f"run {self.id} has ended, and takes no updates any more", id=self.id)
+        reply = await self._journal.deliver(
+            self.id, "signal", update_signal(name), body, update=id, again=caller_chose_id
+        )
+        if reply == "closed":
+            raise UpdateFailed(f"run {self.id} has ended and no longer accepts updates", id=self.id)
         return await self._tasks.results.result(f"update {self.id}/{id}", timeout)
 
     async def cancel(self, *, by: str = "client") -> str:
-        """Ask the workflow to stop: it gets a CancelledError, and may clean up. Returns 'ok' or 'closed'."""
+        """Request cancellation. The workflow receives a CancelledError, and can clean up and run compensations.
+
+        ``by`` records who asked. Returns 'ok', or 'closed' if the run has finished. Raises RunNotFound.
+        """
         return await self._journal.deliver(self.id, "cancel", by)
 
     async def terminate(self, *, by: str = "client") -> str:
-        """End the run at once; no more of its code runs. Returns 'ok' or 'closed <state>'."""
+        """End the run immediately as ``cancelled``. No more workflow code runs, not even cleanup or compensations.
+
+        Returns 'ok', or ``closed <state>`` if the run has finished. Raises RunNotFound.
+        """
         return await self._journal.act(self.id, "terminate", by=by)
 
     async def pause(self, *, by: str = "client") -> str:
-        """Let no agent go on with the run until `resume`: at once, or as soon as the local steps that are at work have
-        ended and are in its journal."""
+        """Pause the run until `resume` is called. Local steps that are running finish and are journaled first.
+
+        Returns 'ok', 'unchanged paused' or ``closed <state>``. Raises RunNotFound.
+        """
         return await self._journal.act(self.id, "pause", by=by)
 
     async def resume(self, *, by: str = "client") -> str:
-        """Go on with a paused or stuck run."""
+        """Resume a paused or stuck run.
+
+        Returns 'ok', ``unchanged <state>`` or ``closed <state>``. Raises RunNotFound.
+        """
         return await self._journal.act(self.id, "resume", by=by)
 
     async def fork(self, from_step: str, id: str | None = None, input: Mapping[str, Any] | None = None) -> RunHandle[R]:
-        """Start a new run that takes over the steps of this one before the step at ``from_step`` (its path in the
-        journal).
+        """Start a new run that repeats this run from the step at the journal path ``from_step``.
 
-        Steps before it keep their results; that step and all later ones run anew, with today's code and time, and so do
-        steps that were open then and brought no result. Signals and cancellations that came later are not taken over.
-        With ``id`` the fork is made once; ``input`` replaces the input. This run does not change, in whatever state it
-        is. `Run.id` has another value in the fork. Raises StepNotFound (it lists the paths), RunNotFound, RunConflict.
+        Earlier steps keep their results. That step and all later steps run again, with the current code and time. So do
+        earlier steps that were still open at that point and never returned a result. Later signals and cancellations
+        are not copied. The original run can be in any state, and does not change.
+
+        - ``id``: the new run's ID, which the workflow sees as `Run.id`. Repeating the call with it creates no second
+          fork. The default is a random ID.
+        - ``input``: replaces the original input.
+
+        Raises StepNotFound, which lists the valid paths, RunNotFound or RunConflict.
         """
         id = new_id() if id is None else check_run_id(id)
         if input is not None and self._call is not None:
@@ -136,11 +166,10 @@ class RunHandle(Generic[R]):
         return RunHandle(self._journal, self._tasks, id, created, self._call)
 
     async def skip(self, path: str, result: Any = None, *, by: str = "operator") -> str:
-        """Answer the open step at ``path`` with a result, in place of the agent that works on it, whose work is
-        cancelled; a timer fires.
+        """Complete the open step at ``path`` with ``result``, and cancel its work. Skipping a timer fires it.
 
-        The journal says who did. Returns 'ok' or 'closed <state>'. Raises StepNotFound (it lists the open ones),
-        RunNotFound.
+        The journal records ``by``. Returns 'ok' or ``closed <state>``. Raises StepNotFound, which lists the open steps,
+        or RunNotFound.
         """
         return await self._journal.skip(self.id, path, result, by=by)
 

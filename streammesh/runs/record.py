@@ -1,4 +1,4 @@
-"""The head of a run: its record, as read from the server."""
+"""A run's record (its metadata hash, also called the head) and its states."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from streammesh.serialization import codec
 
 
 class RunState(StrEnum):
-    """Where a run is. ``parked`` costs nothing: it waits; ``stuck`` and ``paused`` wait for a person."""
+    """The state of a run.
+
+    A ``parked`` run waits for an event and uses no agent resources. ``stuck`` and ``paused`` runs need an operator.
+    """
 
     QUEUED = "queued"
     RUNNING = "running"
@@ -31,14 +34,14 @@ class RunState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RunRecord:
-    """The head of a run: every field as text."""
+    """A snapshot of a run's metadata. ``fields`` holds the stored values as strings."""
 
     id: str
     fields: Mapping[str, str]
 
     @property
     def state(self) -> RunState:
-        """Where the run is. Raises MeshError for a record that somebody has spoiled."""
+        """The run's state. Raises MeshError if the record is corrupt."""
         try:
             return RunState(self.fields["state"])
         except (KeyError, ValueError):
@@ -48,15 +51,15 @@ class RunRecord:
 
     @property
     def workflow(self) -> str:
-        """The name of its workflow."""
+        """The workflow's name."""
         return self.fields.get("capability", "")
 
     @property
     def status(self) -> Any:
-        """The object that the workflow set by `Run.set_status`."""
+        """The fields set by `Run.set_status`."""
         return codec.decode(self.fields["status"]) if "status" in self.fields else {}
 
     @property
     def open(self) -> dict[str, str]:
-        """Open commands: path -> the task, child, timer, vote or auction that it started."""
+        """The task, child, timer, vote or auction that each unfinished step waits for, by journal path."""
         return {name[5:]: value for name, value in self.fields.items() if name.startswith("open ")}

@@ -1,7 +1,7 @@
-"""Replays recorded journals against today's code, without a server: does an open run fit a changed workflow?
+"""Replays recorded journals against the current code, without Redis, to check that open runs still match it.
 
-Only the workflow's own coroutine is executed: steps, tasks, timers and children answer from the journal, and commands
-beyond its end are only listed.
+Only the workflow's coroutine is executed. Steps, tasks, timers and children return their recorded results, and commands
+beyond the end of the journal are only listed.
 """
 
 from __future__ import annotations
@@ -24,26 +24,28 @@ from streammesh.wire.keys import Keys
 
 #: The run ID that is used if neither the caller nor a child's name provides one.
 UNKNOWN_ID = "replayed"
-#: The beginning of a key of `Run.key`, which has the name of the mesh.
-_KEY = re.compile(r"(\{[^{}]+\}:)user:")
+#: Matches the prefix of a `Run.key`, which contains the mesh name.
+_USER_KEY = re.compile(r"(\{[^{}]+\}:)user:")
 
 
 @dataclass(frozen=True)
-class _Keys(Keys):
-    """The keys of the mesh of a journal. Only a key that the workflow has given to a command tells its name."""
+class _ReplayKeys(Keys):
+    """The keys of a journal's mesh. Only a key that the workflow passed to a command reveals the mesh name."""
 
-    mine: str = ""
+    mesh_prefix: str = ""
 
     def prefix(self, shard: int = 0) -> str:
-        return self.mine
+        return self.mesh_prefix
 
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """A journal that fits: the number of its ``records``; how the code ``ended`` ('' where it goes on), and the paths
-    of the commands that it ``asks`` for.
+    """The result of a successful replay.
 
-    ``remark`` says where the end differs from the journal's, which harms no run: those runs have ended.
+    - ``records``: the number of journal records.
+    - ``ended``: the state in which the code finished, or '' if it is still waiting.
+    - ``asks``: the paths of the commands that the code issues beyond the end of the journal.
+    - ``remark``: how the code's outcome differs from the recorded one, or ''. A finished run is not affected by this.
     """
 
     records: int
@@ -53,7 +55,7 @@ class Replay:
 
 
 def journal_of(text: str) -> list[dict[str, Any]]:
-    """A journal from JSON lines, or from one JSON array. Raises InvalidPayload, which says in which line."""
+    """Parse a journal from JSON Lines or a JSON array. Raises InvalidPayload with the line number."""
     if text.lstrip().startswith("["):
         records = codec.decode(text, what="journal", limit=1 << 30, depth=codec.MAX_DEPTH + codec.DEEPER + 1)
     else:
@@ -63,9 +65,9 @@ def journal_of(text: str) -> list[dict[str, Any]]:
 
 
 def _checked(records: Any) -> list[dict[str, Any]]:
-    fits = isinstance(records, list) and all(isinstance(record, dict) and "what" in record for record in records)
-    if not fits or not records or records[0]["what"] != "start":
-        raise InvalidPayload("this is no journal: expected records with `what`, the first of them `start`")
+    valid = isinstance(records, list) and all(isinstance(record, dict) and "what" in record for record in records)
+    if not valid or not records or records[0]["what"] != "start":
+        raise InvalidPayload("not a journal: expected records with a `what` field, beginning with a `start` record")
     found: list[dict[str, Any]] = records
     return found
 
@@ -80,28 +82,28 @@ def replay(
     read: bool = True,
     rested: str = "",
 ) -> Replay:
-    """Run ``workflow`` through a journal. Raises NonDeterminism when they do not fit: expected, got, path, file and
-    line.
+    """Replay a journal with ``workflow``. Raises NonDeterminism with the path, file and line of a mismatch.
 
-    ``id`` is the run's id: random numbers and names of children are made from it. ``given_up`` gets the paths of the
-    steps that nobody waited for in the end. ``keys`` are those of the run's mesh, where the journal does not tell them.
-    ``read``: an agent has read the whole journal, as that of a run that is parked. ``rested`` is that of its head:
-    it tells the lines that the run has passed without a command.
+    - ``id``: the run's ID, from which random numbers and child IDs are derived.
+    - ``given_up``: receives the paths of the steps that the workflow stopped waiting for.
+    - ``keys``: the keys of the run's mesh. By default they are inferred from the journal.
+    - ``read``: whether an agent has already read the whole journal, as it has for a parked run.
+    - ``rested``: the field of the run's record that shows how far the run got without issuing a command.
     """
     journal = _checked(list(records))
-    keys = keys or _keys(journal)
+    keys = keys or _infer_keys(journal)
 
     def begin(execution: Execution, input: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         return workflow.begin(execution, Run(execution, keys, _unreachable, _unreachable, takes=workflow.takes), input)
 
-    id = id or _id(journal)
+    id = id or _infer_id(journal)
     execution = Execution(id, begin, write=workflow.written)
     execution.cursor.compares = id != UNKNOWN_ID
-    # The last that a run read may have ended it, for the first time.
+    # The last record of a finished run may have ended it when it was first read.
     execution.cursor.read = len(journal) if read and journal[-1]["what"] != "end" else 0
     execution.cursor.rested = RestingPlace.read(rested)
     try:
-        # The code sets context variables for itself alone.
+        # Keep the workflow's context variables from leaking to the caller.
         copy_context().run(execution.load, [json.dumps(record) for record in journal])
         ended, remark = "", ""
         if execution.done:
@@ -119,56 +121,57 @@ def replay(
 def replay_every_prefix(
     workflow: Workflow, records: Sequence[Mapping[str, Any]], *, id: str | None = None, rested: str = ""
 ) -> Replay:
-    """The same for every state that the run went through; the commands after each prefix must be those that came next.
+    """Replay every prefix of a journal, and check that the code then issues the commands that were recorded next.
 
-    Raises NonDeterminism, which says how many records there were.
+    Raises NonDeterminism with the length of the prefix.
     """
     journal = list(records)
-    ended: set[str] = set()
-    keys = _keys(journal)
-    whole = replay(workflow, journal, id=id, given_up=ended, keys=keys, rested=rested)
-    id = id or _id(journal)
-    # A local step that a timeout ended has no record.
-    given = {record["path"] for record in journal if "path" in record} | ended
+    abandoned: set[str] = set()
+    keys = _infer_keys(journal)
+    result = replay(workflow, journal, id=id, given_up=abandoned, keys=keys, rested=rested)
+    id = id or _infer_id(journal)
+    # A local step that timed out has no record.
+    recorded = {record["path"] for record in journal if "path" in record} | abandoned
     # The first release used a dot in these paths.
-    given |= {f"patched/{record['name']}" for record in journal if record["what"] == "patched"}
+    recorded |= {f"patched/{record['name']}" for record in journal if record["what"] == "patched"}
     for length in range(journal[0].get("fork", {}).get("records", 1), len(journal)):
-        last = max((record["after"] for record in journal[:length] if _at_once(record)), default=0)
-        if any(_at_once(record) and record["after"] < last for record in journal[length:]):
+        last = max((record["after"] for record in journal[:length] if _recorded_when_issued(record)), default=0)
+        if any(_recorded_when_issued(record) and record["after"] < last for record in journal[length:]):
             # Commits are atomic, so no run ever had this prefix.
             continue
         try:
-            some = replay(workflow, journal[:length], id=id, keys=keys, read=False)
+            prefix = replay(workflow, journal[:length], id=id, keys=keys, read=False)
         except NonDeterminism as error:
             raise NonDeterminism(f"with the first {length} records only: {error}") from None
-        more = [path for path in some.asks if path not in given]
-        if any(path.startswith("patched/") for path in more):
-            # A run that had come no further takes the new branch: it asks for other things from there on.
+        unexpected = [path for path in prefix.asks if path not in recorded]
+        if any(path.startswith("patched/") for path in unexpected):
+            # A run that had stopped here would take the new branch, and issue different commands.
             continue
-        if more and journal[-1]["what"] == "end":
+        if unexpected and journal[-1]["what"] == "end":
             raise NonDeterminism(
-                f"with the first {length} records only the code asks for {', '.join(more)}, and never does with all"
+                f"with the first {length} records only, the code issues {', '.join(unexpected)}, which it never does "
+                "with the full journal"
             )
-    return whole
+    return result
 
 
-def _at_once(record: Mapping[str, Any]) -> bool:
-    """Whether a command is written when it is given: a step is written when it has ended, but for writes to Redis."""
+def _recorded_when_issued(record: Mapping[str, Any]) -> bool:
+    """Return whether a command is recorded when it is issued. Steps are recorded when they end, except Redis writes."""
     return "after" in record and (record["what"] != "step" or record["name"] == "redis")
 
 
-def _keys(journal: Sequence[Mapping[str, Any]]) -> Keys:
-    found = _KEY.search(json.dumps(journal))
-    return _Keys("mesh", mine=found[1] if found else "{mesh}:")
+def _infer_keys(journal: Sequence[Mapping[str, Any]]) -> Keys:
+    found = _USER_KEY.search(json.dumps(journal))
+    return _ReplayKeys("mesh", mesh_prefix=found[1] if found else "{mesh}:")
 
 
 async def _unreachable(*args: Any, **about: Any) -> Any:
-    """Stands for the other agents: steps that would ask them are not run in a replay."""
+    """Stand in for agent lookups, which are steps and so never run in a replay."""
     raise AssertionError("no step runs in a replay")
 
 
-def _id(journal: Sequence[Mapping[str, Any]]) -> str:
-    """The run's id, where the name of a child contains it: the id, and the path of the command."""
+def _infer_id(journal: Sequence[Mapping[str, Any]]) -> str:
+    """Infer the run's ID from a child's ID, which is the run's ID followed by the command's path."""
     for record in journal:
         if record["what"] == "child" and record["run"].endswith(f":{record['path']}"):
             id: str = record["run"].removesuffix(f":{record['path']}")
@@ -182,9 +185,9 @@ def _remark(last: Mapping[str, Any], ended: str, value: Any) -> str:
         return ""
     if last["state"] != ended:
         return f"the journal ends as {last['state']}, the code as {ended}"
-    got = codec.decode(value, what="result", limit=1 << 26) if ended == "succeeded" else value
-    was = last.get("result") if ended == "succeeded" else last.get("error")
-    return "" if got == was else f"the journal ends with {_brief(was)}, the code with {_brief(got)}"
+    actual = codec.decode(value, what="result", limit=1 << 26) if ended == "succeeded" else value
+    expected = last.get("result") if ended == "succeeded" else last.get("error")
+    return "" if actual == expected else f"the journal ends with {_brief(expected)}, the code with {_brief(actual)}"
 
 
 def _brief(value: Any) -> str:
@@ -193,5 +196,5 @@ def _brief(value: Any) -> str:
 
 
 def read(path: str | Path) -> list[dict[str, Any]]:
-    """A journal from a file of JSON lines. Raises OSError, InvalidPayload."""
+    """Read a journal from a JSON Lines file. Raises OSError or InvalidPayload."""
     return journal_of(Path(path).read_text(encoding="utf-8"))

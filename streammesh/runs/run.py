@@ -65,7 +65,14 @@ Eligible = Callable[[str, list[str] | None], Awaitable[list[str]]]
 
 
 class Run:
-    """A run, as seen from its workflow. ``id`` is the run's ID."""
+    """The workflow API. A workflow receives a `Run` as its first parameter.
+
+    Workflow code runs again in every replay, so it must be deterministic. Do all I/O in steps: `call` and `map` run
+    tasks on any agent, and `step` runs a function in this process. Use `now`, `random` and `uuid` for time, random
+    numbers and IDs. To run steps concurrently, use ``asyncio.gather`` or ``asyncio.TaskGroup``.
+
+    ``id`` is the run's ID.
+    """
 
     def __init__(
         self,
@@ -110,9 +117,12 @@ class Run:
     async def call(self, capability: Any, /, *args: Any, **fields: Any) -> Any:
         """Run a task on any agent and return its journaled result.
 
-        ``capability`` is a name or a declared function, and the options are those of `Mesh.enqueue`. The capability's
-        retries and timeouts apply. ``to`` is the ID or name of a live agent, which is looked up in a separate step.
-        With ``emit_to="run"``, the task's chunks go to this run's stream.
+        ``capability`` is a name or a declared function. Pass the payload as a mapping or as keyword arguments. The
+        capability's retries and timeouts apply.
+
+        - ``deadline``, ``priority``, ``headers``, ``key``, ``cost``, ``unique``, ``debounce``: as in `Mesh.enqueue`.
+        - ``to``: the ID or name of a live agent, which is looked up in a separate step.
+        - ``emit_to="run"``: send the task's chunks to this run's stream.
 
         Raises StepFailed, TaskCancelled or TaskExpired, and InvalidPayload or InvalidName for invalid arguments.
         Cancelling the wait cancels the task, unless the task is ``unique`` or debounced and may have other callers.
@@ -123,25 +133,27 @@ class Run:
         return fitted(self._commands, call.built, await self._call(call.name, call.payload, **call.options))
 
     async def _call(self, capability: str, /, *args: Any, **fields: Any) -> Any:
-        capability, values, body, lane, to, extra, sent = self._calls.checked(capability, *args, **fields)
+        capability, values, body, priority, to, options, headers = self._calls.checked(capability, *args, **fields)
         commands = self._commands
-        asked = commands.path(f"{capability}.to") if to is not None else ""
+        lookup_path = commands.path(f"{capability}.to") if to is not None else ""
         known = commands.cursor.known
-        if to is not None and asked not in known and commands.loop.scope.peek_path(capability) in known:
+        if to is not None and lookup_path not in known and commands.loop.scope.peek_path(capability) in known:
             # In layout 1 journals, no step looks up the agent before the call.
-            extra += ("to", to)
+            options += ("to", to)
         elif to is not None:
             name = to
-            commands.local(asked, "to", self._resolved, (name,), {}, False, 0)
-            to = await commands.outcome(asked)
+            commands.local(lookup_path, "to", self._resolve_agent, (name,), {}, False, 0)
+            to = await commands.outcome(lookup_path)
             # As in `Mesh.enqueue`, a task addressed by name may move to another agent, and one addressed by ID waits.
-            extra += ("to", to) if to == name else ("to", to, "chosen", "1")
+            options += ("to", to) if to == name else ("to", to, "chosen", "1")
         path = commands.path(capability)
         task = self._child_id(path)
         effect = None
         if commands.may_send(path):
-            stream = self._keys.inbox(to, self._shard) if to else self._keys.tasks(capability, lane, self._shard)
-            effect = Effect("task", path, (stream, capability, task, body, "", *extra, "correlation", self.id, *sent))
+            stream = self._keys.inbox(to, self._shard) if to else self._keys.tasks(capability, priority, self._shard)
+            effect = Effect(
+                "task", path, (stream, capability, task, body, "", *options, "correlation", self.id, *headers)
+            )
         commands.issue("call", capability, input_digest.given(body, values), effect, path)
         return await commands.outcome(path, (f"task {task}",))
 
@@ -154,25 +166,25 @@ class Run:
     async def map(self, capability: Any, items: Iterable[Mapping[str, Any]], *, limit: int = 0) -> list[Any]:
         """Run a task for each payload and return the results in order.
 
-        ``limit`` is the most tasks that are open at once, or 0 for no limit. The first failure cancels the open tasks
-        and is raised.
+        ``limit`` is the maximum number of unfinished tasks, or 0 for no limit. The first failure cancels the remaining
+        tasks and is raised. Raises HistoryFull if there are more items than a journal can hold steps (20,000).
         """
-        listed = list(as_drawn(items))
-        if len(listed) > MAX_COMMANDS:
+        payloads = list(as_drawn(items))
+        if len(payloads) > MAX_COMMANDS:
             raise HistoryFull(
-                f"run.map over {len(listed)} items is too long for one journal, which holds {MAX_COMMANDS} steps; "
+                f"run.map over {len(payloads)} items is too long for one journal, which holds {MAX_COMMANDS} steps; "
                 "share them out among children (run.child) of some 1,000 items each, or do some of them and go on with "
                 "the others by run.continue_as_new(…)"
             )
         # As in `Mesh.map`, these two options would merge all items into one task.
-        taken = cast(Any, TaskCalls.checked).__kwdefaults__.keys() - {"unique", "debounce"}
-        name, checked, built, options = given_many(capability, listed, taken)
-        if refused := next((item for item in checked if isinstance(item, InvalidPayload)), None):
-            raise refused
-        gate = asyncio.Semaphore(limit) if option_checks.whole(limit, "limit", error=InvalidPayload) else None
+        option_names = cast(Any, TaskCalls.checked).__kwdefaults__.keys() - {"unique", "debounce"}
+        name, checked, built, options = given_many(capability, payloads, option_names)
+        if invalid := next((item for item in checked if isinstance(item, InvalidPayload)), None):
+            raise invalid
+        semaphore = asyncio.Semaphore(limit) if option_checks.whole(limit, "limit", error=InvalidPayload) else None
 
         async def call_one(item: Mapping[str, Any]) -> Any:
-            async with gate or nullcontext():
+            async with semaphore or nullcontext():
                 result = await self._call(name, item, **options)
                 return result if built is None else fitted(self._commands, built, result)
 
@@ -221,10 +233,10 @@ class Run:
             deadline=deadline,
         )
         commands = self._commands
-        asked = commands.path(f"{capability}.bidders")
-        who = list(option_checks.several(bidders, "bidders")) if bidders is not None else None
-        commands.local(asked, "bidders", self._asked, (capability, who), {}, False, 3)
-        found = await commands.outcome(asked)
+        lookup_path = commands.path(f"{capability}.bidders")
+        named = list(option_checks.several(bidders, "bidders")) if bidders is not None else None
+        commands.local(lookup_path, "bidders", self._eligible_agents, (capability, named), {}, False, 3)
+        eligible = await commands.outcome(lookup_path)
         path = commands.path(capability)
         # Leave room for the task ID, which is derived from the auction ID.
         id = self._child_id(path, LONGEST_ID)
@@ -232,8 +244,8 @@ class Run:
         commands.issue(
             "auction",
             capability,
-            {"bidders": found, **digested(body)},
-            Effect("auction", path, (id, len(terms), *flat, *found)),
+            {"bidders": eligible, **digested(body)},
+            Effect("auction", path, (id, len(terms), *flat, *eligible)),
             path,
         )
         return await with_type(commands.outcome(path, (f"auction {id}",)))
@@ -241,15 +253,15 @@ class Run:
     async def agents(self, capability: str | Callee[..., Any]) -> list[str]:
         """Return the sorted IDs of the live agents that offer a capability. A replay returns the same IDs."""
         path = self._commands.path(f"{check_name(capability, 'capability')}.agents")
-        self._commands.local(path, "agents", self._asked, (capability, None), {}, False, 3)
+        self._commands.local(path, "agents", self._eligible_agents, (capability, None), {}, False, 3)
         return list(await self._commands.outcome(path))
 
-    async def _resolved(self, to: str) -> str:
+    async def _resolve_agent(self, to: str) -> str:
         if self._resolve is None:
             raise ConfigError("this run is not executed by an agent: nobody can be found by name")
         return str((await self._resolve(to)).id)
 
-    async def _asked(self, capability: object, bidders: list[str] | None) -> list[str]:
+    async def _eligible_agents(self, capability: object, bidders: list[str] | None) -> list[str]:
         if self._eligible is None:
             raise ConfigError("this run is not executed by an agent: nobody can be asked for bids")
         return await self._eligible(check_name(capability, "capability"), bidders)
@@ -267,12 +279,17 @@ class Run:
     @overload
     async def step(self, function: Callable[..., Any], /, *args: Any, retries: int, **kwargs: Any) -> Any: ...
     async def step(self, function: Any = None, /, *args: Any, **kwargs: Any) -> Any:
-        """Run ``function(*args, **kwargs)`` in this process and journal its result as JSON.
+        """Run ``function(*args, **kwargs)`` in this process and return its journaled result.
 
-        The result is deserialized by the function's return annotation, both live and in a replay. Without an
-        annotation, it is plain JSON. An ``async def`` runs on the agent's event loop, and a ``def`` in a thread. If the
-        agent crashes during the step, the step runs again, or raises StepInDoubt with ``at_most_once``. Raises
-        StepFailed if the function raises.
+        An ``async def`` runs on the agent's event loop, and a ``def`` runs in a thread. A replay returns the recorded
+        result without calling the function. The result is stored as JSON and deserialized by the function's return
+        annotation, both live and in a replay. Without an annotation, you get plain JSON.
+
+        - ``retries``: how many times to call the function again if it raises. The default is 0.
+        - ``at_most_once``: if the agent crashes during the step, raise StepInDoubt. By default, the step runs again.
+
+        Raises StepFailed if the function raises or its result fails validation, and ConfigError if the return
+        annotation cannot be deserialized from JSON.
         """
         if function is None:
             function = kwargs.pop("function", None)  # The first release accepted it by keyword.
@@ -295,11 +312,11 @@ class Run:
         commands.local(path, name, function, args, kwargs, at_most_once, retries, shape)
         result = await commands.outcome(path)
 
-        def refused(misfit: ValueMismatch) -> StepFailed:
-            message = f"what the step {name!r} returned is not what its annotation says: {misfit}"
+        def invalid_result(error: ValueMismatch) -> StepFailed:
+            message = f"what the step {name!r} returned is not what its annotation says: {error}"
             return StepFailed(message, path=path)
 
-        return result if shape is None else fitted(commands, shape.build, result, refused)
+        return result if shape is None else fitted(commands, shape.build, result, invalid_result)
 
     # -- time, randomness and waiting
 
@@ -309,7 +326,7 @@ class Run:
         await asyncio.sleep(option_checks.seconds_left(seconds, "seconds", error=InvalidPayload))
 
     async def sleep_until(self, when: datetime) -> None:
-        """Sleep until a timezone-aware datetime."""
+        """Sleep durably until a timezone-aware datetime. Raises InvalidPayload for a naive datetime."""
         self._commands.check_inside()
         if getattr(when, "tzinfo", None) is None:
             raise InvalidPayload(
@@ -326,12 +343,12 @@ class Run:
         return scheduled_time(self._commands.cursor.start.seed)
 
     def now(self) -> datetime:
-        """Return the time of the run's last event, which is the same in every replay."""
+        """Return the time (UTC) of the run's last event. Use it instead of ``datetime.now()``: it is replay-safe."""
         self._commands.check_inside()
         return datetime.fromtimestamp(self._commands.loop.now, UTC)
 
     def random(self) -> random.Random:
-        """Return a random number generator that gives the same numbers in every replay."""
+        """Return a new random number generator that produces the same numbers in every replay."""
         return random.Random(self._seed("random"))
 
     def uuid(self) -> uuid.UUID:
@@ -380,10 +397,12 @@ class Run:
     ) -> Any:
         """Ask a person and return the first valid answer. Raises TimeoutError after ``timeout``.
 
-        The answer is one of ``options``, a value of the type ``schema`` (such as a dataclass, a Pydantic model or
-        ``bool``), or otherwise any JSON value. ``to`` is a label, such as a team name, by which people filter their
-        inbox. It does not restrict who can answer. The journal records who answered. You can reword a question while
-        runs are waiting for it.
+        The answer is one of ``options``, or a value of the type ``schema``, such as a dataclass, a Pydantic model or
+        ``bool``. If you pass neither, any JSON value is accepted. ``to`` is a label, such as a team name, by which
+        people filter their inbox. It does not restrict who can answer.
+
+        People answer through `Inbox`, the CLI or the console, and the journal records who answered. You can reword a
+        question while runs are waiting for it.
         """
         return await ask(self._commands, question, options, schema, to, timeout)
 
@@ -396,7 +415,7 @@ class Run:
         """
         return answered_by(self._commands, name)
 
-    # -- many agents at once
+    # -- votes and scatter-gather
 
     async def vote(
         self, question: str, options: Sequence[str], *, voters: Voters = None, **rules: Unpack[VoteOptions]
@@ -408,9 +427,11 @@ class Run:
         """
         motion = Motion.make(question, options, **rules)
         path = self._commands.path("vote")
-        electorate = await self._poll(voters, topic=motion.topic)
+        electorate = await self._find_voters(voters, topic=motion.topic)
         fields = motion.fields(self._child_id(path), electorate, weighted=isinstance(voters, Mapping))
-        return Decision.of(await self._put("vote", motion.topic, path, fields, [question, *options]), motion.options)
+        return Decision.of(
+            await self._open_vote("vote", motion.topic, path, fields, [question, *options]), motion.options
+        )
 
     async def collect(
         self,
@@ -427,12 +448,12 @@ class Run:
 
         Raises TooFewAnswers, or StepFailed if there is no agent to ask.
         """
-        gathering = Collection.make(type, payload, expected=expected, at_least=at_least, timeout=timeout, stall=stall)
+        collection = Collection.make(type, payload, expected=expected, at_least=at_least, timeout=timeout, stall=stall)
         path = self._commands.path("collect")
-        fields = gathering.fields(await self._poll(to, type=gathering.type))
-        return collected(await self._put("collect", gathering.type, path, fields, payload), at_least)
+        fields = collection.fields(await self._find_voters(to, type=collection.type))
+        return collected(await self._open_vote("collect", collection.type, path, fields, payload), at_least)
 
-    async def _poll(self, voters: Voters, **about: str) -> Mapping[str, int]:
+    async def _find_voters(self, voters: Voters, **about: str) -> Mapping[str, int]:
         if voters is not None and not isinstance(voters, str):
             option_checks.several(voters, "to" if "type" in about else "voters", error=InvalidVote)
 
@@ -444,14 +465,14 @@ class Run:
 
         return dict(await self.step(electorate))
 
-    async def _put(self, what: str, name: str, path: str, fields: Mapping[str, Any], about: Any) -> Any:
+    async def _open_vote(self, what: str, name: str, path: str, fields: Mapping[str, Any], about: Any) -> Any:
         id = self._child_id(path)
-        line = {"source": f"run-{self.id}"[:128], "correlation": self.id, "causation": self.id}
-        flat = [item for pair in {**fields, **line}.items() for item in pair]
+        lineage = {"source": f"run-{self.id}"[:128], "correlation": self.id, "causation": self.id}
+        flat = [item for pair in {**fields, **lineage}.items() for item in pair]
         self._commands.issue(what, name, digested(about), Effect("vote", path, (id, *flat)), path)
         return await self._commands.outcome(path, (f"vote {id}",))
 
-    # -- other runs
+    # -- child runs, continue-as-new and Redis writes
 
     @overload
     async def child(self, workflow: Callee[P, R], /, *args: P.args, **input: P.kwargs) -> R: ...
@@ -471,12 +492,15 @@ class Run:
     async def child(self, workflow: Any, /, *args: Any, **input: Any) -> Any:
         """Start a child run and return its result, or its ID with ``wait=False``. Raises StepFailed.
 
-        ``workflow`` is a name or a declared function. ``close`` decides what happens to the child if this run ends
-        first: cancel, terminate or abandon. The default is cancel, or abandon with ``wait=False``. When this run
-        continues as new, a child with ``wait=False`` stays attached to it, and an awaited child ends.
+        ``workflow`` is a name or a declared function. Pass the input as a mapping or as keyword arguments.
 
-        With ``id``, the child's ID is ``<this run>:<id>`` in every generation. Reusing it with another input is
-        rejected. With ``wait=False``, that rejection appears in the agent's log and in ``run explain``.
+        - ``version``: the version of a workflow that is given by name. The default is 1.
+        - ``close``: what happens to the child if this run ends first: "cancel", "terminate" or "abandon". The default
+          is "cancel", or "abandon" with ``wait=False``.
+        - ``id``: sets the child's ID to ``<this run>:<id>`` in every generation. Reusing the ID with a different input
+          is rejected. With ``wait=False``, the rejection appears in the agent's log and in ``run explain``.
+
+        When this run continues as new, a child with ``wait=False`` stays attached to it, and an awaited child ends.
         """
         if isinstance(workflow, str):
             return await self._child(workflow, *args, **input)
@@ -500,7 +524,7 @@ class Run:
         wait = option_checks.switch(wait, "wait")
         if close is None:
             close = "cancel" if wait else "abandon"
-        ending = option_checks.one_of(close, "close", ("cancel", "terminate", "abandon"), error=InvalidPayload)
+        close_policy = option_checks.one_of(close, "close", ("cancel", "terminate", "abandon"), error=InvalidPayload)
         version = option_checks.whole(version, "version", least=1)
         workflow = check_name(workflow, "workflow")
         commands = self._commands
@@ -515,19 +539,19 @@ class Run:
             Effect(
                 "child",
                 path,
-                (child, workflow, version, codec.encode(fields), ending, "" if wait else "detached", digest),
+                (child, workflow, version, codec.encode(fields), close_policy, "" if wait else "detached", digest),
             ),
             path,
         )
         if not wait:
             return commands.child(path, child)
-        return await with_type(commands.outcome(path, (f"child {child} {ending}",)))
+        return await with_type(commands.outcome(path, (f"child {child} {close_policy}",)))
 
     def continue_as_new(self, **input: Any) -> NoReturn:
         """Restart the workflow with a new input and an empty journal, under the same run ID.
 
-        Unread signals, a late cancellation and children started with ``wait=False`` are carried over. All other open
-        commands are cancelled.
+        Use it to keep the journal of a long-running workflow short. The call does not return. Unread signals, a pending
+        cancellation and children started with ``wait=False`` carry over. All other pending work is cancelled.
         """
         self._commands.check_inside()
         # Validate now, while the workflow can still handle the error.
@@ -552,19 +576,19 @@ class Run:
         """
         return await write(self._commands, self._keys.user("", self._shard), writes)
 
-    # -- the rest
+    # -- versioning, status, streaming and sagas
 
     def patched(self, id: str) -> bool:
         """Return whether this run takes the new branch of the code change ``id``.
 
-        Returns False for runs that passed this point before the change. A run always gets the same answer for an
-        ``id``.
+        Use ``if run.patched("add-review"):`` to change a workflow that has open runs. The result is False for runs that
+        passed this point before the change. A run always gets the same answer for an ``id``.
         """
         commands = self._commands
         return commands.mark(check_id(id, "patch id"), passed=commands.cursor.passed)
 
     def set_status(self, **fields: Any) -> None:
-        """Set status fields, which clients can read without waking the run."""
+        """Set status fields. Clients read them with `RunHandle.status`, which does not wake the run."""
         self._commands.check_inside()
         self._commands.effect("status", "status", (self._commands.status.set(fields),))
 
@@ -643,24 +667,24 @@ class TaskCalls(NamedTuple):
         """Validate a call without sending it. Raises ConfigError, InvalidName, InvalidPayload or PayloadTooLarge."""
         values = codec.fields_of(codec.either(payload, fields))
         body = codec.encode(values)
-        capability, lane = check_name(capability, "capability"), option_checks.priority_of(priority)
+        capability, level = check_name(capability, "capability"), option_checks.priority_of(priority)
         options: list[Any] = []
         if unique is not None or debounce is not None:
-            options += self._shared(deduplication(unique, debounce, capability, key, values), emit_to)
+            options += self._deduplication_option(deduplication(unique, debounce, capability, key, values), emit_to)
         if key is not None or cost is not None:
             options += gate_pairs(key, cost)
         if deadline is not None:
             options += ("deadline", moment(deadline, "deadline"))
-        if lane != "normal":
-            options += ("priority", lane)
+        if level != "normal":
+            options += ("priority", level)
         if emit_to is not None:
             options += ("emit_to", option_checks.one_of(emit_to, "emit_to", ("run",), error=InvalidPayload))
-        sent = option_checks.sent_headers(headers)
+        header_pairs = option_checks.sent_headers(headers)
         return TaskCall(
-            capability, values, body, lane, None if to is None else option_checks.addressee(to), options, sent
+            capability, values, body, level, None if to is None else option_checks.addressee(to), options, header_pairs
         )
 
-    def _shared(self, once: Deduplication, emit_to: str | None) -> tuple[str, ...]:
+    def _deduplication_option(self, once: Deduplication, emit_to: str | None) -> tuple[str, ...]:
         """Return the option of a unique or debounced task, which other callers may share."""
         if emit_to is not None:
             raise InvalidPayload("emit_to= is for a task of this run alone; with unique= or debounce= others share it")

@@ -1,6 +1,4 @@
-"""Runs on record: start, commit, deliver, act, read. Every change is one script; the journal is a list of readable
-JSON.
-"""
+"""Stores runs in Redis. Every change is one Lua script, and a journal is a list of JSON records."""
 
 from __future__ import annotations
 
@@ -38,20 +36,23 @@ from streammesh.wire.retention import RUN_RETENTION
 from streammesh.wire.runaway_limits import FlowLimits, refusal
 from streammesh.wire.text_checks import check_text
 
-#: The number of records from which on a journal accepts no more signals.
-FULL = 100_000
-#: The end of a short record that stands for a large one.
-_LARGE = re.compile(r',"large":(\d+),"bytes":(\d+)\}\Z')
-#: Records, and bytes of large ones, that are read in one round trip.
-PAGE, PAGE_BYTES = 500, 4 * 1024 * 1024
-#: Bytes that a record takes in memory besides its text.
-RECORD = 1000
+#: A journal with this many records accepts no more signals.
+MAX_RECORDS_FOR_SIGNALS = 100_000
+#: Matches the placeholder of a large record, whose content is stored separately.
+_LARGE_RECORD_SUFFIX = re.compile(r',"large":(\d+),"bytes":(\d+)\}\Z')
+#: The number of records, and the bytes of large records, that one round trip reads.
+PAGE_RECORDS, PAGE_BYTES = 500, 4 * 1024 * 1024
+#: The memory that a parsed record uses in addition to its text.
+RECORD_OVERHEAD_BYTES = 1000
 
 
 @dataclass(slots=True)
 class Commit:
-    """The commit of one execution. ``last``: the end of the last record that it knows. ``then``: continue, park,
-    succeeded, failed, cancelled, stuck or again; ``value`` goes with it."""
+    """The new records and effects of an execution, which are written atomically.
+
+    ``last`` is the end of the last record that the execution has read. ``then`` is the next action or state (continue,
+    park, succeeded, failed, cancelled, stuck or again), and ``value`` is its argument.
+    """
 
     id: str
     attempt: int
@@ -62,12 +63,12 @@ class Commit:
     value: str | bytes
     records: Sequence[bytes]
     effects: Sequence[Effect]
-    #: How long the run is kept, in seconds, where this ends it.
+    #: Seconds to keep the run if this commit ends it.
     retention: float = RUN_RETENTION
 
     @property
     def weight(self) -> int:
-        """Its approximate size in bytes."""
+        """The approximate size in bytes."""
         weight = len(self.value) + sum(map(len, self.records))
         for effect in self.effects:
             weight += effect.size
@@ -83,11 +84,11 @@ class Journal:
         self._keys = keys
         self._registry = Registry(store, keys)
         self._commits: dict[str, list[Batch[Commit, list[str]]]] = {}
-        self._starts = [self._starting(shard) for shard in range(keys.shards)]
+        self._starts = [self._start_batch(shard) for shard in range(keys.shards)]
 
     # -- for clients
 
-    def _starting(self, shard: int) -> Batch[list[Any], str]:
+    def _start_batch(self, shard: int) -> Batch[list[Any], str]:
         return Batch(partial(self._start, shard), limit=200)
 
     async def _start(self, shard: int, items: list[list[Any]], durability: Durability | None = None) -> Sequence[str]:
@@ -96,10 +97,10 @@ class Journal:
             args += item
         try:
             keys = [self._keys.prefix(shard)]
-            words: list[str] = await self._store.run("run_start", keys, args, self._store.writes, durability)
+            replies: list[str] = await self._store.run("run_start", keys, args, self._store.writes, durability)
         except Unconfirmed as error:
-            return [Unsure(word) for word in error.written]
-        return words
+            return [Unsure(reply) for reply in error.written]
+        return replies
 
     async def start(
         self,
@@ -114,11 +115,10 @@ class Journal:
         named: bool = True,
         durability: str | None = None,
     ) -> tuple[bool, bool]:
-        """Start a run; returns whether it is new, rather than one that has that id already, and whether it is confirmed
-        at the level ``durability``. ``named``: the caller has chosen the id.
+        """Start a run. Return whether it is new, and whether the write is confirmed at the level ``durability``.
 
-        Raises RunConflict, PayloadConflict (the id is known as that of another workflow or version, or with another
-        input).
+        ``named`` means that the caller chose the ID. Raises RunConflict, or PayloadConflict if the ID belongs to a run
+        with a different workflow, version or input.
         """
         workflow, id = check_name(workflow, "workflow"), check_run_id(id)
         version = whole(version, "version", least=1)
@@ -127,33 +127,35 @@ class Journal:
         body = codec.encode(fields, what="input of the run")
         if not isinstance(signals, Iterable):
             raise InvalidPayload(
-                f"signals={signals!r:.80} are not usable: expected a list of pairs, such as [('approved', True)]"
+                f"invalid signals={signals!r:.80}: expected a list of pairs, such as [('approved', True)]"
             )
-        records = [_signal(one) for one in signals]
+        records = [_signal_record(signal) for signal in signals]
         flat: list[Any] = [item for pair in (pairs or {}).items() for item in pair]
-        line = lineage.get()
-        if line is not None:
-            flat += (*line.pairs(), "by", line.agent, "bounds", self.boundaries.for_task())
+        origin = lineage.get()
+        if origin is not None:
+            flat += (*origin.pairs(), "by", origin.agent, "bounds", self.boundaries.for_task())
         if named:
-            # Equal inputs are equal bytes, in whatever order their fields came.
+            # Equal inputs must have equal digests, whatever the order of their fields.
             flat += ("input", codec.digest(codec.encode(fields, sort=True)))
         if on_conflict != "attach":
-            # The server finds by it that it has made this run already, where its reply was lost.
+            # If the reply is lost, this token lets the retry recognize the run that it created.
             flat += ("made", new_id())
         if records:
-            if len(records) >= FULL:
-                raise InvalidPayload(f"{len(records)} signals are too many for one run: fewer than {FULL} are allowed")
-            # A repeated start finds by them that the signals were delivered.
+            if len(records) >= MAX_RECORDS_FOR_SIGNALS:
+                raise InvalidPayload(
+                    f"{len(records)} signals are too many for one run: fewer than {MAX_RECORDS_FOR_SIGNALS} are allowed"
+                )
+            # This token keeps a retried start from delivering the signals twice.
             flat += (f"signal {new_id()}", "1")
         item = [id, workflow, version, body, on_conflict, len(records), *records, len(flat) // 2, *flat]
         shard = self._keys.shard_of(id)
         if durability is None:
-            word = await self._starts[shard].put(item)
+            reply = await self._starts[shard].put(item)
         else:
-            (word,) = await self._start(shard, [item], durability=Durability.named(durability))
-        if word != "ok":
-            _check_started(word, id, workflow, line)
-        return word == "ok", not isinstance(word, Unsure)
+            (reply,) = await self._start(shard, [item], durability=Durability.named(durability))
+        if reply != "ok":
+            _check_started(reply, id, workflow, origin)
+        return reply == "ok", not isinstance(reply, Unsure)
 
     async def deliver(
         self,
@@ -166,57 +168,67 @@ class Journal:
         update: str = "",
         again: bool = False,
     ) -> str:
-        """Deliver a signal or a cancellation; 'ok', 'duplicate' or 'closed'. ``update`` is the id of the update that
-        the signal brings, which may come ``again``. Raises RunNotFound, HistoryFull; PayloadConflict where that id is
-        another update's."""
+        """Deliver a signal or a cancellation, and return 'ok', 'duplicate' or 'closed'.
+
+        ``update`` is the ID of the update that the signal carries, and ``again`` means that the caller may reuse it.
+        Raises RunNotFound, HistoryFull, or PayloadConflict if the ID belongs to a different update.
+        """
         name = check_text(name, "the name of a signal" if what == "signal" else "by")
         signal_id = check_id(signal_id, "signal id") if signal_id != "" else ""
-        asked = codec.digest(codec.encode([name, payload], sort=True)) if again else ""
-        word: str = await self._store.run(
+        digest = codec.digest(codec.encode([name, payload], sort=True)) if again else ""
+        reply: str = await self._store.run(
             "run_deliver",
             [self._keys.prefix(self._keys.shard_of(known_id(id, "run id")))],
-            [id, what, name, codec.encode(payload), signal_id, FULL, update, *([asked] if asked else [])],
+            [
+                id,
+                what,
+                name,
+                codec.encode(payload),
+                signal_id,
+                MAX_RECORDS_FOR_SIGNALS,
+                update,
+                *([digest] if digest else []),
+            ],
         )
-        if word == "conflict":
+        if reply == "conflict":
             raise PayloadConflict(
-                f"run {id} has got an update {update} with another name or other arguments; give each update an id "
-                "of its own"
+                f"run {id} already has an update {update} with a different name or arguments; give each update a "
+                "unique ID"
             )
-        if word.startswith("full"):
+        if reply.startswith("full"):
             raise HistoryFull(
-                f"run {id} has {word[5:]} in its journal: it takes no more signals until it has gone on as new "
-                "(run.continue_as_new)"
+                f"run {id} has {reply[5:]} in its journal and accepts no more signals until the workflow calls "
+                "run.continue_as_new"
             )
-        return self._found(id, word)
+        return self._check_found(id, reply)
 
-    async def act(self, id: str, verb: str, *, by: str = "client") -> str:
-        """terminate, pause or resume a run; 'ok', 'closed <state>' or 'unchanged <state>'. Raises RunNotFound."""
+    async def act(self, id: str, action: str, *, by: str = "client") -> str:
+        """Terminate, pause or resume a run. Return 'ok', 'closed <state>' or 'unchanged <state>'."""
         by = check_text(by, "by")
-        word: str = await self._store.run(
+        reply: str = await self._store.run(
             "run_act",
             [self._keys.prefix(self._keys.shard_of(known_id(id, "run id")))],
-            [id, verb, by, int(RUN_RETENTION * 1000)],
+            [id, action, by, int(RUN_RETENTION * 1000)],
         )
-        return self._found(id, word)
+        return self._check_found(id, reply)
 
     async def fork(self, of: str, path: str, *, id: str, input: Mapping[str, Any] | None = None) -> bool:
-        """Start the run ``id`` from the steps of the run ``of`` before the command at ``path``; False when this fork
-        was made before.
+        """Fork the run ``of`` at ``path`` into the run ``id``. Return False if this fork already exists.
 
-        Raises RunNotFound, StepNotFound, RunConflict.
+        Raises RunNotFound, StepNotFound or RunConflict.
         """
         path, id = check_text(path, "from_step"), check_run_id(id)
         if input is not None:
             input = codec.fields_of(input)
         texts = await self._texts(of)
         if not texts:
-            self._found(of, "missing")
+            self._check_found(of, "missing")
         records = [read_record(text) for text in texts]
         first, places = opening(records, of, path, input)
         start = records[0]
         fields = (await self.head(of)).fields
-        headers = [word for name, value in fields.items() if name.startswith("header.") for word in (name, value)]
-        word: str = await self._store.run(
+        headers = [item for name, value in fields.items() if name.startswith("header.") for item in (name, value)]
+        reply: str = await self._store.run(
             "run_fork",
             [self._keys.prefix(self._keys.shard_of(id))],
             [id, start["workflow"], start["version"], start.get("generation", ""), of, path, first, len(places)]
@@ -224,93 +236,88 @@ class Journal:
             + ([] if input is None else ["input", codec.digest(codec.encode(input, sort=True))])
             + headers,
         )
-        if word.startswith("conflict"):
-            raise RunConflict(f"run {id} is there already ({word.partition(' ')[2]}); a fork needs another id")
-        return word == "ok"
+        if reply.startswith("conflict"):
+            raise RunConflict(f"run {id} already exists ({reply.partition(' ')[2]}); give the fork a different ID")
+        return reply == "ok"
 
     async def skip(self, id: str, path: str, result: Any = None, *, by: str = "operator") -> str:
-        """Answer the open command at ``path`` with ``result``; 'ok' or 'closed <state>'. Raises RunNotFound,
-        StepNotFound.
-        """
+        """Complete the open command at ``path`` with ``result``. See `RunHandle.skip`."""
         path, by = check_text(path, "path"), check_text(by, "by")
-        word: str = await self._store.run(
+        reply: str = await self._store.run(
             "run_skip_step",
             [self._keys.prefix(self._keys.shard_of(known_id(id, "run id")))],
             [id, path, codec.encode(result, what="result of the step"), by, new_id()],
         )
-        if word == "not_open":
-            some = ", ".join(sorted((await self.head(id)).open)) or "nothing"
-            raise StepNotFound(f"run {id} has no open step at path {path!r}; open: {some}")
-        return self._found(id, word)
+        if reply == "not_open":
+            open_paths = ", ".join(sorted((await self.head(id)).open)) or "nothing"
+            raise StepNotFound(f"run {id} has no open step at path {path!r}; open: {open_paths}")
+        return self._check_found(id, reply)
 
-    def _found(self, id: str, word: str) -> str:
-        if word == "missing":
+    def _check_found(self, id: str, reply: str) -> str:
+        if reply == "missing":
             raise RunNotFound(
-                f"there is no run {id}: never started in this mesh, or finished longer ago than its retention"
+                f"there is no run {id}: it was never started in this mesh, or its retention period has expired"
             )
-        return word
+        return reply
 
     async def head(self, id: str) -> RunRecord:
-        """The head of a run. Raises RunNotFound."""
+        """Return a run's record. Raises RunNotFound."""
         flat: list[str] = await self._store.command("HGETALL", self._keys.run(known_id(id, "run id")))
         if not flat:
-            self._found(id, "missing")
+            self._check_found(id, "missing")
         return RunRecord(id, dict(zip(flat[::2], flat[1::2], strict=True)))
 
     async def history(self, id: str) -> list[dict[str, Any]]:
-        """The journal of a run, oldest record first."""
+        """Return a run's journal, oldest record first."""
         return [read_record(text) for text in await self._texts(id)]
 
     async def _texts(self, id: str) -> list[str]:
         while True:
             texts = [text async for text in self.read(id)]
-            # Never a mix of two journals, where the run continued as new between two pages.
-            if len(texts) <= PAGE or [text async for text in self.read(id, 1)] == texts[:1]:
+            # Read again if the run continued as new between two pages, which would mix two journals.
+            if len(texts) <= PAGE_RECORDS or [text async for text in self.read(id, 1)] == texts[:1]:
                 return texts
 
     async def read(self, id: str, length: int | None = None) -> AsyncIterator[str]:
-        """The first ``length`` records of a journal, or all, as text; in pages, so that no reply is too large for its
-        time.
-        """
+        """Yield the first ``length`` records, or all, as JSON. Reading in pages avoids command timeouts."""
         key = self._keys.journal(known_id(id, "run id"))
         at = 0
         while length is None or at < length:
-            last = at + PAGE if length is None else min(at + PAGE, length)
+            last = at + PAGE_RECORDS if length is None else min(at + PAGE_RECORDS, length)
             texts: list[str] = await self._store.command("LRANGE", key, at, last - 1)
-            at += PAGE
+            at += PAGE_RECORDS
             large: list[tuple[int, str]] = []
-            bytes_ = 0
+            size = 0
             for number, text in enumerate(texts):
-                found = _LARGE.search(text[-48:])
+                found = _LARGE_RECORD_SUFFIX.search(text[-48:])
                 if found is None:
                     continue
                 large.append((number, found[1]))
-                bytes_ += int(found[2])
-                if bytes_ > PAGE_BYTES:
-                    await self._fill(id, texts, large)
-                    large, bytes_ = [], 0
-            await self._fill(id, texts, large)
+                size += int(found[2])
+                if size > PAGE_BYTES:
+                    await self._load_large(id, texts, large)
+                    large, size = [], 0
+            await self._load_large(id, texts, large)
             for text in texts:
                 yield text
-            if len(texts) < PAGE:
+            if len(texts) < PAGE_RECORDS:
                 return
 
-    async def weigh(self, id: str, length: int, most: int) -> int:
-        """About how many bytes of memory the first ``length`` records of a journal take; it stops counting above
-        ``most``."""
+    async def weigh(self, id: str, length: int, limit: int) -> int:
+        """Estimate the memory, in bytes, of the first ``length`` records. Stop counting above ``limit``."""
         key = self._keys.journal(known_id(id, "run id"))
-        bytes_ = length * RECORD
-        for at in range(0, length, PAGE):
-            texts: list[str] = await self._store.command("LRANGE", key, at, min(at + PAGE, length) - 1)
+        size = length * RECORD_OVERHEAD_BYTES
+        for at in range(0, length, PAGE_RECORDS):
+            texts: list[str] = await self._store.command("LRANGE", key, at, min(at + PAGE_RECORDS, length) - 1)
             for text in texts:
-                found = _LARGE.search(text[-48:])
-                bytes_ += len(text) if found is None else int(found[2])
-            if bytes_ > most:
+                found = _LARGE_RECORD_SUFFIX.search(text[-48:])
+                size += len(text) if found is None else int(found[2])
+            if size > limit:
                 break
-        return bytes_
+        return size
 
-    async def _fill(self, id: str, texts: list[str], large: list[tuple[int, str]]) -> None:
-        """Put the large records whole into their places."""
+    async def _load_large(self, id: str, texts: list[str], large: list[tuple[int, str]]) -> None:
+        """Replace the placeholders in ``texts`` with the large records."""
         if large:
             whole = await self._store.command("HMGET", self._keys.large(id), *(place for _, place in large))
             for (number, _), text in zip(large, whole, strict=True):
@@ -319,43 +326,45 @@ class Journal:
     # -- for agents
 
     async def commit(self, agent: str, commit: Commit) -> list[str]:
-        """Commit; the first word is the outcome ('ok', 'more', 'fenced'), the rest are records that came meanwhile.
+        """Write a commit, batched with those of other runs.
 
-        Commits of many runs share round trips.
+        Returns the outcome ('ok', 'more' or 'fenced'), followed by the records that others appended meanwhile.
         """
         batches = self._commits.get(agent)
         if batches is None:
-            batches = self._commits[agent] = [self._committing(shard, agent) for shard in range(self._keys.shards)]
+            batches = self._commits[agent] = [self._commit_batch(shard, agent) for shard in range(self._keys.shards)]
         return await batches[self._keys.shard_of(commit.id)].put(commit)
 
-    async def give_up(self, agent: str, id: str, attempt: int, why: str, kind: str, most: int, wait: float = 0) -> str:
-        """Hand back a run that could not be executed here: its code does not fit ('misfit'), or something else
-        'failed'. It waits up to ``wait`` seconds, longer each time.
+    async def give_up(
+        self, agent: str, id: str, attempt: int, reason: str, kind: str, max_attempts: int, wait: float = 0
+    ) -> str:
+        """Release a run that this agent could not execute. It backs off for up to ``wait`` seconds.
 
-        Returns 'queued', 'parked', 'stuck' (it was the last of ``most`` attempts) or 'fenced'.
+        ``kind`` is 'misfit' if the code does not match the journal, and otherwise 'failed'. Returns 'queued', 'parked',
+        'fenced', or 'stuck' after ``max_attempts``.
         """
-        given = [agent, id, attempt, why, kind, most, int(wait * 1000)]
-        word: str = await self._store.run("run_give_up", [self._keys.prefix(self._keys.shard_of(id))], given)
-        return word
+        args = [agent, id, attempt, reason, kind, max_attempts, int(wait * 1000)]
+        reply: str = await self._store.run("run_give_up", [self._keys.prefix(self._keys.shard_of(id))], args)
+        return reply
 
     async def try_alone(self, agent: str, id: str, attempt: int) -> None:
-        """Record that the agent begins a run that several agents lost: from here on, the death of this agent counts
-        against the run."""
+        """Record the start of a run that was lost in several agent crashes, so the next crash counts against it."""
         await self._store.run("run_try_alone", [self._keys.prefix(self._keys.shard_of(id))], [agent, id, attempt])
 
-    async def closed(self, id: str, kind: str, ones: Iterable[str]) -> list[str]:
-        """Those of these updates or commands (``kind``: 'update', 'open') that have got their answer, or were taken
-        back."""
-        listed = list(ones)
-        open_ones = await self._store.command("HMGET", self._keys.run(id), *(f"{kind} {one}" for one in listed))
-        return [one for one, found in zip(listed, open_ones, strict=True) if found is None]
+    async def closed(self, id: str, kind: str, names: Iterable[str]) -> list[str]:
+        """Return the updates (``kind`` 'update') or commands ('open') in ``names`` that were answered or cancelled."""
+        listed = list(names)
+        values = await self._store.command("HMGET", self._keys.run(id), *(f"{kind} {name}" for name in listed))
+        return [name for name, value in zip(listed, values, strict=True) if value is None]
 
     async def untried(self, id: str, stream: str, me: str, *, other_shapes: bool = False) -> list[str]:
-        """Live agents other than ``me`` with the workflow[@version] ``stream``, except those whose code did not fit the
-        run; with ``other_shapes`` only those whose workflows know other types."""
+        """Return the other live agents that offer the workflow ``stream`` and have not had a mismatch with the run.
+
+        With ``other_shapes``, return only agents whose workflows have different signatures or types.
+        """
         tried = str(await self._store.command("HGET", self._keys.run(id), "misfits") or "").split()
         agents = await self._registry.agents()
-        mine = next((one.fields.get("shapes") for one in agents if one.id == me), None) if other_shapes else None
+        mine = next((agent.fields.get("shapes") for agent in agents if agent.id == me), None) if other_shapes else None
         return [
             agent.id
             for agent in agents
@@ -363,26 +372,26 @@ class Journal:
             if mine is None or agent.fields.get("shapes") != mine
         ]
 
-    def _committing(self, shard: int, agent: str) -> Batch[Commit, list[str]]:
+    def _commit_batch(self, shard: int, agent: str) -> Batch[Commit, list[str]]:
         async def send(commits: list[Commit]) -> Sequence[list[str]]:
             keys = [self._keys.prefix(shard)]
             index: dict[str, int] = {}
             args: list[Any] = [agent, len(commits)]
-            for one in commits:
+            for commit in commits:
                 args += (
-                    one.id,
-                    one.attempt,
-                    one.number,
-                    one.seen,
-                    one.last,
-                    one.then,
-                    one.value,
-                    int(one.retention * 1000),
-                    len(one.records),
-                    *one.records,
+                    commit.id,
+                    commit.attempt,
+                    commit.number,
+                    commit.seen,
+                    commit.last,
+                    commit.then,
+                    commit.value,
+                    int(commit.retention * 1000),
+                    len(commit.records),
+                    *commit.records,
                 )
-                args.append(len(one.effects))
-                for effect in one.effects:
+                args.append(len(commit.effects))
+                for effect in commit.effects:
                     rest = effect.args
                     if effect.verb == "task":
                         stream = str(rest[0])
@@ -397,57 +406,56 @@ class Journal:
             replies: list[list[str]] = await self._store.run("run_commit", keys, args, self._store.writes)
             return replies
 
-        # A confirmation by disks or replicas takes longer than two halves save.
+        # Splitting a batch does not pay off if each half must wait for a disk or a replica.
         halves = self._store.confirmations.own.name == "primary"
-        return Batch(send, limit=200, weight=lambda one: one.weight, halves=halves)
+        return Batch(send, limit=200, weight=lambda commit: commit.weight, halves=halves)
 
 
-def _check_started(word: str, id: str, workflow: str, line: Lineage | None) -> None:
-    """Raise the error for the script's answer to a start, where it is one."""
-    if word.startswith("conflict"):
+def _check_started(reply: str, id: str, workflow: str, origin: Lineage | None) -> None:
+    """Raise the matching exception if a `run_start` reply is an error."""
+    if reply.startswith("conflict"):
         raise RunConflict(
-            f"run {id} is there already ({word.partition(' ')[2]}); use another id, or attach to it "
+            f"run {id} already exists ({reply.partition(' ')[2]}); use a different ID, or attach to the run "
             "(on_conflict='attach', --on-conflict attach)"
         )
-    if word.startswith("other workflow "):
+    if reply.startswith("other workflow "):
         raise PayloadConflict(
-            f"run {id} is there already, of workflow {word.split(' ')[2]!r}; an id names one run of one workflow: "
-            "use another id"
+            f"run {id} already exists for workflow {reply.split(' ')[2]!r}; run IDs are unique across workflows, so "
+            "use a different ID"
         )
-    if word.startswith("other version "):
+    if reply.startswith("other version "):
         raise PayloadConflict(
-            f"run {id} is there already, in version {word.split(' ')[2]} of {workflow!r}, which it keeps; use another "
-            "id, or that version, or on_conflict='replace'"
+            f"run {id} already exists with version {reply.split(' ')[2]} of {workflow!r}; use that version, a "
+            "different ID, or on_conflict='replace'"
         )
-    if word.startswith("other input "):
+    if reply.startswith("other input "):
         raise PayloadConflict(
-            f"run {id} is there already ({word.split(' ')[2]}) with another input; use another id, or the same input, "
-            "or on_conflict='replace'"
+            f"run {id} already exists ({reply.split(' ')[2]}) with a different input; use the same input, a different "
+            "ID, or on_conflict='replace'"
         )
-    if word.startswith("late"):
+    if reply.startswith("late"):
         raise RunConflict(
-            f"run {id} has ended already ({word.partition(' ')[2]}), and its signals would reach nobody; use another "
-            "id, or on_conflict='replace'"
+            f"run {id} has already ended ({reply.partition(' ')[2]}) and cannot receive the signals; use a different "
+            "ID, or on_conflict='replace'"
         )
-    if word.startswith("unusable"):
-        raise MeshError(
-            f"WRONGTYPE: the key {word.partition(' ')[2]} holds another type than it should, so run {id} was not "
-            "started"
-        )
-    if word.startswith("refused due "):
+    if reply.startswith("unusable"):
+        raise MeshError(f"WRONGTYPE: the key {reply.partition(' ')[2]} has the wrong type, so run {id} was not started")
+    if reply.startswith("refused due "):
         raise InvalidPayload(
-            f"run {id} would begin {int(word.split(' ')[2]) / 1000:.1f} s after its deadline, and so not at all; "
-            "give it less delay, or a later deadline"
+            f"run {id} would start {int(reply.split(' ')[2]) / 1000:.1f} s after its deadline; use a shorter delay or "
+            "a later deadline"
         )
-    if word.startswith("refused"):
-        raise refusal(word, f"run {id} of {workflow!r}", line)
+    if reply.startswith("refused"):
+        raise refusal(reply, f"run {id} of {workflow!r}", origin)
 
 
-def _signal(one: object) -> bytes:
-    """The record of a signal that comes with a start. Raises InvalidPayload."""
-    if not isinstance(one, tuple | list) or len(one) != 2:
-        raise InvalidPayload(f"signals are pairs of a name and a payload, such as ('approved', True); got {one!r:.80}")
-    name, payload = one
-    # A payload that is too large for a signal is refused here as well.
+def _signal_record(signal: object) -> bytes:
+    """Return the journal record of a signal that is sent with a start. Raises InvalidPayload."""
+    if not isinstance(signal, tuple | list) or len(signal) != 2:
+        raise InvalidPayload(
+            f"signals are pairs of a name and a payload, such as ('approved', True); got {signal!r:.80}"
+        )
+    name, payload = signal
+    # Enforces the size limit of signals.
     codec.encode(payload, what="payload of the signal")
     return codec.encode_record({"what": "signal", "name": check_text(name, "the name of a signal"), "payload": payload})

@@ -75,7 +75,7 @@ def test_two_starts_with_one_id(press: Cli) -> None:
     }
     refused = press("run", "start", "page", 'words:=["a"]', "--id", "twice", "--on-conflict", "fail")
     assert (refused.code, refused.out) == (6, "")
-    assert "run twice is there already" in refused.err
+    assert "run twice already exists" in refused.err
     press.ok("run", "start", "page", 'words:=["b"]', "--id", "twice", "--on-conflict", "replace")
     eventually_sync(lambda: press.ok("run", "show", "twice", "--json").json["input"] == {"words": ["b"]})
     press.ok("run", "terminate", "twice")

@@ -187,13 +187,13 @@ async def test_two_starts_with_one_id_make_one_run(mesh: Mesh, serve: Serve) -> 
 
     first, second = await mesh.start("once", n=1, id="one"), await mesh.start("once", n=1, id="one")
     assert (first.created, second.created) == (True, False)
-    with pytest.raises(PayloadConflict, match="with another input"):
+    with pytest.raises(PayloadConflict, match="with a different input"):
         await mesh.start("once", n=2, id="one")
-    with pytest.raises(PayloadConflict, match="of workflow 'once'"):
+    with pytest.raises(PayloadConflict, match="for workflow 'once'"):
         await mesh.start("twice", n=1, id="one")
-    with pytest.raises(PayloadConflict, match="in version 1 of 'once'"):
+    with pytest.raises(PayloadConflict, match="with version 1 of 'once'"):
         await mesh.start("once", n=1, id="one", version=2)
-    with pytest.raises(RunConflict, match="one is there already"):
+    with pytest.raises(RunConflict, match="one already exists"):
         await mesh.start("once", n=2, id="one", on_conflict="fail")
     await serve(agent)
     assert await second.result(10) == 2

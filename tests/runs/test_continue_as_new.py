@@ -129,15 +129,15 @@ async def test_signals_of_a_start_reach_a_run_that_is_there(mesh: Mesh, serve: S
     again = await mesh.start("kid", id="k", signals=[("go", "come")])
     assert not again.created
     assert await again.result(10) == "come"
-    with pytest.raises(RunConflict, match="has ended already"):
+    with pytest.raises(RunConflict, match="has already ended"):
         await mesh.start("kid", id="k", signals=[("go", "too late")])
 
 
 async def test_signals_are_bounded_where_they_are_sent(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streammesh.runs.run_store.FULL", 3)
+    monkeypatch.setattr("streammesh.runs.run_store.MAX_RECORDS_FOR_SIGNALS", 3)
     run = await mesh.start("kid", signals=[("go", 1)])
     assert await run.signal("go", 2) == "ok"
-    with pytest.raises(HistoryFull, match="takes no more signals"):
+    with pytest.raises(HistoryFull, match="accepts no more signals"):
         await run.signal("go", 3)
     with pytest.raises(InvalidPayload, match="too many"):
         await mesh.start("kid", signals=[("go", n) for n in range(3)])

@@ -92,7 +92,7 @@ def test_an_agent_is_asked_for_its_workflow() -> None:
 
 def test_what_is_no_journal_is_refused(tmp_path: Path) -> None:
     for text in ("", "[]", '{"what":"call"}', "[1]", '{"start":1}'):
-        with pytest.raises(InvalidPayload, match="this is no journal"):
+        with pytest.raises(InvalidPayload, match="not a journal"):
             journal_of(text)
     with pytest.raises(InvalidPayload, match="line 2 of the journal"):
         journal_of('{"what":"start"}\nnonsense')

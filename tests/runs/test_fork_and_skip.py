@@ -50,7 +50,7 @@ async def test_a_fork_keeps_what_was_done_before_and_runs_the_rest_anew(mesh: Me
     assert (head["forked_of"], head["forked_from"]) == ("first", "do.1")
     # The same fork again is that fork; another one needs another id. The run that was forked stays as it was.
     assert not (await run.fork("do.1", id="second")).created
-    with pytest.raises(RunConflict, match="another id"):
+    with pytest.raises(RunConflict, match="different ID"):
         await run.fork("do.0", id="second")
     assert (await run.head()).state == "failed"
 
@@ -307,7 +307,7 @@ async def test_a_run_is_cancelled_at_its_deadline(mesh: Mesh, serve: Serve) -> N
     soon = await mesh.start("wait", id="soon", deadline=timedelta(hours=1))
     never = await mesh.start("wait", id="never", deadline=datetime.now(UTC) - timedelta(hours=1))
     nobody = await mesh.start("nobody-has-it", deadline=0.2)
-    with pytest.raises(InvalidPayload, match=r"would begin 3599\.8 s after its deadline"):
+    with pytest.raises(InvalidPayload, match=r"would start 3599\.8 s after its deadline"):
         await mesh.start("wait", deadline=0.2, delay=3600)
     await soon.signal("text", "tea")
     assert await soon.result(10) == "tea"

@@ -121,7 +121,7 @@ async def test_a_long_journal_is_read_in_pages(mesh: Mesh, serve: Serve, monkeyp
     run = await mesh.start("long")
     await reaches(run, "parked")
     before = await run.history()
-    monkeypatch.setattr("streammesh.runs.run_store.PAGE", 2)
+    monkeypatch.setattr("streammesh.runs.run_store.PAGE_RECORDS", 2)
     monkeypatch.setattr("streammesh.runs.run_store.PAGE_BYTES", 25_000)
     assert await run.history() == before
     former = RunExecutor.start

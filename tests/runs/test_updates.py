@@ -247,7 +247,7 @@ async def test_a_run_that_ends_leaves_no_update_without_an_answer(mesh: Mesh, se
     await cart.update("pay", timeout=30)
     with pytest.raises(UpdateFailed, match="has ended without an answer"):
         await waiting
-    with pytest.raises(UpdateFailed, match="takes no updates any more"):
+    with pytest.raises(UpdateFailed, match="no longer accepts updates"):
         await cart.update("add", item="lamp")
     with pytest.raises(RunNotFound):
         await mesh.run("nobody").update("add", item="lamp")

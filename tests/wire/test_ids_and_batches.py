@@ -42,11 +42,11 @@ async def test_an_id_is_of_one_workflow_and_input(mesh: Mesh) -> None:
         lambda: mesh.start("print", id="u4", on_conflict="replace"),
         lambda: mesh.start("publish", book="Z", id="u4", signals=[("go", 1)]),
     ):
-        with pytest.raises(PayloadConflict, match="run u4 is there already"):
+        with pytest.raises(PayloadConflict, match="run u4 already exists"):
             await start()
     assert [one["what"] for one in await mesh.run("u4").history()] == ["start"]
     assert (await mesh.start("publish", book="Z", id="u4", on_conflict="replace")).created
-    with pytest.raises(PayloadConflict, match="with another input"):
+    with pytest.raises(PayloadConflict, match="with a different input"):
         await mesh.start("publish", book="Q", edition=1, id="u4")
 
 
@@ -92,7 +92,7 @@ async def test_a_named_child_is_of_one_workflow_and_input(mesh: Mesh) -> None:
     async with working(mesh, agent):
         *same, input, workflow, version = await (await mesh.start("parent", id="p")).result(30)
         assert same == [1, 1]
-        assert "run p:one could not be started: it already exists with another input" in input
+        assert "run p:one could not be started: it already exists with a different input" in input
         assert "with another workflow kid" in workflow
         assert "with another version 1" in version
 
@@ -121,7 +121,7 @@ async def test_a_child_that_nobody_waits_for_and_is_refused_is_told(
         assert await (await mesh.start("parent", id="p")).result(30) == 2
     [said] = [text for text in caplog.messages if "nobody waits for" in text]
     assert "run=p " in said
-    assert "run p:mail could not be started: it already exists with another input" in said
+    assert "run p:mail could not be started: it already exists with a different input" in said
     assert "run p:mail could not be started" in (await RunExplainer(mesh.store, mesh.keys).explain("p")).text
 
 
