@@ -1,4 +1,4 @@
-"""What all commands share: the global options and the connection to the mesh.
+"""The global options and the mesh connection that all commands share.
 
 Global options can appear before or after the command name. Both positions set the same `Session`.
 """
@@ -216,6 +216,8 @@ def command(
             functools.update_wrapper(click.pass_obj(body), function)
         )
         created.looks = looks
+        # With an explicit summary, a group's help wraps the first sentence instead of truncating it.
+        created.short_help = created.get_short_help_str(limit=200)
         for parameter in created.params:
             if parameter.type is click.STRING and (kind := kind_of(group.name or "" if group else "", parameter)):
                 parameter.type = KnownName(kind)

@@ -57,6 +57,11 @@ def test_every_command_explains_itself(cli: Cli, path: tuple[str, ...], command:
         assert "--json" in output
 
 
+def test_group_help_does_not_truncate_summaries(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "60")
+    assert "..." not in cli.ok("run", "--help").out.partition("Commands:")[2]
+
+
 def test_every_command_of_the_issue_is_there() -> None:
     wanted = """agent enqueue call task.ls task.show task.wait task.cancel task.retry task.tail task.explain agents.ls
         agents.show agents.ping agents.drain caps.ls caps.pause caps.resume dead.ls dead.show dead.replay dead.rm info

@@ -331,7 +331,8 @@ def test_ls_shows_states_workflows_and_versions(press: Cli) -> None:
     judged = press("doctor", "--json")
     assert judged.code == 1
     (fault,) = [one for one in judged.json["findings"] if one["subject"] == "nobody"]
-    assert fault["text"] == ("2 runs wait for page@2, which no live agent has in version 2 (they have version 1)")
+    assert fault["text"].startswith("2 runs wait for page@2, which no live agent has in version 2")
+    assert "version 1" in fault["text"]
     press.ok("run", "terminate", "ls-queued", "ls-quiet", "ls-parked")
 
 

@@ -219,7 +219,7 @@ async def cancel(mesh: Mesh, out: Output, id: str, by: str) -> None:
     """Cancel an auction. If its task is running, the agent is asked to stop it."""
     verdict = await mesh.auctions.cancel(id, by=by)
     if verdict == "missing":
-        raise Missing(f"there is no auction {id}: it was never opened in this mesh, or has expired")
+        raise Missing(f"there is no auction {id}: it was never opened in this mesh, or its retention has ended")
     if out.json:
         out.object({"id": id, "verdict": verdict})
     elif verdict.startswith("running "):

@@ -48,7 +48,7 @@ def schedule_command() -> None:
     "--overlap",
     type=click.Choice(["skip", "allow", "replace"]),
     default="skip",
-    help="If the previous occurrence is unfinished: skip the new one (the default), allow both, or replace the old one.",
+    help="If the last occurrence is unfinished: skip the new one (the default), allow both, or replace the old one.",
 )
 @click.option(
     "--missed",

@@ -226,7 +226,7 @@ async def retry(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
 @command(
     task_command,
     looks=True,
-    epilog="Press Ctrl-C to stop. To keep overhead low, enqueues and successes are not events. `info` shows their rates.",
+    epilog="Press Ctrl-C to stop. To limit overhead, enqueues and successes are not events. `info` shows their rates.",
 )
 @click.argument("id", required=False)
 @click.option("--capability", "-c", metavar="NAME", help="Filter events by capability.")
@@ -260,7 +260,9 @@ def _report_verdicts(out: Output, ids: tuple[str, ...], replies: list[str], mean
             out.line(id)
             out.note(f"{id} {meaning[verdict]} {detail} to stop it")
     if missing:
-        raise Missing(f"there is no task {', '.join(missing)}: it was never enqueued in this mesh, or has expired")
+        raise Missing(
+            f"there is no task {', '.join(missing)}: it was never enqueued in this mesh, or its retention has ended"
+        )
     if refused:
         raise Refused("; ".join(refused))
 
