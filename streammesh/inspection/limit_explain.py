@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
+from streammesh.limits.limit_store import LimitState
 from streammesh.store.lenient_replies import list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskRecord
-from streammesh.wire.keys import Keys
+from streammesh.wire.keys import LANES, Keys
 from streammesh.wire.times import duration
 
 #: How many holders of a limit are sampled to find the oldest.
 SAMPLED_HOLDERS = 100
 #: How many keys are included when counting the tasks ahead.
 MAX_COUNTED_KEYS = 1000
+#: How many keys of each wait queue `backlog_of` reads, and how many it returns.
+BACKLOG_KEYS = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +34,47 @@ class Holder:
     state: str
     agent: str
     since: float
+
+
+@dataclass(frozen=True, slots=True)
+class KeyBacklog:
+    """The number of waiting tasks with one key. `blocked_by` is `concurrency`, `rate`, or empty if the limit has room."""
+
+    key: str
+    waiting: int
+    blocked_by: str
+
+
+async def backlog_of(store: Store, keys: Keys, limit: LimitState) -> list[KeyBacklog]:
+    """Sample the keys that have waiting tasks in the limit's capabilities. Blocked keys and long backlogs come first."""
+    if not limit.waiting:
+        return []
+    queues = [(capability, lane) for capability in limit.capabilities for lane in LANES]
+    # Keys that a per-key limit blocks sort last.
+    turns = await store.commands([("ZRANGE", keys.turns(*queue), -BACKLOG_KEYS, -1) for queue in queues])
+    sampled = [(queue, key) for queue, reply in zip(queues, turns, strict=True) for key in list_of(reply)]
+    counts = await store.commands([("ZLEXCOUNT", keys.wait(*queue), f"[{key} ", f"({key}!") for queue, key in sampled])
+    waiting = Counter[str]()
+    for (_, key), count in zip(sampled, counts, strict=True):
+        waiting[key] += whole(count)
+    buckets = [f"{limit.name}:{key}" if limit.each else limit.name for key in waiting]
+    usage = await store.commands(
+        [command for bucket in buckets for command in (("SCARD", keys.slots(bucket)), ("PTTL", keys.rate(bucket)))]
+    )
+    backlog = [
+        KeyBacklog(key, count, _blocked_by(limit, whole(used), whole(ttl_ms)))
+        for (key, count), used, ttl_ms in zip(waiting.items(), usage[::2], usage[1::2], strict=True)
+    ]
+    return sorted(backlog, key=lambda entry: (not entry.blocked_by, -entry.waiting, entry.key))[:BACKLOG_KEYS]
+
+
+def _blocked_by(limit: LimitState, used: int, rate_ttl_ms: int) -> str:
+    if limit.concurrency is not None and used >= limit.concurrency:
+        return "concurrency"
+    # The rate key expires one second after the bucket has refilled, or after a `Throttled` pause has ended.
+    refill_s = (rate_ttl_ms - 1000) / 1000
+    burst_s = (limit.burst - 1) * limit.rate[1] / limit.rate[0] if limit.rate else 0
+    return "rate" if refill_s > burst_s else ""
 
 
 async def explain_line(store: Store, keys: Keys, record: TaskRecord, now: int) -> str:

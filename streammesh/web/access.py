@@ -1,11 +1,11 @@
-"""Who may use the console, and by which requests: tokens, sessions, hosts, origins. It knows no mesh.
+"""Authentication for the console: tokens, sessions, allowed hosts and origin checks.
 
-The operator's token opens the console; another one may open it for viewers, who change nothing. A one-time code, or the
-login page, exchanges a token for a cookie that is signed with it. So no token stays in a URL, and a session outlives a
-restart of the console, as long as the token is the same.
+The operator token allows every action, and the optional viewer token is read-only. The login page or a one-time code
+exchanges a token for a cookie signed with that token. Tokens therefore never appear in URLs, and sessions survive a
+restart as long as the token stays the same.
 
-A link to one question is signed with it as well. It needs no session, and is kept nowhere: its question takes one
-answer, and so does the link.
+An answer link is signed with the operator token and needs no session. Links are not stored: a link is single-use
+because its question accepts only one answer.
 """
 
 from __future__ import annotations
@@ -25,28 +25,29 @@ from starlette.requests import Request
 from streammesh.errors import ConfigError
 from streammesh.wire.text_checks import utf8_safe
 
-#: Seconds after which a session ends.
-LASTS = 12 * 3600
-#: The fewest characters of a token that somebody has chosen.
-SHORTEST = 16
-#: Wrong tokens that one address may try within a minute, and the addresses that are remembered.
-TRIES = 5
-ADDRESSES = 1000
-#: Names that mean this machine; a browser sends them where nobody else's name server has a say.
+SESSION_LIFETIME_S = 12 * 3600
+MIN_TOKEN_LENGTH = 16
+#: Wrong tokens allowed per client address per minute.
+MAX_LOGIN_FAILURES = 5
+MAX_TRACKED_ADDRESSES = 1000
+#: These host names are always allowed, because no external DNS server controls them.
 LOOPBACK = frozenset(("localhost", "127.0.0.1", "::1"))
 
 
 class Viewer(str):
-    """The name of somebody who may look at everything, and change nothing."""
+    """The name of a console user who has read-only access."""
 
 
-#: Returns the name of who has sent a request, or None for somebody who may not come in; also as a coroutine.
+#: Returns the name of the user who sent a request, or None to deny access. May be a coroutine function.
 Identify = Callable[[Request], str | Awaitable[str | None] | None]
 
 
 class QuestionLink(NamedTuple):
-    """The content of a key in a link to a question: until when it holds (seconds since 1970), when the question was put
-    (ms since 1970), and in whose name it is answered. Another question with the same id is another question."""
+    """The signed content of an answer link.
+
+    `until` is the expiry as Unix time in seconds, and `by` is the name under which the answer is recorded. `asked`, the
+    question's Unix time in ms, keeps the link from opening a later question with the same ID.
+    """
 
     until: int
     asked: int
@@ -54,12 +55,7 @@ class QuestionLink(NamedTuple):
 
 
 class Access:
-    """The rules of one console.
-
-    ``identify`` takes the place of tokens in an application that knows its users: it returns the name of who asks, as a
-    `Viewer` where that one may only look, or None. ``hosts`` are the names, besides those of this machine, by which
-    browsers reach the console; ``*`` is any. ``viewer_token`` opens it for viewers. Raises ConfigError.
-    """
+    """The access rules of one console. See `create_app` for the arguments. Raises `ConfigError` for invalid tokens."""
 
     def __init__(
         self,
@@ -70,33 +66,33 @@ class Access:
         read_only: bool = False,
         viewer_token: str = "",
     ) -> None:
-        for one in (token, viewer_token):
-            if one and len(one) < SHORTEST:
-                raise ConfigError(f"the token of the console has {len(one)} characters; {SHORTEST} are the fewest")
+        for candidate in (token, viewer_token):
+            if candidate and len(candidate) < MIN_TOKEN_LENGTH:
+                raise ConfigError(
+                    f"the console token has {len(candidate)} characters; it needs at least {MIN_TOKEN_LENGTH}"
+                )
         if token and token == viewer_token:
-            raise ConfigError("operators and viewers of the console have the same token; give each another one")
+            raise ConfigError("operators and viewers of the console have the same token; use two different tokens")
         self._token = token or secrets.token_urlsafe(24)
-        #: Token -> what the name of who gives it is: sessions are signed with it.
+        #: Maps each token to the type of its users' names, which carries their role.
         self._tokens: dict[str, type[str]] = {self._token: str} | ({viewer_token: Viewer} if viewer_token else {})
-        #: The name of the cookie. Browsers send it to every port of a host, and each console there needs its own.
-        self.cookie = f"streammesh-{_signed(self._token, 'cookie')[:8]}"
+        #: Browsers send a cookie to every port of a host, so each console needs a distinct cookie name.
+        self.cookie = f"streammesh-{_sign(self._token, 'cookie')[:8]}"
         self._hosts = {_host_name(host) for host in hosts} | LOOPBACK
         self.identify = identify
         self.read_only = read_only
-        #: Unused one-time codes -> the name of who gets in by them; used ones are remembered as ''.
+        #: Maps each one-time code to its user's name, or to an empty string once it has been used.
         self._codes: dict[str, str] = {}
         self._failures: OrderedDict[str, list[float]] = OrderedDict()
 
-    # -- who
-
     def code(self, who: str) -> str:
-        """A code that opens one session, in the name of ``who``."""
+        """Create a one-time login code for the user `who`."""
         code = secrets.token_urlsafe(18)
         self._codes[code] = who
         return code
 
     def redeem(self, code: str) -> str | None:
-        """The cookie for a one-time code; '' for one that was used before, None for no code of this console."""
+        """Exchange a one-time code for a session cookie. Return "" if the code was used, or None if it is unknown."""
         who = self._codes.get(code)
         if who:
             self._codes[code] = ""
@@ -104,98 +100,100 @@ class Access:
         return who
 
     def named(self, token: str, name: str) -> str | None:
-        """The ``name`` of who gives that token, a `Viewer` for the viewers' one; None where it opens nothing."""
+        """Return `name` if the token is valid, as a `Viewer` for the viewer token. Otherwise return None."""
         given = token.encode(errors="replace")
-        fits = [kind for one, kind in self._tokens.items() if hmac.compare_digest(given, one.encode())]
-        return fits[0](name) if fits else None
+        kinds = [kind for candidate, kind in self._tokens.items() if hmac.compare_digest(given, candidate.encode())]
+        return kinds[0](name) if kinds else None
 
     def tries_left(self, address: str, *, failed: bool = False) -> bool:
-        """Whether that address may try another token; ``failed``: it has just tried a wrong one."""
+        """Return whether `address` may attempt another login. `failed` records a failed attempt first."""
         now = time.monotonic()
         recent = [at for at in self._failures.pop(address, ()) if now - at < 60] + [now] * failed
         if recent:
             self._failures[address] = recent
-        while len(self._failures) > ADDRESSES:
+        while len(self._failures) > MAX_TRACKED_ADDRESSES:
             self._failures.popitem(last=False)
-        return len(recent) < TRIES
+        return len(recent) < MAX_LOGIN_FAILURES
 
     def session(self, who: str) -> str:
-        """The value of the cookie for ``who``: until when, a word of its own, the name, and the signature."""
+        """Create a session cookie value from the expiry time, a nonce, the user's name and a signature."""
         token = next(token for token, kind in self._tokens.items() if isinstance(who, Viewer) == (kind is Viewer))
-        plain = "operator" if token == self._token else "viewer"
-        said = f"{int(time.time()) + LASTS}.{secrets.token_urlsafe(9)}.{_written(who.strip()[:60] or plain)}"
-        return f"{said}.{_signed(token, 'session', said)}"
+        default_name = "operator" if token == self._token else "viewer"
+        claims = f"{int(time.time()) + SESSION_LIFETIME_S}.{secrets.token_urlsafe(9)}.{_encode_name(who.strip()[:60] or default_name)}"
+        return f"{claims}.{_sign(token, 'session', claims)}"
 
     async def who(self, request: Request) -> str | None:
-        """The name of who asks; None for somebody who may not come in."""
+        """Return the name of the authenticated user, or None to deny access."""
         if self.identify is not None:
-            said = self.identify(request)
-            said = await said if isinstance(said, Awaitable) else said
-            # Nothing but a name lets somebody in.
-            return said if isinstance(said, str) and said else None
+            user = self.identify(request)
+            user = await user if isinstance(user, Awaitable) else user
+            # Only a non-empty string grants access. Other truthy values do not.
+            return user if isinstance(user, str) and user else None
         if (bearer := _bearer_token(request)) is not None:
             return self.named(bearer, "token")
-        said, _, signature = request.cookies.get(self.cookie, "").rpartition(".")
-        fits = [
+        claims, _, signature = request.cookies.get(self.cookie, "").rpartition(".")
+        kinds = [
             kind
             for token, kind in self._tokens.items()
-            if hmac.compare_digest(signature.encode(), _signed(token, "session", said).encode())
+            if hmac.compare_digest(signature.encode(), _sign(token, "session", claims).encode())
         ]
-        if not said or not fits:
+        if not claims or not kinds:
             return None
-        until, _, name = said.split(".")
+        until, _, name = claims.split(".")
         if int(until) < time.time():
             return None
-        return fits[0](_read(name))
+        return kinds[0](_decode_name(name))
 
     def question_key(self, id: str, link: QuestionLink) -> str:
-        """The key by which a link opens the question ``id``, and nothing else."""
-        said = f"{link.until}.{link.asked}.{_written(link.by)}"
-        return f"{said}.{_signed(self._token, 'question', id, said)}"
+        """Create the key of an answer link, which is valid only for the question `id`."""
+        claims = f"{link.until}.{link.asked}.{_encode_name(link.by)}"
+        return f"{claims}.{_sign(self._token, 'question', id, claims)}"
 
     def question_link(self, id: str, key: str) -> QuestionLink | None:
-        """The content of that key; None where it is no key for the question ``id``."""
-        said, _, signature = key.rpartition(".")
-        if not said or not hmac.compare_digest(signature.encode(), _signed(self._token, "question", id, said).encode()):
+        """Verify and decode an answer link's key. Return None if it is not valid for the question `id`."""
+        claims, _, signature = key.rpartition(".")
+        if not claims or not hmac.compare_digest(
+            signature.encode(), _sign(self._token, "question", id, claims).encode()
+        ):
             return None
-        until, asked, by = said.split(".")
-        return QuestionLink(int(until), int(asked), _read(by))
-
-    # -- by which requests
+        until, asked, by = claims.split(".")
+        return QuestionLink(int(until), int(asked), _decode_name(by))
 
     def known_host(self, request: Request) -> bool:
-        """Whether the request names a host of this console. A page of somebody else, whose name was made to point here,
-        cannot do that."""
+        """Check the `Host` header against the allowed names, which prevents DNS rebinding."""
         return _host_name(request.headers.get("host", "")) in self._hosts or "*" in self._hosts
 
     def has_token(self, request: Request) -> bool:
-        """Whether the request is a read with a valid bearer token. Such a request may use any host name: browsers never
-        add the token by themselves, so DNS rebinding cannot produce it."""
+        """Return whether the request is a read with a valid bearer token.
+
+        Such a request may use any host name. Browsers never add the token automatically, so DNS rebinding cannot
+        produce it.
+        """
         bearer = _bearer_token(request)
         return self.identify is None and bearer is not None and self.named(bearer, "token") is not None
 
     def same_origin(self, request: Request) -> bool:
-        """Whether a page of this console sent the request, as the browser says."""
+        """Return whether the browser reports that a console page sent the request."""
         site = request.headers.get("sec-fetch-site")
         if site is not None:
             return site == "same-origin"
-        # Browsers leave it out on plain http, where the console is not on this machine.
+        # Browsers omit `Sec-Fetch-Site` on plain HTTP, except for localhost.
         origin = request.headers.get("origin", "").partition("://")[2]
         return origin != "" and origin.lower() == request.headers.get("host", "").lower()
 
-    def word(self, request: Request, who: str) -> str:
-        """The word that every form of a session carries; no other site can know it."""
-        return _signed(self._token, "form", request.cookies.get(self.cookie, ""), who)[:32]
+    def csrf_token(self, request: Request, who: str) -> str:
+        """Return the CSRF token that every form in this session must include."""
+        return _sign(self._token, "form", request.cookies.get(self.cookie, ""), who)[:32]
 
 
 def _bearer_token(request: Request) -> str | None:
-    """The bearer token of a GET or HEAD request."""
+    """Return the bearer token of a GET or HEAD request."""
     scheme, _, token = request.headers.get("authorization", "").partition(" ")
     return token.strip() if scheme.lower() == "bearer" and request.method in ("GET", "HEAD") else None
 
 
 def _host_name(host: str) -> str:
-    """The lowercase name or address in ``host``, without its port and IPv6 brackets."""
+    """Return the lowercase name or address in `host`, without its port and IPv6 brackets."""
     host = host.lower()
     if host.startswith("["):
         return host.rpartition("]")[0].strip("[")
@@ -203,22 +201,21 @@ def _host_name(host: str) -> str:
     return host.partition(":")[0] if host.count(":") == 1 else host
 
 
-def _signed(token: str, *words: str) -> str:
-    """The signature of these words."""
-    return hmac.new(token.encode(), " ".join(words).encode(errors="replace"), hashlib.sha256).hexdigest()
+def _sign(token: str, *parts: str) -> str:
+    return hmac.new(token.encode(), " ".join(parts).encode(errors="replace"), hashlib.sha256).hexdigest()
 
 
-def _written(name: str) -> str:
-    """A name as a part of a cookie or a URL."""
+def _encode_name(name: str) -> str:
+    """Encode a name for use in a cookie or URL."""
     return base64.urlsafe_b64encode(utf8_safe(name).encode()).decode().rstrip("=")
 
 
-def _read(name: str) -> str:
+def _decode_name(name: str) -> str:
     return base64.urlsafe_b64decode(name + "=" * (-len(name) % 4)).decode(errors="replace")
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches a server that listens there."""
+    """Return whether a server that listens on `host` is reachable only from this machine."""
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:

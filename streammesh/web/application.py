@@ -1,4 +1,4 @@
-"""The console as an ASGI application: its routes, and how errors of the mesh become pages."""
+"""Builds the console's ASGI application: routes, search and error pages."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ from streammesh.web.pages import (
 )
 
 Page = Callable[[Console, Request], Awaitable[Response]]
-#: Path -> its page, and what a form of that page does.
+#: Each route's path, GET handler and optional POST handler.
 PAGES: tuple[tuple[str, Page, Page | None], ...] = (
     ("/", overview.overview, None),
     ("/checks", overview.doctor, None),
@@ -97,21 +97,25 @@ def create_app(
     read_only: bool = False,
     identify: Identify | None = None,
 ) -> ASGIApp:
-    """The console of ``mesh``, to be mounted in a web application of your own, which opens and closes the mesh.
+    """Create the web console for `mesh` as an ASGI application. Your application must open and close the mesh.
 
-    ``token`` opens the console (16 characters at least), ``viewer_token`` opens it for those who may change nothing. In
-    an application that knows its users, ``identify`` takes their place: it gets a request, and returns the name of who
-    asks, as a `Viewer` where that one may only look, or None for somebody who may not come in. ``hosts`` are the names
-    by which browsers reach it, besides those of this machine. ``read_only`` refuses every act. Raises ConfigError.
+    - `token`: the operator token, which allows every action. It needs at least 16 characters.
+    - `viewer_token`: a second token with read-only access.
+    - `identify`: replaces the tokens if your application authenticates users. It receives the request and returns the
+      user's name, a `Viewer` for read-only access, or None to deny access. It may be a coroutine function.
+    - `hosts`: the host names that browsers may use in addition to localhost. `*` allows any name.
+    - `read_only`: rejects every action.
+
+    Raises `ConfigError` if neither `token` nor `identify` is given, a token is too short, or both tokens are the same.
     """
     if not token and identify is None:
-        raise ConfigError("a console needs token=…, or identify=…, or everybody who reaches it could use it")
+        raise ConfigError("a console needs token=… or identify=…; otherwise anyone who can reach it could use it")
     rules = Access(token, hosts, identify, read_only=read_only, viewer_token=viewer_token)
     return application_of(Console(mesh, rules))
 
 
 def application_of(console: Console) -> ASGIApp:
-    """The pages of ``console``, behind its guard."""
+    """Build the routes of `console` and wrap them in the access guard."""
 
     def served(page: Page) -> Callable[[Request], Awaitable[Response]]:
         async def endpoint(request: Request) -> Response:
@@ -142,43 +146,43 @@ def application_of(console: Console) -> ASGIApp:
 
 async def _fault(console: Console, request: Request, error: Exception) -> Response:
     if isinstance(error, HTTPException):
-        status, said = error.status_code, "There is no such page." if error.status_code == 404 else error.detail
+        status, message = error.status_code, "There is no such page." if error.status_code == 404 else error.detail
     elif isinstance(error, StoreUnavailable) and not isinstance(error, ServerFull | Unconfirmed):
-        status, said = 503, str(error)
+        status, message = 503, str(error)
     elif isinstance(error, _MISSING):
-        status, said = 404, str(error)
+        status, message = 404, str(error)
     else:
-        status, said = 400 if isinstance(error, PayloadError | InvalidName | ConfigError) else 409, str(error)
-    # Somebody with a link to one question sees nothing else of the mesh.
+        status, message = 400 if isinstance(error, PayloadError | InvalidName | ConfigError) else 409, str(error)
+    # The layout shows mesh data, which users of an answer link must not see.
     if status != 503 and "streammesh.who" in request.scope:
         try:
-            title = "That is not here" if status == 404 else "That did not work"
-            return await console.page(request, "fault.html", title=title, said=said, status=status)
+            title = "Not found" if status == 404 else "Request failed"
+            return await console.page(request, "fault.html", title=title, message=message, status=status)
         except StoreUnavailable as unavailable:
-            status, said = 503, str(unavailable)
-    return console.bare_page(request, "bare_fault.html", status, said=said, away=status == 503)
+            status, message = 503, str(unavailable)
+    return console.bare_page(request, "bare_fault.html", status, message=message, away=status == 503)
 
 
 async def _find(console: Console, request: Request) -> Response:
-    """Go to the thing with that id or name."""
+    """Redirect to the item with the given ID or name."""
     id = request.query_params.get("id", "").strip()
     mesh, base = console.mesh, base_of(request)
-    part = console.templates.filters["part"]
-    seen = await console.overview()
-    if any(one.capability == id for one in seen.capabilities):
-        return RedirectResponse(f"{base}/capabilities/{part(id)}", 303)
-    if any(id in (one.id, one.name) for one in seen.agents):
-        return RedirectResponse(f"{base}/agents/{part(id)}", 303)
+    url_part = console.templates.filters["part"]
+    current = await console.overview()
+    if any(status.capability == id for status in current.capabilities):
+        return RedirectResponse(f"{base}/capabilities/{url_part(id)}", 303)
+    if any(id in (agent.id, agent.name) for agent in current.agents):
+        return RedirectResponse(f"{base}/agents/{url_part(id)}", 303)
     if id in await runs.known_workflows(console):
-        return RedirectResponse(f"{base}/runs?workflow={part(id)}", 303)
-    if any(one.name == id for one in await console.read("limits", mesh.limits.all)):
-        return RedirectResponse(f"{base}/limits#limit-{part(id)}", 303)
-    for place, look in (("tasks", mesh.queue.record), ("runs", mesh.journal.head), ("inbox", mesh.inbox.question)):
+        return RedirectResponse(f"{base}/runs?workflow={url_part(id)}", 303)
+    if any(limit.name == id for limit in await console.read("limits", mesh.limits.all)):
+        return RedirectResponse(f"{base}/limits#limit-{url_part(id)}", 303)
+    for section, lookup in (("tasks", mesh.queue.record), ("runs", mesh.journal.head), ("inbox", mesh.inbox.question)):
         try:
-            await look(id)
+            await lookup(id)
         except StoreUnavailable:
             raise
         except MeshError:
             continue
-        return RedirectResponse(f"{base}/{place}/{part(id)}", 303)
+        return RedirectResponse(f"{base}/{section}/{url_part(id)}", 303)
     raise TaskNotFound(f"nothing in this mesh has the id or name {id!r:.80}", id=id)

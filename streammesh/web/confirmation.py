@@ -1,6 +1,6 @@
-"""Confirmation of what cannot be undone: the server asks once more, unless the form says that somebody is sure.
+"""Asks for confirmation before an action that cannot be undone, unless the form has the field `sure`.
 
-With JavaScript a second click on the button says so; without it this page does.
+With JavaScript, a second click on the button adds that field. Without JavaScript, the confirmation page does.
 """
 
 from __future__ import annotations
@@ -11,40 +11,40 @@ from starlette.responses import Response
 from streammesh.web.console import Console
 from streammesh.web.guard import base_of, form_of
 
-#: Kind of page and act -> its name, and what it does.
-_ASKED = {
+#: The title and the effect of each action, by page section and action name.
+_PROMPTS = {
     ("agents", "drain"): (
         "Drain this agent",
-        "It finishes the tasks that it has begun, takes no new ones, and its process ends. The others go on.",
+        "The agent stops claiming work, finishes its running tasks and exits. Other agents are not affected.",
     ),
-    ("auctions", "cancel"): ("Cancel this auction", "It ends without a winner, or its work is asked to stop."),
-    ("bulk", "stop"): ("Stop this bulk act", "Whatever is done stays done, and the rest stays as it is."),
-    ("dead", "remove"): ("Remove these dead letters", "They are gone for good, and their tasks stay undone."),
-    ("runs", "cancel"): ("Cancel this run", "Its workflow is asked to stop, and may clean up."),
-    ("runs", "terminate"): ("Terminate this run", "It ends at once. No more of its code runs, so nothing cleans up."),
+    ("auctions", "cancel"): ("Cancel this auction", "It ends without a winner, or the winner's task is cancelled."),
+    ("bulk", "stop"): ("Stop this bulk action", "Processed items are not reverted. Remaining items are skipped."),
+    ("dead", "remove"): ("Delete these dead letters", "They are deleted permanently, and their tasks are not retried."),
+    ("runs", "cancel"): ("Cancel this run", "The workflow is asked to stop, and its cleanup code can run."),
+    ("runs", "terminate"): ("Terminate this run", "The run ends immediately, without running its cleanup code."),
     ("tasks", "cancel"): (
         "Cancel this task",
-        "A waiting task ends at once, a running one as soon as its agent can stop it.",
+        "A waiting task is cancelled immediately. A running task is cancelled as soon as its agent can stop it.",
     ),
-    ("votes", "cancel"): ("Close this vote", "It ends without a decision."),
+    ("votes", "cancel"): ("Close this vote", "The vote ends without a decision."),
 }
 
 
 async def confirmation(console: Console, request: Request) -> Response | None:
-    """The page that asks before a dangerous act; None for any other act, and for one that somebody is sure of."""
+    """Return the confirmation page for an unconfirmed destructive action, or None if the request may proceed."""
     form = form_of(request)
-    said = dict(form)
+    fields = dict(form)
     kind, _, id = request.scope["path"].removeprefix(base_of(request)).strip("/").partition("/")
-    asked = _ASKED.get((kind, said.get("act", "")))
-    if asked is None or "sure" in said:
+    prompt = _PROMPTS.get((kind, fields.get("act", "")))
+    if prompt is None or "sure" in fields:
         return None
-    title, effect = asked
-    letters = [place.split(" ", 3)[-1] for name, place in form if name == "letter"]
+    title, effect = prompt
+    letters = [value.split(" ", 3)[-1] for name, value in form if name == "letter"]
     return await console.page(
         request,
         "confirmation.html",
         title=title,
         effect=effect,
-        things=letters if kind == "dead" else [id],
+        ids=letters if kind == "dead" else [id],
         form=[(name, text) for name, text in form if name != "word"],
     )

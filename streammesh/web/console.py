@@ -1,7 +1,7 @@
-"""One console: its mesh, its rules, and the way from data to a page.
+"""The state that the console's pages share, and template rendering.
 
-Everything in a mesh is text of strangers. It reaches a page only through the templates, which escape it, and show each
-control character and direction mark by its code.
+All mesh data is untrusted. It reaches a page only through the templates, which escape HTML and show control and
+bidirectional characters as escape codes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from streammesh.inspection.redis_cli_call import redis_auth, redis_cli
 from streammesh.serialization import codec
 from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.web.access import Access
-from streammesh.web.guard import base_of, only_looks, who_asks
+from streammesh.web.guard import base_of, current_user, is_viewer
 from streammesh.web.redaction import redacted
 from streammesh.web.shared_looks import SharedLooks
 from streammesh.wire.printable import clean, json_text
@@ -40,45 +40,44 @@ from streammesh.wire.times import duration, iso
 
 T = TypeVar("T")
 
-#: Overviews that are kept for rates and the small chart: some minutes while somebody looks.
-REMEMBERED = 150
-#: The most records of a shard that one list looks at: a page is read again and again. Commands look at more.
+#: How many overviews are kept for rates and the throughput sparkline. This covers a few minutes of viewing.
+OVERVIEW_HISTORY = 150
+#: How many records per shard a list reads. This is lower than in the CLI, because pages refresh continuously.
 LOOKED_AT = 300
-#: The most capabilities of which a page has the numbers.
+#: The maximum number of capabilities on a page.
 CAPABILITIES = 200
-#: The most characters of a value on a page of one thing.
-LONGEST_VALUE = 100_000
-#: The same where it is one of many.
-BRIEF = 160
-#: Outcome of an act -> how its page tells it. Only these words travel in a URL, so that no link can make up a text.
+#: Values are truncated to these lengths on detail pages and in lists.
+MAX_VALUE_CHARS = 100_000
+MAX_PREVIEW_CHARS = 160
+#: The message for each action outcome. URLs carry only the key, so a crafted link cannot inject a message.
 DONE = {
-    "answered": "Your answer is on record, and the run goes on.",
-    "asked": "It was asked to stop: its agent stops it as soon as it can.",
+    "answered": "Your answer was recorded, and the run continues.",
+    "asked": "Cancellation requested. The agent will stop the work as soon as it can.",
     "cancelled": "Cancelled.",
-    "changed": "Changed, for all agents at once.",
-    "closed": "Nothing was changed: it had ended already.",
-    "draining": "It finishes what it has begun, and leaves.",
-    "duplicate": "Nothing was changed: this had been done before.",
-    "missing": "Nothing was changed: it is gone.",
+    "changed": "Saved. The change applies to all agents immediately.",
+    "closed": "Nothing was changed: it has already ended.",
+    "draining": "The agent is draining. It will exit after finishing its running tasks.",
+    "duplicate": "Nothing was changed: this was already done.",
+    "missing": "Nothing was changed: it no longer exists.",
     "open": "Nothing was changed: it has not ended.",
-    "partly": "Some of them could not be done: they are still here, or were taken away meanwhile.",
+    "partly": "Some items could not be processed. They are still listed, or were removed in the meantime.",
     "paused": "Paused.",
-    "removed": "Removed.",
-    "replayed": "Queued again, with a fresh budget of attempts.",
-    "resumed": "It goes on.",
-    "signalled": "The signal is in the run's journal.",
-    "skipped": "Skipped: the next task of that key can begin.",
+    "removed": "Deleted.",
+    "replayed": "Queued again, with the retry count reset.",
+    "resumed": "Resumed.",
+    "signalled": "Signal sent.",
+    "skipped": "Skipped. The next task with that key can start.",
     "started": "Started.",
-    "stopped": "Stopped: the rest stays as it is.",
-    "terminated": "Ended at once.",
-    "unchanged": "Nothing was changed: it was so before.",
-    "unwanted": "Nothing was changed: this was a step of a run that has gone on or ended without it. "
-    "`streammesh run fork` does the step again, in a new run.",
+    "stopped": "Stopped. The remaining items were not processed.",
+    "terminated": "Terminated.",
+    "unchanged": "Nothing was changed: it was already in that state.",
+    "unwanted": "Nothing was changed: this task is a step of a run that no longer waits for it. "
+    "Use `streammesh run fork` to repeat the step in a new run.",
 }
 
 
-def _shown(value: Any) -> Any:
-    """Every expression of every template goes through here, before it is escaped."""
+def _sanitize(value: Any) -> Any:
+    """Make control characters visible. Jinja calls this for every expression, before HTML escaping."""
     return clean(value, lines=True) if isinstance(value, str) and not hasattr(value, "__html__") else value
 
 
@@ -90,27 +89,27 @@ class Console:
     access: Access
     looks: SharedLooks = field(default_factory=SharedLooks)
     #: The last overviews, oldest first.
-    past: deque[Overview] = field(default_factory=lambda: deque(maxlen=REMEMBERED))
-    #: Bulk acts that this console carries out; agents go on with them where it ends before.
-    _acts: set[asyncio.Task[None]] = field(default_factory=set)
-    #: By how many ms the mesh's clock is ahead of this process's monotonic one.
-    _ahead: float = 0.0
+    past: deque[Overview] = field(default_factory=lambda: deque(maxlen=OVERVIEW_HISTORY))
+    #: Bulk actions in progress. Agents take them over if the console exits.
+    _bulk_tasks: set[asyncio.Task[None]] = field(default_factory=set)
+    #: The mesh's clock minus this process's monotonic clock.
+    _clock_offset_ms: float = 0.0
     _reads: SharedReads | None = None
 
     @cached_property
     def templates(self) -> Environment:
-        made = Environment(
+        environment = Environment(
             loader=FileSystemLoader(Path(__file__).parent / "templates"),
             autoescape=True,
             undefined=StrictUndefined,
-            finalize=_shown,
+            finalize=_sanitize,
             trim_blocks=True,
             lstrip_blocks=True,
             auto_reload=False,
         )
-        made.filters |= {
+        environment.filters |= {
             "ago": _ago,
-            "brief": lambda value: truncated(json_text(redacted(value)), BRIEF),
+            "brief": lambda value: truncated(json_text(redacted(value)), MAX_PREVIEW_CHARS),
             "decoded": _decoded,
             "json": _json,
             "ms": ms_of,
@@ -118,71 +117,67 @@ class Console:
             "span": duration,
             "stamp": lambda ms: iso(ms)[:19].replace("T", " ") + " UTC",
         }
-        made.globals["version"] = streammesh.__version__
-        made.globals["ui"] = made.get_template("parts.html").module
-        return made
-
-    # -- data
+        environment.globals["version"] = streammesh.__version__
+        environment.globals["ui"] = environment.get_template("parts.html").module
+        return environment
 
     async def read(self, key: Hashable, read: Callable[[], Awaitable[T]], seconds: float = 1.0) -> T:
-        """The result of ``read``, shared by all pages that are open; see `SharedLooks.get`."""
+        """Return the result of `read`, cached for all open pages. See `SharedLooks.get`."""
         return await self.looks.get(key, read, seconds)
 
     async def overview(self) -> Overview:
-        """The numbers of the mesh, at most a second old."""
-        return await self.read("overview", self._look)
+        """Return the mesh overview, cached for one second."""
+        return await self.read("overview", self._read_overview)
 
-    async def _look(self) -> Overview:
-        seen = await self.mesh.status.overview(CAPABILITIES)
-        if self.past and seen.now_ms - self.past[-1].now_ms > 60_000:
+    async def _read_overview(self) -> Overview:
+        overview = await self.mesh.status.overview(CAPABILITIES)
+        if self.past and overview.now_ms - self.past[-1].now_ms > 60_000:
             self.past.clear()
-        self.past.append(seen)
-        self._ahead = seen.now_ms - time.monotonic() * 1000
-        return seen
+        self.past.append(overview)
+        self._clock_offset_ms = overview.now_ms - time.monotonic() * 1000
+        return overview
 
     @property
     def now(self) -> float:
-        """The mesh's clock, in ms, as it goes on since the last overview."""
-        return time.monotonic() * 1000 + self._ahead
+        """The mesh's time in ms, extrapolated from the last overview."""
+        return time.monotonic() * 1000 + self._clock_offset_ms
 
     async def questions(self) -> int:
-        """How many questions wait for people."""
+        """Count the open questions."""
         return await self.read("questions", self.mesh.inbox.count)
 
     @contextmanager
     def shared_reads(self) -> Iterator[None]:
-        """All that the body reads of the mesh is shared by the pages that are open: `store.shared_reads`."""
+        """Batch the Redis reads in this context and share them between pages. See `store.shared_reads`."""
         if self._reads is None:
             self._reads = SharedReads(lambda reads: self.mesh.store.read_together(reads))
-        before = SHARED.set(self._reads)
-        # Each page needs them: they are read together with what it reads first.
-        self.looks.begin("overview", self._look, 1.0)
+        reset_token = SHARED.set(self._reads)
+        # Every page needs these. Starting them now batches them with the page's first read.
+        self.looks.begin("overview", self._read_overview, 1.0)
         self.looks.begin("questions", self.mesh.inbox.count, 1.0)
         try:
             yield
         finally:
-            SHARED.reset(before)
+            SHARED.reset(reset_token)
 
     def carry_out(self, act: str) -> None:
-        """Do a bulk act to its end, while pages are served."""
+        """Run a bulk action to completion in the background."""
 
-        async def go() -> None:
+        async def run() -> None:
             with suppress(MeshError):
                 async for _ in self.mesh.bulk.carry_out(act):
                     pass
 
-        going = asyncio.create_task(go())
-        self._acts.add(going)
-        going.add_done_callback(self._acts.discard)
+        task = asyncio.create_task(run())
+        self._bulk_tasks.add(task)
+        task.add_done_callback(self._bulk_tasks.discard)
 
     async def close(self) -> None:
-        """End the reads and acts that go on: before the mesh is closed."""
-        for going in list(self._acts):
-            going.cancel()
-        await asyncio.gather(*self._acts, return_exceptions=True)
+        """Cancel pending reads and bulk actions. Call this before closing the mesh."""
+        for task in list(self._bulk_tasks):
+            task.cancel()
+        await asyncio.gather(*self._bulk_tasks, return_exceptions=True)
         await self.looks.close()
-
-    # -- pages
 
     async def page(
         self,
@@ -196,23 +191,25 @@ class Console:
         status: int = 200,
         **data: Any,
     ) -> Response:
-        """A page from its template, which gets ``data``. ``command`` are the words of the same command of streammesh,
-        ``acting`` those of one that acts, ``redis`` those of a like look by redis-cli. Raises MeshError where the
-        server does not answer."""
-        seen, questions = await asyncio.gather(self.overview(), self.questions())
+        """Render `template` with `data` inside the console layout. Raises `MeshError` if Redis is unavailable.
+
+        The footer shows equivalent commands. `command` and `acting` are the arguments of a `streammesh` query and
+        action, and `redis` holds the arguments for `redis-cli`.
+        """
+        overview, questions = await asyncio.gather(self.overview(), self.questions())
         cli = redis_cli(self.mesh.url)
-        who = who_asks(request)
+        who = current_user(request)
         text = self.templates.get_template(template).render(
             base=base_of(request),
             path=request.scope["path"].removeprefix(base_of(request)) or "/",
             mesh=self.mesh.namespace,
             title=title,
             now=self.now,
-            waiting={"/inbox": questions, "/dead": sum(one.dead for one in seen.capabilities)},
+            waiting={"/inbox": questions, "/dead": sum(status.dead for status in overview.capabilities)},
             who=who,
-            word=self.access.word(request, who),
-            read_only=self.access.read_only or only_looks(request),
-            leaves=self.access.identify is None,
+            csrf_token=self.access.csrf_token(request, who),
+            read_only=self.access.read_only or is_viewer(request),
+            can_log_out=self.access.identify is None,
             done=DONE.get(request.query_params.get("done", ""), ""),
             command=shlex.join(["streammesh", *command]) if command else "",
             acting=shlex.join(["streammesh", *acting]) if acting else "",
@@ -223,34 +220,34 @@ class Console:
         return HTMLResponse(text, status)
 
     def bare_page(self, request: Request, template: str, status: int = 200, **data: Any) -> Response:
-        """A page from its template, without the frame of the console; it needs no mesh."""
+        """Render `template` without the console layout and without reading from Redis."""
         text = self.templates.get_template(template).render(base=base_of(request), mesh=self.mesh.namespace, **data)
         return HTMLResponse(text, status)
 
     def forget(self) -> None:
-        """Read everything anew: somebody has changed something."""
+        """Invalidate all cached reads after a change."""
         self.looks.forget()
         if self._reads is not None:
             self._reads.forget()
 
     def done(self, request: Request, what: str, path: str | None = None) -> Response:
-        """After an act: back to the page, which says ``what`` was done, a word of DONE, or '' where it shows that."""
+        """Redirect after an action. `what` is the key of the message in `DONE`, or empty for no message."""
         self.forget()
         to = base_of(request) + path if path is not None else request.url.path
         return RedirectResponse(quote(to, safe="/~:") + (f"?done={quote(what)}" if what else ""), 303)
 
     def by(self, request: Request) -> str:
-        """Who does it, as records, journals and events tell it."""
-        return f"{who_asks(request)} via web"
+        """Return the actor name that records, journals and events store for this request."""
+        return f"{current_user(request)} via web"
 
 
-def unknown_act(verb: str | None) -> MeshError:
-    """The error for a form that names no act of its page."""
-    return InvalidPayload(f"{verb!r:.40} is no act of this page")
+def unknown_action(action: str | None) -> MeshError:
+    """Build the error for a form with an action that its page does not support."""
+    return InvalidPayload(f"{action!r:.40} is not an action of this page")
 
 
 def _decoded(text: str) -> Any:
-    """JSON in text as a value; other text as it is."""
+    """Decode `text` if it is JSON. Otherwise return it unchanged."""
     try:
         return codec.decode(text)
     except PayloadError:
@@ -258,7 +255,7 @@ def _decoded(text: str) -> Any:
 
 
 def ms_of(value: Any) -> float | None:
-    """ms since 1970 of a point in time: a datetime, ISO text, or ms; None for anything else."""
+    """Convert a datetime, ISO string or number to Unix time in ms. Return None for anything else."""
     if isinstance(value, datetime):
         return value.timestamp() * 1000
     try:
@@ -276,6 +273,6 @@ def _ago(ms: float, now: float) -> str:
 
 
 def _json(value: Any, indent: int | None = 2) -> str:
-    """A value as JSON for people, without its secrets."""
+    """Format a value as JSON, redacted and truncated."""
     text = json_text(redacted(value), indent=indent)
-    return text if len(text) <= LONGEST_VALUE else f"{text[:LONGEST_VALUE]}… ({len(text)} characters)"
+    return text if len(text) <= MAX_VALUE_CHARS else f"{text[:MAX_VALUE_CHARS]}… ({len(text)} characters)"

@@ -1,4 +1,4 @@
-"""The chart of the last day: bars of five minutes, drawn here, so that a browser needs nothing else for it."""
+"""Draws the 24-hour chart as SVG paths on the server, so that the browser needs no chart library."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from dataclasses import dataclass
 from streammesh.inspection.task_statistics import ALL, SLOT, Slot, TaskStatistics
 from streammesh.web.console import Console
 
-#: The height of the drawing; it is as wide as it has bars.
+#: The height in SVG units. Each bar is one unit wide.
 HEIGHT = 60
 
 
 @dataclass(frozen=True, slots=True)
 class DayChart:
-    """``succeeded`` and ``others`` are paths of an SVG, one on top of the other; ``top`` is the highest bar, in tasks a
-    second. ``waited`` and ``ran``: means of the last five minutes that had a task, in seconds."""
+    """A stacked bar chart. `succeeded` and `others` are SVG paths, and `top` is the peak in tasks per second.
+
+    `waited` and `ran` are the mean times in seconds for the latest interval that had tasks.
+    """
 
     width: int
     succeeded: str
@@ -28,9 +30,9 @@ class DayChart:
 
 
 async def day_chart(console: Console, capability: str = ALL) -> DayChart | None:
-    """That of a capability, or of all; None as long as it is being read, and where nothing was done in a day."""
+    """Return the chart for one capability or for all, or None if its data is still loading or empty."""
     if not console.past:
-        # The hours are those of the mesh's clock, which the first overview tells.
+        # The mesh's clock is unknown until the first overview has been read.
         return None
     mesh = console.mesh
     statistics = TaskStatistics(mesh.store, mesh.keys)
@@ -39,29 +41,29 @@ async def day_chart(console: Console, capability: str = ALL) -> DayChart | None:
 
 
 def drawn(slots: Sequence[Slot]) -> DayChart | None:
-    """The chart of ``slots``, oldest first; None where none has a task."""
-    top = max((one.succeeded + one.others for one in slots), default=0)
+    """Draw `slots`, which are sorted oldest first. Return None if no task ended in any of them."""
+    top = max((slot.succeeded + slot.others for slot in slots), default=0)
     if not top:
         return None
-    below = [one.succeeded * HEIGHT / top for one in slots]
-    above = [one.others * HEIGHT / top for one in slots]
-    busy = [one for one in slots if one.ran is not None]
+    below = [slot.succeeded * HEIGHT / top for slot in slots]
+    above = [slot.others * HEIGHT / top for slot in slots]
+    busy = [slot for slot in slots if slot.ran is not None]
     return DayChart(
         len(slots),
         _bars(below, [0.0] * len(slots)),
         _bars(above, below),
         top / SLOT,
-        sum(one.succeeded for one in slots),
-        sum(one.others for one in slots),
+        sum(slot.succeeded for slot in slots),
+        sum(slot.others for slot in slots),
         busy[-1].waited if busy else None,
         busy[-1].ran if busy else None,
     )
 
 
-def _bars(heights: Sequence[float], floors: Sequence[float]) -> str:
-    """Bars as one path; the lowest that is not 0 can still be seen."""
+def _bars(heights: Sequence[float], offsets: Sequence[float]) -> str:
+    """Draw the bars as one path. Non-zero bars are at least one unit high, so that they stay visible."""
     return "".join(
-        f"M{n} {HEIGHT - floor:.1f}v{-max(1.0, height):.1f}h1v{max(1.0, height):.1f}z"
-        for n, (height, floor) in enumerate(zip(heights, floors, strict=True))
+        f"M{n} {HEIGHT - offset:.1f}v{-max(1.0, height):.1f}h1v{max(1.0, height):.1f}z"
+        for n, (height, offset) in enumerate(zip(heights, offsets, strict=True))
         if height
     )

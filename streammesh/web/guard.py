@@ -1,8 +1,8 @@
-"""The door of the console: every request passes here, so no page and no act can forget a rule.
+"""ASGI middleware that applies the access rules and security headers to every request.
 
-A request is refused for a foreign host (421), without a session (the login page, or 401), as an act that another site
-may have sent (403), and as any act where the console is read-only (403). GET and HEAD change nothing in the mesh.
-The only pages that need no session are those of a link to one question, which has a key of its own.
+It rejects unknown hosts (421), requests without a session (401, or a redirect to the login page), cross-site actions
+(403), and actions without write access (403). GET and HEAD never change the mesh. Answer links carry a signed key and
+need no session.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from streammesh.web.access import LASTS, Access, QuestionLink, Viewer
+from streammesh.web.access import SESSION_LIFETIME_S, Access, QuestionLink, Viewer
 
 HEADERS = {
     "content-security-policy": (
@@ -26,47 +26,46 @@ HEADERS = {
         "form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
     ),
     "x-content-type-options": "nosniff",
-    # Not "no-referrer": on plain http a browser would then hide the origin of our own forms as well.
+    # With "no-referrer", browsers on plain HTTP would also omit the origin of the console's own forms.
     "referrer-policy": "same-origin",
     "cross-origin-opener-policy": "same-origin",
     "cross-origin-resource-policy": "same-origin",
 }
-#: Below this path are the questions that a link opens: the rest of the path is the id of one.
+#: The path prefix of answer links. The rest of the path is the question ID.
 ANSWERS = "/answer/"
-#: The most bytes of a form.
-LARGEST_FORM = 1024 * 1024
+MAX_FORM_BYTES = 1024 * 1024
 LoginPage = Callable[[Request, str, int], Awaitable[Response]]
 
 
 def base_of(request: Request) -> str:
-    """The path under which the console is mounted, without a slash at its end."""
+    """Return the path at which the console is mounted, without a trailing slash."""
     return str(request.scope.get("root_path", "")).rstrip("/")
 
 
-def who_asks(request: Request) -> str:
-    """The name of who has sent the request."""
+def current_user(request: Request) -> str:
+    """Return the name of the authenticated user."""
     return str(request.scope["streammesh.who"])
 
 
 def link_of(request: Request) -> QuestionLink:
-    """The link by which somebody without a session has come; its time is not over."""
+    """Return the verified, unexpired answer link of this request."""
     link: QuestionLink = request.scope["streammesh.link"]
     return link
 
 
-def only_looks(request: Request) -> bool:
-    """Whether the one who has sent the request may change nothing."""
+def is_viewer(request: Request) -> bool:
+    """Return whether the user has read-only access."""
     return isinstance(request.scope["streammesh.who"], Viewer)
 
 
 def form_of(request: Request) -> list[tuple[str, str]]:
-    """The fields of the form of an act, in their order."""
+    """Return the fields of the submitted form, in order."""
     found: list[tuple[str, str]] = request.scope["streammesh.form"]
     return found
 
 
 class Guard:
-    """Lets a request through to ``app``, or answers it. ``login`` makes the login page: request, remark, status."""
+    """Passes a request on to `app` or rejects it. `login(request, message, status)` renders the login page."""
 
     def __init__(self, app: ASGIApp, access: Access, login: LoginPage) -> None:
         self._app = app
@@ -79,121 +78,123 @@ class Guard:
             return
         request = Request(scope, receive)
 
-        async def sealed(message: Message) -> None:
+        async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
                 for name, value in HEADERS.items():
                     headers[name] = value
                 headers.setdefault("cache-control", "no-store")
-                # Starlette's trailing-slash redirects name the Host header, which behind a proxy may be an inner one.
+                # Starlette's trailing-slash redirects use the Host header, which may be internal behind a proxy.
                 path = headers.get("location", "").removeprefix(f"{request.url.scheme}://{request.url.netloc}")
                 if _is_local(path):
                     headers["location"] = path
             await send(message)
 
-        answer = await self._answer(request)
-        await (answer or self._app)(scope, receive, sealed)
+        response = await self._intercept(request)
+        await (response or self._app)(scope, receive, send_with_headers)
 
-    async def _answer(self, request: Request) -> Response | None:
-        """The answer to a request that goes no further; None for one that may pass."""
+    async def _intercept(self, request: Request) -> Response | None:
+        """Return the response for a request that the guard handles itself, or None to pass the request on."""
         access, path = self._access, request.scope["path"].removeprefix(base_of(request)) or "/"
         if path == "/healthz" and request.method != "POST":
-            # Probes have no token, and come by the address; it tells nothing but whether the mesh answers.
+            # Probes have no token and connect by IP address. The response reveals only whether Redis is up.
             return None
         if not access.known_host(request) and not access.has_token(request):
             host = request.headers.get("host", "")
-            return _refusal(
-                421, f"this console is not reached as {host!r:.80}; its operator may allow that: --allow-host"
-            )
+            return _error(421, f"the host name {host!r:.80} is not allowed; an operator can add it with --allow-host")
         if request.method not in ("GET", "HEAD", "POST"):
-            return _refusal(405, "the console knows GET and POST")
+            return _error(405, "the console supports only GET, HEAD and POST")
         if path.startswith("/static/"):
             return None
         if request.method == "POST":
             if not access.same_origin(request):
-                return _refusal(403, "this did not come from a page of the console, so it was not done")
+                return _error(403, "the request did not come from a console page, so nothing was done")
             form = await _read_form(request)
             if form is None:
-                return _refusal(413, f"a form has {LARGEST_FORM} bytes at most")
+                return _error(413, f"a form may have at most {MAX_FORM_BYTES} bytes")
             request.scope["streammesh.form"] = form
         if path.startswith(ANSWERS):
-            return self._by_link(request, path.removeprefix(ANSWERS))
+            return self._check_link(request, path.removeprefix(ANSWERS))
         if path == "/login" and access.identify is None:
-            return await self._enter(request)
+            return await self._handle_login(request)
         who = await access.who(request)
         if who is None:
-            return await self._unknown(request, path)
+            return await self._unauthenticated(request, path)
         request.scope["streammesh.who"] = who
         if path == "/logout" and request.method == "POST":
-            left = RedirectResponse(f"{base_of(request)}/login", 303)
-            left.delete_cookie(access.cookie, path=base_of(request) or "/")
-            return left
+            response = RedirectResponse(f"{base_of(request)}/login", 303)
+            response.delete_cookie(access.cookie, path=base_of(request) or "/")
+            return response
         if request.method == "POST":
             if access.read_only:
-                return _refusal(403, "this console is read-only: nothing was done")
-            if only_looks(request):
-                return _refusal(403, "you may look, and change nothing: the operator's token opens the rest")
-            if dict(form_of(request)).get("word") != access.word(request, who):
-                return _refusal(403, "this form is from another session: load its page again, and send it once more")
+                return _error(403, "this console is read-only: nothing was done")
+            if is_viewer(request):
+                return _error(403, "you have read-only access; log in with the operator token to make changes")
+            if dict(form_of(request)).get("word") != access.csrf_token(request, who):
+                return _error(403, "this form is from another session; reload the page and submit it again")
         return None
 
-    def _by_link(self, request: Request, id: str) -> Response | None:
-        """None for somebody whose link opens the question ``id``."""
+    def _check_link(self, request: Request, id: str) -> Response | None:
+        """Return an error response unless the request has a valid answer link for the question `id`."""
         link = self._access.question_link(id, request.query_params.get("key", ""))
         if link is None:
-            return _refusal(403, "this link opens no question of this mesh; was it copied whole?")
+            return _error(403, "this answer link is not valid; check that you copied all of it")
         if link.until <= time.time():
-            return _refusal(410, "the time of this link is over: ask for another one")
+            return _error(410, "this link has expired; ask for a new one")
         if self._access.read_only and request.method == "POST":
-            return _refusal(403, "this console is read-only: nothing was done")
+            return _error(403, "this console is read-only: nothing was done")
         request.scope["streammesh.link"] = link
         return None
 
-    async def _unknown(self, request: Request, path: str) -> Response:
+    async def _unauthenticated(self, request: Request, path: str) -> Response:
         if self._access.identify is not None:
-            return _refusal(403, "you have no access to this console")
+            return _error(403, "you have no access to this console")
         if request.method == "GET" and "text/html" in request.headers.get("accept", ""):
             query = f"?{request.url.query}" if request.url.query else ""
             return RedirectResponse(f"{base_of(request)}/login?to={quote(path + query, safe='')}", 303)
-        refused = _refusal(401, "give the console's token: Authorization: Bearer …")
-        refused.headers["www-authenticate"] = "Bearer"
-        return refused
+        response = _error(401, "send the console token in the header Authorization: Bearer …")
+        response.headers["www-authenticate"] = "Bearer"
+        return response
 
-    async def _enter(self, request: Request) -> Response:
-        """The login page, and what it and a one-time link do."""
+    async def _handle_login(self, request: Request) -> Response:
+        """Show the login page, or log in with a token or a one-time code."""
         if request.method != "POST":
             code = request.query_params.get("code")
             if code is None:
                 return await self._login(request, "", 200)
             cookie = self._access.redeem(code)
             if cookie:
-                return self._welcome(request, cookie, "/")
+                return self._start_session(request, cookie, "/")
             if cookie is None:
-                return await self._login(request, "This link is of another console, or of one that was restarted.", 403)
-            return await self._login(request, "This link has been used. Give the token, or print a new link.", 410)
+                return await self._login(
+                    request, "This link is for another console, or the console has restarted.", 403
+                )
+            return await self._login(request, "This link has been used. Enter the token, or create a new link.", 410)
         address = request.client.host if request.client else ""
         if not self._access.tries_left(address):
-            return await self._login(request, "Too many wrong tokens from your address: try again in a minute.", 429)
+            return await self._login(request, "Too many failed logins from your address. Try again in a minute.", 429)
         form = dict(form_of(request))
         who = self._access.named(form.get("token", "").strip(), form.get("name", ""))
         if who is None:
             self._access.tries_left(address, failed=True)
-            return await self._login(request, "That is not the token of this console.", 403)
+            return await self._login(request, "Invalid token.", 403)
         to = form.get("to", "")
-        return self._welcome(request, self._access.session(who), to if _is_local(to) else "/")
+        return self._start_session(request, self._access.session(who), to if _is_local(to) else "/")
 
-    def _welcome(self, request: Request, cookie: str, to: str) -> Response:
-        """Set the cookie, and go on by a page of our own: browsers would not send a strict cookie to where a link in a
-        mail or chat redirects."""
+    def _start_session(self, request: Request, cookie: str, to: str) -> Response:
+        """Set the session cookie and redirect through an HTML page.
+
+        Browsers do not send a `SameSite=Strict` cookie after an HTTP redirect that started in an email or chat.
+        """
         target = escape(base_of(request) + to, quote=True)
         page = HTMLResponse(
             '<!doctype html><meta charset="utf-8"><title>streammesh</title><link rel="icon" href="data:,">'
-            f'<meta http-equiv="refresh" content="0;url={target}"><p><a href="{target}">Go on to the console</a>'
+            f'<meta http-equiv="refresh" content="0;url={target}"><p><a href="{target}">Continue to the console</a>'
         )
         page.set_cookie(
             self._access.cookie,
             cookie,
-            max_age=LASTS,
+            max_age=SESSION_LIFETIME_S,
             path=base_of(request) or "/",
             httponly=True,
             samesite="strict",
@@ -203,19 +204,19 @@ class Guard:
 
 
 def _is_local(path: str) -> bool:
-    """Whether a page of the console has that path: nothing that a browser takes for another site."""
+    """Return whether `path` is a local path that no browser would interpret as another site."""
     return path.startswith("/") and not path.startswith("//") and path.isprintable() and "\\" not in path
 
 
-def _refusal(status: int, why: str) -> Response:
+def _error(status: int, why: str) -> Response:
     return PlainTextResponse(f"{HTTPStatus(status).phrase}: {why}\n", status)
 
 
 async def _read_form(request: Request) -> list[tuple[str, str]] | None:
-    """The fields of the body; None where it is too large."""
+    """Parse the form in the request body, or return None if it is too large."""
     body = b""
     async for part in request.stream():
         body += part
-        if len(body) > LARGEST_FORM:
+        if len(body) > MAX_FORM_BYTES:
             return None
     return parse_qsl(body.decode(errors="replace"), keep_blank_values=True)

@@ -1,4 +1,4 @@
-"""Hides secrets in what the console shows: the values of names such as password, api_key or authorization."""
+"""Hides values whose names suggest a secret, such as `password`, `api_key` or `authorization`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 HIDDEN = "(hidden)"
 _WORDS = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")
-#: ``tokens`` is not one of them: max_tokens is a number that people look for.
+#: `tokens` is not matched, because `max_tokens` is a number that users need to see.
 _SECRET = re.compile(r"passwords?|passwd|passphrase|secrets?|token|authorization|cookies?|credentials?|apikey")
 
 
@@ -19,10 +19,10 @@ def _is_secret(name: str) -> bool:
 
 
 def redacted(value: Any) -> Any:
-    """A JSON value with ``(hidden)`` in place of its secrets."""
+    """Return a copy of a JSON value with its secrets replaced by `(hidden)`."""
     if isinstance(value, Mapping):
         return {
-            name: HIDDEN if _is_secret(str(name)) and one not in (None, "") else redacted(one)
-            for name, one in value.items()
+            name: HIDDEN if _is_secret(str(name)) and item not in (None, "") else redacted(item)
+            for name, item in value.items()
         }
-    return [redacted(one) for one in value] if isinstance(value, list | tuple) else value
+    return [redacted(item) for item in value] if isinstance(value, list | tuple) else value

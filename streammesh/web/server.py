@@ -1,4 +1,4 @@
-"""Serves the console on a port of its own, within the event loop of the caller."""
+"""Serves the console with uvicorn in the caller's event loop."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from streammesh.errors import ConfigError
 
-#: Seconds that open requests have to end when the console stops.
-GRACE = 2
+#: How long open requests may take to finish when the console stops.
+SHUTDOWN_TIMEOUT_S = 2
 
 
 class _Server(uvicorn.Server):
-    """One that leaves the signals to the caller."""
+    """A uvicorn server that leaves signal handling to the caller."""
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -25,19 +25,21 @@ class _Server(uvicorn.Server):
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """A socket that listens there; port 0 is any free one. Raises ConfigError."""
+    """Open a listening socket. Port 0 picks a free port. Raises `ConfigError`."""
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         return socket.create_server((host, port), family=family)
     except OSError as error:
         raise ConfigError(
-            f"the console cannot listen on {host} port {port}: {error.strerror}; --port 0 takes a free one"
+            f"the console cannot listen on {host} port {port}: {error.strerror}; use --port 0 to pick a free port"
         ) from None
 
 
-def _below(base: str, app: ASGIApp) -> ASGIApp:
-    """``app`` with its links below ``base``. Requests may come with or without that prefix: some proxies strip it, and
-    probes and Prometheus bypass the proxy."""
+def _with_base_path(base: str, app: ASGIApp) -> ASGIApp:
+    """Wrap `app` so that its links start with `base`.
+
+    Requests may omit the prefix, because some proxies strip it, and probes and Prometheus bypass the proxy.
+    """
 
     async def mounted(scope: Scope, receive: Receive, send: Send) -> None:
         path = scope["path"]
@@ -50,10 +52,10 @@ def _below(base: str, app: ASGIApp) -> ASGIApp:
 
 @contextlib.asynccontextmanager
 async def served(app: ASGIApp, listening: socket.socket, base: str = "") -> AsyncIterator[None]:
-    """Answer requests on that socket, for paths below ``base``, as long as the body runs."""
+    """Serve `app` on the socket, under the path prefix `base`, until the context exits."""
     if base:
-        app = _below(base, app)
-    # The application has no access log: ids and one-time codes are in its paths.
+        app = _with_base_path(base, app)
+    # The access log is off because URLs contain IDs and one-time login codes.
     config = uvicorn.Config(
         app,
         lifespan="off",
@@ -61,7 +63,7 @@ async def served(app: ASGIApp, listening: socket.socket, base: str = "") -> Asyn
         log_level="warning",
         access_log=False,
         server_header=False,
-        timeout_graceful_shutdown=GRACE,
+        timeout_graceful_shutdown=SHUTDOWN_TIMEOUT_S,
     )
     server = _Server(config)
     serving = asyncio.create_task(server.serve([listening]), name="console")

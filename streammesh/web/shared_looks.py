@@ -1,4 +1,4 @@
-"""Reads of the mesh that all open pages share: ten tabs cost what one costs, and closed ones cost nothing."""
+"""A read cache that all open pages share, so that ten browser tabs cost Redis no more than one."""
 
 from __future__ import annotations
 
@@ -10,19 +10,17 @@ from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
 
-#: The share of the time that one kind of read may take: a slow one is repeated less often.
-SHARE = 0.1
-#: Seconds that a page waits for a new result where it has an older one, or can do without.
-MOMENT = 0.25
-#: Seconds for which an outdated result is kept.
-OLD = 60
-#: The most results that are kept.
-KEPT = 500
+#: The fraction of the time that one read may keep running. Slow reads are refreshed less often.
+MAX_DUTY_CYCLE = 0.1
+#: How long a page waits for a refresh if it has a stale result or the data is optional.
+REFRESH_WAIT_S = 0.25
+STALE_RETENTION_S = 60
+MAX_ENTRIES = 500
 
 
 @dataclass(slots=True)
-class _Look:
-    """A read that goes on, or its result, which is good until a moment of the monotonic clock; and the one before."""
+class _CacheEntry:
+    """A pending or finished read, the previous successful read, and the expiry time on the monotonic clock."""
 
     reading: asyncio.Task[Any]
     before: asyncio.Task[Any] | None = None
@@ -30,71 +28,71 @@ class _Look:
 
 
 class SharedLooks:
-    """Keeps what was read for a moment; whoever asks while a read goes on waits for that one."""
+    """Caches reads briefly. Concurrent requests for the same key share one read."""
 
     def __init__(self) -> None:
-        self._looks: dict[Hashable, _Look] = {}
+        self._entries: dict[Hashable, _CacheEntry] = {}
 
     async def get(self, key: Hashable, read: Callable[[], Awaitable[T]], seconds: float = 1.0) -> T:
-        """The result of ``read``, at most ``seconds`` old, or older where it takes long. Raises what it raises."""
-        look = self._look(key, read, seconds)
-        if look.before is not None and not await _soon(look.reading):
-            return cast(T, look.before.result())
-        # A browser that goes away takes the answer from nobody else.
-        return cast(T, await asyncio.shield(look.reading))
+        """Return the result of `read`, cached for `seconds`, or a stale result if it is slow. Exceptions propagate."""
+        entry = self._entry(key, read, seconds)
+        if entry.before is not None and not await _finishes_soon(entry.reading):
+            return cast(T, entry.before.result())
+        # A client that disconnects must not cancel the read for other clients.
+        return cast(T, await asyncio.shield(entry.reading))
 
     def begin(self, key: Hashable, read: Callable[[], Awaitable[Any]], seconds: float) -> None:
-        """Read now what somebody asks for in a moment."""
-        self._look(key, read, seconds)
+        """Prefetch a result that will be needed shortly."""
+        self._entry(key, read, seconds)
 
     async def soon(self, key: Hashable, read: Callable[[], Awaitable[T]], seconds: float) -> T | None:
-        """The same for a part that a page can do without: None where there is no result yet."""
-        look = self._look(key, read, seconds)
-        if await _soon(look.reading):
-            return cast(T, look.reading.result())
-        return cast(T, look.before.result()) if look.before is not None else None
+        """Like `get`, but return None instead of waiting for a slow first result."""
+        entry = self._entry(key, read, seconds)
+        if await _finishes_soon(entry.reading):
+            return cast(T, entry.reading.result())
+        return cast(T, entry.before.result()) if entry.before is not None else None
 
-    def _look(self, key: Hashable, read: Callable[[], Awaitable[Any]], seconds: float) -> _Look:
-        look = self._looks.get(key)
-        if look is None or look.until <= time.monotonic():
-            last = look.reading if look and not look.reading.cancelled() and not look.reading.exception() else None
-            self._tidy()
-            look = self._looks[key] = _Look(asyncio.create_task(self._timed(key, read, seconds)), last)
-            # Its error may find nobody any more who waits for it.
-            look.reading.add_done_callback(lambda done: done.cancelled() or done.exception())
-        return look
+    def _entry(self, key: Hashable, read: Callable[[], Awaitable[Any]], seconds: float) -> _CacheEntry:
+        entry = self._entries.get(key)
+        if entry is None or entry.until <= time.monotonic():
+            last = entry.reading if entry and not entry.reading.cancelled() and not entry.reading.exception() else None
+            self._evict()
+            entry = self._entries[key] = _CacheEntry(asyncio.create_task(self._timed(key, read, seconds)), last)
+            # Retrieve the exception, in case no request is waiting for the result anymore.
+            entry.reading.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return entry
 
     async def _timed(self, key: Hashable, read: Callable[[], Awaitable[T]], seconds: float) -> T:
-        began = time.monotonic()
+        started = time.monotonic()
         try:
             return await read()
         finally:
             now = time.monotonic()
-            look = self._looks.get(key)
-            if look is not None and look.reading is asyncio.current_task():
-                look.until = now + max(seconds, (now - began) / SHARE)
+            entry = self._entries.get(key)
+            if entry is not None and entry.reading is asyncio.current_task():
+                entry.until = now + max(seconds, (now - started) / MAX_DUTY_CYCLE)
 
     def forget(self) -> None:
-        """Read everything anew: somebody has changed something."""
-        self._looks.clear()
+        """Invalidate all cached results."""
+        self._entries.clear()
 
     async def close(self) -> None:
-        """End the reads that go on."""
-        reading = [look.reading for look in self._looks.values()]
-        for one in reading:
-            one.cancel()
+        """Cancel the pending reads."""
+        reading = [entry.reading for entry in self._entries.values()]
+        for task in reading:
+            task.cancel()
         await asyncio.gather(*reading, return_exceptions=True)
-        self._looks.clear()
+        self._entries.clear()
 
-    def _tidy(self) -> None:
+    def _evict(self) -> None:
         now = time.monotonic()
-        for key in [key for key, look in self._looks.items() if look.until + OLD <= now]:
-            del self._looks[key]
-        while len(self._looks) >= KEPT:
-            del self._looks[next(iter(self._looks))]
+        for key in [key for key, entry in self._entries.items() if entry.until + STALE_RETENTION_S <= now]:
+            del self._entries[key]
+        while len(self._entries) >= MAX_ENTRIES:
+            del self._entries[next(iter(self._entries))]
 
 
-async def _soon(reading: asyncio.Task[Any]) -> bool:
-    """Whether it ends within a moment."""
-    done, _ = await asyncio.wait({reading}, timeout=MOMENT)
+async def _finishes_soon(reading: asyncio.Task[Any]) -> bool:
+    """Return whether the read finishes within `REFRESH_WAIT_S`."""
+    done, _ = await asyncio.wait({reading}, timeout=REFRESH_WAIT_S)
     return bool(done)

@@ -1,4 +1,4 @@
-"""A run as a waterfall: each step a bar on one line of time. Pure: numbers in, numbers out."""
+"""Lays out a run's steps as bars on a timeline."""
 
 from __future__ import annotations
 
@@ -7,17 +7,16 @@ from dataclasses import dataclass
 
 from streammesh.inspection.run_history import Step
 
-#: The width of the line of time, in units of the drawing, and of the smallest bar that can be seen.
+#: Widths are in SVG units.
 WIDTH = 1000
-THINNEST = 4
-#: The marks under the line.
-MARKS = 5
+MIN_BAR_WIDTH = 4
+AXIS_TICKS = 5
 _OPEN = frozenset(("queued", "delayed", "running", "waiting", "parked", "begun"))
 
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """A step and its place; ``width`` is 0 where its times are not known. ``since`` is seconds after the start."""
+    """A step's position. `width` is 0 if its times are unknown. `since` is its offset from the start in seconds."""
 
     step: Step
     x: int
@@ -29,14 +28,14 @@ class Bar:
 
 @dataclass(frozen=True, slots=True)
 class Waterfall:
-    """The bars in the order of the journal, and the seconds that the marks of the axis stand for."""
+    """The bars in journal order, and the axis ticks in seconds."""
 
     bars: tuple[Bar, ...]
     marks: tuple[float, ...]
 
 
 def waterfall(steps: Sequence[Step], began: float | None, until: float) -> Waterfall:
-    """``began``: the start of the run, ``until``: its end, or now; in ms."""
+    """Lay out `steps` between the run's start `began` and its end or the current time `until`, both in ms."""
     times = [at for step in steps for at in (step.began, step.ended) if at is not None]
     first = min([*times, began if began is not None else until])
     span = max(1.0, max([until, *(at for at in times if at <= until)]) - first)
@@ -48,8 +47,8 @@ def waterfall(steps: Sequence[Step], began: float | None, until: float) -> Water
         if start is None:
             return Bar(step, 0, 0, None, None, is_open)
         end = max(start, end if end is not None else start)
-        x = min(WIDTH - THINNEST, round((start - first) / span * WIDTH))
-        width = min(WIDTH - x, max(THINNEST, round((end - start) / span * WIDTH)))
+        x = min(WIDTH - MIN_BAR_WIDTH, round((start - first) / span * WIDTH))
+        width = min(WIDTH - x, max(MIN_BAR_WIDTH, round((end - start) / span * WIDTH)))
         return Bar(step, x, width, (start - first) / 1000, (end - start) / 1000, is_open)
 
-    return Waterfall(tuple(map(bar, steps)), tuple(span / 1000 * n / (MARKS - 1) for n in range(MARKS)))
+    return Waterfall(tuple(map(bar, steps)), tuple(span / 1000 * n / (AXIS_TICKS - 1) for n in range(AXIS_TICKS)))

@@ -10,7 +10,7 @@ import pytest
 
 import streammesh
 from streammesh import Agent, Mesh
-from streammesh.inspection.doctor import _ASIDE, TOLD_FOR, examine_mesh
+from streammesh.inspection.doctor import _INCIDENTS, INCIDENT_WINDOW_MS, examine_mesh
 from streammesh.testing.until_idle import run_until_idle
 
 LUA = "".join(path.read_text() for path in (Path(streammesh.__file__).parent / "lua").rglob("*.lua"))
@@ -31,7 +31,7 @@ def test_every_kind_that_says_so_is_told() -> None:
     aside = {
         kind for kind in TOLD if re.search(r"set_aside|unusable|too_large|lost|recreated|poison|went_back|held", kind)
     }
-    assert aside == set(_ASIDE)
+    assert aside == set(_INCIDENTS)
 
 
 async def test_garbage_that_was_set_aside_is_told_with_its_cure(mesh: Mesh) -> None:
@@ -60,7 +60,7 @@ async def test_garbage_that_was_set_aside_is_told_with_its_cure(mesh: Mesh) -> N
 async def test_the_tail_is_read_bounded_and_not_beyond_an_hour(mesh: Mesh) -> None:
     now = await mesh.status.now_ms()
     events = mesh.keys.events(1)
-    add = ("XADD", events, f"{now - TOLD_FOR - 5000}-0", "type", "clock.went_back", "ms", 7)
+    add = ("XADD", events, f"{now - INCIDENT_WINDOW_MS - 5000}-0", "type", "clock.went_back", "ms", 7)
     await mesh.store.command(*add)
     assert await told(mesh, "clock.went_back") == []
     for start in range(0, 12_000, 2_000):

@@ -10,7 +10,7 @@ import pytest
 from streammesh import Mesh
 from streammesh.errors import ConfigError
 from streammesh.web import Viewer, create_app
-from streammesh.web.access import TRIES, Access
+from streammesh.web.access import MAX_LOGIN_FAILURES, Access
 from streammesh.web.application import PAGES, application_of
 from streammesh.web.console import Console
 from streammesh.web.guard import HEADERS
@@ -39,11 +39,11 @@ async def test_a_link_opens_one_session_and_the_token_any_number(stranger: Brows
     assert (await stranger.request("GET", "/login?code=made-up")).status == 403
 
     sent = await stranger.get("/tasks?state=dead")
-    assert "Come in" in sent.text
+    assert "Log in" in sent.text
     await stranger.submit("/login", token="a-token-of-the-tests", name="Ada", to="/tasks?state=dead")
     assert "Ada" in (await stranger.get("/")).text
     left = await stranger.submit("/logout")
-    assert "Come in" in left.text
+    assert "Log in" in left.text
 
 
 async def test_a_session_is_signed_and_ends(
@@ -64,8 +64,8 @@ async def test_a_session_is_signed_and_ends(
 
 
 async def test_tokens_cannot_be_guessed_in_a_row(stranger: Browser) -> None:
-    answers = [(await stranger.submit("/login", token=f"guess {n}")).status for n in range(TRIES + 1)]
-    assert answers == [403] * TRIES + [429]
+    answers = [(await stranger.submit("/login", token=f"guess {n}")).status for n in range(MAX_LOGIN_FAILURES + 1)]
+    assert answers == [403] * MAX_LOGIN_FAILURES + [429]
     assert (await stranger.submit("/login", token="a-token-of-the-tests")).status == 429
 
 
@@ -185,7 +185,7 @@ async def test_viewers_see_everything_and_change_nothing(mesh: Mesh) -> None:
     assert viewer.page.text.count('method="post"') == 1  # to leave
     assert page.status == 200
     refused = await viewer.submit("/tasks/t-1", act="cancel")
-    assert (refused.status, "you may look" in refused.text) == (403, True)
+    assert (refused.status, "read-only access" in refused.text) == (403, True)
     bearer = {"accept": "*/*", "authorization": "Bearer a-token-of-viewers"}
     assert (await Browser(viewer.app).request("GET", "/metrics", **bearer)).status == 200
     # The same cookie is of no use where the viewers' token is another one.
@@ -199,7 +199,7 @@ async def test_viewers_see_everything_and_change_nothing(mesh: Mesh) -> None:
 
 
 def test_a_console_without_rules_is_refused() -> None:
-    with pytest.raises(ConfigError, match="everybody"):
+    with pytest.raises(ConfigError, match="needs token="):
         create_app(Mesh("memory://x", "mesh", shards=None, patience=None, name="x", unsafe=False))
     with pytest.raises(ConfigError, match="5 characters"):
         Access("short")

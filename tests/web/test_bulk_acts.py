@@ -101,7 +101,7 @@ async def test_a_person_types_how_many_are_meant(mesh: Mesh, browser: Browser) -
         in (await browser.get("/tasks?state=queued&capability=read")).text
     )
     place = "/bulk/new?verb=cancel&state=queued&capability=read"
-    assert "101 match: capability read, state queued" in (await browser.get(place)).words
+    assert "101 matches: capability read, state queued" in (await browser.get(place)).words
     assert "streammesh task cancel --state queued -c read" in browser.page.words
     choice = {"verb": "cancel", "state": "queued", "capability": "read", "count": "101"}
     refused = await browser.submit(place, **choice)

@@ -104,5 +104,5 @@ async def test_a_link_in_a_mail_is_answered_on_another_machine(mesh: Mesh, serve
             page = await context.new_page()
             await page.goto(f"{place}/answer/r-1/ask.0?key={key}")
             await page.get_by_role("button", name="refund").click()
-            await expect(page.get_by_role("status")).to_contain_text("Your answer is on record")
+            await expect(page.get_by_role("status")).to_contain_text("Your answer was recorded")
             assert await context.cookies() == []

@@ -89,7 +89,7 @@ async def test_an_operators_morning(mesh: Mesh, serve: Serve, browser: Browser) 
     await mesh.results(tasks, raising=False)
     assert "3 dead" in (await browser.get("/")).words
     for place in ("/", "/capabilities/charge"):
-        await eventually(lambda place=place: _reads(browser, place, "0 succeeded, 3 ended in another way"))  # type: ignore[misc]
+        await eventually(lambda place=place: _reads(browser, place, "0 succeeded, 3 did not succeed"))  # type: ignore[misc]
         assert '<path class="bad" d="M287 ' in browser.page.text
     causes = await browser.get("/dead")
     assert "failed: ValueError: order … is too large charge" in causes.words
@@ -98,14 +98,16 @@ async def test_an_operators_morning(mesh: Mesh, serve: Serve, browser: Browser) 
     listed = [one.partition('"')[0] for one in letters.text.split('name="letter" checked value="')[1:]]
     places = {place.split()[-1]: place for place in listed}
     assert sorted(places) == ["a-1", "b-2", "c-3"]
-    assert "Payload of the last one" in letters.words
+    assert "Latest payload" in letters.words
     assert "order: 103" in letters.words or '"order": 103' in letters.words
     assert f"streammesh dead ls -c charge --error '{PATTERN}' streammesh dead replay -c charge" in letters.words
     asked = await browser.submit(f"/dead/{group}", ("letter", places["c-3"]), act="remove")
-    assert "Remove these dead letters? They are gone for good, and their tasks stay undone. c-3" in asked.words
+    assert (
+        "Delete these dead letters? They are deleted permanently, and their tasks are not retried. c-3" in asked.words
+    )
     assert await mesh.dead.counts() == {"charge": 3}
     kept = await browser.submit(f"/dead/{group}", *asked.hidden)
-    assert "Removed." in kept.text
+    assert "Deleted." in kept.text
     assert "c-3" not in kept.words
     assert "its dead letter was removed, but `streammesh task retry c-3`" in (await browser.get("/tasks/c-3")).words
     await browser.get(f"/dead/{group}")
@@ -122,7 +124,7 @@ async def test_an_operators_morning(mesh: Mesh, serve: Serve, browser: Browser) 
     wrong = await browser.submit("/inbox/r-1/ask.0", answer="perhaps")
     assert (wrong.status, "expected one of refund, refuse" in wrong.words) == (400, True)
     on = await browser.submit("/inbox/r-1/ask.0", answer="refund", note="it was broken")
-    assert "Your answer is on record" in on.text
+    assert "Your answer was recorded" in on.text
     late = await browser.submit("/inbox/r-1/ask.0", answer="refuse")
     assert (late.status, "ada has answered question" in late.words) == (409, True)
     await parked(mesh, "r-1", "ask.1")
@@ -141,7 +143,7 @@ async def test_an_operators_morning(mesh: Mesh, serve: Serve, browser: Browser) 
     await eventually(lambda: _reads(browser, "/limits", "0 of 3 in use"))
     assert "set by ada via web" in (await browser.submit("/limits", limit="till", act="set", concurrency="9")).words
     assert (await mesh.limits.get("till")).concurrency == 9  # type: ignore[union-attr]
-    assert "in the code" in (await browser.get("/limits")).words
+    assert "Reset to code values" in (await browser.get("/limits")).words
     await browser.submit("/limits", limit="till", act="reset")
     assert (await mesh.limits.get("till")).concurrency == 3  # type: ignore[union-attr]
 
@@ -153,14 +155,14 @@ async def test_an_operators_morning(mesh: Mesh, serve: Serve, browser: Browser) 
     assert "by ada" not in (await browser.get("/events?kind=acts&word=olga")).words
     assert "limit.changed limit till by ada via web" in (await browser.get("/events?word=ada")).words
 
-    assert "takes no new ones, and its process ends" in (await browser.get(f"/agents/{agent}")).words
+    assert "finishes its tasks and exits" in (await browser.get(f"/agents/{agent}")).words
     asked = await browser.submit(f"/agents/{agent}", act="drain")
-    assert f"{agent} Drain this agent No, go back" in asked.words
+    assert f"{agent} Drain this agent Go back" in asked.words
     assert [one.state for one in await mesh.agents()] == ["ready"]
-    assert "leaves" in (await browser.submit(f"/agents/{agent}", *asked.hidden)).text
+    assert "is draining" in (await browser.submit(f"/agents/{agent}", *asked.hidden)).text
     await eventually(lambda: _no_agents(mesh))
     gone = await browser.get(f"/agents/{agent}")
-    assert (gone.status, "ago, when it had finished its tasks." in gone.words) == (404, True)
+    assert (gone.status, "ago, after finishing its tasks." in gone.words) == (404, True)
 
 
 async def _reads(browser: Browser, path: str, words: str) -> bool:
@@ -192,9 +194,9 @@ async def test_tasks_are_found_explained_cancelled_and_run_again(mesh: Mesh, bro
     assert (await browser.get("/tasks/none")).status == 404
     nothing = await browser.get("/find?id=none")
     assert (nothing.status, '<nav aria-label="Pages"' in nothing.text) == (404, True)
-    assert "That is not here nothing in this mesh has the id or name 'none'" in nothing.words
+    assert "Not found nothing in this mesh has the id or name 'none'" in nothing.words
     await mesh.enqueue_many("read", [{}] * 51)
-    assert "The newest 50. Show 300" in (await browser.get("/tasks")).words
+    assert "Showing the newest 50. Show 300" in (await browser.get("/tasks")).words
     assert (await browser.get("/tasks?state=open&capability=&limit=300")).text.count('<td class="id">') == 52
 
 
@@ -230,8 +232,8 @@ async def test_a_run_is_paused_resumed_and_ended(mesh: Mesh, browser: Browser) -
     assert "paused by ada via web" in (await browser.submit("/runs/d-1", act="pause")).words
     await browser.submit("/runs/d-1", act="resume")
     await browser.submit("/runs/d-1", act="cancel", sure="yes")
-    assert "Ended at once" in (await browser.submit("/runs/d-1", act="terminate", sure="yes")).text
-    assert "had ended already" in (await browser.submit("/runs/d-1", act="cancel", sure="yes")).text
+    assert "Terminated." in (await browser.submit("/runs/d-1", act="terminate", sure="yes")).text
+    assert "has already ended" in (await browser.submit("/runs/d-1", act="cancel", sure="yes")).text
     acts = (await browser.get("/events?kind=acts")).words
     for verb in ("pause", "resume", "cancel", "terminate"):
         assert f"run.{verb} run d-1 by ada via web" in acts
@@ -299,7 +301,8 @@ async def test_an_answer_needs_no_quotes(mesh: Mesh, serve: Serve, browser: Brow
     await parked(mesh, "r-1", "ask.1")
     form = (await browser.get("/inbox/r-1/ask.1")).text
     assert "<option>drop</option>" in form
-    assert form.count("as JSON") == 1
+    assert "JSON" not in form
+    assert 'name="field.price" value="" inputmode="decimal"' in form
     fields = {"action": "drop", "price": "12.5", "note": "too dark", "title": ""}
     await browser.submit("/inbox/r-1/ask.1", *((f"field.{name}", said) for name, said in fields.items()))
     assert await run.result(20) == ["CARD", "drop", "12.5", "too dark", "untitled"]
@@ -316,11 +319,11 @@ async def test_a_server_that_is_away_is_named_and_comes_back(tmp_path: Path, acc
             await mesh.enqueue("read", id="t-1")
             assert (await browser.get("/tasks/t-1")).status == 200
             server.stop()
-            await eventually(lambda: _reads(browser, "/", "The server does not answer"))
+            await eventually(lambda: _reads(browser, "/", "Redis is unavailable"))
             assert browser.page.status == 503
             probe = Browser(browser.app)
             # It may say for a second more what it saw last.
-            await eventually(lambda: _reads(probe, "/healthz", "the mesh does not answer"))
+            await eventually(lambda: _reads(probe, "/healthz", "Redis is unavailable"))
             assert probe.page.status == 503
             assert server.url.partition("//")[2].partition("/")[0] in browser.page.words
             server.start()
@@ -382,9 +385,9 @@ async def test_a_limit_says_who_holds_it(mesh: Mesh, serve: Serve, browser: Brow
 
     await serve(agent)
     await mesh.enqueue("book", id="b-0")
-    await eventually(lambda: _reads(browser, "/limits", "1 of 1 in use · 0 wait"))
+    await eventually(lambda: _reads(browser, "/limits", "1 of 1 in use · 0 waiting"))
     await mesh.enqueue("book", id="b-1")
-    await eventually(lambda: _reads(browser, "/capabilities/book", "limit ledger : 1 of 1 in use. b-0 has had a slot"))
+    await eventually(lambda: _reads(browser, "/capabilities/book", "limit ledger : 1 of 1 in use. b-0 has held a slot"))
     assert 'href="/limits#limit-ledger"' in browser.page.text
     found = await browser.request("GET", "/find?id=ledger")
     assert found.headers["location"] == "/limits#limit-ledger"
@@ -394,12 +397,12 @@ async def test_a_limit_says_who_holds_it(mesh: Mesh, serve: Serve, browser: Brow
     )
     assert "1 of 1 in use · 500 in 60 s" in changed.words
     nothing = await browser.submit("/limits", limit="ledger", act="set", concurrency="", rate="")
-    assert (nothing.status, "say how many tasks run at once" in nothing.words) == (400, True)
+    assert (nothing.status, "enter a concurrency or a rate" in nothing.words) == (400, True)
 
     await mesh.results([await mesh.enqueue("say", n=0, key="ada", id="s-0")], raising=False)
     last = await mesh.enqueue("say", n=1, key="ada", id="s-1")
-    await eventually(lambda: _reads(browser, "/capabilities/say", "s-0 is dead, and holds up key ada"))
-    assert "s-0 is dead, and holds up key ada Skip it" in (await browser.get("/limits")).words
+    await eventually(lambda: _reads(browser, "/capabilities/say", "s-0 is dead and blocks key ada"))
+    assert "s-0 is dead and blocks key ada Skip task" in (await browser.get("/limits")).words
     assert "Skipped" in (await browser.submit("/limits", limit="chat", key="ada", act="skip")).text
     await last.result(20)
     assert "limit.skipped limit chat key ada task s-0 by ada via web" in (await browser.get("/events?kind=acts")).words
@@ -430,7 +433,7 @@ async def test_every_page_names_its_command_and_its_line(mesh: Mesh, serve: Serv
     for path in [*lists, *there, "/schedules/morning", "/flows/t-1"]:
         page = await browser.get(path)
         assert page.status == 200, path
-        _, command, line = page.words.rpartition("The same in a shell")[2].partition("streammesh ")
+        _, command, line = page.words.rpartition("Equivalent commands")[2].partition("streammesh ")
         words, _, asked = line.partition("redis-cli")
         assert command, path
         found: click.Command | None = root

@@ -1,4 +1,4 @@
-"""The form of a question shows the defaults of its dataclass, and takes a Decimal as an exact number."""
+"""The form of a question shows defaults, keeps a Decimal exact, and never guesses a required boolean."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_defaults_and_decimals(mesh: Mesh, serve: Serve, browser: Browser,
     form = (await browser.get("/inbox/r-1/ask.0")).text
     assert 'value="true" checked' in form
     assert 'name="field.fee" value="1.50"' in form
-    assert "as JSON" not in form
+    assert "JSON" not in form
 
     # The box that was cleared stays cleared when the form comes back with an error.
     incomplete = await browser.submit("/inbox/r-1/ask.0", ("field.amount", ""))
@@ -52,3 +52,33 @@ async def test_defaults_and_decimals(mesh: Mesh, serve: Serve, browser: Browser,
 
     await browser.submit("/inbox/r-1/ask.0", ("field.amount", "12345678901234567.10"), ("field.notify", "true"))
     assert await run.result(20) == ["12345678901234567.10", "1.50", True]
+
+
+@dataclass
+class Review:
+    approved: bool
+
+
+@pytest.mark.parametrize(("choice", "expected"), [("true", True), ("false", False)])
+async def test_a_required_boolean_needs_a_choice(
+    mesh: Mesh, serve: Serve, browser: Browser, choice: str, expected: bool
+) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("review")
+    async def review(run: Run) -> bool:
+        return (await run.ask("Publish?", schema=Review)).approved
+
+    await serve(agent)
+    run = await mesh.start("review", id="r-1")
+    await parked(mesh, "r-1", "ask.0")
+    form = (await browser.get("/inbox/r-1/ask.0")).text
+    assert form.count('type="radio" name="field.approved"') == 2
+    assert " checked" not in form
+
+    rejected = await browser.submit("/inbox/r-1/ask.0")
+    assert rejected.status == 400
+    assert await mesh.inbox.count() == 1
+
+    await browser.submit("/inbox/r-1/ask.0", ("field.approved", choice))
+    assert await run.result(20) is expected

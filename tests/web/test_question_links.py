@@ -66,7 +66,7 @@ async def test_a_link_opens_one_question_and_takes_one_answer(mesh: Mesh, strang
 
     wrong = await stranger.submit(place, answer="perhaps")
     assert (wrong.status, "expected one of refund, refuse" in wrong.words) == (400, True)
-    assert "Your answer is on record" in (await stranger.submit(place, answer="refund", note="it was broken")).text
+    assert "Your answer was recorded" in (await stranger.submit(place, answer="refund", note="it was broken")).text
     for late in (await stranger.get(place), await stranger.submit(place, answer="refuse")):
         assert (late.status, "Jane Doe has answered it" in late.words) == (410, True)
     (record,) = [one for one in await mesh.run("r-1").history() if one.get("by")]

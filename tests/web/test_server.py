@@ -84,7 +84,7 @@ def test_what_would_let_everybody_in_is_refused(cli: Cli, tmp_path: Path) -> Non
         ("--host", "0.0.0.0"): "--token-file FILE",
         ("--host", "::"): "--token-file FILE",
         ("--token-file", str(empty)): "is empty",
-        ("--token-file", str(short)): "16 are the fewest",
+        ("--token-file", str(short)): "at least 16",
         ("--base-path", "mesh"): "expected a path",
         ("--host", "192.0.2.1", "--token-file", str(ROOT / "LICENSE")): "cannot listen on 192.0.2.1",
     }.items():
@@ -96,7 +96,7 @@ def test_a_port_that_is_taken_is_named(cli: Cli) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         outcome = cli("web", "--port", str(taken.getsockname()[1]))
     assert outcome.code == 2
-    assert "--port 0 takes a free one" in outcome.err
+    assert "use --port 0" in outcome.err
 
 
 @pytest.mark.full

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from streammesh.web.redaction import redacted
-from streammesh.web.shared_looks import KEPT, SharedLooks
+from streammesh.web.shared_looks import MAX_ENTRIES, SharedLooks
 
 
 class Source:
@@ -70,9 +70,9 @@ async def test_what_is_kept_is_bounded_and_gets_old(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("time.monotonic", lambda: now() + 61)
     assert await looks.get("a", source.read, 60.0) == 2
     source.reads = 10
-    for number in range(KEPT + 50):
+    for number in range(MAX_ENTRIES + 50):
         await looks.get(number, source.read, 60.0)
-    assert len(looks._looks) == KEPT
+    assert len(looks._entries) == MAX_ENTRIES
 
 
 def test_secrets_are_hidden_by_the_names_of_their_fields() -> None:

@@ -1,1 +1,1 @@
-"""The pages, one file for each kind of thing: what it shows, and what can be done there."""
+"""Request handlers, with one module per section of the console."""

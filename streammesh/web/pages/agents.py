@@ -1,4 +1,4 @@
-"""The live agents: what they do, and how busy they are."""
+"""The agent list and agent detail pages."""
 
 from __future__ import annotations
 
@@ -10,29 +10,29 @@ from streammesh.inspection.task_listing import TaskListing
 from streammesh.registry.membership_events import Membership
 from streammesh.store.lenient_replies import entries_of, number
 from streammesh.tasks.record import TaskState
-from streammesh.web.console import Console, unknown_act
+from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
 from streammesh.wire.times import duration
 
 LIMIT = 100
-#: The newest entries of the members feed in which an agent that has gone is looked for.
-BACK = 1000
-#: Reason of the members feed -> how an agent has gone.
-GONE = {
-    "left": "It left {} ago, when it had finished its tasks.",
-    "expired": "It died {} ago: it was silent for its whole lease.",
-    "vanished": "It died {} ago: no connection of it was left.",
+#: How many recent membership events are searched for an agent that is no longer running.
+EVENTS_SEARCHED = 1000
+#: The message for each departure reason.
+DEPARTURE_MESSAGES = {
+    "left": "It left {} ago, after finishing its tasks.",
+    "expired": "It was declared dead {} ago, because its lease expired.",
+    "vanished": "It was declared dead {} ago, because all its connections closed.",
     "evicted": "An operator evicted it {} ago.",
 }
 
 
 async def listing(console: Console, request: Request) -> Response:
-    seen = await console.overview()
+    overview = await console.overview()
     return await console.page(
         request,
         "agents.html",
         title="Agents",
-        agents=sorted(seen.agents, key=lambda one: (one.name, one.epoch)),
+        agents=sorted(overview.agents, key=lambda agent: (agent.name, agent.epoch)),
         command=["agents", "ls"],
         redis=["ZRANGE", console.mesh.keys.agents, "0", "-1", "WITHSCORES"],
     )
@@ -43,8 +43,8 @@ async def show(console: Console, request: Request) -> Response:
     try:
         agent = await mesh.registry.resolve(id)
     except UnknownAgent:
-        if said := await _gone(console, id):
-            raise UnknownAgent(said) from None
+        if message := await _departure(console, id):
+            raise UnknownAgent(message) from None
         raise
 
     async def running() -> list[str]:
@@ -65,20 +65,21 @@ async def show(console: Console, request: Request) -> Response:
     )
 
 
-async def _gone(console: Console, id: str) -> str:
-    """When and how that agent has gone; '' where the feed does not know it."""
-    feed = await console.mesh.store.look("XREVRANGE", console.mesh.keys.members, "+", "-", "COUNT", BACK)
+async def _departure(console: Console, id: str) -> str:
+    """Describe when and why the agent left, or return an empty string if no recent event mentions it."""
+    feed = await console.mesh.store.look("XREVRANGE", console.mesh.keys.members, "+", "-", "COUNT", EVENTS_SEARCHED)
     for entry, fields in entries_of(feed):
-        one = Membership.read(entry, fields)
-        if one.agent == id and one.type in ("left", "died"):
+        event = Membership.read(entry, fields)
+        if event.agent == id and event.type in ("left", "died"):
             ago = duration((await console.mesh.status.now_ms() - number(entry.partition("-")[0])) / 1000)
-            return f"Agent {id} is gone. {GONE.get(one.reason, 'It ended {} ago.').format(ago)}"
+            message = DEPARTURE_MESSAGES.get(event.reason, "It exited {} ago.")
+            return f"Agent {id} is no longer running. {message.format(ago)}"
     return ""
 
 
 async def act(console: Console, request: Request) -> Response:
-    verb = dict(form_of(request)).get("act")
-    if verb != "drain":
-        raise unknown_act(verb)
+    action = dict(form_of(request)).get("act")
+    if action != "drain":
+        raise unknown_action(action)
     await console.mesh.registry.drain(request.path_params["id"], by=console.by(request))
     return console.done(request, "draining", "/agents")

@@ -1,4 +1,4 @@
-"""Capabilities: numbers, descriptions, and pauses."""
+"""The capability list and detail pages, with pause, resume and enqueue."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from starlette.responses import Response
 
 from streammesh.errors import NoCapableAgent
 from streammesh.serialization import codec
-from streammesh.web.console import CAPABILITIES, Console, unknown_act
+from streammesh.web.console import CAPABILITIES, Console, unknown_action
 from streammesh.web.day_chart import day_chart
 from streammesh.web.guard import form_of
 from streammesh.web.pages.limits import full_limits
@@ -17,14 +17,14 @@ from streammesh.web.pages.overview import rates
 
 
 async def listing(console: Console, request: Request) -> Response:
-    seen, cards = await asyncio.gather(
+    overview, cards = await asyncio.gather(
         console.overview(), console.read("cards", lambda: console.mesh.registry.cards(CAPABILITIES))
     )
     return await console.page(
         request,
         "capabilities.html",
         title="Capabilities",
-        seen=seen,
+        overview=overview,
         cards=cards,
         command=["caps", "ls"],
         redis=["SMEMBERS", console.mesh.keys.caps()],
@@ -33,21 +33,21 @@ async def listing(console: Console, request: Request) -> Response:
 
 async def show(console: Console, request: Request) -> Response:
     name = request.path_params["name"]
-    seen = await console.overview()
-    one = next((one for one in seen.capabilities if one.capability == name), None)
-    if one is None:
+    overview = await console.overview()
+    capability = next((status for status in overview.capabilities if status.capability == name), None)
+    if capability is None:
         raise NoCapableAgent(f"this mesh has no capability {name}", reason="missing")
     card = (await console.mesh.registry.capabilities([name]))[name]
     return await console.page(
         request,
         "capability.html",
         title=f"Capability {name}",
-        one=one,
+        capability=capability,
         card=card,
-        full=await full_limits(console, name) if one.waiting else [],
+        full=await full_limits(console, name) if capability.waiting else [],
         rate=rates(console.past).get(name),
         day=await day_chart(console, name),
-        agents=[agent for agent in seen.agents if name in agent.capabilities],
+        agents=[agent for agent in overview.agents if name in agent.capabilities],
         command=["task", "ls", "-c", name],
         redis=["HGETALL", console.mesh.keys.cap(name)],
     )
@@ -66,4 +66,4 @@ async def act(console: Console, request: Request) -> Response:
         case "resume":
             return console.done(request, "resumed" if await console.mesh.resume(name, by=by) else "unchanged")
         case other:
-            raise unknown_act(other)
+            raise unknown_action(other)

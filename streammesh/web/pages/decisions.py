@@ -1,4 +1,4 @@
-"""Votes and auctions: the open ones and the last closed ones, and one with its ballots or bids."""
+"""The vote and auction pages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from starlette.responses import Response
 from streammesh.errors import PayloadError
 from streammesh.serialization import codec
 from streammesh.voting.votes import Votes
-from streammesh.web.console import Console, unknown_act
+from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
 
 LIMIT = 50
@@ -35,14 +35,14 @@ async def listing(console: Console, request: Request) -> Response:
 
 
 async def _votes(votes: Votes) -> list[dict[str, str]]:
-    """The newest votes and collections of answers, each with its outcome in words."""
+    """List the newest votes and answer collections, each with a summary of its outcome."""
     rows = []
     for id, fields in await votes.listed(LIMIT):
         try:
-            said = codec.decode_record(fields["result"], "decision") if "result" in fields else {}
+            decision = codec.decode_record(fields["result"], "decision") if "result" in fields else {}
         except PayloadError:
-            said = {"reason": "unreadable"}
-        about = str(said.get("winner") or said.get("reason") or "")
+            decision = {"reason": "unreadable"}
+        about = str(decision.get("winner") or decision.get("reason") or "")
         rows.append({"state": "unreadable", "method": "", "question": "", **fields, "id": id, "about": about})
     return rows
 
@@ -60,9 +60,9 @@ async def show_vote(console: Console, request: Request) -> Response:
 
 
 async def close_vote(console: Console, request: Request) -> Response:
-    verb = dict(form_of(request)).get("act")
-    if verb != "cancel":
-        raise unknown_act(verb)
+    action = dict(form_of(request)).get("act")
+    if action != "cancel":
+        raise unknown_action(action)
     id, by = request.path_params["id"], console.by(request)
     state = await console.mesh.votes.cancel(id, by=by)
     if state == "cancelled":
@@ -83,11 +83,11 @@ async def show_auction(console: Console, request: Request) -> Response:
 
 
 async def cancel_auction(console: Console, request: Request) -> Response:
-    verb = dict(form_of(request)).get("act")
-    if verb != "cancel":
-        raise unknown_act(verb)
+    action = dict(form_of(request)).get("act")
+    if action != "cancel":
+        raise unknown_action(action)
     id, by = request.path_params["id"], console.by(request)
-    word = (await console.mesh.auctions.cancel(id, by=by)).partition(" ")[0]
-    if word in ("ok", "running"):
+    reply = (await console.mesh.auctions.cancel(id, by=by)).partition(" ")[0]
+    if reply in ("ok", "running"):
         await console.mesh.registry.record_act("cancel", auction=id, by=by)
-    return console.done(request, {"ok": "cancelled", "running": "asked"}.get(word, word))
+    return console.done(request, {"ok": "cancelled", "running": "asked"}.get(reply, reply))

@@ -1,4 +1,4 @@
-"""The newest events, and the acts of people."""
+"""The event log, including operator actions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Questions of runs to people: a list, and the form of each; also for somebody who has nothing but a link to one."""
+"""The list of open questions and their answer forms, for logged-in users and for answer links."""
 
 from __future__ import annotations
 
@@ -11,13 +11,10 @@ from starlette.responses import Response
 from streammesh.errors import PayloadError, QuestionClosed, QuestionNotFound
 from streammesh.runs.inbox import Question, texts_of, typed
 from streammesh.web.console import DONE, Console
-from streammesh.web.guard import form_of, link_of, who_asks
-
-__all__ = ["answer", "answer_linked", "listing", "show", "show_linked"]
-
+from streammesh.web.guard import current_user, form_of, link_of
 
 LIMIT = 100
-#: Types of JSON Schema that have a field of their own in a form.
+#: JSON Schema types that get a dedicated input. Other types are entered as JSON.
 _FIELDS = ("string", "integer", "number", "boolean")
 
 
@@ -62,7 +59,7 @@ async def show(console: Console, request: Request, problem: str = "", status: in
 async def answer(console: Console, request: Request) -> Response:
     try:
         question = await console.mesh.inbox.question(request.path_params["id"])
-        await _give(console, request, question, who_asks(request), "web")
+        await _submit(console, request, question, current_user(request), "web")
     except (PayloadError, QuestionClosed) as error:
         return await show(console, request, str(error), 409 if isinstance(error, QuestionClosed) else 400)
     return console.done(request, "answered", f"/runs/{question.run}")
@@ -71,14 +68,14 @@ async def answer(console: Console, request: Request) -> Response:
 async def show_linked(
     console: Console, request: Request, problem: str = "", status: int = 200, *, done: str = ""
 ) -> Response:
-    """The question that a link opens, and nothing else of the mesh; without one, what became of it."""
+    """Show only the linked question, or its outcome if it is closed."""
     question = None
     try:
         question = await _linked(console, request)
     except (QuestionClosed, QuestionNotFound) as error:
         if not done:
             by = getattr(error, "by", "")
-            problem = f"{by} has answered it." if by else "It takes no answer any more."
+            problem = f"{by} has answered it." if by else "It no longer accepts answers."
             status = 410
     return console.bare_page(
         request,
@@ -94,9 +91,9 @@ async def show_linked(
 
 
 async def answer_linked(console: Console, request: Request) -> Response:
-    """The answer of somebody with a link, in the name that the link says. It closes the question, and so the link."""
+    """Record an answer under the name in the link. Closing the question also invalidates the link."""
     try:
-        await _give(console, request, await _linked(console, request), link_of(request).by, "link")
+        await _submit(console, request, await _linked(console, request), link_of(request).by, "link")
     except PayloadError as error:
         return await show_linked(console, request, str(error), 400)
     except (QuestionClosed, QuestionNotFound):
@@ -106,53 +103,53 @@ async def answer_linked(console: Console, request: Request) -> Response:
 
 
 async def _linked(console: Console, request: Request) -> Question:
-    """The question of a link. Raises QuestionClosed, QuestionNotFound."""
+    """Return the linked question. Raises `QuestionClosed` or `QuestionNotFound`."""
     question = await console.mesh.inbox.question(request.path_params["id"])
     if question.asked_ms != link_of(request).asked:
-        raise QuestionClosed("a run of that id has put another question since")
+        raise QuestionClosed("a run with this ID has since asked a different question")
     return question
 
 
-async def _give(console: Console, request: Request, question: Question, by: str, via: str) -> None:
-    """Answer with what the form holds. Raises PayloadError, QuestionClosed."""
+async def _submit(console: Console, request: Request, question: Question, by: str, via: str) -> None:
+    """Answer the question with the submitted form. Raises `PayloadError` or `QuestionClosed`."""
     form = dict(form_of(request))
     note = form.get("note", "").strip()
     await console.mesh.inbox.answer(question.id, _answer(question, form), by=by, note=note, via=via)
 
 
 def _fields(schema: Mapping[str, Any] | None) -> list[dict[str, Any]] | None:
-    """The fields of a form for an object of plain values; None where the answer is given as JSON, or as text."""
+    """Build the form fields for an object schema. Return None if the answer is a single text or JSON value."""
     properties = (schema or {}).get("properties")
     if not isinstance(properties, Mapping):
         return None
-    needed = (schema or {}).get("required", ())
+    required = (schema or {}).get("required", ())
     found = []
-    for name, said in properties.items():
-        one = _without_null(said) if isinstance(said, Mapping) else {}
-        options = texts_of(one)
-        kind = "string" if options else "number" if one.get("format") == "decimal" else one.get("type")
+    for name, declared in properties.items():
+        field = _without_null(declared) if isinstance(declared, Mapping) else {}
+        options = texts_of(field)
+        kind = "string" if options else "number" if field.get("format") == "decimal" else field.get("type")
         found.append(
             {
                 "name": str(name),
-                "kind": kind if kind in _FIELDS and ("enum" not in one or options) else "json",
+                "kind": kind if kind in _FIELDS and ("enum" not in field or options) else "json",
                 "options": options,
-                "needed": name in needed,
-                "default": one.get("default"),
-                "about": str(one.get("description", "")),
-                "schema": one,
+                "required": name in required,
+                "default": field.get("default"),
+                "about": str(field.get("description", "")),
+                "schema": field,
             }
         )
     return found
 
 
 def _without_null(schema: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The schema of a value that may be left out: ``str | None`` is a text."""
-    some = [one for one in schema.get("anyOf", ()) if one.get("type") != "null"]
-    return {**schema, **some[0]} if len(some) == 1 else schema
+    """Unwrap an optional type, so that `str | None` gets the input for a string."""
+    variants = [variant for variant in schema.get("anyOf", ()) if variant.get("type") != "null"]
+    return {**schema, **variants[0]} if len(variants) == 1 else schema
 
 
 def _answer(question: Question, form: Mapping[str, str]) -> Any:
-    """The answer that the form holds. Raises PayloadError."""
+    """Convert the submitted form to an answer. Raises `PayloadError`."""
     if question.options or question.schema is None:
         return form.get("answer", "")
     fields = _fields(question.schema)
@@ -160,9 +157,11 @@ def _answer(question: Question, form: Mapping[str, str]) -> Any:
         return typed(form.get("answer", ""), question.schema)
     value: dict[str, Any] = {}
     for field in fields:
-        said = form.get(f"field.{field['name']}", "")
+        text = form.get(f"field.{field['name']}", "")
         if field["kind"] == "boolean":
-            value[field["name"]] = said == "true"
-        elif said != "" or (field["needed"] and field["kind"] == "string"):
-            value[field["name"]] = typed(said, field["schema"])
+            # A required boolean is a pair of radio buttons. If neither is selected, validation rejects the answer.
+            if text or not field["required"]:
+                value[field["name"]] = text == "true"
+        elif text != "" or (field["required"] and field["kind"] == "string"):
+            value[field["name"]] = typed(text, field["schema"])
     return value

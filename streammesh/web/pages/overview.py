@@ -1,4 +1,4 @@
-"""The first page, the checks of `doctor`, and the numbers for Prometheus."""
+"""The overview page, the health checks page, and the `/metrics` and `/healthz` endpoints."""
 
 from __future__ import annotations
 
@@ -20,77 +20,80 @@ from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.web.console import Console
 from streammesh.web.day_chart import day_chart
 
-#: Seconds over which rates are measured, and the size of the small chart.
-WINDOW = 10.0
+RATE_WINDOW_S = 10.0
+#: The size of the throughput sparkline.
 WIDTH, HEIGHT = 240, 36
-#: Seconds between two checks.
-CHECKED = 15.0
+CHECK_INTERVAL_S = 15.0
 
 
 async def _examine(mesh: Mesh) -> tuple[list[Finding], list[Finding]]:
-    """The checks of `streammesh doctor`, of the server and of the mesh, as far as a page may look.
+    """Run the brief server and mesh checks of `streammesh doctor`.
 
-    They are made now and then, and their reads are not repeated for others.
+    They use a separate read batch, so that these infrequent reads are not repeated for other pages.
     """
     SHARED.set(SharedReads(mesh.store.read_together))
     return await examine_server(mesh.store, brief=True), await examine_mesh(mesh.store, mesh.keys, brief=True)
 
 
 async def overview(console: Console, request: Request) -> Response:
-    seen, runs, day = await asyncio.gather(
+    current, runs, day = await asyncio.gather(
         console.overview(),
         console.looks.soon("run numbers", console.mesh.runlist.numbers, 2.0),
         day_chart(console),
     )
-    checked = await console.looks.soon("doctor", lambda: _examine(console.mesh), CHECKED)
+    checked = await console.looks.soon("doctor", lambda: _examine(console.mesh), CHECK_INTERVAL_S)
     server, mesh = checked or ([], [])
     return await console.page(
         request,
         "overview.html",
         title="Overview",
-        seen=seen,
+        overview=current,
         rates=rates(console.past),
         chart=_chart(console.past),
         runs=runs,
         day=day,
         checked=checked is not None,
-        server=next((one.text for one in server if one.subject == "server"), console.mesh.store.where),
-        # Notes about the server stand among all checks: they are the same every day.
-        findings=[one for one in server if one.verdict == "fault"] + [one for one in mesh if one.verdict != "ok"],
+        server=next((finding.text for finding in server if finding.subject == "server"), console.mesh.store.where),
+        # Server notes rarely change, so they appear only on the Checks page.
+        findings=[f for f in server if f.verdict == "fault"] + [f for f in mesh if f.verdict != "ok"],
         command=["info"],
-        redis=["XINFO", "STREAM", console.mesh.keys.tasks(_busiest(seen))],
+        redis=["XINFO", "STREAM", console.mesh.keys.tasks(_busiest(current))],
     )
 
 
-def _busiest(seen: Overview) -> str:
-    ranked = sorted(seen.capabilities, key=lambda one: (-one.waiting - one.running, -one.agents, one.capability))
+def _busiest(current: Overview) -> str:
+    ranked = sorted(
+        current.capabilities, key=lambda status: (-status.waiting - status.running, -status.agents, status.capability)
+    )
     return ranked[0].capability if ranked else "summarize"
 
 
 def rates(past: Sequence[Overview]) -> dict[str, Rates]:
-    """Entries a second of each capability, over the last seconds; {} where there was one look only."""
+    """Compute each capability's recent rates. The result is empty until there are two overviews."""
     if len(past) < 2:
         return {}
     last = past[-1]
-    earlier = next(one for one in past if one is past[-2] or last.now_ms - one.now_ms <= WINDOW * 1000)
+    earlier = next(
+        snapshot for snapshot in past if snapshot is past[-2] or last.now_ms - snapshot.now_ms <= RATE_WINDOW_S * 1000
+    )
     return last.rates(earlier)
 
 
 def _chart(past: Sequence[Overview]) -> dict[str, Any]:
-    """Finished entries a second since somebody looks: points for a line, and the highest rate."""
-    totals = [(one.now_ms, sum(cap.left for cap in one.capabilities)) for one in past]
+    """Build the sparkline of finished tasks per second while the console has been open."""
+    totals = [(snapshot.now_ms, sum(cap.left for cap in snapshot.capabilities)) for snapshot in past]
     speeds = [max(0, after - before) * 1000 / max(1, now - then) for (then, before), (now, after) in pairwise(totals)]
     if len(speeds) < 2:
         return {}
     top = max(*speeds, 0.1)
     step = WIDTH / (len(speeds) - 1)
-    points = " ".join(f"{n * step:.1f},{HEIGHT - 1 - (HEIGHT - 3) * one / top:.1f}" for n, one in enumerate(speeds))
+    points = " ".join(f"{n * step:.1f},{HEIGHT - 1 - (HEIGHT - 3) * speed / top:.1f}" for n, speed in enumerate(speeds))
     return {"points": points, "top": max(speeds), "now": speeds[-1], "width": WIDTH, "height": HEIGHT}
 
 
 async def doctor(console: Console, request: Request) -> Response:
-    server, mesh = await console.read("doctor", lambda: _examine(console.mesh), CHECKED)
-    found = sorted([*mesh, *server], key=lambda one: ("fault", "note", "ok").index(one.verdict))
+    server, mesh = await console.read("doctor", lambda: _examine(console.mesh), CHECK_INTERVAL_S)
+    found = sorted([*mesh, *server], key=lambda finding: ("fault", "note", "ok").index(finding.verdict))
     return await console.page(
         request, "doctor.html", title="Checks", findings=found, command=["doctor"], redis=["INFO"]
     )
@@ -98,15 +101,15 @@ async def doctor(console: Console, request: Request) -> Response:
 
 async def metrics(console: Console, request: Request) -> Response:
     runs = await console.read("run numbers", console.mesh.runlist.numbers, 2.0)
-    seen, mesh = await console.overview(), console.mesh
-    found = await console.read("metrics", lambda: read_metrics(mesh.store, mesh.keys, seen, runs))
+    current, mesh = await console.overview(), console.mesh
+    found = await console.read("metrics", lambda: read_metrics(mesh.store, mesh.keys, current, runs))
     return PlainTextResponse(prometheus_text(found, mesh.namespace), headers={"content-type": CONTENT_TYPE})
 
 
 async def healthy(console: Console, request: Request) -> Response:
-    """For probes, which have no token: it says no more than whether the mesh answers."""
+    """Report only whether Redis responds, because probes are not authenticated."""
     try:
         await console.overview()
     except MeshError:
-        return PlainTextResponse("the mesh does not answer\n", 503)
+        return PlainTextResponse("Redis is unavailable\n", 503)
     return PlainTextResponse("ok\n")

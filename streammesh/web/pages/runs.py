@@ -1,4 +1,4 @@
-"""Runs: a list, and one with its steps as a waterfall and with all that it waits for."""
+"""The run list, and the run detail page with its step timeline."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from streammesh.inspection.run_history import RunHistory, RunSteps
 from streammesh.inspection.run_listing import offered_by
 from streammesh.runs.record import RunState
 from streammesh.serialization import codec
-from streammesh.web.console import LOOKED_AT, Console, ms_of, unknown_act
+from streammesh.web.console import LOOKED_AT, Console, ms_of, unknown_action
 from streammesh.web.guard import form_of
 from streammesh.web.waterfall import waterfall
 
 LIMIT = 50
-#: The newest steps that a page draws.
-STEPS = 500
+#: How many of the newest steps the timeline shows.
+MAX_STEPS = 500
 
 
 async def listing(console: Console, request: Request) -> Response:
@@ -51,17 +51,17 @@ async def listing(console: Console, request: Request) -> Response:
 
 
 async def known_workflows(console: Console) -> set[str]:
-    """The workflows that have had runs, and those that live agents have."""
-    known, seen = await asyncio.gather(
+    """Return the workflows that have had runs or that a live agent has."""
+    known, overview = await asyncio.gather(
         console.read("workflows", lambda: console.mesh.runlist.workflows(agents=())), console.overview()
     )
-    return {*known, *(name for agent in seen.agents for name in offered_by(agent))}
+    return {*known, *(name for agent in overview.agents for name in offered_by(agent))}
 
 
 async def start(console: Console, request: Request) -> Response:
     form = dict(form_of(request))
     if form.get("act") != "start":
-        raise unknown_act(form.get("act"))
+        raise unknown_action(form.get("act"))
     workflow, _, version = form.get("start", "").strip().partition("@")
     run = await console.mesh.start(
         workflow,
@@ -78,13 +78,13 @@ async def show(console: Console, request: Request) -> Response:
     id = request.path_params["id"]
     mesh = console.mesh
 
-    async def look() -> tuple[RunSteps, RunCause]:
-        seen = await RunHistory(mesh.store, mesh.keys).read(id)
-        return seen, await RunExplainer(mesh.store, mesh.keys).judge(seen)
+    async def read_run() -> tuple[RunSteps, RunCause]:
+        history = await RunHistory(mesh.store, mesh.keys).read(id)
+        return history, await RunExplainer(mesh.store, mesh.keys).judge(history)
 
-    run, cause = await console.read(("run", id), look)
+    run, cause = await console.read(("run", id), read_run)
     await console.overview()
-    steps = run.steps[-STEPS:]
+    steps = run.steps[-MAX_STEPS:]
     ended = run.head.state.final
     began, finished = (ms_of(run.head.fields.get(name)) for name in ("started_at", "finished_at"))
     return await console.page(
@@ -103,7 +103,7 @@ async def show(console: Console, request: Request) -> Response:
 
 
 def _fork(run: RunSteps) -> str:
-    """The command that does the last failed step of a failed run again, or its last one; '' where there is none."""
+    """Build the command that forks a failed run from its last failed step, or else its last step. May be empty."""
     paths = [step.path for step in run.steps if step.path]
     failed = [step.path for step in run.steps if step.path and step.error]
     if run.head.state is not RunState.FAILED or not paths:
@@ -116,19 +116,21 @@ async def act(console: Console, request: Request) -> Response:
     run = console.mesh.run(request.path_params["id"])
     match form.get("act"):
         case "signal":
-            said = form.get("payload", "").strip()
-            word = await run.signal(form.get("name", "").strip(), codec.decode(said, what="payload") if said else None)
-            if word == "ok":
+            payload = form.get("payload", "").strip()
+            reply = await run.signal(
+                form.get("name", "").strip(), codec.decode(payload, what="payload") if payload else None
+            )
+            if reply == "ok":
                 await console.mesh.registry.record_act("signal", run=run.id, name=form.get("name", ""), by=by)
             done = "signalled"
         case "cancel":
-            word, done = await run.cancel(by=by), "asked"
+            reply, done = await run.cancel(by=by), "asked"
         case "terminate":
-            word, done = await run.terminate(by=by), "terminated"
+            reply, done = await run.terminate(by=by), "terminated"
         case "pause":
-            word, done = await run.pause(by=by), "paused"
+            reply, done = await run.pause(by=by), "paused"
         case "resume":
-            word, done = await run.resume(by=by), "resumed"
+            reply, done = await run.resume(by=by), "resumed"
         case other:
-            raise unknown_act(other)
-    return console.done(request, {"ok": done}.get(word.partition(" ")[0], word.partition(" ")[0]))
+            raise unknown_action(other)
+    return console.done(request, {"ok": done}.get(reply.partition(" ")[0], reply.partition(" ")[0]))

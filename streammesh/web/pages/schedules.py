@@ -1,4 +1,4 @@
-"""Schedules: what comes next, and what came last."""
+"""The schedule list and detail pages."""
 
 from __future__ import annotations
 
@@ -7,22 +7,23 @@ import asyncio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streammesh.web.console import Console, unknown_act
+from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
 
-#: How many of the next times a page shows.
-NEXT = 5
+UPCOMING_TIMES = 5
 
 
 async def listing(console: Console, request: Request) -> Response:
     schedules = console.mesh.schedules
-    listed, seen = await asyncio.gather(console.read("schedules", schedules.all), console.overview())
+    listed, overview = await asyncio.gather(console.read("schedules", schedules.all), console.overview())
     return await console.page(
         request,
         "schedules.html",
         title="Schedules",
         schedules=listed,
-        unserved={one.name for one in await console.read("unserved", lambda: schedules.unserved(seen.agents))},
+        unserved={
+            record.name for record in await console.read("unserved", lambda: schedules.unserved(overview.agents))
+        },
         command=["schedule", "ls"],
         redis=["SMEMBERS", console.mesh.keys.schedules()],
     )
@@ -37,7 +38,7 @@ async def show(console: Console, request: Request) -> Response:
         "schedule.html",
         title=f"Schedule {name}",
         schedule=record,
-        times=await schedule.next(NEXT),
+        times=await schedule.next(UPCOMING_TIMES),
         command=["schedule", "show", name],
         redis=["HGETALL", console.mesh.keys.schedule(name)],
     )
@@ -55,4 +56,4 @@ async def act(console: Console, request: Request) -> Response:
         case "resume":
             return console.done(request, "resumed" if await schedule.resume(by=by) == "ok" else "unchanged")
         case other:
-            raise unknown_act(other)
+            raise unknown_action(other)

@@ -1,4 +1,4 @@
-"""Tasks: a list by state and capability, and one with everything that is known of it."""
+"""The task list and task detail pages."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.inspection.task_listing import TaskListing
 from streammesh.tasks.record import TaskRecord, TaskState
-from streammesh.web.console import LOOKED_AT, Console, unknown_act
+from streammesh.web.console import LOOKED_AT, Console, unknown_action
 from streammesh.web.guard import form_of
 from streammesh.web.redaction import redacted
 
-#: How many a list shows, and how many it may be asked for.
-LIMIT, MOST = 50, LOOKED_AT
-#: Fields of a record that have a place of their own on its page, and those that only the engine needs.
-PLACED = frozenset(
+#: The default and maximum length of the list.
+LIMIT, MAX_LIMIT = 50, LOOKED_AT
+#: Record fields that the template places itself. Other fields are listed by name, unless they are internal.
+LABELED_FIELDS = frozenset(
     (
         "state",
         "capability",
@@ -42,7 +42,7 @@ PLACED = frozenset(
         "key",
     )
 )
-ENGINE = frozenset(
+INTERNAL_FIELDS = frozenset(
     ("entry", "place", "retried", "waiters", "client", "letter", "chosen", "delay", "bounds", "first_attempt_at")
 )
 
@@ -51,7 +51,7 @@ async def listing(console: Console, request: Request) -> Response:
     state = request.query_params.get("state", "open")
     capability = request.query_params.get("capability", "").strip()
     states = states_of(None if state == "all" else state, TaskState)
-    limit = MOST if request.query_params.get("limit") == str(MOST) else LIMIT
+    limit = MAX_LIMIT if request.query_params.get("limit") == str(MAX_LIMIT) else LIMIT
     listed = await console.read(
         ("tasks", state, capability, limit),
         lambda: TaskListing(console.mesh.store, console.mesh.keys).tasks(
@@ -59,14 +59,14 @@ async def listing(console: Console, request: Request) -> Response:
         ),
         1.5,
     )
-    known = [one.capability for one in (await console.overview()).capabilities]
+    known = [status.capability for status in (await console.overview()).capabilities]
     return await console.page(
         request,
         "tasks.html",
         title="Tasks",
         listed=listed,
         limit=limit,
-        most=MOST,
+        most=MAX_LIMIT,
         looked_at=LOOKED_AT,
         state=state,
         states=["open", *TaskState, "all"],
@@ -90,7 +90,7 @@ async def show(console: Console, request: Request) -> Response:
     try:
         record = await mesh.queue.record(id)
     except TaskNotFound:
-        # It came by a bare XADD, and nobody has claimed it: its record is written then.
+        # A task from a raw XADD has no record until an agent claims it.
         record = TaskRecord(id, {"state": cause.state})
     return await console.page(
         request,
@@ -98,7 +98,9 @@ async def show(console: Console, request: Request) -> Response:
         title=f"Task {id}",
         cause=cause,
         task=record,
-        more=redacted({n: text for n, text in sorted(record.fields.items()) if n not in PLACED | ENGINE}),
+        more=redacted(
+            {n: text for n, text in sorted(record.fields.items()) if n not in LABELED_FIELDS | INTERNAL_FIELDS}
+        ),
         command=["task", "explain", id],
         redis=["HGETALL", mesh.keys.task(id)],
     )
@@ -108,12 +110,12 @@ async def act(console: Console, request: Request) -> Response:
     id, mesh, by = request.path_params["id"], console.mesh, console.by(request)
     match dict(form_of(request)).get("act"):
         case "cancel":
-            word = (await mesh.queue.cancel([id], by=by))[0].partition(" ")[0]
-            return console.done(request, {"ok": "cancelled", "running": "asked"}.get(word, word))
+            reply = (await mesh.queue.cancel([id], by=by))[0].partition(" ")[0]
+            return console.done(request, {"ok": "cancelled", "running": "asked"}.get(reply, reply))
         case "retry":
-            word = (await mesh.queue.retry([id]))[0].partition(" ")[0]
-            if word == "ok":
+            reply = (await mesh.queue.retry([id]))[0].partition(" ")[0]
+            if reply == "ok":
                 await mesh.registry.record_act("retry", task=id, by=by)
-            return console.done(request, {"ok": "replayed"}.get(word, word))
+            return console.done(request, {"ok": "replayed"}.get(reply, reply))
         case other:
-            raise unknown_act(other)
+            raise unknown_action(other)

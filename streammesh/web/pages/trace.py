@@ -1,4 +1,4 @@
-"""A flow: everything that one call caused, as one tree."""
+"""The trace page, which shows everything that one call caused as a tree."""
 
 from __future__ import annotations
 
@@ -10,30 +10,30 @@ from starlette.responses import Response
 from streammesh.inspection.trace import Traced, Traces
 from streammesh.web.console import Console
 
-#: The most things on one page.
+#: The maximum number of nodes on the page.
 LIMIT = 500
-#: Kind of a thing -> where its own page is.
-_PAGES = {"task": "tasks", "run": "runs"}
+#: The console section for each kind of node that has a detail page.
+_SECTIONS = {"task": "tasks", "run": "runs"}
 
 
 async def show(console: Console, request: Request) -> Response:
     id, mesh = request.path_params["id"], console.mesh
     top = await console.read(("flow", id), lambda: Traces(mesh.store, mesh.keys).read(id), 2.0)
-    # By identity: things of a damaged mesh may share an id.
+    # Keyed by object identity, because nodes in a corrupt mesh may share an ID.
     depths = {_identity(top): 0}
-    for one in top.walk():
-        depths |= dict.fromkeys(map(_identity, one.children), depths[_identity(one)] + 1)
+    for node in top.walk():
+        depths |= dict.fromkeys(map(_identity, node.children), depths[_identity(node)] + 1)
     return await console.page(
         request,
         "trace.html",
-        title=f"Flow {top.id}",
+        title=f"Trace {top.id}",
         top=top,
-        rows=[(one, depths[_identity(one)], _PAGES.get(one.kind, "")) for one in islice(top.walk(), LIMIT)],
+        rows=[(node, depths[_identity(node)], _SECTIONS.get(node.kind, "")) for node in islice(top.walk(), LIMIT)],
         hidden=max(0, len(depths) - LIMIT),
         command=["trace", top.id],
         redis=["LRANGE", mesh.keys.flow(top.id), "0", "-1"],
     )
 
 
-def _identity(one: Traced) -> int:
-    return id(one)
+def _identity(node: Traced) -> int:
+    return id(node)

@@ -1,0 +1,39 @@
+"""Dead letters are grouped without their numbers and IDs, but with their HTTP status codes."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from streammesh.inspection.letter_groups import cause_of, grouped
+from streammesh.tasks.dead_letters import DeadLetter
+
+
+def letter(error: str) -> DeadLetter:
+    return DeadLetter(0, "fetch", "1-0", "t", "", "attempts", error, 1, "", "")
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "HTTPStatusError: Server error '{code} {phrase}' for url 'https://example.org/orders/{id}'",
+        "HTTPError: {code} Server Error: for url: https://example.org/orders/{id}",
+        "HTTPError: HTTP Error {code}: order {id}",
+        "ClientResponseError: {code}, message='order {id}'",
+        "APIError: Error code: {code} - request {id}",
+        "ApiError: status_code={code}, order {id}",
+    ],
+)
+def test_http_statuses_form_separate_groups(template: str) -> None:
+    failures = [(500, "Internal Server Error", 404), (500, "Internal Server Error", 17), (502, "Bad Gateway", 17)]
+    letters = [letter(template.format(code=code, phrase=phrase, id=id)) for code, phrase, id in failures]
+    larger, smaller = grouped(letters)
+    assert (len(larger.letters), "500" in larger.cause, "502" in smaller.cause) == (2, True, True)
+    matches = [bool(re.search(larger.pattern, f"{dead.reason}: {dead.error}")) for dead in letters]
+    assert matches == [True, True, False]
+
+
+@pytest.mark.parametrize("error", ["order 404 is too large", "status 50012", "waited 500 ms", "/v1/404 Not Found"])
+def test_other_numbers_are_ignored(error: str) -> None:
+    assert not re.search(r"\d", cause_of(letter(error)))
