@@ -1,1 +1,1 @@
-"""Gates: how many tasks run at once, how often one starts, and whose turn it is: `limit` `limits`."""
+"""Concurrency limits, rate limits, fairness and per-key ordering."""

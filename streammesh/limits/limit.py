@@ -1,4 +1,4 @@
-"""One limit as an agent declares it, and what a capability says about its order."""
+"""Validation and encoding of the limits that an agent declares."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from streammesh.wire import option_checks
 from streammesh.wire.duration_checks import shown
 from streammesh.wire.names import check_name
 
-#: The most limits of one capability: each is asked for every task.
-MOST_LIMITS = 4
+#: Limits per capability. Each one is checked every time a task starts.
+MAX_LIMITS = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """At most ``concurrency`` tasks run at once, and ``rate`` (n, seconds) start; None does not limit. ``each`` says
-    whether every key has a limit of its own, ``strict`` whether its tasks keep their order through retries, ``stops``
-    whether a dead one holds up those behind it."""
+    """A declared limit.
+
+    At most ``concurrency`` tasks run at a time, and ``rate`` caps starts as (count, seconds). None means unlimited.
+    ``each`` applies the limit per key. ``strict`` keeps a key's tasks in order across retries. ``stops`` makes a dead
+    task block the later tasks of its key.
+    """
 
     name: str
     concurrency: int | None = None
@@ -38,68 +41,73 @@ class Limit:
         strict: bool = False,
         on_dead: str = "next",
     ) -> Limit:
-        """Check a limit when it is declared. Raises ConfigError."""
+        """Validate the arguments of `Agent.limit` and build the limit. Raises ConfigError."""
         name = check_name(name, "limit")
         where = f"limit {name!r}"
         if each not in (None, "key"):
-            raise ConfigError(f"{where}: each={shown(each)} is not usable: expected 'key', or leave it out")
+            raise ConfigError(f"{where}: each={shown(each)} is invalid: expected 'key' or None")
         if option_checks.switch(strict, f"{where}: strict"):
             if each != "key":
-                raise ConfigError(f"{where}: strict=True is an order for each key; add each='key'")
+                raise ConfigError(f"{where}: strict=True orders tasks per key; add each='key'")
             if concurrency not in (None, 1):
-                raise ConfigError(f"{where}: strict=True lets one task of a key run at once; leave concurrency= out")
+                raise ConfigError(f"{where}: strict=True runs one task per key at a time; omit concurrency=")
             concurrency = 1
         stops = option_checks.one_of(on_dead, f"{where}: on_dead", ("next", "stop")) == "stop"
         if stops and not strict:
-            raise ConfigError(f"{where}: on_dead='stop' is for a strict order; add each='key', strict=True")
+            raise ConfigError(f"{where}: on_dead='stop' needs strict ordering; add each='key', strict=True")
         if concurrency is None and rate is None:
-            raise ConfigError(f"{where} limits nothing; give concurrency=20, or rate=(500, 60) for 500 in 60 seconds")
+            raise ConfigError(f"{where} limits nothing; pass concurrency=20, or rate=(500, 60) for 500 in 60 seconds")
         if concurrency is not None:
             option_checks.whole(concurrency, f"{where}: concurrency", least=1)
         if rate is None and burst is not None:
-            raise ConfigError(f"{where}: burst= belongs to a rate; add rate=(500, 60), or leave it out")
+            raise ConfigError(f"{where}: burst= needs a rate; add rate=(500, 60), or omit burst=")
         count, seconds = check_rate(rate, where) if rate is not None else (0, 0.0)
-        rated = (count, seconds) if rate is not None else None
+        checked_rate = (count, seconds) if rate is not None else None
         if burst is None:
-            burst = usual_burst(*rated) if rated else 1
+            burst = usual_burst(*checked_rate) if checked_rate else 1
         option_checks.whole(burst, f"{where}: burst", least=1)
-        return Limit(name, concurrency, rated, burst, each == "key", strict, stops)
+        return Limit(name, concurrency, checked_rate, burst, each == "key", strict, stops)
 
     def args(self) -> tuple[str, str, str, str, str, str, str]:
-        """The limit as the script `limit_put` takes it."""
+        """Return the limit as arguments for the `limit_put` script."""
         rate, per = (str(self.rate[0]), f"{self.rate[1]:.3f}") if self.rate else ("", "")
-        most = "" if self.concurrency is None else str(self.concurrency)
+        concurrency = "" if self.concurrency is None else str(self.concurrency)
         burst = str(self.burst) if self.rate else ""
         order = "stop" if self.stops else "1" if self.strict else ""
-        return self.name, most, rate, per, burst, "key" if self.each else "", order
+        return self.name, concurrency, rate, per, burst, "key" if self.each else "", order
 
 
 def usual_burst(count: int, seconds: float) -> int:
-    """How many begin at once where nobody says it: one, so that no stretch of that time sees more than ``count``. The
-    server wakes agents every few ms, so a fast rate needs what comes in 50 ms."""
+    """Return the default burst for a rate.
+
+    A burst of 1 ensures that no window of ``seconds`` has more than ``count`` starts. Agents wake only every few ms,
+    so a fast rate needs a burst of 50 ms worth of tokens.
+    """
     return max(1, int(count / seconds / 20))
 
 
 def check_rate(rate: object, where: str) -> tuple[int, float]:
-    """(number, seconds) of a rate. Raises ConfigError."""
+    """Validate a rate and return it as (count, seconds). Raises ConfigError."""
     if not isinstance(rate, tuple | list) or len(rate) != 2:
-        raise ConfigError(f"{where}: rate={shown(rate)} is not usable: expected (500, 60) for 500 in 60 seconds")
-    count = option_checks.whole(rate[0], f"{where}: the number of rate", least=1)
-    return count, option_checks.seconds(rate[1], f"{where}: the time of rate", least=0.001, most=10**7)
+        raise ConfigError(f"{where}: rate={shown(rate)} is invalid: expected (500, 60) for 500 in 60 seconds")
+    count = option_checks.whole(rate[0], f"{where}: rate count", least=1)
+    return count, option_checks.seconds(rate[1], f"{where}: rate period", least=0.001, most=10**7)
 
 
 def gates_word(capability: str, names: Iterable[str], fair: bool, declared: Mapping[str, Limit]) -> str:
-    """The order of a capability and the names of its limits, as scripts read them; '' where it has neither. Raises
-    ConfigError for a limit that is not declared."""
+    """Encode a capability's ordering and limit names for the scripts. Returns '' if it has neither.
+
+    Raises ConfigError for an undeclared limit.
+    """
     wanted = list(dict.fromkeys(option_checks.several(names, f"capability {capability!r}: limits")))
     for name in wanted:
         if name not in declared:
             raise ConfigError(
-                f"capability {capability!r} names the limit {shown(name)}, which this agent does not declare; write "
+                f"capability {capability!r} names the limit {shown(name)}, which this agent does not declare; call "
                 f"agent.limit({shown(name)}, concurrency=…) before it starts"
             )
-    if len(wanted) > MOST_LIMITS:
-        raise ConfigError(f"capability {capability!r} has {len(wanted)} limits; {MOST_LIMITS} are the most")
+    if len(wanted) > MAX_LIMITS:
+        raise ConfigError(f"capability {capability!r} has {len(wanted)} limits; the maximum is {MAX_LIMITS}")
     if not wanted and not fair:
         return ""
     return " ".join(["fair" if fair else "line", *wanted])

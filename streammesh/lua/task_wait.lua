@@ -4,7 +4,7 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 client, or 'watched <client>' where it is to be told of every change  2.. ids
 -- Returns three for each: state ('missing' without a record that can be read), result, error
--- Called by tasks.results.Results._asking and tasks.results.Results.watch
+-- Called by tasks.results.Results._new_state_batcher and tasks.results.Results.watch
 local out, words = {}, {}
 for word in string.gmatch(ARGV[1], '%S+') do words[#words + 1] = word end
 local open_states = {queued = true, delayed = true, running = true, parked = true, paused = true, stuck = true,

@@ -1,1 +1,1 @@
-"""Work that is started at set times: `recurrence` `record` `timers` `schedules`."""
+"""Schedules and timers: work that starts at a set time."""

@@ -1,4 +1,4 @@
-"""The record of a schedule, as read from the server."""
+"""The stored record of a schedule."""
 
 from __future__ import annotations
 
@@ -15,46 +15,50 @@ from streammesh.store.lenient_replies import whole
 
 @dataclass(frozen=True, slots=True)
 class ScheduleRecord:
-    """A schedule as it is in its hash: every field as text."""
+    """A snapshot of a schedule. ``fields`` holds every stored field as a string."""
 
     name: str
     fields: Mapping[str, str]
 
     @property
     def state(self) -> str:
-        """active, paused, or ended: no occurrence is left."""
+        """``"active"``, ``"paused"``, or ``"ended"`` if no occurrences remain."""
         return self.fields.get("state", "")
 
     @property
     def kind(self) -> str:
-        """The kind of work that is started: 'workflow' or 'task'."""
+        """The kind of work that is started: ``"workflow"`` or ``"task"``."""
         return "workflow" if "workflow" in self.fields else "task"
 
     @property
     def target(self) -> str:
-        """The workflow or capability."""
+        """The name of the workflow or capability."""
         return self.fields.get(self.kind, "")
 
     @property
     def rhythm(self) -> Recurrence:
-        """When it starts something."""
-        f = self.fields
+        """The cron expression or interval, with its time zone and bounds."""
+        fields = self.fields
         try:
-            bounds = [_ms(f[name]) if name in f else None for name in ("start", "end")]
+            bounds = [_ms(fields[name]) if name in fields else None for name in ("start", "end")]
             return Recurrence(
-                f.get("cron", ""), int(f.get("every", 0)) * 1000, f.get("tz", "UTC"), int(f.get("anchor", 0)), *bounds
+                fields.get("cron", ""),
+                int(fields.get("every", 0)) * 1000,
+                fields.get("tz", "UTC"),
+                int(fields.get("anchor", 0)),
+                *bounds,
             )
         except ValueError as error:
-            raise InvalidSchedule(f"schedule {self.name} cannot be read: {error}; put it anew, or remove it") from None
+            raise InvalidSchedule(f"schedule {self.name} cannot be read: {error}; recreate or remove it") from None
 
     @property
     def input(self) -> Any:
-        """The payload, or the input of the run."""
+        """The task payload or workflow input."""
         return codec.decode(self.fields.get("input", "{}"))
 
     @property
     def next_at(self) -> datetime | None:
-        """The next occurrence; None when it is paused or has ended."""
+        """The time of the next occurrence, or None if the schedule is paused or has ended."""
         try:
             return datetime.fromtimestamp(int(self.fields["next"]) / 1000, UTC)
         except (KeyError, ValueError, OverflowError, OSError):
@@ -62,22 +66,22 @@ class ScheduleRecord:
 
     @property
     def last(self) -> str:
-        """The id of the run or task that was started last; '' when there was none."""
+        """The ID of the most recently started run or task, or an empty string."""
         return self.fields.get("last", "")
 
     @property
     def fired(self) -> int:
-        """How many were started."""
+        """The number of occurrences that were started."""
         return whole(self.fields.get("fired"))
 
     @property
     def skipped(self) -> int:
-        """How many were not started because the one before had not ended."""
+        """The number of occurrences that were skipped because the previous one was still running."""
         return whole(self.fields.get("skipped"))
 
     @property
     def missed(self) -> int:
-        """How many were left out because no agent was there in time (a long absence is counted up to 1,000)."""
+        """The number of occurrences that no agent started in time. One outage adds at most 1,000."""
         return whole(self.fields.get("missed_count"))
 
 

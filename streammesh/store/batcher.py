@@ -1,8 +1,7 @@
-"""Coalescing: many callers, few round trips.
+"""Coalesces concurrent calls into few round trips.
 
-The first call goes out in the next turn of the event loop, with all others that were ready in this one; calls that
-arrive meanwhile go out together when it returns. There is no timer: a single caller waits for one turn, and a thousand
-concurrent callers share a handful of round trips.
+The first call is sent on the next event loop iteration, together with all others that are ready by then. Calls that
+arrive in the meantime form the next batch. There is no timer, so a lone caller waits for only one iteration.
 """
 
 from __future__ import annotations
@@ -18,20 +17,19 @@ from streammesh.store.fork_and_loop_guard import ProcessGuard
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
-#: Items that are worth two round trips.
-MANY = 40
+#: The smallest batch that is worth splitting into two round trips.
+SPLIT_THRESHOLD = 40
 
 
 class Batch(Generic[Item, Result]):
-    """Sends items through ``send``, which takes a list of items and returns a result for each, in order. It belongs to
-    the event loop in which it is made.
+    """Batches items for ``send``, which takes a list and returns one result per item. Bound to one event loop.
 
-    ``limit`` bounds the items of one round trip, ``weight`` and ``heaviest`` their bytes. An error of one item
-    affects no other: items that fail together, and not because of the server, are sent again separately, so
-    ``send`` has to be safe to repeat.
+    ``limit`` caps the items per round trip. ``heaviest`` caps their total size in bytes, as measured by ``weight``.
+    If a batch fails for a reason other than the server, its items are sent again in smaller batches, so that one bad
+    item fails alone. ``send`` must therefore be safe to repeat.
 
-    With ``halves``, MANY callers that find it idle go in two round trips: where each comes again as soon as it has its
-    result, one half works while the server serves the other.
+    With ``halves``, a large first batch is split in two. If callers return as soon as they have a result, one half then
+    runs while the server handles the other.
     """
 
     def __init__(
@@ -49,22 +47,21 @@ class Batch(Generic[Item, Result]):
         self._heaviest = heaviest
         self._halves = halves
         self._busy = False
-        self._home = ProcessGuard()
+        self._guard = ProcessGuard()
         self._waiting: list[tuple[Item, asyncio.Future[Result]]] = []
         self._drainer: asyncio.Task[None] | None = None
 
     async def put(self, item: Item) -> Result:
-        """Send ``item``, alone or together with others, and return its result; raises the errors of ``send``."""
-        # First: in another process or loop nothing may change here, and nothing would send this item.
-        self._home.check()
+        """Send ``item`` in the next batch and return its result. Raises the errors of ``send``."""
+        # Check before changing any state. In another process or loop, the item would never be sent.
+        self._guard.check()
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         if self._busy:
             self._waiting.append((item, future))
             return await future
         self._busy = True
         try:
-            # Callers that are ready in the same turn of the loop come along. Without this wait one of them goes ahead
-            # each time, and the groups get ever smaller.
+            # Let the other ready callers join. Otherwise one always goes ahead alone, and the batches keep shrinking.
             await asyncio.sleep(0)
             if not self._waiting:
                 return (await self._send([item]))[0]
@@ -78,12 +75,12 @@ class Batch(Generic[Item, Result]):
 
     def _take(self, *, first: bool) -> list[tuple[Item, asyncio.Future[Result]]]:
         count = len(self._waiting)
-        count = min(count // 2 if first and self._halves and count >= MANY else count, self._limit)
+        count = min(count // 2 if first and self._halves and count >= SPLIT_THRESHOLD else count, self._limit)
         if self._weight:
-            bytes_ = 0
+            size = 0
             for n in range(count):
-                bytes_ += self._weight(self._waiting[n][0])
-                if bytes_ > self._heaviest and n:
+                size += self._weight(self._waiting[n][0])
+                if size > self._heaviest and n:
                     count = n
                     break
         taken, self._waiting = self._waiting[:count], self._waiting[count:]
@@ -103,7 +100,7 @@ class Batch(Generic[Item, Result]):
             self._waiting = []
 
     async def _send_all(self, taken: list[tuple[Item, asyncio.Future[Result]]]) -> None:
-        """Send them together. Where that fails, and not because of the server, send each half of them separately."""
+        """Send a batch. If it fails for a reason other than the server, retry each half separately."""
         try:
             results = await self._send([item for item, _ in taken])
         except Exception as error:

@@ -1,4 +1,4 @@
-"""Blocking calls in a thread of their own."""
+"""Runs a blocking call in a dedicated thread."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ _Result = TypeVar("_Result")
 
 
 async def in_own_thread(function: Callable[[], _Result]) -> _Result:
-    """Run ``function`` in a thread of its own: those of `asyncio.to_thread` may all be in use by handlers, for ever."""
+    """Run ``function`` in a new thread. Handlers can occupy the pool of `asyncio.to_thread` indefinitely."""
     loop = asyncio.get_running_loop()
     done: asyncio.Future[_Result] = loop.create_future()
 
-    def tell(result: _Result | None, error: BaseException | None) -> None:
+    def deliver(result: _Result | None, error: BaseException | None) -> None:
         if not done.done():
             done.set_exception(error) if error is not None else done.set_result(result)  # type: ignore[arg-type]
 
@@ -26,8 +26,8 @@ async def in_own_thread(function: Callable[[], _Result]) -> _Result:
         except BaseException as error:
             outcome = None, error
         with suppress(RuntimeError):
-            # The loop may be closed: nobody waits any more.
-            loop.call_soon_threadsafe(tell, *outcome)
+            # If the loop is closed, no caller is waiting.
+            loop.call_soon_threadsafe(deliver, *outcome)
 
     threading.Thread(target=work, daemon=True).start()
     return await done

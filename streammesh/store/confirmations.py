@@ -1,4 +1,4 @@
-"""Waits until writes are on as many replicas and disks as a level of durability says."""
+"""Waits for writes to reach the replicas and disks that a durability level requires."""
 
 from __future__ import annotations
 
@@ -15,24 +15,25 @@ from streammesh.store.link import Link, Reply, ServerLinks
 from streammesh.store.server_errors import forbidden
 from streammesh.wire.durability import Durability
 
-__all__ = ["CONFIRM", "Confirmations", "Unsure"]
+__all__ = ["CONFIRM_TIMEOUT_S", "Confirmations", "Unsure"]
 
 
-#: How long a confirmation may take, in seconds; for a second after one that did not come, `BRIEF`: else each batch
-#: would wait that long while a replica is missing.
-CONFIRM = 1.0
-BRIEF = 0.02
+CONFIRM_TIMEOUT_S = 1.0
+#: The timeout for one second after a failed confirmation, so that a missing replica does not stall every batch.
+DEGRADED_TIMEOUT_S = 0.02
 
 
 class Unsure(str):
-    """A verdict of a script whose writes could not be confirmed."""
+    """A script reply whose writes could not be confirmed."""
 
     __slots__ = ()
 
 
 class Confirmations:
-    """Confirms at the level ``own`` unless a call asks for another one. ``settings`` gives those of each server, and
-    ``ask_each`` sends a command to each server and returns its reply or error."""
+    """Confirms writes. ``own`` names the default durability level.
+
+    ``settings`` returns each server's configuration. ``ask_each`` sends a command to each server.
+    """
 
     def __init__(
         self,
@@ -43,24 +44,24 @@ class Confirmations:
         self._ask_each = ask_each
         self.own = Durability.named(own)
         self._settings = settings
-        #: The name of a level -> the one that does the same at these servers.
-        self._able: dict[str, Durability] = {}
-        #: Prefix of a shard -> until when a confirmation there is given up soon (monotonic).
-        self._brief_until: dict[str, float] = {}
+        #: Level name -> the cheapest equivalent level on these servers.
+        self._effective: dict[str, Durability] = {}
+        #: Shard prefix -> the monotonic time until which the short timeout applies.
+        self._degraded_until: dict[str, float] = {}
 
     async def able(self, level: Durability) -> Durability:
-        """The level that does at these servers what ``level`` says. Raises ConfigError where they cannot do it."""
-        known = self._able.get(level.name)
-        if known is None:
+        """Return the cheapest equivalent of ``level`` on these servers. Raises ConfigError if they cannot offer it."""
+        effective = self._effective.get(level.name)
+        if effective is None:
             if level.disk:
-                for where, said in (await self._settings()).items():
-                    _check_disk(where, said, level)
-            # Where every write is on the disk before its reply, nothing is to be waited for but replicas.
-            known = Durability(level.name) if level.disk and not level.replicas else level
-            if known.replicas:
+                for where, config in (await self._settings()).items():
+                    _check_disk(where, config, level)
+            # With appendfsync always, a write is on disk before its reply, so only replicas need a wait.
+            effective = Durability(level.name) if level.disk and not level.replicas else level
+            if effective.replicas:
                 await self._check_wait(level)
-            self._able[level.name] = known
-        return known
+            self._effective[level.name] = effective
+        return effective
 
     async def _check_wait(self, level: Durability) -> None:
         """Raise ConfigError if a server rejects the command that confirms writes. The probe waits for nothing."""
@@ -73,34 +74,35 @@ class Confirmations:
                 )
 
     async def confirm(
-        self, prefix: str, link: Link | ServerLinks, level: Durability, words: Sequence[Any] = ()
+        self, prefix: str, link: Link | ServerLinks, level: Durability, command: Sequence[Any] = ()
     ) -> tuple[Reply, bool]:
-        """Send a command, and wait until all that ``link`` has written is where ``level`` says; returns the reply, and
-        whether it is there."""
+        """Send ``command`` and wait for the link's writes to reach ``level``. Return the reply and whether they did."""
         level = await self.able(level)
-        brief = time.monotonic() < self._brief_until.get(prefix, -math.inf)
-        wait = level.wait(int(1000 * (BRIEF if brief else CONFIRM)))
-        # WAIT counts what its own connection wrote last: that may have been nothing, or on another server.
+        degraded = time.monotonic() < self._degraded_until.get(prefix, -math.inf)
+        wait = level.wait(int(1000 * (DEGRADED_TIMEOUT_S if degraded else CONFIRM_TIMEOUT_S)))
+        # WAIT covers only this connection's last write. There may have been none, or it went to another server.
         mark = ("SET", f"{prefix}confirmed", "", "PX", 60_000)
-        commands = [*([words] if words else []), *([mark, wait] if wait else [])]
-        replies = await link.pipeline(commands, timeout=CALL_TIMEOUT + CONFIRM) if commands else []
-        reply = replies[0] if words else None
+        commands = [*([command] if command else []), *([mark, wait] if wait else [])]
+        replies = await link.pipeline(commands, timeout=CALL_TIMEOUT + CONFIRM_TIMEOUT_S) if commands else []
+        reply = replies[0] if command else None
         if wait is None:
             return reply, True
         # The script has run even if WAIT was rejected. Raising here would make the caller repeat finished work.
         reached = not isinstance(replies[-1], ResponseError) and level.reached(replies[-1])
-        if not reached and not brief:
-            self._brief_until[prefix] = time.monotonic() + 1.0
+        if not reached and not degraded:
+            self._degraded_until[prefix] = time.monotonic() + 1.0
         return reply, reached
 
 
-def _check_disk(where: str, said: Mapping[str, str], level: Durability) -> None:
-    """Raise ConfigError for a server that cannot say when a write is on its disk: with ``appendfsync everysec`` most
-    say so up to a second too early (redis #12622)."""
-    why = "does not say its appendfsync"
-    if said:
-        why = "writes no log; CONFIG SET appendonly yes" if said.get("appendonly") != "yes" else ""
-        if not why and said.get("appendfsync") != "always":
-            why = f"has appendfsync {said.get('appendfsync')}; CONFIG SET appendfsync always"
-    if why:
-        raise ConfigError(f"durability={level.name} is refused: the server at {where} {why}")
+def _check_disk(where: str, config: Mapping[str, str], level: Durability) -> None:
+    """Raise ConfigError unless the server syncs every write to disk.
+
+    With ``appendfsync everysec``, most versions confirm a write up to a second too early (redis #12622).
+    """
+    problem = "does not report its appendfsync setting"
+    if config:
+        problem = "has no append-only file; CONFIG SET appendonly yes" if config.get("appendonly") != "yes" else ""
+        if not problem and config.get("appendfsync") != "always":
+            problem = f"has appendfsync {config.get('appendfsync')}; CONFIG SET appendfsync always"
+    if problem:
+        raise ConfigError(f"durability={level.name} is unavailable: the server at {where} {problem}")

@@ -1,4 +1,4 @@
-"""Makes connections from a URL. With `store` and `server_errors`, the only importer of redis."""
+"""Creates redis-py connections from a URL."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from streammesh.errors import (
 )
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.credentials import RECHECK_WAIT, Credentials, credentials_for, without_option
-from streammesh.store.server_errors import passing
+from streammesh.store.server_errors import is_transient
 from streammesh.store.topology.topology_url import KINDS, Address, TopologyURL, topology_url
 from streammesh.wire.text_files import read_text_file
 
@@ -42,36 +42,35 @@ __all__ = [
 ]
 
 
-#: How long one ordinary call may take, in seconds.
+#: The timeout of an ordinary call, in seconds.
 CALL_TIMEOUT = 5.0
 
-_ENCODE = (
-    "port, database or an option is wrong, or user or password hold a character such as / ? # [ that has to be "
-    "percent-encoded"
+_ENCODING_HINT = (
+    "the port, database or an option is invalid, or the username or password contains a character such as / ? # [ "
+    "that must be percent-encoded"
 )
 
 
 class URLInFile(str):
-    """A URL as it was in ``file``. User and password are read there anew for each connection: they may change."""
+    """A URL read from ``file``. Each new connection rereads the credentials from the file, so they can be rotated."""
 
     file: Path
 
     @classmethod
     def read(cls, file: Path) -> Self:
-        """Raises OSError and UnicodeDecodeError."""
-        made = cls(read_text_file(file).strip())
-        made.file = file
-        return made
+        """Read the URL from ``file``. Raises OSError or UnicodeDecodeError."""
+        url = cls(read_text_file(file).strip())
+        url.file = file
+        return url
 
 
 class Connections(Protocol):
-    """How connections are made: over a socket, or to a fakeredis in this process. ``to`` is one of several servers;
-    ``topology`` says where those are."""
+    """A factory for socket or fakeredis connections. ``to`` selects one of the servers that ``topology`` describes."""
 
     where: str
     genuine: bool
     topology: TopologyURL | None
-    #: The level of durability that the URL names, if any.
+    #: The durability level given in the URL, if any.
     durability: str
     #: Set if a credential provider supplies the username and password.
     credentials: Credentials | None
@@ -81,8 +80,8 @@ class Connections(Protocol):
     def synchronous(self, name: str, to: Address | None = None, timeout: float = CALL_TIMEOUT) -> Any: ...
 
 
-class _Resolved:
-    """A connection whose host is looked up in a thread of its own: those of the loop may all be in use by handlers."""
+class _ThreadResolver:
+    """Resolves the hostname in a dedicated thread, because handlers can exhaust the event loop's thread pool."""
 
     host: str
     port: int
@@ -105,34 +104,33 @@ class _Resolved:
             return [str(ip_address(self.host))]
         look_up = partial(socket.getaddrinfo, self.host, self.port, type=socket.SOCK_STREAM)
         async with asyncio.timeout(CALL_TIMEOUT):
-            return dict.fromkeys(str(one[4][0]) for one in await in_own_thread(look_up))
+            return dict.fromkeys(str(info[4][0]) for info in await in_own_thread(look_up))
 
     def _connection_arguments(self) -> dict[str, Any]:
         arguments = dict(super()._connection_arguments())  # type: ignore[misc]
         if arguments.get("ssl"):
-            # The certificate is for the name.
+            # Verify the certificate against the hostname, not the resolved address.
             arguments["server_hostname"] = self.host
         return {**arguments, "host": self._address}
 
 
-class _Plain(_Resolved, aconn.Connection):
-    """To ``redis://``."""
+class _TCPConnection(_ThreadResolver, aconn.Connection):
+    """A ``redis://`` connection."""
 
 
-class _Encrypted(_Resolved, aconn.SSLConnection):
-    """To ``rediss://``."""
+class _TLSConnection(_ThreadResolver, aconn.SSLConnection):
+    """A ``rediss://`` connection."""
 
     async def disconnect(self, nowait: bool = False, *args: Any, **more: Any) -> None:
         writer = self._writer
         await super().disconnect(nowait, *args, **more)
         if nowait and writer is not None:
-            # Else the socket stays open until the server has answered the end of TLS, which a lost one never does.
+            # Otherwise the socket stays open until the server completes the TLS shutdown, which a dead one never does.
             writer.transport.abort()
 
 
 class _Sockets:
-    """Connections by URL: ``redis://``, ``rediss://``, ``unix://``; to several servers ``redis+sentinel://`` and
-    ``redis+cluster://``. With ``asking`` they are for those who know which servers are primaries."""
+    """Creates socket connections. With ``asking``, they go to the sentinels or nodes that report the primaries."""
 
     genuine = True
 
@@ -142,7 +140,7 @@ class _Sockets:
         given, url = url, for_redis_py(url)
         self.durability = without_option(given, "durability")[1]
         self.topology = topology_url(url)
-        url = self._plain(url)
+        url = self._single_server_url(url)
         self.credentials: Credentials | None = None
         if without_option(url, "ssl_cert_reqs")[1] not in ("", "none", "optional", "required"):
             raise InvalidURL(f"the URL {self.where} cannot be used: ssl_cert_reqs must be required, optional or none")
@@ -153,38 +151,42 @@ class _Sockets:
             ):
                 raise ValueError
             if parts.scheme != "unix" and not re.fullmatch(r"(/\d*)?", parts.path):
-                raise ValueError("the database is a number, as in redis://localhost:6379/0")
+                raise ValueError("the database must be a number, as in redis://localhost:6379/0")
             self._async = dict(aconn.parse_url(url))
             _check_files(self._async)
             self._sync = dict(sconn.parse_url(url))  # type: ignore[no-untyped-call]
             self.synchronous("")
         except (ValueError, TypeError) as error:
-            # The error text of a parser may quote half a password.
+            # A parser's error message could quote part of the password.
             cause = (
-                _ENCODE if "@" in url else re.sub(r".*unexpected keyword argument", "there is no option", str(error))
+                _ENCODING_HINT
+                if "@" in url
+                else re.sub(r".*unexpected keyword argument", "there is no option", str(error))
             )
             raise InvalidURL(f"the URL {self.where} cannot be used: {cause}") from None
         # Sentinels have separate credentials.
         if not (asking and self.topology and self.topology.kind == "sentinel"):
             self.credentials = credentials_for(given, str(self._async.get("username", "")))
 
-    def _plain(self, url: str) -> str:
-        """The URL of one server, whose host is to be replaced where there are several."""
+    def _single_server_url(self, url: str) -> str:
+        """Return a single-server URL. For Sentinel or Cluster, its host is a placeholder."""
         topology = topology_url(url)
         return (topology.asked if self._asking else topology.servers) if topology else url
 
-    def _renewed(self) -> dict[str, Any]:
-        """User and password as the file has them now; nothing where there is no file, or no URL in it."""
+    def _credentials_from_file(self) -> dict[str, Any]:
+        """Return the current username and password from the URL file, or an empty dict if there is no usable file."""
         try:
             parsed = (
-                aconn.parse_url(self._plain(for_redis_py(read_text_file(self._file).strip()))) if self._file else {}
+                aconn.parse_url(self._single_server_url(for_redis_py(read_text_file(self._file).strip())))
+                if self._file
+                else {}
             )
         except (OSError, ValueError, InvalidURL):
             return {}
         return {name: value for name, value in parsed.items() if name in ("username", "password")}
 
     def _options(self, parsed: dict[str, Any], default: Any, retry: Any, handshake: Callable[[Any], Any]) -> Any:
-        options = dict(parsed) | self._renewed()
+        options = dict(parsed) | self._credentials_from_file()
         kind = options.pop("connection_class", default)
         options.update(
             protocol=2,
@@ -201,13 +203,15 @@ class _Sockets:
         return kind, options
 
     def asynchronous(self, name: str, to: Address | None = None) -> Any:
-        kind, options = self._options(self._async, _Plain, AsyncRetry(NoBackoff(), 0), partial(self._handshake, name))
-        return (_Encrypted if kind is aconn.SSLConnection else kind)(**options | _at(to))
+        kind, options = self._options(
+            self._async, _TCPConnection, AsyncRetry(NoBackoff(), 0), partial(self._handshake, name)
+        )
+        return (_TLSConnection if kind is aconn.SSLConnection else kind)(**options | _address_options(to))
 
     def synchronous(self, name: str, to: Address | None = None, timeout: float = CALL_TIMEOUT) -> Any:
         handshake = partial(self._handshake_sync, name, timeout)
         kind, options = self._options(self._sync, sconn.Connection, SyncRetry(NoBackoff(), 0), handshake)
-        return kind(**options | _at(to) | {"socket_timeout": timeout, "socket_connect_timeout": timeout})
+        return kind(**options | _address_options(to) | {"socket_timeout": timeout, "socket_connect_timeout": timeout})
 
     async def _handshake(self, name: str, connection: Any) -> None:
         """Authenticate and name a new connection. redis-py's ``client_name`` would fail on a server without CLIENT."""
@@ -218,7 +222,7 @@ class _Sockets:
         try:
             await connection.read_response()
         except ResponseError as error:
-            if passing(error):
+            if is_transient(error):
                 raise
 
     def _handshake_sync(self, name: str, timeout: float, connection: Any) -> None:
@@ -229,53 +233,53 @@ class _Sockets:
         try:
             connection.read_response()
         except ResponseError as error:
-            if passing(error):
+            if is_transient(error):
                 raise
 
 
-def _set_auth(connection: Any, words: tuple[str, ...]) -> None:
-    connection.auth = words
-    connection.username, connection.password = words if len(words) == 2 else (None, words[0])
+def _set_auth(connection: Any, auth: tuple[str, ...]) -> None:
+    connection.auth = auth
+    connection.username, connection.password = auth if len(auth) == 2 else (None, auth[0])
 
 
 async def reauthenticate(connection: Any, credentials: Credentials) -> None:
     """Send AUTH on an open connection if the provider has a new token. Servers cut connections whose token expired."""
     if credentials.stale:
         await in_own_thread(partial(credentials.fetch, RECHECK_WAIT))
-    if (words := credentials.latest) != connection.auth:
-        await connection.send_command("AUTH", *words, check_health=False)
+    if (auth := credentials.latest) != connection.auth:
+        await connection.send_command("AUTH", *auth, check_health=False)
         await connection.read_response()
-        connection.auth = words
+        connection.auth = auth
 
 
 def reauthenticate_sync(connection: Any, credentials: Credentials) -> None:
-    """`reauthenticate` for a blocking connection."""
+    """Do the same as `reauthenticate` on a blocking connection."""
     if credentials.stale:
         credentials.fetch(RECHECK_WAIT)
-    if (words := credentials.latest) != connection.auth:
-        connection.send_command("AUTH", *words, check_health=False)
+    if (auth := credentials.latest) != connection.auth:
+        connection.send_command("AUTH", *auth, check_health=False)
         connection.read_response()
-        connection.auth = words
+        connection.auth = auth
 
 
 def for_redis_py(url: str) -> str:
-    """``url`` without the options that only streammesh knows."""
+    """Return ``url`` without the options that are specific to streammesh."""
     return without_option(without_option(url, "durability")[0], "credential_provider")[0]
 
 
 def _check_files(options: dict[str, Any]) -> None:
-    """Raise ValueError for a file that the URL names, and that is not there: else it would look like a lost server."""
+    """Raise ValueError if a TLS file is missing. Otherwise the failure would look like an unreachable server."""
     for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"):
         if options.get(name) and not Path(options[name]).is_file():
             raise ValueError(f"{name} names {options[name]}, and there is no such file")
 
 
-def _at(to: Address | None) -> dict[str, Any]:
+def _address_options(to: Address | None) -> dict[str, Any]:
     return {"host": to[0], "port": to[1]} if to else {}
 
 
 class _Memory:
-    """Connections to a fakeredis, which all of this process share by its name."""
+    """Creates connections to an in-process fakeredis server. Clients that use the same name share it."""
 
     genuine = False
     topology: TopologyURL | None = None
@@ -311,37 +315,36 @@ def _memory_server(name: str, make: Callable[[], Any]) -> Any:
 
 
 def redacted(url: str) -> str:
-    """``url`` with ``***`` for its password and for everything in its query but database, port and durability;
-    also where it is malformed."""
+    """Mask the password and all query values except db, port and durability, even in a malformed URL."""
     secret, at, host = url.rpartition("@")
-    place, mark, query = re.split(r"([?#]|$)", host, maxsplit=1)
+    location, mark, query = re.split(r"([?#]|$)", host, maxsplit=1)
     host = (
-        place
+        location
         + mark
         + re.sub(r"(?<![^&])(?!(?:db|port)=\d+(?:&|$)|durability=[\w:]+(?:&|$))([^=&]*=)?[^&]+", r"\1***", query)
     )
     if not at:
         return host
     # Everything before the last @ may be a password that was not percent-encoded, even with slashes.
-    scheme, who = re.match(r"([\w.+-]*:?/{1,2})?(.*)", secret, re.DOTALL).groups()  # type: ignore[union-attr]
-    user, colon, _ = who.partition(":")
+    scheme, userinfo = re.match(r"([\w.+-]*:?/{1,2})?(.*)", secret, re.DOTALL).groups()  # type: ignore[union-attr]
+    user, colon, _ = userinfo.partition(":")
     return f"{scheme or ''}{user if colon else ''}{colon}***@{host}"
 
 
 def connections_for(url: str, *, asking: bool = False) -> Connections:
-    """Connections to the servers at ``url``; with ``asking`` to those who know which of them are primaries."""
+    """Return a connection factory for ``url``. With ``asking``, it connects to the servers that report primaries."""
     scheme, separator, rest = url.partition("://")
     if not separator:
-        known = redacted("redis://" + url)
+        suggestion = redacted("redis://" + url)
         raise InvalidURL(
-            f"{known.removeprefix('redis://')} is no URL of a server, which begins with redis:// rediss:// unix:// "
-            f"memory:// or embedded://; did you mean {known}?"
+            f"{suggestion.removeprefix('redis://')} is not a server URL, which starts with redis://, rediss://, "
+            f"unix://, memory:// or embedded://; did you mean {suggestion}?"
         )
     if scheme == "memory":
         return _Memory(rest or "default")
-    if scheme in ("redis", "rediss", "unix", *(f"{one}+{kind}" for one in ("redis", "rediss") for kind in KINDS)):
+    if scheme in ("redis", "rediss", "unix", *(f"{base}+{kind}" for base in ("redis", "rediss") for kind in KINDS)):
         return _Sockets(url, asking=asking)
-    close = {
+    corrections = {
         "reds": "redis",
         "rdis": "redis",
         "redis+ssl": "rediss",
@@ -353,8 +356,8 @@ def connections_for(url: str, *, asking: bool = False) -> Connections:
         "redis-sentinel": "redis+sentinel",
         "redis-cluster": "redis+cluster",
     }
-    hint = f"; did you mean {close[scheme]}://?" if scheme in close else ""
+    hint = f"; did you mean {corrections[scheme]}://?" if scheme in corrections else ""
     raise InvalidURL(
-        f"{scheme}:// is not known{hint} (known: redis:// rediss:// unix:// redis+sentinel:// "
+        f"{scheme}:// is not supported{hint} (supported: redis:// rediss:// unix:// redis+sentinel:// "
         "redis+cluster:// memory:// embedded://)"
     )

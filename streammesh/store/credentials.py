@@ -66,7 +66,7 @@ def without_option(url: str, name: str) -> tuple[str, str]:
 
 
 def credentials_for(url: str, username: str | None) -> Credentials | None:
-    """The credentials of the provider that ``url`` carries or names, if any. Raises InvalidURL."""
+    """Return the credentials of the provider that ``url`` carries or names, if any. Raises InvalidURL."""
     if isinstance(url, URLWithProvider):
         return Credentials(url.provider, username)
     name = without_option(url, "credential_provider")[1].replace("%3A", ":")
@@ -150,13 +150,13 @@ class Credentials:
             provider = name
         expected = "get_credentials() of the credential provider must return (password,) or (username, password)"
         try:
-            words: object = provider.get_credentials()
+            auth: object = provider.get_credentials()
         except NotImplementedError:
             raise ConfigError(f"{expected}; get_credentials_async() alone is not enough") from None
-        if not isinstance(words, tuple | list) or len(words) not in (1, 2) or not all(map(_is_text, words)):
+        if not isinstance(auth, tuple | list) or len(auth) not in (1, 2) or not all(map(_is_text, auth)):
             raise ConfigError(f"{expected}, as strings")
-        return (self._username, *words) if len(words) == 1 and self._username else tuple(words)
+        return (self._username, *auth) if len(auth) == 1 and self._username else tuple(auth)
 
 
-def _is_text(word: object) -> bool:
-    return isinstance(word, str | bytes)
+def _is_text(value: object) -> bool:
+    return isinstance(value, str | bytes)

@@ -1,11 +1,11 @@
 """A local Valkey or Redis server, started on first use: ``embedded://DIR``.
 
-All processes that name the same DIR share one server on a Unix socket; its data (an append-only file, fsynced every
-second) stays in DIR. The first process starts it, the last one stops it; a lock file orders both.
+All processes that use the same DIR share one server on a Unix socket. Its append-only file stays in DIR and is synced
+every second. The first process starts the server and the last one stops it. A lock file serializes both operations.
 
-All of it belongs to one user of the machine: no other user can read the data, reach the socket, or put another server
-or link in its place. A port is open to every user of the machine, so a server with a port wants a password; it is in
-`DIR/password`, and clients that use ``embedded://DIR`` need not know it.
+Other users of the machine cannot read the data, reach the socket, or substitute another server or a symlink. A TCP port
+is open to all local users, so a server with a port requires a password. It is stored in `DIR/password`, where clients
+that use ``embedded://DIR`` find it automatically.
 """
 
 from __future__ import annotations
@@ -35,93 +35,93 @@ __all__ = [
 ]
 
 
-#: The longest path that a Unix socket can have.
-_LONGEST_SOCKET = 100
+_MAX_SOCKET_PATH = 100
 
-#: The files in a folder that holds nothing but a server.
-_FILES = frozenset(("lock", "users", "password", "valkey.log", "valkey.sock", "appendonlydir"))
+#: A directory with only these files belongs to the server, so its permissions may be tightened.
+_SERVER_FILES = frozenset(("lock", "users", "password", "valkey.log", "valkey.sock", "appendonlydir"))
 
 
 class Embedded:
-    """The server of one folder. ``url`` is where it listens, once `start` has returned."""
+    """The embedded server of one directory. ``url`` is valid once `start` has returned."""
 
     def __init__(self, folder: str | Path, *, port: int = 0) -> None:
         self.folder = Path(folder).expanduser().resolve()
         self.port = port
         path = self.folder / "valkey.sock"
-        if len(str(path)) > _LONGEST_SOCKET:
-            # Too long for a Unix socket: use a short name, which every process computes from the folder.
+        if len(str(path)) > _MAX_SOCKET_PATH:
+            # Fall back to a short path that every process derives from the directory.
             digest = hashlib.sha256(str(self.folder).encode()).hexdigest()[:16]
             path = Path(tempfile.gettempdir()) / f"streammesh-{os.geteuid()}" / f"{digest}.sock"
         self.socket = path
-        self._sharing: IO[str] | None = None
+        self._users_lock: IO[str] | None = None
         self._server: subprocess.Popen[bytes] | None = None
 
     @staticmethod
     def at(url: str) -> Embedded:
-        """The server that an ``embedded://`` URL names. Raises ConfigError."""
+        """Parse an ``embedded://`` URL. Raises ConfigError."""
         folder, _, query = url.removeprefix("embedded://").partition("?")
         port = query.removeprefix("port=") if query.startswith("port=") else "0"
         if not folder or not port.isdigit():
             raise ConfigError(
-                "embedded:// needs a folder, and may have a port: embedded://DIR or embedded://DIR?port=6379"
+                "embedded:// needs a directory and accepts a port: embedded://DIR or embedded://DIR?port=6379"
             )
         return Embedded(folder, port=int(port))
 
     @property
     def url(self) -> str:
-        """The URL of its socket; it holds the password of a server that has one."""
+        """The socket URL, including the password if the server has one."""
         secret = self._secret()
-        path = re.sub(r"[%?#@\[\]\s]", lambda sign: quote(sign[0]), str(self.socket))
+        path = re.sub(r"[%?#@\[\]\s]", lambda match: quote(match[0]), str(self.socket))
         return f"unix://:{secret}@{path}" if secret else f"unix://{path}"
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
-        _own(self.folder)
+        _ensure_private_directory(self.folder)
         if self.socket.parent != self.folder:
-            _own(self.socket.parent)
-        with _private(self.folder / "lock") as lock:
+            _ensure_private_directory(self.socket.parent)
+        with _open_private(self.folder / "lock") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
 
     def _secret(self) -> str:
-        """The password of the server, '' where it has none."""
+        """Return the server's password, or '' if it has none."""
         try:
-            with _private(self.folder / "password", create=False) as file:
+            with _open_private(self.folder / "password", create=False) as file:
                 return file.read().strip()
         except FileNotFoundError:
             return ""
 
     def start(self, timeout: float = 20.0) -> None:
-        """Make sure that the server runs. Raises ConfigError where there is no server to start, where the
-        folder or the socket belongs to another user, and where it runs without the requested port;
-        StoreUnavailable if it does not come up."""
+        """Start the server unless it is already running.
+
+        Raises ConfigError if no server program is found, if another user owns the directory or socket, or if the server
+        is running without the requested port. Raises StoreUnavailable if it fails to start.
+        """
         with self._locked():
-            if self._sharing is None:
-                # Locked until this process ends, in whatever way:
-                # by this lock `release` sees that others still use the server.
-                self._sharing = _private(self.folder / "users")
-                fcntl.flock(self._sharing, fcntl.LOCK_SH)
+            if self._users_lock is None:
+                # This shared lock tells `release` in other processes that the server is in use. A crash frees it.
+                self._users_lock = _open_private(self.folder / "users")
+                fcntl.flock(self._users_lock, fcntl.LOCK_SH)
             try:
                 self._start(timeout)
             except BaseException:
-                self._sharing.close()
-                self._sharing = None
+                self._users_lock.close()
+                self._users_lock = None
                 raise
 
     def _start(self, timeout: float) -> None:
         if self.alive():
-            if self.port and f"tcp_port:{self.port}\r".encode() not in self._say(b"INFO server\r\n"):
+            if self.port and f"tcp_port:{self.port}\r".encode() not in self._command(b"INFO server\r\n"):
                 raise ConfigError(
-                    f"the server of {self.folder} is running without the port {self.port}; end those who use it, then "
-                    "start anew"
+                    f"the embedded server in {self.folder} is running without the port {self.port}; stop the "
+                    "processes that use it, then try again"
                 )
             return
         binary = find_server(self.folder)
         secret = self._secret()
         if self.port and not secret:
             secret = secrets.token_urlsafe(24)
-            with _private(self.folder / "password") as file:
+            with _open_private(self.folder / "password") as file:
                 file.write(secret + "\n")
         self.socket.unlink(missing_ok=True)
         log = self.folder / "valkey.log"
@@ -149,142 +149,141 @@ class Embedded:
             "--daemonize",
             "no",
         ]
-        with _private(log) as out:
+        with _open_private(log) as out:
             out.seek(0, os.SEEK_END)
             process = self._server = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=out, stderr=out, start_new_session=True, umask=0o077
             )
-        # Not on the command line, which every user of the machine can see.
-        with contextlib.suppress(BrokenPipeError), process.stdin or contextlib.nullcontext() as words:
-            if secret and words:
-                words.write(f"requirepass {secret}\n".encode())
-        end = time.monotonic() + timeout
+        # Pass the password on stdin, because every local user can see the command line.
+        with contextlib.suppress(BrokenPipeError), process.stdin or contextlib.nullcontext() as stdin:
+            if secret and stdin:
+                stdin.write(f"requirepass {secret}\n".encode())
+        deadline = time.monotonic() + timeout
         while not self.alive():
             if process.poll() is not None:
                 raise StoreUnavailable(
-                    f"the embedded server ended at once (code {process.returncode}); its log is {log}"
+                    f"the embedded server exited during startup (code {process.returncode}); its log is {log}"
                 )
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 process.terminate()
                 raise StoreUnavailable(f"the embedded server did not answer within {timeout} s; its log is {log}")
             time.sleep(0.01)
 
     def alive(self) -> bool:
-        """Whether a server answers at the socket and has loaded its data."""
-        return self._say(b"PING\r\n").startswith(b"+PONG")
+        """Return True if the server answers and has loaded its data."""
+        return self._command(b"PING\r\n").startswith(b"+PONG")
 
     def pid(self) -> int | None:
-        """The server's process id, if it runs."""
-        for line in self._say(b"INFO server\r\n").splitlines():
+        """Return the server's process ID, or None if it is not running."""
+        for line in self._command(b"INFO server\r\n").splitlines():
             if line.startswith(b"process_id:"):
                 return int(line.partition(b":")[2])
         return None
 
     def release(self) -> bool:
-        """Stop the server if no other client is connected; True when it was stopped."""
+        """Stop the server if no other client is using it. Returns True if it was stopped."""
         stopped = self._stop_if_last()
         if self._server is not None:
-            # Reap the server if it has ended.
-            # Else it outlives this process on purpose, and Popen must not warn about it.
+            # Reap a stopped server. A running one is meant to outlive this process, so silence Popen's warning.
             self._server.returncode = self._server.wait(5) if stopped else 0
             self._server = None
         return stopped
 
     def _stop_if_last(self) -> bool:
         with self._locked():
-            with self._sharing or contextlib.nullcontext() as sharing:
-                self._sharing = None
+            with self._users_lock or contextlib.nullcontext() as users_lock:
+                self._users_lock = None
                 try:
-                    if sharing is not None:
-                        fcntl.flock(sharing, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    if users_lock is not None:
+                        fcntl.flock(users_lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except BlockingIOError:
                     return False
-            clients = self._say(b"CLIENT LIST\r\n")
-            # One line is the asking connection itself; other connections of this process may need a moment to close.
-            patience = time.monotonic() + 1.0
-            while clients.count(b"\nid=") > 1 and time.monotonic() < patience:
+            clients = self._command(b"CLIENT LIST\r\n")
+            # One line is this connection. The process's other connections may need a moment to close.
+            close_deadline = time.monotonic() + 1.0
+            while clients.count(b"\nid=") > 1 and time.monotonic() < close_deadline:
                 time.sleep(0.02)
-                clients = self._say(b"CLIENT LIST\r\n")
+                clients = self._command(b"CLIENT LIST\r\n")
             if not clients or clients.count(b"\nid=") > 1:
                 return False
-            self._say(b"SHUTDOWN NOSAVE\r\n")
-            end = time.monotonic() + 5
-            while self.alive() and time.monotonic() < end:
+            self._command(b"SHUTDOWN NOSAVE\r\n")
+            stop_deadline = time.monotonic() + 5
+            while self.alive() and time.monotonic() < stop_deadline:
                 time.sleep(0.01)
             return True
 
-    def _say(self, command: bytes) -> bytes:
-        """The reply to one command; b'' where nobody answers. Raises ConfigError for a server of another user."""
+    def _command(self, command: bytes) -> bytes:
+        """Return the reply to a command, or b'' if there is no server. Raises ConfigError for another user's server."""
         try:
             secret = self._secret()
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as link:
                 link.settimeout(2.0)
                 link.connect(str(self.socket))
-                if _listener(link) not in (None, os.geteuid()):
+                if _peer_uid(link) not in (None, os.geteuid()):
                     raise ConfigError(
-                        f"the server at {self.socket} is another user's; remove that socket, or use another folder"
+                        f"the server at {self.socket} belongs to another user; remove that socket, or use another "
+                        "directory"
                     )
-                with link.makefile("rwb") as talk:
-                    talk.write((f"AUTH {secret}\r\n".encode() if secret else b"") + command)
-                    talk.flush()
+                with link.makefile("rwb") as stream:
+                    stream.write((f"AUTH {secret}\r\n".encode() if secret else b"") + command)
+                    stream.flush()
                     if secret:
-                        talk.readline()
-                    reply = talk.readline()
+                        stream.readline()
+                    reply = stream.readline()
                     if reply.startswith(b"-NOAUTH"):
                         raise ConfigError(
-                            f"the server of {self.folder} wants the password that {self.folder}/password held; put it "
-                            "back"
+                            f"the embedded server in {self.folder} requires the password that was in "
+                            f"{self.folder}/password; restore that file"
                         )
-                    return b"\n" + talk.read(int(reply[1:]) + 2) if reply[:1] == b"$" else reply
+                    return b"\n" + stream.read(int(reply[1:]) + 2) if reply[:1] == b"$" else reply
         except OSError:
             return b""
 
 
-def _own(folder: Path) -> None:
-    """Make sure that the folder is there, is ours, and that nobody else may write in it. Raises ConfigError."""
+def _ensure_private_directory(folder: Path) -> None:
+    """Create the directory if needed, and check that only this user can write to it. Raises ConfigError."""
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError):
             folder.mkdir(mode=0o700)
-        seen = folder.lstat()
-        if not stat.S_ISDIR(seen.st_mode):
-            raise ConfigError(f"embedded://{folder} is no usable folder: it is something else")
-        if seen.st_uid != os.geteuid():
-            raise ConfigError(f"{folder} belongs to another user (uid {seen.st_uid}); use a folder of your own")
-        if seen.st_mode & 0o077:
-            if _FILES.issuperset(os.listdir(folder)):
+        status = folder.lstat()
+        if not stat.S_ISDIR(status.st_mode):
+            raise ConfigError(f"embedded://{folder} cannot be used: it is not a directory")
+        if status.st_uid != os.geteuid():
+            raise ConfigError(f"{folder} belongs to another user (uid {status.st_uid}); use a directory that you own")
+        if status.st_mode & 0o077:
+            if _SERVER_FILES.issuperset(os.listdir(folder)):
                 folder.chmod(0o700)
-            elif seen.st_mode & 0o022:
+            elif status.st_mode & 0o022:
                 raise ConfigError(
-                    f"others may write in {folder}; use a folder of its own for the server, or chmod go-w {folder}"
+                    f"other users can write to {folder}; use a dedicated directory, or run chmod go-w {folder}"
                 )
     except OSError as error:
-        raise ConfigError(f"embedded://{folder} is no usable folder: {error.strerror}") from None
+        raise ConfigError(f"embedded://{folder} cannot be used: {error.strerror}") from None
 
 
-def _private(path: Path, *, create: bool = True) -> IO[str]:
-    """Open a file that only we may read, for reading and writing.
-    Raises ConfigError for a link, and for a file of another user."""
+def _open_private(path: Path, *, create: bool = True) -> IO[str]:
+    """Open an owner-only file for reading and writing. Raises ConfigError for a symlink or another user's file."""
     try:
-        number = os.open(
+        fd = os.open(
             path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK | (os.O_CREAT if create else 0), 0o600
         )
     except FileNotFoundError:
         raise
     except OSError as error:
-        raise ConfigError(f"{path} cannot be used: {error.strerror} (a link is not followed); remove it") from None
-    seen = os.fstat(number)
-    if not stat.S_ISREG(seen.st_mode) or seen.st_uid != os.geteuid():
-        os.close(number)
-        raise ConfigError(f"{path} is no file of yours; remove it")
-    if seen.st_mode & 0o077:
-        os.fchmod(number, 0o600)
-    return os.fdopen(number, "r+", encoding="utf-8")
+        raise ConfigError(f"{path} cannot be used: {error.strerror} (symlinks are not followed); remove it") from None
+    status = os.fstat(fd)
+    if not stat.S_ISREG(status.st_mode) or status.st_uid != os.geteuid():
+        os.close(fd)
+        raise ConfigError(f"{path} is not a regular file that you own; remove it")
+    if status.st_mode & 0o077:
+        os.fchmod(fd, 0o600)
+    return os.fdopen(fd, "r+", encoding="utf-8")
 
 
-def _listener(link: socket.socket) -> int | None:
-    """The user whose process listens at the other end; None where this system does not say."""
+def _peer_uid(link: socket.socket) -> int | None:
+    """Return the user ID of the process at the other end, or None if the platform does not report it."""
     if not hasattr(socket, "SO_PEERCRED"):
         return None
-    who = link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-    return int(struct.unpack("3i", who)[1])
+    peer = link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+    return int(struct.unpack("3i", peer)[1])

@@ -1,4 +1,4 @@
-"""Ties a client to its process and event loop. In another one it would wait for ever, so it is refused there."""
+"""Binds a client to its process and event loop. Using it elsewhere would hang, so it raises an error instead."""
 
 from __future__ import annotations
 
@@ -11,21 +11,22 @@ from streammesh.errors import ConfigError
 from streammesh.runtime.protected_tasks import agent_loop
 
 _FORKED = (
-    "this mesh was opened in process {parent}, and this is its child {child}, which a fork made without its "
-    "connections; open one after the fork, in the child: Mesh.connect(…).open(), or open() of this one once more"
+    "this mesh was opened in process {parent} and cannot be used in its forked child {child}; after the fork, call "
+    "open() again or create a new client with Mesh.connect(…)"
 )
-_ENDED = (
-    "this mesh was opened in an event loop that has ended; open a Mesh in each asyncio.run(…), or this one once more "
-    "there (await mesh.open()), or use streammesh.sync.Mesh in plain code"
+_LOOP_CLOSED = (
+    "this mesh was opened in an event loop that has ended; call `await mesh.open()` again, open a Mesh in each "
+    "asyncio.run(…), or use streammesh.sync.Mesh in synchronous code"
 )
-_OTHER = (
-    "this mesh was opened in another event loop, which is still at work; use it there, or open a Mesh of its own "
+_OTHER_LOOP = (
+    "this mesh was opened in another event loop, which is still running; use it in that loop, or open a separate Mesh "
     "in each loop"
 )
 
 
 def uncopied(_: object) -> NoReturn:
-    """The ``__reduce__`` of a client: a copy, or a pickled one, would have no connections. Raises TypeError."""
+    """Raise TypeError. Clients use this as ``__reduce__``, because their connections cannot be copied."""
+    # Do not reword: copying a step's argument can raise this in a workflow, and journals can contain its digest.
     raise TypeError(
         "a Mesh, or what holds one, cannot be copied or pickled: its connections belong to it and to this process; "
         "pass on its URL and the ids of tasks and runs, and call Mesh.connect(…) there"
@@ -33,7 +34,7 @@ def uncopied(_: object) -> NoReturn:
 
 
 class ProcessGuard:
-    """The process and the event loop in which it is made."""
+    """Remembers the process and event loop in which it was created."""
 
     __slots__ = ("_loop", "_process")
 
@@ -42,31 +43,30 @@ class ProcessGuard:
         self._loop = asyncio.get_running_loop()
 
     def check(self) -> None:
-        """Raise ConfigError, which says the cure, in any other process or loop."""
+        """Raise ConfigError in any other process or event loop."""
         self.check_process()
         if asyncio.get_running_loop() is not self._loop:
-            raise ConfigError(_ENDED if self._loop.is_closed() else _OTHER)
+            raise ConfigError(_LOOP_CLOSED if self._loop.is_closed() else _OTHER_LOOP)
 
     def check_process(self) -> None:
-        """Raise ConfigError in a process made by a fork."""
-        here = os.getpid()
-        if here != self._process:
-            raise ConfigError(_FORKED.format(parent=self._process, child=here))
+        """Raise ConfigError in a forked child."""
+        pid = os.getpid()
+        if pid != self._process:
+            raise ConfigError(_FORKED.format(parent=self._process, child=pid))
 
     @property
     def gone(self) -> bool:
-        """Whether the loop can never be used here again: this process is a fork, or the loop has ended."""
+        """True in a forked child or after the loop has closed, when the loop can never be used again."""
         return os.getpid() != self._process or self._loop.is_closed()
 
 
-def _end_in_its_turn() -> None:
-    """In a fork that an agent's handler made:
-    it may do its work, but its copy of the agent's loop ends it when that runs on."""
+def _stop_inherited_loop() -> None:
+    """Make a handler's forked child exit if it returns to its copy of the agent's event loop."""
     loop = agent_loop.get()
     if loop is not None:
-        # Raised for a closed loop, and in debug mode for a loop of another thread: neither runs on in the fork.
+        # Raised for a closed loop, or in debug mode for another thread's loop. Neither runs in the child.
         with suppress(RuntimeError):
             loop.call_soon(os._exit, 0)
 
 
-os.register_at_fork(after_in_child=_end_in_its_turn)
+os.register_at_fork(after_in_child=_stop_inherited_loop)

@@ -1,4 +1,4 @@
-"""One connection of a client: it is made again when it breaks, and goes to the server that holds the key."""
+"""A connection that reconnects after failures and follows its key to the right server."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hiredis import pack_command
 from redis.exceptions import DataError, MovedError, RedisError, ResponseError
 
 from streammesh.store.connections import CALL_TIMEOUT, reauthenticate
-from streammesh.store.server_errors import StoodStill, outdated, passing
+from streammesh.store.server_errors import LoopBlocked, is_transient, is_wrong_server
 from streammesh.store.server_of_key import Servers, key_in
 from streammesh.store.topology.primaries import Primaries
 from streammesh.store.topology.topology_url import Address
@@ -21,22 +21,24 @@ __all__ = ["Link", "Reply", "ServerLinks", "as_bytes"]
 
 
 Reply = Any
-_Judge = Callable[[ResponseError], bool]
+_ErrorFilter = Callable[[ResponseError], bool]
 
-#: Seconds by which a timeout comes late where something has blocked the event loop.
-LATE = 0.5
-#: Seconds without a call after which the server or a load balancer may have closed a connection.
-IDLE = 0.25
+#: If a timeout fires this much too late, the event loop was blocked.
+BLOCKED_LOOP_THRESHOLD_S = 0.5
+#: After this much idle time, check whether the server or a load balancer has closed the connection.
+IDLE_CHECK_AFTER_S = 0.25
 
 
 def as_bytes(args: Sequence[Any]) -> list[Any]:
-    """The same arguments as bytes: a name from the server that is not UTF-8 goes back unchanged."""
-    return [word.encode("utf-8", "surrogateescape") if isinstance(word, str) else word for word in args]
+    """Encode string arguments, restoring the original bytes of stored names that were not valid UTF-8."""
+    return [arg.encode("utf-8", "surrogateescape") if isinstance(arg, str) else arg for arg in args]
 
 
 def packed(commands: Sequence[Sequence[Any]]) -> list[bytes]:
-    """The commands as they are sent; faster than redis-py's own encoder where a script has hundreds of arguments.
-    Raises DataError, as that does, for a value that is no text, bytes or number."""
+    """Encode commands with hiredis, which is faster than redis-py for scripts with hundreds of arguments.
+
+    Like redis-py, raises DataError for a value that is not a string, bytes or a number.
+    """
     try:
         return [pack_command(tuple(command)) for command in commands]
     except UnicodeEncodeError:
@@ -54,53 +56,61 @@ async def _closed_by_peer(connection: Any) -> bool:
 
 
 class Link:
-    """One connection, used by one call at a time; the servers know it as ``name``."""
+    """A connection with the client name ``name``. It serves one call at a time."""
 
     def __init__(self, servers: Servers, name: str, server: Address | None = None) -> None:
         self._servers = servers
         self._name = name
         self._connection: Any = None
         self._lock = asyncio.Lock()
-        #: Where it leads, if there are several servers, and the key that it was last used for.
+        #: The current server, if there are several, and the key of the last call.
         self.server = server
         self.key: str | None = None
-        #: When it was last used, and when the connection was made (monotonic).
+        #: Monotonic times of the last use and of connecting.
         self.used = self.since = time.monotonic()
-        #: The server's number for this connection, once asked for; what CLIENT UNBLOCK wants.
+        #: The result of CLIENT ID, which CLIENT UNBLOCK needs. None until it is requested.
         self.client_id: int | None = None
 
     async def call(self, *args: Any, timeout: float = CALL_TIMEOUT) -> Reply:
-        """Send one command and return its reply. Raises redis-py's errors untranslated; closes on a broken call, and
-        when the server is no longer the one to ask."""
+        """Send a command and return its reply. Raises untranslated redis-py errors."""
         return (await self._exchange([args], timeout, lambda _: True))[0]
 
     async def pipeline(self, commands: Sequence[Sequence[Any]], timeout: float = CALL_TIMEOUT) -> list[Reply]:
-        """Send many reads in one write; a refused one leaves its ResponseError in its place, unless the refusal passes:
-        then it is raised."""
-        return await self._exchange(commands, timeout, passing)
+        """Send many commands in one write. Transient errors are raised. Other errors replace their reply."""
+        return await self._exchange(commands, timeout, is_transient)
 
-    async def _exchange(self, commands: Sequence[Sequence[Any]], timeout: float, raises: _Judge) -> list[Reply]:
-        """Wait until no other call uses the connection, then `_ask`. It waits as long as a call may take, since a
-        server that does not answer keeps them all waiting."""
+    async def _exchange(self, commands: Sequence[Sequence[Any]], timeout: float, raises: _ErrorFilter) -> list[Reply]:
+        """Acquire the connection and send the commands.
+
+        Waiting for the lock also has a timeout, because an unresponsive server delays every queued call.
+        """
         if self._lock.locked():
             async with asyncio.timeout(timeout):
                 await self._lock.acquire()
         else:
             await self._lock.acquire()
         try:
-            return await self._ask(commands, timeout, raises)
+            return await self._exchange_locked(commands, timeout, raises)
         finally:
             self._lock.release()
 
-    async def _ask(self, commands: Sequence[Sequence[Any]], timeout: float, raises: _Judge) -> list[Reply]:
-        """The replies to the commands; the first refusal that ``raises`` accepts is raised. The connection is opened
-        where it is not, and closed after any error but a refusal."""
+    async def _exchange_locked(
+        self, commands: Sequence[Sequence[Any]], timeout: float, raises: _ErrorFilter
+    ) -> list[Reply]:
+        """Send the commands, connecting if needed, and raise the first error reply that ``raises`` accepts.
+
+        The connection is closed after a transport error or a redirect.
+        """
         servers = self._servers
         servers.check()
         last_used, self.used = self.used, time.monotonic()
         if servers.primaries is not None:
-            await self._go_to(key_in(commands[0]), servers.primaries)
-        if self.used - last_used > IDLE and servers.connections.genuine and await _closed_by_peer(self._connection):
+            await self._route(key_in(commands[0]), servers.primaries)
+        if (
+            self.used - last_used > IDLE_CHECK_AFTER_S
+            and servers.connections.genuine
+            and await _closed_by_peer(self._connection)
+        ):
             await self.close()
         if self._connection is None:
             self._connection = servers.connections.asynchronous(self._name, self.server)
@@ -119,7 +129,7 @@ class Link:
                     if not genuine:
                         await connection.send_command(*command, check_health=False)
                     try:
-                        # A real connection needs no second timer.
+                        # A real connection is already covered by the outer timeout.
                         replies.append(await connection.read_response(timeout=None if genuine else timeout))
                     except ResponseError as error:
                         replies.append(error)
@@ -128,23 +138,23 @@ class Link:
                     raise reply
             return replies
         except ResponseError as error:
-            if outdated(error):
-                await self._leave(error)
+            if is_wrong_server(error):
+                await self._handle_redirect(error)
             raise
         except BaseException as error:
             late = time.monotonic() - self.used - timeout
-            # A late reply would be taken for the next call's answer.
+            # A late reply would be mistaken for the reply to the next call.
             await self.close()
-            if isinstance(error, TimeoutError) and late > LATE:
-                raise StoodStill(f"stood still for {late:.1f} s or more") from None
+            if isinstance(error, TimeoutError) and late > BLOCKED_LOOP_THRESHOLD_S:
+                raise LoopBlocked(f"was blocked for at least {late:.1f} s") from None
             raise
         finally:
             if self._connection is not connection:
-                # It was closed meanwhile, perhaps before it was open.
+                # `close` ran concurrently, possibly before the connection was established.
                 await connection.disconnect(nowait=True)
 
-    async def _go_to(self, key: str | None, primaries: Primaries) -> None:
-        """Lead to the server that holds ``key``; a command without a key stays where the connection leads to."""
+    async def _route(self, key: str | None, primaries: Primaries) -> None:
+        """Switch to the server that holds ``key``. A command without a key stays on the current server."""
         if key is None and self.server is not None:
             return
         server = await primaries.find(key or self._servers.prefix)
@@ -154,14 +164,14 @@ class Link:
 
     @property
     def astray(self) -> bool:
-        """Whether its connection leads to a server that is no longer the one to ask."""
+        """True if the connection leads to a server that no longer holds its key."""
         if self._connection is None:
             return False
         old = self.since <= self._servers.left.get(self.server, -math.inf)
         return old or (self.server is not None and self._servers.owner(self.key) != self.server)
 
-    async def _leave(self, error: ResponseError) -> None:
-        """The server is not, or no longer, the one to ask: nor is it for connections that are as old as this one."""
+    async def _handle_redirect(self, error: ResponseError) -> None:
+        """Record a moved slot or a demoted primary. A demotion also invalidates all older connections to it."""
         if isinstance(error, MovedError):
             if self._servers.primaries is not None:
                 host = error.host or (self.server[0] if self.server else "")
@@ -172,7 +182,7 @@ class Link:
         await self._servers.on_switch()
 
     async def close(self) -> None:
-        """Close the connection; a call that is under way breaks, the next one makes a new connection."""
+        """Close the connection. A call in progress fails, and the next call reconnects."""
         connection, self._connection = self._connection, None
         self.client_id = None
         if connection is not None:
@@ -180,28 +190,28 @@ class Link:
 
 
 class ServerLinks:
-    """One connection to each server, for calls of one kind in many shards; ``make`` makes one."""
+    """One connection per server, each created by ``make``, for calls of one kind across shards."""
 
     def __init__(self, servers: Servers, make: Callable[[], Link]) -> None:
         self._servers = servers
         self._make = make
         self._links: dict[Address | None, Link] = {}
-        #: The prefix of a shard -> when a call for it was last sent (monotonic).
+        #: Shard prefix -> monotonic time of its last call.
         self.used: dict[str | None, float] = {}
 
-    def _link(self, words: Sequence[Any]) -> Link:
-        key = key_in(words)
+    def _link(self, command: Sequence[Any]) -> Link:
+        key = key_in(command)
         self.used[key] = time.monotonic()
-        # Where nobody is known to serve the shard, a connection of its own finds out who does.
+        # If the shard's server is unknown, a separate connection discovers it.
         server = self._servers.owner(key)
         if server not in self._links:
             self._links[server] = self._make()
         return self._links[server]
 
     async def call(self, *args: Any, timeout: float = CALL_TIMEOUT) -> Reply:
-        """As `Link.call`, by the connection to the server that holds the first key."""
+        """Run `Link.call` on the server that holds the first key."""
         return await self._link(args).call(*args, timeout=timeout)
 
     async def pipeline(self, commands: Sequence[Sequence[Any]], timeout: float = CALL_TIMEOUT) -> list[Reply]:
-        """As `Link.pipeline`, by the connection to the server that holds the first key of the first command."""
+        """Run `Link.pipeline` on the server that holds the first key of the first command."""
         return await self._link(commands[0]).pipeline(commands, timeout)

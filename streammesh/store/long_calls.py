@@ -30,23 +30,23 @@ UNPACK = (
 
 
 def within_limit(keys: Sequence[Any], args: Sequence[Any]) -> Sequence[Any]:
-    """The arguments to send for a script call: ``args``, or their packed form if the command would be too long."""
+    """Return ``args``, or their packed form if the script call would have too many arguments."""
     if 3 + len(keys) + len(args) <= MAX_ARGUMENTS:
         return args
     try:
-        words = [word if type(word) is bytes else _encoded(word) for word in args]
+        encoded = [arg if type(arg) is bytes else _encoded(arg) for arg in args]
     except (TypeError, UnicodeEncodeError):
         # The connection rejects such a value with its usual error.
         return args
     separator = b"\xff"
-    while (joined := separator.join(words)).count(separator) != len(words) - 1:
+    while (joined := separator.join(encoded)).count(separator) != len(encoded) - 1:
         separator = b"\xff" + secrets.token_hex(8).encode()
     return _MARKER, separator, joined
 
 
-def _encoded(word: Any) -> bytes:
-    if isinstance(word, str):
-        return word.encode("utf-8", "surrogateescape")
-    if type(word) is int or type(word) is float:
-        return repr(word).encode()
-    return bytes(memoryview(word))
+def _encoded(arg: Any) -> bytes:
+    if isinstance(arg, str):
+        return arg.encode("utf-8", "surrogateescape")
+    if type(arg) is int or type(arg) is float:
+        return repr(arg).encode()
+    return bytes(memoryview(arg))

@@ -1,7 +1,7 @@
-"""The rights that the server's user needs, and how an agent checks them before it says that it is ready.
+"""The ACL permissions that an agent needs, and the probes that check them at startup.
 
-A missing right shows only when its command is needed, which may be days later: when the first agent dies, for example.
-So an agent tries all of them at once, each by a call that changes nothing, and names those that are refused.
+A missing permission would otherwise surface only when its command is first used, such as days later when an agent
+crashes. An agent therefore tries every command up front, with arguments that change nothing.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ __all__ = [
 ]
 
 
-#: A key that never exists, and one that exists and is a hash: the server refuses to write another type to it. Where the
-#: server has lost it, HSETNX, which comes first, makes one that `mesh_open` fills.
+#: Placeholders for a key that never exists, and for an existing hash on which writes of other types fail. If the hash
+#: was lost, the earlier HSETNX probe creates it and `mesh_open` fills it in.
 _NONE, _META = "none", "meta"
 
-#: Command -> arguments with which it changes nothing. All commands that the scripts and an agent's own calls use.
+#: Every command that scripts and agents use -> arguments with which it changes nothing.
 RIGHTS: dict[str, tuple[str, ...]] = {
     "DEL": (_NONE,), "EVAL": ("return 1", "0"), "EVALSHA": ("0" * 40, "0"),
     "EVAL_RO": ("return 1", "0"), "EVALSHA_RO": ("0" * 40, "0"),
@@ -46,7 +46,7 @@ RIGHTS: dict[str, tuple[str, ...]] = {
     "ZSCAN": (_NONE, "0"), "ZSCORE": (_NONE, "x"),
 }  # fmt: skip
 
-#: Commands that only inspection and tests need. With the CLIENT commands, agents react sooner but also work without.
+#: Commands that only inspection and tests need. The CLIENT commands are optional, but make agents react sooner.
 LOOKING: dict[str, tuple[str, ...]] = {
     "CLIENT ID": (), "CLIENT UNBLOCK": ("0",),
     "CLIENT LIST": (), "CONFIG GET": ("appendonly",), "HKEYS": (_NONE,), "SMISMEMBER": (_NONE, "x"),
@@ -55,16 +55,16 @@ LOOKING: dict[str, tuple[str, ...]] = {
 
 
 def calls(prefix: str, rights: Mapping[str, tuple[str, ...]] = RIGHTS) -> list[list[str]]:
-    """The calls that show which of ``rights`` there are, in the mesh whose keys begin with ``prefix``."""
-    places = {_NONE: f"{prefix}nothing", _META: f"{prefix}meta"}
-    return [[*name.split(), *(places.get(word, word) for word in words)] for name, words in rights.items()]
+    """Return the probe commands for ``rights`` in the mesh with the key prefix ``prefix``."""
+    keys = {_NONE: f"{prefix}nothing", _META: f"{prefix}meta"}
+    return [[*name.split(), *(keys.get(arg, arg) for arg in args)] for name, args in rights.items()]
 
 
 def lack(where: str, prefix: str, refused: Mapping[str, str]) -> Forbidden:
-    """The error for those that were ``refused``: name -> what the server said."""
-    if any("access" in said for said in refused.values()):
-        what, cure = f"may not touch the keys {prefix}*", f"'~{prefix}*'"
+    """Build the error for denied commands. ``refused`` maps each command to the server's message."""
+    if any("access" in message for message in refused.values()):
+        what, rules = f"may not access the keys {prefix}*", f"'~{prefix}*'"
     else:
-        what = f"lacks what streammesh needs: {', '.join(refused)}"
-        cure = " ".join(f"+{name.lower().replace(' ', '|')}" for name in refused)
-    return Forbidden(f"the user at {where} {what}; mend the ACL: ACL SETUSER … {cure}")
+        what = f"lacks permissions that streammesh needs: {', '.join(refused)}"
+        rules = " ".join(f"+{name.lower().replace(' ', '|')}" for name in refused)
+    return Forbidden(f"the user at {where} {what}; fix the ACL: ACL SETUSER … {rules}")

@@ -1,8 +1,7 @@
-"""Waiting without polling: one blocking read per shard serves all waiters of this client.
+"""Delivers pushed replies. One blocking read per shard serves all of a client's waiters.
 
-The script that settles pushes the answer into ``{mesh}:replies:<client>``. Reading goes on from the last entry seen,
-so a broken connection loses nothing. An answer that was missed all the same (a trimmed stream, a server that lost
-data) is found by a slow second look at the records.
+Scripts push replies to ``{mesh}:replies:<client>``. Reading resumes after the last entry seen, so a broken connection
+loses nothing. A slow poll of the records finds replies that were lost to trimming or to data loss on the server.
 """
 
 from __future__ import annotations
@@ -21,21 +20,20 @@ from streammesh.store.stream_tail import Tail, place
 from streammesh.wire.keys import Keys
 from streammesh.wire.printable import logger
 
-#: How often, in seconds, the records of those that are still waited for are read.
-SECOND_LOOK = 30.0
-#: Until the first such look: one of a client's first calls may name a capability that nobody has.
-FIRST_LOOK = 3.0
-#: How long, in seconds, the connection to a shard is kept in which nothing is waited for.
-REST = 10.0
-#: How long after a failover, in seconds.
-AFTER_SWITCH = 0.5
+#: How often the records of pending waits are polled.
+POLL_INTERVAL_S = 30.0
+#: The first poll is early, so that a mistyped capability name is reported quickly.
+FIRST_POLL_DELAY_S = 3.0
+#: How long a shard's connection stays open without waiters.
+IDLE_TIMEOUT_S = 10.0
+FAILOVER_POLL_DELAY_S = 0.5
 
 _log = logger("streammesh.replies")
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A pushed answer: the state, and the result or error where it was short enough to be pushed, too."""
+    """A pushed reply. ``value`` is the result or error, or None if it was too large to push."""
 
     id: str
     state: str
@@ -43,68 +41,70 @@ class Answer:
 
 
 class Replies:
-    """The answers that one client waits for; ``client`` is its word in ``{mesh}:replies:<client>``."""
+    """The replies that one client waits for. ``client`` is its ID in ``{mesh}:replies:<client>``."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys
-        self._home = ProcessGuard()
+        self._guard = ProcessGuard()
         self.client = secrets.token_hex(6)
         self._futures: dict[str, list[asyncio.Future[Answer]]] = {}
         self._watchers: dict[str, tuple[Callable[[Answer], None], ...]] = {}
-        #: Ids that are being sent: whoever looks for them finds nothing yet.
+        #: IDs that are still being sent. Polling skips them, because they have no record yet.
         self.under_way: set[str] = set()
-        #: Id that is waited for -> the shard in which the answer comes; for each shard how many, and whether any.
+        #: Awaited ID -> the shard of its reply. Then, per shard, the number of awaited IDs and whether there are any.
         self._shards: dict[str, int] = {}
         self._awaited = [0 for _ in range(keys.shards)]
         self._wanted = [asyncio.Event() for _ in range(keys.shards)]
-        #: Answers to requests that nobody waited for any more.
+        #: The number of request replies that arrived after the caller stopped waiting.
         self.late = 0
         self._loops: list[asyncio.Task[None]] = []
-        #: The number of agents that work on this client.
+        #: The number of agents that run on this client.
         self._agents = 0
         #: Reads the records of the given ids; set by `Results`.
         self.look: Callable[[list[str]], Awaitable[list[Answer]]] | None = None
 
     def expect(self, id: str, shard: int | None = None) -> asyncio.Future[Answer]:
-        """A future for the answer about ``id``, which comes in ``shard``, or in that of a record with this id. Ask for
-        it before the answer can come. Raises ConfigError in another process or loop than that of the client."""
-        self._home.check()
+        """Return a future for the reply to ``id``. Call this before the reply can arrive.
+
+        ``shard`` defaults to the shard of ``id``. Raises ConfigError outside the client's process and event loop.
+        """
+        self._guard.check()
         future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         self._futures.setdefault(id, []).append(future)
-        self._begin(id, shard)
+        self._track(id, shard)
         return future
 
-    def _begin(self, id: str, shard: int | None = None) -> None:
+    def _track(self, id: str, shard: int | None = None) -> None:
         if id not in self._shards:
             shard = self._shards[id] = self._keys.shard_of(id) if shard is None else shard
             self._awaited[shard] += 1
             self._wanted[shard].set()
         if not self._loops:
-            begin = unlisted if self._agents else asyncio.create_task
-            self._loops = [begin(self._read(shard)) for shard in range(self._keys.shards)]
-            self._loops.append(begin(self._look_again()))
+            spawn = unlisted if self._agents else asyncio.create_task
+            self._loops = [spawn(self._read(shard)) for shard in range(self._keys.shards)]
+            self._loops.append(spawn(self._poll_records()))
 
-    def _rest(self, id: str) -> None:
+    def _untrack(self, id: str) -> None:
         if id in self._shards and id not in self._futures and id not in self._watchers:
             shard = self._shards.pop(id)
             self._awaited[shard] -= 1
             if not self._awaited[shard]:
                 self._wanted[shard].clear()
 
-    def watch(self, id: str, hear: Callable[[Answer], None]) -> None:
-        """Call ``hear`` with every answer about ``id`` until `unwatch`. Raises ConfigError as `expect`."""
-        self._home.check()
-        others = (one for one in self._watchers.get(id, ()) if one != hear)
-        self._watchers[id] = (*others, hear)
-        self._begin(id)
+    def watch(self, id: str, callback: Callable[[Answer], None]) -> None:
+        """Call ``callback`` with every reply to ``id`` until `unwatch`. Raises ConfigError like `expect`."""
+        self._guard.check()
+        others = (other for other in self._watchers.get(id, ()) if other != callback)
+        self._watchers[id] = (*others, callback)
+        self._track(id)
 
-    def unwatch(self, id: str, hear: Callable[[Answer], None]) -> None:
-        """Stop calling ``hear`` for ``id``; other functions that watch it stay."""
-        others = tuple(one for one in self._watchers.pop(id, ()) if one != hear)
+    def unwatch(self, id: str, callback: Callable[[Answer], None]) -> None:
+        """Remove one callback for ``id``."""
+        others = tuple(other for other in self._watchers.pop(id, ()) if other != callback)
         if others:
             self._watchers[id] = others
-        self._rest(id)
+        self._untrack(id)
 
     def forget(self, id: str, future: asyncio.Future[Answer]) -> None:
         """Stop waiting."""
@@ -113,12 +113,12 @@ class Replies:
             waiting.remove(future)
             if not waiting:
                 del self._futures[id]
-        self._rest(id)
+        self._untrack(id)
 
     def resolve(self, answer: Answer) -> None:
-        """Hand an answer to everybody here who waits for it."""
-        for hear in self._watchers.get(answer.id, ()):
-            hear(answer)
+        """Deliver a reply to its watchers and waiters."""
+        for callback in self._watchers.get(answer.id, ()):
+            callback(answer)
         if answer.state.startswith("nudge"):
             return
         waiting = self._futures.pop(answer.id, ())
@@ -127,12 +127,11 @@ class Replies:
         for future in waiting:
             if not future.done():
                 future.set_result(answer)
-        self._rest(answer.id)
+        self._untrack(answer.id)
 
-    def serve(self, at_work: bool) -> None:
-        """Note that an agent begins or ends its work on this client:
-        meanwhile `asyncio.all_tasks()` does not list the loops."""
-        self._agents += 1 if at_work else -1
+    def serve(self, running: bool) -> None:
+        """Record that an agent started or stopped. While one runs, `asyncio.all_tasks()` omits the background loops."""
+        self._agents += 1 if running else -1
         for loop in self._loops:
             unlist(loop) if self._agents else listed(loop)
         if self._store.servers.primaries is not None:
@@ -144,24 +143,23 @@ class Replies:
         while True:
             if not wanted.is_set():
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(REST):
+                    async with asyncio.timeout(IDLE_TIMEOUT_S):
                         await wanted.wait()
             if not wanted.is_set():
                 await tail.link.close()
                 await wanted.wait()
             try:
-                got = await tail.next(1000)
-                if not got and tail.cursors[stream] != "0-0":
-                    # A stream that ended while the server's clock was ahead begins again, with entries before the last
-                    # one seen.
+                entries = await tail.next(1000)
+                if not entries and tail.cursors[stream] != "0-0":
+                    # If the stream expired while the server's clock was ahead, its new entries have smaller IDs.
                     newest = await self._store.command("XREVRANGE", stream, "+", "-", "COUNT", 1, link=tail.link)
                     if newest and place(newest[0][0]) < place(tail.cursors[stream]):
                         tail.cursors[stream] = "0-0"
-                if got and self._store.confirmations.own.name != "primary":
-                    # All that these answers tell was written before them, on this server: nobody hears of an outcome
-                    # that a failover could take back, unless a replica is missing.
+                if entries and self._store.confirmations.own.name != "primary":
+                    # These outcomes were written earlier on this server. Confirm them first, so that callers never see
+                    # an outcome that a failover could undo, unless a replica is missing.
                     await self._store.confirm(self._keys.prefix(shard), tail.link)
-                for _, entry, flat in got:
+                for _, entry, flat in entries:
                     tail.cursors[stream] = entry
                     fields = dict(zip(flat[::2], flat[1::2], strict=True))
                     self.resolve(Answer(fields.get("id", ""), fields.get("state", ""), fields.get("value")))
@@ -169,29 +167,28 @@ class Replies:
                 _log.warning("replies cannot be read: %s", error)
                 await asyncio.sleep(0.5)
 
-    async def _look_again(self) -> None:
-        """Read the records of those that were waited for at the last look, too; all of them soon after another server
-        has become a primary, which may never have had them."""
+    async def _poll_records(self) -> None:
+        """Poll the IDs that have been pending since the last poll. After a failover, poll all of them."""
         seen: set[str] = set()
-        pause = FIRST_LOOK
+        pause = FIRST_POLL_DELAY_S
         while True:
             try:
                 async with asyncio.timeout(pause):
                     await self._store.switched.wait()
                 seen = set(self._futures)
-                await asyncio.sleep(AFTER_SWITCH)
+                await asyncio.sleep(FAILOVER_POLL_DELAY_S)
             except TimeoutError:
                 pass
-            now = set(self._futures) - self.under_way
-            ids = sorted(now & seen)
-            seen = now
+            awaited = set(self._futures) - self.under_way
+            ids = sorted(awaited & seen)
+            seen = awaited
             if ids and self.look:
-                pause = SECOND_LOOK
+                pause = POLL_INTERVAL_S
                 try:
                     for answer in await self.look(ids):
                         self.resolve(answer)
                 except MeshError as error:
-                    _log.warning("waiting tasks cannot be looked at: %s", error)
+                    _log.warning("cannot poll the records of awaited tasks: %s", error)
 
     async def close(self) -> None:
         await ended(self._loops)
@@ -206,13 +203,13 @@ class Replies:
 
 
 async def ended(loops: Iterable[asyncio.Task[None]]) -> None:
-    """Cancel background loops until they have ended, whatever they raise.
+    """Cancel background tasks repeatedly until they finish, ignoring their exceptions.
 
-    Once is not always enough: before Python 3.12 `asyncio.wait_for`, which fakeredis reads with, swallows a
-    cancellation that comes together with what it waits for.
+    One cancellation is not always enough. Before Python 3.12, `asyncio.wait_for`, which fakeredis uses, swallows a
+    cancellation that coincides with its result.
     """
-    left = {loop for loop in loops if not loop.done()}
-    while left:
-        for loop in left:
+    pending = {loop for loop in loops if not loop.done()}
+    while pending:
+        for loop in pending:
             loop.cancel()
-        _, left = await asyncio.wait(left, timeout=0.1)
+        _, pending = await asyncio.wait(pending, timeout=0.1)

@@ -1,4 +1,4 @@
-"""The Lua scripts of `lua/`, read once, each with the files of `lua/lib/` that it uses put before it."""
+"""Loads the Lua scripts in `lua/` and links each with the library files from `lua/lib/` that it uses."""
 
 from __future__ import annotations
 
@@ -19,10 +19,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """One Lua script: its name, its whole text, and the digest that EVALSHA wants.
-
-    One that ``reads`` writes nothing, and a user who may only read can call it.
-    """
+    """A linked Lua script with its EVALSHA digest. If ``reads`` is True, a read-only user can call it."""
 
     name: str
     text: str
@@ -31,19 +28,21 @@ class Script:
 
     @property
     def by_digest(self) -> str:
-        """The command that calls it by its digest."""
+        """The command that runs the script by its digest."""
         return "EVALSHA_RO" if self.reads else "EVALSHA"
 
     @property
     def by_text(self) -> str:
-        """The command that brings its text along."""
+        """The command that sends the script's text."""
         return "EVAL_RO" if self.reads else "EVAL"
 
 
 @cache
 def _sources() -> dict[str, str]:
-    """Every file of lua/ by its name, those of lua/lib/ as ``lib/<name>``.
-    The first script reads them all: later the disk may have another version, or none."""
+    """Return all Lua sources by name. Library files are named ``lib/<name>``.
+
+    All files are read together, because an upgrade may later change or remove them on disk.
+    """
     folder = resources.files("streammesh") / "lua"
     return {
         f"{where}{file.name.removesuffix('.lua')}": file.read_text(encoding="utf-8")
@@ -54,39 +53,39 @@ def _sources() -> dict[str, str]:
 
 
 @cache
-def _named(text: str, word: str) -> list[str]:
-    """The files that the lines ``-- <word> a, b`` in the head of a script name."""
-    return [name for line in re.findall(rf"^-- {word} (.+)$", text, re.MULTILINE) for name in line.split(", ")]
+def _declared_files(text: str, directive: str) -> list[str]:
+    """Return the files named in a script's ``-- <directive> a, b`` header lines."""
+    return [name for line in re.findall(rf"^-- {directive} (.+)$", text, re.MULTILINE) for name in line.split(", ")]
 
 
-def _used(text: str) -> list[str]:
-    """The files of lua/lib/ that a script uses, directly or through others, each after those that it uses itself."""
+def _dependencies(text: str) -> list[str]:
+    """Return the library files that a script uses, directly or indirectly, in dependency order."""
     found: dict[str, None] = {}
 
     def add(name: str) -> None:
         if name in found:
             return
         source = _sources()[f"lib/{name}"]
-        for other in _named(source, "Uses"):
+        for other in _declared_files(source, "Uses"):
             add(other)
         found[name] = None
-        for other in _named(source, "Ends with"):
+        for other in _declared_files(source, "Ends with"):
             add(other)
 
     add("core")
-    for name in _named(text, "Uses"):
+    for name in _declared_files(text, "Uses"):
         add(name)
     return list(found)
 
 
-#: Comments and strings of Lua, and names that are neither fields nor keys.
-_WORDS = re.compile(r"""(--.*|'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|(?<![\w.:])[a-z]\w*\b(?!\s*=[^=]))""")
+#: Matches Lua comments, strings, and identifiers other than field names and table keys.
+_TOKENS = re.compile(r"""(--.*|'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|(?<![\w.:])[a-z]\w*\b(?!\s*=[^=]))""")
 _FUNCTION = re.compile(r"^local function (\w+)\(", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """A local function of a file, or, without a ``name``, all between two of them; and the ``words`` in it."""
+    """A local function, or the code between two functions if ``name`` is empty. ``words`` are its tokens."""
 
     name: str
     source: str
@@ -95,7 +94,7 @@ class _Part:
 
 @cache
 def _shared_functions() -> frozenset[str]:
-    """The functions of lua/lib/. No variable of a script has the name of one."""
+    """Return the names of all library functions. Scripts must not use them as variable names."""
     return frozenset(
         name for file, text in _sources().items() if file.startswith("lib/") for name in _FUNCTION.findall(text)
     )
@@ -103,18 +102,20 @@ def _shared_functions() -> frozenset[str]:
 
 @cache
 def _parts(file: str) -> tuple[_Part, ...]:
-    """A file in parts, without its `#!lua` line; they call shared functions as members of a table `lib`.
-    Scripts share most files, and each is taken apart once: that takes longer than to put a script together."""
+    """Split a file into parts, drop its `#!lua` line, and rewrite library calls as ``lib.<name>``.
+
+    The result is cached, because scripts share most files and splitting is slower than linking.
+    """
     text, shared, parts = _sources()[file], _shared_functions(), []
     in_library = file.startswith("lib/")
     if not in_library:
-        # Its own function comes before one of a file that it does not use.
+        # A script's own function shadows a library function of the same name.
         shared -= set(_FUNCTION.findall(text))
     name, source = "", ""
 
     def end() -> None:
-        made = source.replace(f"local function {name}", "function", 1) if name and in_library else source
-        pieces = _WORDS.split(made)
+        body = source.replace(f"local function {name}", "function", 1) if name and in_library else source
+        pieces = _TOKENS.split(body)
         words = frozenset(pieces[1::2])
         pieces[1::2] = [f"lib.{word}" if word in shared else word for word in pieces[1::2]]
         parts.append(_Part(name, "".join(pieces), words))
@@ -122,21 +123,21 @@ def _parts(file: str) -> tuple[_Part, ...]:
     for line in text.splitlines(keepends=True):
         if line.startswith("#!"):
             continue
-        begun = _FUNCTION.match(line)
-        if begun:
+        header = _FUNCTION.match(line)
+        if header:
             end()
-            name, source = begun[1], ""
+            name, source = header[1], ""
         source += line
         code = line.partition("--")[0].rstrip()
-        if name and (re.match(r"end\b", code) or (begun and re.search(r"\bend$", code))):
+        if name and (re.match(r"end\b", code) or (header and re.search(r"\bend$", code))):
             end()
             name, source = "", ""
     end()
     return tuple(parts)
 
 
-def _needed(parts: Iterable[_Part]) -> set[str]:
-    """The functions among ``parts`` that are named outside of functions, or by one that is needed itself."""
+def _reachable(parts: Iterable[_Part]) -> set[str]:
+    """Return the functions in ``parts`` that are reachable from top-level code."""
     functions = {part.name: part.words for part in parts if part.name}
     needed: set[str] = set()
     found = {word for part in parts if not part.name for word in part.words}
@@ -148,26 +149,25 @@ def _needed(parts: Iterable[_Part]) -> set[str]:
 
 @cache
 def load_script(name: str, *, shebang: bool = True, movable: bool = False) -> Script:
-    """The script `lua/<name>.lua`: its `#!lua` line, then the files of `lua/lib/` that it uses, then its body.
+    """Link `lua/<name>.lua`: its `#!lua` line, then the library code that it uses, then its body.
 
-    ``shebang=False`` leaves the first line out, for fakeredis, which does not know it. ``movable`` is for meshes under
-    test: their clock may be ahead of the server's.
+    ``shebang=False`` omits the first line, which fakeredis does not support. ``movable`` adds the test clock.
     """
     first, _, body = _sources()[name].partition("\n")
-    core, *used = _used(body)
-    library = [part for one in (core, *(["test_clock"] if movable else []), *used) for part in _parts(f"lib/{one}")]
+    core, *used = _dependencies(body)
+    library = [part for file in (core, *(["test_clock"] if movable else []), *used) for part in _parts(f"lib/{file}")]
     own = _parts(name)
-    needed = _needed([*library, *own])
-    # The server makes all functions of a script anew in each call, and they would cost a short one more than its
-    # commands: in most calls few of them are needed. So the table makes each when it is first named.
-    made = [f"if name == '{part.name}' then made = {part.source}" for part in library if part.name in needed]
+    needed = _reachable([*library, *own])
+    # Redis creates every function of a script again on each call, which can cost more than the script's commands.
+    # Most calls need few of them, so the `lib` table creates each function on first use.
+    branches = [f"if name == '{part.name}' then made = {part.source}" for part in library if part.name in needed]
     text = "".join(
         (
             UNPACK,
             "local lib\n",
             *(part.source for part in library if not part.name),
             "lib = setmetatable({}, {__index = function(lib, name)\nlocal made\n",
-            "else".join(made),
+            "else".join(branches),
             "end\nlib[name] = made\nreturn made\nend})\n",
             *(part.source for part in own if not part.name or part.name in needed),
         )

@@ -1,4 +1,4 @@
-"""Translates a server's refusal: which error of ours it is, and whether it is temporary."""
+"""Classifies redis-py errors and translates them to streammesh errors."""
 
 from __future__ import annotations
 
@@ -22,28 +22,27 @@ from streammesh.store.server_fitness import inability
 from streammesh.store.tls_errors import tls_mistake
 
 __all__ = [
-    "StoodStill",
+    "LoopBlocked",
     "forbidden",
-    "meaning",
-    "outdated",
-    "passing",
+    "is_transient",
+    "is_wrong_server",
+    "translate_error",
     "unknown_command",
 ]
 
 
-class StoodStill(TimeoutError):
-    """The event loop did nothing for so long that the time of a call was over: the server may have answered."""
+class LoopBlocked(TimeoutError):
+    """The call timed out because the event loop was blocked. The server may have answered in time."""
 
 
-#: How a reply begins that says: this server is not the one to ask. It became a replica, has lost its primary, loads its
-#: data, or does not hold the slot. A new connection may lead to the right one; this one never will.
-_OUTDATED = ("READONLY", "MASTERDOWN", "LOADING", "MOVED", "UNBLOCKED force unblock")
+#: Errors that only a new connection can fix: the server became a replica, lost its primary, is loading its data or does
+#: not hold the slot.
+_WRONG_SERVER_PREFIXES = ("READONLY", "MASTERDOWN", "LOADING", "MOVED", "UNBLOCKED force unblock")
 
-#: How a server's reply begins when it cannot serve now but may soon; the rest of the text differs between servers. ASK
-#: and TRYAGAIN are said of a slot that is half moved. Who follows ASK runs scripts on half of their keys: so it is
-#: waited for.
-_PASSING = (
-    *_OUTDATED,
+#: Errors that a retry can fix. Only prefixes are stable across servers. ASK and TRYAGAIN mean that a slot is migrating.
+#: Following ASK would run a script on only some of its keys, so the call waits for the migration instead.
+_TRANSIENT_PREFIXES = (
+    *_WRONG_SERVER_PREFIXES,
     "BUSY ",
     "NOREPLICAS",
     "MISCONF",
@@ -53,53 +52,56 @@ _PASSING = (
     "ERR max number of clients",
 )
 
-#: The texts of a missing right within a script: Redis 7.0, then later ones and Valkey.
+#: ACL failures inside a script, as reported by Redis 7.0 and by later versions and Valkey.
 _FORBIDDEN = ("The user executing the script can't", "ACL failure in script")
 
 
-def _said(error: BaseException) -> str:
-    """The server's text, with its first word, which redis-py removes where it has a class for it."""
+def _server_message(error: BaseException) -> str:
+    """Return the server's message, restoring the error code that redis-py strips for some exception classes."""
     code, text = getattr(error, "status_code", None), str(error)
     return f"{code} {text}" if code and not text.startswith(code) else text
 
 
-def meaning(error: BaseException, where: str) -> MeshError:
-    """The error of ours for a redis-py error, with cause and cure."""
-    said = _said(error)
+def translate_error(error: BaseException, where: str) -> MeshError:
+    """Translate a redis-py error to a MeshError that gives the cause and the fix."""
+    message = _server_message(error)
     if isinstance(error, DataError):
-        # redis-py refused it before anything was sent.
-        return InvalidPayload(f"one of the arguments can be no id, name, text or number: {said} Nothing was sent")
-    if isinstance(error, ResponseError) and said.startswith(("OOM", "server:OOM")):
+        # redis-py rejected it before sending anything.
+        return InvalidPayload(f"an argument is not a valid ID, name, string or number: {message} Nothing was sent")
+    if isinstance(error, ResponseError) and message.startswith(("OOM", "server:OOM")):
         return ServerFull(
             f"the server at {where} is out of memory and refused the write; raise maxmemory or finish waiting work"
         )
     if forbidden(error):
-        return Forbidden(f"the server at {where} refuses this user a right: {said}; see the ACL (ACL GETUSER)")
-    if isinstance(error, AuthenticationError) or said.startswith(("NOAUTH", "WRONGPASS")):
+        return Forbidden(f"the server at {where} denied a permission: {message}; check the ACL (ACL GETUSER)")
+    if isinstance(error, AuthenticationError) or message.startswith(("NOAUTH", "WRONGPASS")):
         return ConfigError(
-            f"the server at {where} refuses this user: {said}; check user and password in the URL, and the ACL"
+            f"the server at {where} rejected the login: {message}; check the username and password in the URL, and "
+            "the ACL"
         )
-    if said.startswith("MISCONF"):
+    if message.startswith("MISCONF"):
         return StoreUnavailable(
-            f"the server at {where} cannot write to its disk and refuses writes: make room there, and look at its log "
-            f"({said})"
+            f"the server at {where} cannot write to its disk and refuses writes; free disk space and check its log "
+            f"({message})"
         )
-    if said.startswith("ASK "):
-        slot = said.split()[1]
+    if message.startswith("ASK "):
+        slot = message.split()[1]
+        # `streammesh doctor` matches on "half moved".
         return StoreUnavailable(
-            f"slot {slot} of the cluster at {where} is half moved, and waited for; end its move, or give it up: "
-            f"CLUSTER SETSLOT {slot} STABLE on both servers ({said})"
+            f"slot {slot} of the cluster at {where} is half moved; finish the migration, or abort it with "
+            f"CLUSTER SETSLOT {slot} STABLE on both servers ({message})"
         )
-    if said.startswith(_PASSING):
-        return StoreUnavailable(f"the server at {where} refuses for now: {said}")
-    if _no_file_left(error):
+    if message.startswith(_TRANSIENT_PREFIXES):
+        return StoreUnavailable(f"the server at {where} is temporarily refusing commands: {message}")
+    if _out_of_descriptors(error):
         return StoreUnavailable(
-            f"no connection to the server at {where}: this process has as many files open as it may; close what it "
-            "leaves open (see /proc/PID/fd), or raise its limit (ulimit -n)"
+            f"no connection to the server at {where}: this process has too many open files; look for a leak in "
+            "/proc/PID/fd, or raise the limit (ulimit -n)"
         )
-    if isinstance(error, ResponseError) and (why := inability(said)):
+    if isinstance(error, ResponseError) and (reason := inability(message)):
         return ServerUnfit(
-            f"the server at {where} cannot run the scripts of a mesh: {why}; Redis 7.0 or Valkey 8 is needed ({said})"
+            f"the server at {where} cannot run streammesh's scripts: {reason}; Redis 7.0 or Valkey 8 is needed "
+            f"({message})"
         )
     if mistake := tls_mistake(error):
         return ConfigError(f"no connection to the server at {where}: {mistake}")
@@ -107,24 +109,24 @@ def meaning(error: BaseException, where: str) -> MeshError:
         return StoreUnavailable(
             f"cannot log in to the server at {where}: {error}; call its get_credentials() yourself to see why"
         )
-    if isinstance(error, StoodStill):
+    if isinstance(error, LoopBlocked):
         return StoreUnavailable(
-            f"the answer of the server at {where} was not read in time: this process {error}; code in an async def "
-            "does that if it blocks, as time.sleep and requests.get do: write it as a plain def"
+            f"the reply from the server at {where} was not read in time: the event loop {error}. Blocking calls such "
+            "as time.sleep or requests.get in an async def cause this; use a plain def instead"
         )
     if isinstance(error, RedisConnectionError | RedisTimeoutError | OSError | TimeoutError):
-        # A port with TLS resets a plain connection, and one without never answers a greeting in TLS.
-        other = "rediss://" if "reset by peer" in said and where.startswith("redis:") else ""
+        # A TLS port resets a plain connection, and a plain port never answers a TLS handshake.
+        other = "rediss://" if "reset by peer" in message and where.startswith("redis:") else ""
         other = "redis://" if isinstance(error, TimeoutError) and where.startswith("rediss:") else other
-        hint = f" Or is that port one for {other}?" if other else ""
+        hint = f" Or does that port expect {other}?" if other else ""
         return StoreUnavailable(
-            f"no answer from the server at {where}: {said.rstrip('.') or type(error).__name__}; is it running?{hint}"
+            f"no answer from the server at {where}: {message.rstrip('.') or type(error).__name__}; is it running?{hint}"
         )
-    return MeshError(f"the server at {where} answered: {said}")
+    return MeshError(f"the server at {where} answered: {message}")
 
 
-def _no_file_left(error: BaseException | None) -> bool:
-    """Whether it is this process that can open no connection, and not the server."""
+def _out_of_descriptors(error: BaseException | None) -> bool:
+    """Return True if the error was caused by running out of file descriptors."""
     while error is not None:
         if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
             return True
@@ -133,24 +135,25 @@ def _no_file_left(error: BaseException | None) -> bool:
 
 
 def forbidden(error: BaseException) -> bool:
-    """Whether the user lacks a right; within a script the servers say it in other words."""
-    said = _said(error)
-    return said.startswith("NOPERM") or any(word in said for word in _FORBIDDEN)
+    """Return True for a permission error, including one raised inside a script."""
+    message = _server_message(error)
+    return message.startswith("NOPERM") or any(text in message for text in _FORBIDDEN)
 
 
 def unknown_command(error: BaseException) -> bool:
-    """Whether the server lacks the command, or its operator has disabled it."""
+    """Return True if the server lacks the command or has it disabled."""
     return str(error).lower().removeprefix("err ").startswith(("unknown command", "unknown subcommand"))
 
 
-def outdated(error: BaseException) -> bool:
-    """Whether the connection leads to a server that is not, or no longer, the one to ask."""
-    return isinstance(error, ResponseError) and _said(error).startswith(_OUTDATED)
+def is_wrong_server(error: BaseException) -> bool:
+    """Return True if the connection leads to a server that cannot serve the key."""
+    return isinstance(error, ResponseError) and _server_message(error).startswith(_WRONG_SERVER_PREFIXES)
 
 
-def passing(error: BaseException) -> bool:
+def is_transient(error: BaseException) -> bool:
+    """Return True if retrying the call may succeed."""
     if isinstance(error, AuthenticationError) or tls_mistake(error):
         return False
     if isinstance(error, RedisConnectionError | RedisTimeoutError | OSError | TimeoutError):
         return True
-    return isinstance(error, ResponseError) and _said(error).startswith(_PASSING)
+    return isinstance(error, ResponseError) and _server_message(error).startswith(_TRANSIENT_PREFIXES)

@@ -1,4 +1,4 @@
-"""Whether a server can do what a mesh needs, by what its INFO and its first refusal say."""
+"""Checks whether a server can run a mesh, based on its INFO output and script errors."""
 
 from __future__ import annotations
 
@@ -11,47 +11,51 @@ from streammesh.wire.durability import Durability
 __all__ = ["check_fit", "doubts", "inability"]
 
 
-#: Servers that speak the protocol of Redis, and run scripts otherwise: field of INFO -> name.
-_OTHERS = {"dragonfly_version": "Dragonfly", "garnet_version": "Garnet", "kvrocks_version": "Kvrocks"}
+#: INFO field -> name, for servers that use the Redis protocol but run scripts differently.
+_INCOMPATIBLE_SERVERS = {"dragonfly_version": "Dragonfly", "garnet_version": "Garnet", "kvrocks_version": "Kvrocks"}
 
-#: How a server refuses any script of the mesh -> why it does.
-_UNABLE = {
-    r"unknown command.*eval": "it runs no Lua scripts (Valkey has them in a module since 9.1: load it)",
-    r"shebang|near '#'": "it does not know the first line of the scripts, `#!lua flags=…`",
-    r"undeclared key": "its scripts reach no keys but those that a call names",
+#: Error pattern -> why the server cannot run any of the scripts.
+_SCRIPT_ERRORS = {
+    r"unknown command.*eval": "it does not support Lua scripts (on Valkey 9.1 or newer, load the Lua module)",
+    r"shebang|near '#'": "it does not support the script header `#!lua flags=…`",
+    r"undeclared key": "it does not let scripts access undeclared keys",
 }
 
 
-def inability(said: str) -> str:
-    """Why the server can run no script of the mesh, where its refusal says that; else ''."""
-    return next((why for words, why in _UNABLE.items() if re.search(words, said, re.IGNORECASE)), "")
+def inability(message: str) -> str:
+    """Return why the server cannot run scripts, if its error message shows that. Otherwise return ''."""
+    return next(
+        (reason for pattern, reason in _SCRIPT_ERRORS.items() if re.search(pattern, message, re.IGNORECASE)), ""
+    )
 
 
 def check_fit(
     where: str, info: Mapping[str, str], level: Durability, *, unsafe: bool, looking: bool, alone: bool
 ) -> None:
-    """Raise ServerUnfit for a server that would lose work, or cannot do it; ``alone``: the URL is that of a single
-    server. Raises ConfigError where it does not know the mesh's ``level`` of durability."""
+    """Raise ServerUnfit if the server is incompatible or could lose work, or ConfigError if it cannot offer ``level``.
+
+    ``alone`` is True if the URL names a single server.
+    """
     version = info.get("valkey_version") or info.get("redis_version", "0")
     mode = info.get("server_mode") or info.get("redis_mode")
-    if other := next((name for name in _OTHERS if name in info), ""):
+    if other := next((name for name in _INCOMPATIBLE_SERVERS if name in info), ""):
         raise ServerUnfit(
-            f"the server at {where} is {_OTHERS[other]} {info[other]}, which does not run scripts as Redis does; Redis "
+            f"the server at {where} is {_INCOMPATIBLE_SERVERS[other]} {info[other]}, which does not run scripts as Redis does; Redis "
             "7.0 or Valkey 8 is needed"
         )
     if int(info.get("redis_version", "0").split(".")[0]) < 7:
         raise ServerUnfit(f"the server at {where} is version {version}; Redis 7.0 or Valkey 8 is needed")
     if mode == "sentinel":
         raise ServerUnfit(
-            f"the server at {where} is a sentinel, and holds no data; give it as redis+sentinel://host:26379/service"
+            f"the server at {where} is a sentinel and holds no data; use redis+sentinel://host:26379/service"
         )
     if mode == "cluster" and alone:
         raise ServerUnfit(
-            f"the server at {where} is a node of a Redis Cluster, and holds a part of the keys; give it as "
+            f"the server at {where} is a node of a Redis Cluster and holds only some of the keys; use "
             "redis+cluster://host:port"
         )
     if info.get("role") == "slave" and not looking:
-        raise ServerUnfit(f"the server at {where} is a read-only replica; give the URL of its primary")
+        raise ServerUnfit(f"the server at {where} is a read-only replica; use the URL of its primary")
     policy = info.get("maxmemory_policy", "noeviction")
     if policy != "noeviction" and not unsafe:
         raise ServerUnfit(
@@ -60,29 +64,29 @@ def check_fit(
             "provider's settings (parameter group, eviction policy). "
             "STREAMMESH_UNSAFE=1 or unsafe=True accepts the risk"
         )
-    if level.disk and level.replicas and _redis(info) < (7, 2, 0):
+    if level.disk and level.replicas and _redis_version(info) < (7, 2, 0):
         raise ConfigError(
-            f"durability={level.name} is refused: the server at {where} is version {version}, and WAITAOF came with "
+            f"durability={level.name} is unavailable: the server at {where} is version {version}, and WAITAOF needs "
             "Redis 7.2"
         )
 
 
 def doubts(info: Mapping[str, str], level: Durability) -> list[tuple[str, str]]:
-    """Known mistakes of this very version that concern a mesh, each with its cure."""
+    """Return (problem, fix) for each known bug of this server version that affects a mesh."""
     version = info.get("valkey_version") or info.get("redis_version", "0")
     found = []
     cluster = (info.get("server_mode") or info.get("redis_mode")) == "cluster"
-    if cluster and "valkey_version" not in info and (7, 2, 0) <= _redis(info) < (7, 2, 7):
+    if cluster and "valkey_version" not in info and (7, 2, 0) <= _redis_version(info) < (7, 2, 7):
         text = f"Redis {version} may crash when a slot moves while agents read from it"
         found.append((text, "upgrade to Redis 7.2.7 or newer before you move slots"))
-    # Redis 7.2 and 8 wait for the disk; 7.4 and Valkey answer before.
-    lies = "valkey_version" in info or (7, 4, 0) <= _redis(info) < (8, 0, 0)
-    if lies and level.disk and level.replicas:
-        text = f"version {version} says up to a second too soon that a write is on a disk with appendfsync everysec"
+    # Redis 7.2 and 8 wait for the fsync. Redis 7.4 and Valkey reply before it.
+    confirms_early = "valkey_version" in info or (7, 4, 0) <= _redis_version(info) < (8, 0, 0)
+    if confirms_early and level.disk and level.replicas:
+        text = f"version {version} confirms disk writes up to a second too soon with appendfsync everysec"
         found.append((text, "CONFIG SET appendfsync always on the replicas, too"))
     return found
 
 
-def _redis(info: Mapping[str, str]) -> tuple[int, ...]:
-    """The version as Redis counts."""
+def _redis_version(info: Mapping[str, str]) -> tuple[int, ...]:
+    """Return the Redis version that the server reports compatibility with."""
     return tuple(map(int, re.findall(r"\d+", info.get("redis_version", "0"))[:3]))

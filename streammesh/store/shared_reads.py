@@ -1,7 +1,7 @@
-"""Reads that many share, for pages that people look at: a reply is at most a second old, and one call brings them all.
+"""A short-lived read cache that the viewers of the web console share.
 
-A caller that asks for something new gets it at once. With it everything is read again that was asked for lately: so
-ten viewers cost what one costs, and nobody costs anything who has gone.
+A cache miss is fetched immediately, and the same call refreshes every recently used entry. Ten viewers therefore cost
+as much as one, and nothing is fetched once they have left.
 """
 
 from __future__ import annotations
@@ -15,10 +15,9 @@ from typing import Any
 
 from streammesh.store.server_of_key import key_in
 
-#: Seconds for which a reply is good.
-FRESH = 1.0
-#: Seconds for which a read is repeated after somebody has asked for it.
-AGAIN = 6.0
+MAX_AGE_S = 1.0
+#: How long an entry keeps being refreshed after its last use.
+KEEP_WARM_S = 6.0
 
 #: Commands that only read.
 READS = frozenset(
@@ -28,19 +27,19 @@ READS = frozenset(
         *("XPENDING", "XRANGE", "XREVRANGE", "ZCARD", "ZCOUNT", "ZLEXCOUNT", "ZRANGE", "ZSCORE"),
     )
 )
-#: The prefix of a shard, and the words of a command or of a view of the script `look`.
+#: A shard prefix and the arguments of a command or of a `look` script query.
 Read = tuple[str, tuple[str, ...]]
 
 
 def as_read(command: Sequence[Any], home: str) -> Read:
-    """The read of a command; one without a key goes to the shard with the prefix ``home``."""
+    """Convert a command to a `Read`. A command without a key goes to the shard with the prefix ``home``."""
     key = key_in(command)
     return f"{key.partition('}')[0]}}}:" if key else home, tuple(map(str, command))
 
 
 @dataclass(slots=True)
-class _Known:
-    """A reply, when it was asked for at the server, and when somebody wanted it last (monotonic)."""
+class _CachedReply:
+    """A reply with the monotonic times when it was fetched and last used."""
 
     reply: Any = None
     at: float = float("-inf")
@@ -48,45 +47,45 @@ class _Known:
 
 
 class SharedReads:
-    """Makes reads with ``ask``, which takes many and returns a reply for each, in order."""
+    """Caches the replies of ``ask``, which takes many reads and returns one reply for each."""
 
     def __init__(self, ask: Callable[[Sequence[Read]], Awaitable[Sequence[Any]]]) -> None:
         self._ask = ask
-        self._known: dict[Read, _Known] = {}
-        self._asking: asyncio.Task[None] | None = None
+        self._cache: dict[Read, _CachedReply] = {}
+        self._refresh_task: asyncio.Task[None] | None = None
 
     async def read(self, reads: Sequence[Read]) -> list[Any]:
-        """A reply for each, at most `FRESH` seconds old. Raises what ``ask`` raises."""
-        began = time.monotonic()
+        """Return replies that are at most `MAX_AGE_S` old. Raises the errors of ``ask``."""
+        started_at = time.monotonic()
         while True:
-            known = [self._known.setdefault(one, _Known()) for one in reads]
-            for one in known:
-                one.wanted = time.monotonic()
-            if all(one.at >= began - FRESH for one in known):
-                return [one.reply for one in known]
-            if self._asking is None:
-                self._asking = asyncio.create_task(self._ask_all())
-                # Its error may find nobody any more who waits for it.
-                self._asking.add_done_callback(lambda done: done.cancelled() or done.exception())
-            await asyncio.shield(self._asking)
+            entries = [self._cache.setdefault(read, _CachedReply()) for read in reads]
+            for entry in entries:
+                entry.wanted = time.monotonic()
+            if all(entry.at >= started_at - MAX_AGE_S for entry in entries):
+                return [entry.reply for entry in entries]
+            if self._refresh_task is None:
+                self._refresh_task = asyncio.create_task(self._refresh())
+                # Retrieve the exception, because all waiters may have been cancelled.
+                self._refresh_task.add_done_callback(lambda done: done.cancelled() or done.exception())
+            await asyncio.shield(self._refresh_task)
 
-    async def _ask_all(self) -> None:
+    async def _refresh(self) -> None:
         try:
-            # Reads that others want at the same moment come along; some of them begin tasks before they ask.
+            # Let concurrent readers join. Some of them start tasks first, which takes several loop iterations.
             for _ in range(5):
                 await asyncio.sleep(0)
             now = time.monotonic()
-            self._known = {read: one for read, one in self._known.items() if one.wanted > now - AGAIN}
-            asked = {read: one for read, one in self._known.items() if one.at < now - FRESH / 2}
-            for one, reply in zip(asked.values(), await self._ask(list(asked)), strict=True):
-                one.reply, one.at = reply, now
+            self._cache = {read: entry for read, entry in self._cache.items() if entry.wanted > now - KEEP_WARM_S}
+            stale = {read: entry for read, entry in self._cache.items() if entry.at < now - MAX_AGE_S / 2}
+            for cached, reply in zip(stale.values(), await self._ask(list(stale)), strict=True):
+                cached.reply, cached.at = reply, now
         finally:
-            self._asking = None
+            self._refresh_task = None
 
     def forget(self) -> None:
-        """Read everything anew: somebody has changed something."""
-        self._known.clear()
+        """Clear the cache after a write."""
+        self._cache.clear()
 
 
-#: Through whom the reads of the present task go, if they are shared.
+#: The cache that the current task reads through, if any.
 SHARED: ContextVar[SharedReads | None] = ContextVar("shared", default=None)

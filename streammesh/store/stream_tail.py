@@ -1,8 +1,7 @@
-"""Reads streams by cursor, without polling, and over a failover.
+"""Follows streams with blocking reads, across failovers.
 
-A replica that becomes the primary may lack the last entries, and its clock may be behind: then it gives new entries
-smaller ids than those that a reader has seen. So after each change of the connection a cursor steps back to the last
-entry that the reader has seen and that this server has.
+A promoted replica can lack the latest entries and have a slower clock. Its new entries can then have smaller IDs than a
+reader has already seen. After each reconnect, the cursor therefore rewinds to the last entry that both sides have.
 """
 
 from __future__ import annotations
@@ -13,66 +12,65 @@ from itertools import takewhile
 
 from streammesh.store.store import BLOCK, Store
 
-#: How many ids of entries are remembered: a failover that loses more may hide new ones.
-SEEN = 100
+#: If a failover loses more entries than this, the reader can miss new ones.
+REMEMBERED_IDS = 100
 
 
 class Tail:
-    """Reads streams on a connection of its own, which the server knows as ``role``.
+    """Reads streams on a dedicated connection named after ``role``.
 
-    ``cursors``: stream -> id of the last entry that was seen ('0-0': none). The caller moves them on.
+    ``cursors`` maps each stream to the ID of the last entry seen, or '0-0'. The caller advances them.
     """
 
     def __init__(self, store: Store, role: str, cursors: dict[str, str]) -> None:
         self.cursors = cursors
         self.link = store.link(role)
         self._store = store
-        #: Stream -> ids of the last entries that came.
+        #: Stream -> IDs of the most recent entries.
         self._seen: dict[str, deque[str]] = {}
-        #: Since when there is the connection by which the cursors were checked (monotonic).
+        #: The creation time of the connection on which the cursors were last verified.
         self._checked = 0.0
 
     async def next(
         self, count: int = 100, seconds: float = BLOCK, streams: Iterable[str] | None = None
     ) -> list[tuple[str, str, list[str]]]:
-        """(stream, id, fields and values) of the entries behind the cursors, ``count`` of each stream at most; none
-        when none has come for so many ``seconds``. ``streams`` are those to be read, if not all.
+        """Return up to ``count`` new entries per stream as (stream, ID, flat fields), waiting up to ``seconds``.
 
-        Raises MeshError, also where one of the keys holds another type.
+        ``streams`` selects a subset of the streams. Raises MeshError, including for a key of the wrong type.
         """
         names = list(self.cursors if streams is None else streams)
         while True:
             if self._checked != self.link.since and self._store.genuine:
-                await self._step_back(names)
+                await self._rewind(names)
             after = [*names, *(self.cursors[name] for name in names)]
             block = ("BLOCK", max(1, int(seconds * 1000)))
-            words = ("XREAD", "COUNT", count, *block, "STREAMS", *after)
-            got = await self._store.command(*words, link=self.link, timeout=seconds + 3)
-            if not got and not self._store.genuine:
+            command = ("XREAD", "COUNT", count, *block, "STREAMS", *after)
+            reply = await self._store.command(*command, link=self.link, timeout=seconds + 3)
+            if not reply and not self._store.genuine:
                 # fakeredis ends a blocking read with COUNT too early, without entries.
-                got = await self._store.command("XREAD", "COUNT", count, "STREAMS", *after, link=self.link)
+                reply = await self._store.command("XREAD", "COUNT", count, "STREAMS", *after, link=self.link)
             if all(self.cursors[name] == "0-0" for name in names):
                 self._checked = self.link.since
-            # Else the connection broke meanwhile, and the next one may have led to another server.
+            # If the link reconnected during the read, it may have reached another server, so rewind and read again.
             if self._checked == self.link.since or not self._store.genuine:
-                for stream, entries in got or ():
-                    self._seen.setdefault(stream, deque(maxlen=SEEN)).extend(entry for entry, _ in entries)
-                return [(stream, entry, flat) for stream, entries in got or () for entry, flat in entries]
+                for stream, entries in reply or ():
+                    self._seen.setdefault(stream, deque(maxlen=REMEMBERED_IDS)).extend(entry for entry, _ in entries)
+                return [(stream, entry, flat) for stream, entries in reply or () for entry, flat in entries]
 
-    async def _step_back(self, names: Iterable[str]) -> None:
-        """Go back to the last entry that was seen and that this server has: all behind that is new."""
+    async def _rewind(self, names: Iterable[str]) -> None:
+        """Move each cursor back to the last seen entry that this server has. Everything after it is new."""
         for name in names:
-            cursor, seen = self.cursors[name], self._seen.setdefault(name, deque(maxlen=SEEN))
+            cursor, seen = self.cursors[name], self._seen.setdefault(name, deque(maxlen=REMEMBERED_IDS))
             if cursor == "0-0":
                 continue
             first = min((cursor, *seen), key=place)
-            there = await self._store.command("XRANGE", name, first, cursor, link=self.link)
-            known = list(takewhile({cursor, *seen}.__contains__, (entry for entry, _ in there)))
+            stored = await self._store.command("XRANGE", name, first, cursor, link=self.link)
+            known = list(takewhile({cursor, *seen}.__contains__, (entry for entry, _ in stored)))
             if not known:
                 known = [
                     entry
                     for entry, _ in await self._store.command(
-                        "XREVRANGE", name, f"({there[0][0]}" if there else "+", "-", "COUNT", 1, link=self.link
+                        "XREVRANGE", name, f"({stored[0][0]}" if stored else "+", "-", "COUNT", 1, link=self.link
                     )
                 ]
             self.cursors[name] = min(cursor, known[-1] if known else "0-0", key=place)
@@ -80,5 +78,5 @@ class Tail:
 
 
 def place(entry: str) -> tuple[int, ...]:
-    """An entry's id, in a form that can be compared."""
+    """Convert a stream entry ID to a sortable tuple."""
     return tuple(map(int, entry.split("-")))

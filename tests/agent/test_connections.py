@@ -30,7 +30,7 @@ async def test_an_agent_has_one_connection_for_each_shard_and_few_for_each_prima
     cluster: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also when it has done all kinds of work in all shards."""
-    monkeypatch.setattr(reply_listener, "REST", 0.1)
+    monkeypatch.setattr(reply_listener, "IDLE_TIMEOUT_S", 0.1)
     cluster.settled()
     agent = Agent("one")
 

@@ -162,7 +162,7 @@ def test_an_unreachable_server_is_exit_3_and_no_password_is_shown(cli: Cli) -> N
 @pytest.mark.parametrize(
     ("url", "says"),
     [
-        ("localhost:6379", "error: localhost:6379 is no URL of a server"),
+        ("localhost:6379", "error: localhost:6379 is not a server URL"),
         ("reds://localhost", "did you mean redis://?"),
         ("redis://localhost:port", "cannot be used"),
         ("redis://:hunter2@localhost:x", "cannot be used"),

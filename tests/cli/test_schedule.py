@@ -68,10 +68,10 @@ def test_one_that_is_not_there(cli: Cli, verb: str) -> None:
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        (["-w", "digest"], "either cron= or every="),
+        (["-w", "digest"], "one of cron= and every="),
         (["-w", "digest", "--cron", "0 7 * *"], "Wrong number of fields"),
-        (["-w", "digest", "--cron", "0 7 * * *", "--tz", "Berlin"], "no time zone"),
-        (["--every", "1h"], "either a workflow= or a task="),
+        (["-w", "digest", "--cron", "0 7 * * *", "--tz", "Berlin"], "not a known time zone"),
+        (["--every", "1h"], "one of workflow= and task="),
     ],
 )
 def test_what_cannot_work(cli: Cli, options: list[str], says: str) -> None:

@@ -70,7 +70,7 @@ def own(_own: Server) -> Iterator[Server]:
     [
         ({"redis_version": "6.2.14"}, r"is version 6\.2\.14; Redis 7\.0 or Valkey 8 is needed"),
         ({"redis_version": "2.8.4"}, r"is version 2\.8\.4"),
-        ({"role": "slave"}, "read-only replica; give the URL of its primary"),
+        ({"role": "slave"}, "read-only replica; use the URL of its primary"),
         ({"maxmemory_policy": "allkeys-lru"}, "allkeys-lru.*CONFIG SET maxmemory-policy noeviction"),
         ({"maxmemory_policy": "volatile-ttl"}, "would silently delete tasks"),
         ({"dragonfly_version": "df-v1.25.0"}, r"is Dragonfly df-v1\.25\.0, which does not run scripts as Redis does"),
@@ -86,10 +86,10 @@ async def test_an_unfit_server_is_refused_before_anything_is_written(said: dict[
 @pytest.mark.parametrize(
     ("refusal", "why"),
     [
-        (b"-ERR unknown command 'EVALSHA', with args beginning with: 'x'\r\n", "it runs no Lua scripts"),
-        (b"-ERR Unexpected flag in script shebang: allow-oom\r\n", "does not know the first line"),
-        (b"-ERR Error compiling script: user_script:1: unexpected symbol near '#'\r\n", "does not know the first line"),
-        (b"-ERR script tried accessing undeclared key\r\n", "reach no keys but those that a call names"),
+        (b"-ERR unknown command 'EVALSHA', with args beginning with: 'x'\r\n", "does not support Lua scripts"),
+        (b"-ERR Unexpected flag in script shebang: allow-oom\r\n", "the script header"),
+        (b"-ERR Error compiling script: user_script:1: unexpected symbol near '#'\r\n", "the script header"),
+        (b"-ERR script tried accessing undeclared key\r\n", "access undeclared keys"),
     ],
 )
 async def test_a_server_that_cannot_run_the_scripts_is_refused_at_connect(refusal: bytes, why: str) -> None:
@@ -119,7 +119,7 @@ def test_known_mistakes_of_a_version_are_named(said: dict[str, str], durability:
 
 async def test_a_version_that_does_not_know_a_level_of_durability_is_refused() -> None:
     async with FakeServer({"INFO": info(redis_version="7.0.15")}) as server:
-        with pytest.raises(ConfigError, match=r"durability=disk:1 is refused.*WAITAOF came with Redis 7\.2"):
+        with pytest.raises(ConfigError, match=r"durability=disk:1 is unavailable.*WAITAOF needs Redis 7\.2"):
             await Mesh.connect(server.url, patience=0, durability="disk:1").open()
 
 
@@ -253,7 +253,7 @@ async def test_a_wrong_password_is_told_at_once(own: Server, namespace: str) -> 
         f"redis://:wrong-{CANARY}@127.0.0.1:{port}",
         f"redis://ada:{CANARY}@127.0.0.1:{port}",
     ):
-        with pytest.raises(ConfigError, match="check user and password in the URL") as caught:
+        with pytest.raises(ConfigError, match="check the username and password in the URL") as caught:
             await Mesh.connect(url, namespace=namespace, patience=10).open()
         assert CANARY not in _everything(caught.value)
     async with Mesh.connect(f"redis://:{CANARY}@127.0.0.1:{port}", namespace=namespace) as mesh:
@@ -339,7 +339,7 @@ def test_hints_lead_to_the_right_url() -> None:
         Mesh.connect("localhost:6379")
     with pytest.raises(
         InvalidURL,
-        match=r"known: redis:// rediss:// unix:// redis\+sentinel:// redis\+cluster:// memory:// embedded://",
+        match=r"supported: redis:// rediss:// unix:// redis\+sentinel:// redis\+cluster:// memory:// embedded://",
     ):
         Mesh.connect("amqp://localhost")
 

@@ -73,7 +73,7 @@ async def test_a_record_of_another_type_spoils_only_its_own_task(mesh: Mesh, red
         return_exceptions=True,
     )
     assert [isinstance(one, MeshError) for one in verdicts] == [False, True, False]
-    assert f"the key {mesh.keys.task('bad')} of the record" in str(verdicts[1])
+    assert f"the key {mesh.keys.task('bad')} does not hold a task record" in str(verdicts[1])
     async with working(mesh, worker()):
         assert [await mesh.task(id).result(5) for id in ("good-1", "good-2")] == [0, 2]
 
@@ -112,14 +112,14 @@ async def test_the_log_names_the_wrong_stream_and_not_a_good_one(
     key = mesh.keys.tasks("broken")
 
     def told() -> list[str]:
-        return [text for text in caplog.messages if "something else than it should" in text]
+        return [text for text in caplog.messages if "has the wrong type; inspect it" in text]
 
     async with working(mesh, worker()):
         await spoil(redis, key)
         await eventually(told)
         for n in range(20):
             assert await mesh.call("sound", {"n": n}, timeout=3) == n
-        assert all(f"the key {key} holds" in text for text in told())
+        assert all(f"the key {key} has the wrong type" in text for text in told())
         # The read is tried again and again.
         assert len(told()) == len(set(told()))
 

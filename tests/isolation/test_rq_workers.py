@@ -124,7 +124,7 @@ def test_an_agent_without_the_rights_of_rq_does_not_start(tmp_path: Path) -> Non
             client.execute_command("ACL SETUSER", "a", *role, "on", ">secret")
             said = run([sys.executable, "app.py"]).stderr
             assert "secret" not in said
-            cure = said.partition("may not do what RQ does; add to its rules ")[2].partition(", or write")[0]
+            cure = said.partition("RQ needs; add the ACL rules ")[2].partition(", or use")[0]
             assert cure, said
             # With the keys of every mesh.
             client.execute_command("ACL SETUSER", "a", *cure.split(), "~{*")

@@ -237,7 +237,7 @@ async def test_an_operator_changes_a_limit_until_it_is_reset(mesh: Mesh) -> None
 
 async def test_mistakes_are_named_with_their_cure(mesh: Mesh) -> None:
     agent = Agent("ann")
-    with pytest.raises(ConfigError, match="limits nothing; give concurrency=20"):
+    with pytest.raises(ConfigError, match="limits nothing; pass concurrency=20"):
         agent.limit("api")
     with pytest.raises(ConfigError, match="add each='key'"):
         agent.limit("api", strict=True)
@@ -247,7 +247,7 @@ async def test_mistakes_are_named_with_their_cure(mesh: Mesh) -> None:
     @agent.capability("ask", limits=["api"])
     async def ask() -> None: ...
 
-    with pytest.raises(ConfigError, match=r"write agent\.limit\('api'"):
+    with pytest.raises(ConfigError, match=r"call agent\.limit\('api'"):
         await agent.serve(mesh)
     agent.limit("api", concurrency=1)
     with pytest.raises(InvalidName, match="without spaces"):
@@ -255,7 +255,7 @@ async def test_mistakes_are_named_with_their_cure(mesh: Mesh) -> None:
     async with at_work(mesh, agent):
         with pytest.raises(ConfigError, match="omit to="):
             await mesh.enqueue("ask", to="ann")
-        with pytest.raises(ConfigError, match="there is no limit 'apy'; there are: api"):
+        with pytest.raises(ConfigError, match=r"there is no limit 'apy' \(existing limits: api"):
             await mesh.limits.set("apy", concurrency=1)
         with pytest.raises(ConfigError, match="fair=True"):
             await mesh.limits.weigh("ask", "acme", 2)

@@ -247,4 +247,4 @@ asyncio.run(main())
     code, out, err = ended(program)
     assert code == 0, err
     assert out.startswith("StoreUnavailable no connection to the server at ")
-    assert "this process has as many files open as it may" in out
+    assert "this process has too many open files" in out

@@ -110,13 +110,13 @@ def test_the_newest_of_a_long_absence_are_found_at_once() -> None:
 @pytest.mark.parametrize(
     ("rhythm", "says"),
     [
-        (Recurrence(), "either cron= or every="),
-        (Recurrence("0 7 * * *", every=1000), "either cron= or every="),
+        (Recurrence(), "one of cron= and every="),
+        (Recurrence("0 7 * * *", every=1000), "one of cron= and every="),
         (Recurrence("0 25 * * *"), "Bad hour"),
         (Recurrence("whenever"), "expected minute, hour, day, month and weekday"),
         (Recurrence("0 0 30 2 *"), "Bad day-of-month"),
-        (Recurrence("0 7 * * *", tz="Europe/Atlantis"), "no time zone"),
-        (Recurrence("0 7 * * *", tz="../../etc/passwd"), "no time zone"),
+        (Recurrence("0 7 * * *", tz="Europe/Atlantis"), "not a known time zone"),
+        (Recurrence("0 7 * * *", tz="../../etc/passwd"), "not a known time zone"),
         (Recurrence(every=500), "whole seconds"),
         (Recurrence(every=1500), "whole seconds"),
         (Recurrence(every=1000, start=2, end=1), "before"),

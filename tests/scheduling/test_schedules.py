@@ -134,15 +134,15 @@ async def test_a_schedule_that_is_not_there_is_said_to_be_so(mesh: Mesh) -> None
 async def test_what_cannot_work_is_refused_before_it_is_written(mesh: Mesh) -> None:
     for options, says in (
         ({"cron": "61 * * * *"}, "Bad minute"),
-        ({"cron": "0 7 * * *", "tz": "Mars/Olympus"}, "no time zone"),
+        ({"cron": "0 7 * * *", "tz": "Mars/Olympus"}, "not a known time zone"),
         ({"every": 1, "overlap": "hope"}, "skip, allow, replace"),
         ({"every": 1, "missed": "hope"}, "latest, skip, all"),
-        ({"every": 1, "task": "double"}, "either a workflow= or a task="),
+        ({"every": 1, "task": "double"}, "one of workflow= and task="),
         ({"every": 1, "start": datetime(2027, 1, 1)}, "time zone"),  # noqa: DTZ001 (that is the flaw)
         ({"every": 1, "jitter": -1}, "jitter"),
         ({"every": 1, "priority": "high"}, "schedule takes no option priority=; it takes "),
         ({"every": 1, "overlapp": "skip"}, r"did you mean overlap=\?"),
-        ({}, "either cron= or every="),
+        ({}, "one of cron= and every="),
     ):
         with pytest.raises(InvalidSchedule, match=says):
             await mesh.schedule("bad", workflow="digest", **options)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from streammesh.errors import StoreUnavailable
-from streammesh.store.batcher import MANY, Batch
+from streammesh.store.batcher import SPLIT_THRESHOLD, Batch
 
 pytestmark = pytest.mark.anyio
 
@@ -84,7 +84,11 @@ async def test_a_server_that_is_away_is_not_asked_for_each_item() -> None:
 
 @pytest.mark.parametrize(
     ("halves", "callers", "sizes"),
-    [(True, 4 * MANY, [2 * MANY, 2 * MANY]), (True, MANY - 1, [MANY - 1]), (False, MANY, [MANY])],
+    [
+        (True, 4 * SPLIT_THRESHOLD, [2 * SPLIT_THRESHOLD, 2 * SPLIT_THRESHOLD]),
+        (True, SPLIT_THRESHOLD - 1, [SPLIT_THRESHOLD - 1]),
+        (False, SPLIT_THRESHOLD, [SPLIT_THRESHOLD]),
+    ],
 )
 async def test_many_callers_go_in_two_halves(halves: bool, callers: int, sizes: list[int]) -> None:
     line, items = Line(), [*map(str, range(callers))]

@@ -11,7 +11,7 @@ from redis._parsers.base import BaseParser
 
 from streammesh import Mesh
 from streammesh.errors import ConfigError, Forbidden, MeshError, ServerFull, StoreUnavailable
-from streammesh.store.server_errors import meaning, passing
+from streammesh.store.server_errors import is_transient, translate_error
 from streammesh.store.thread_link import ThreadLink
 
 PASSING = [
@@ -41,14 +41,14 @@ def parsed(line: str) -> BaseException:
 
 @pytest.mark.parametrize("line", PASSING, ids=lambda line: line.partition(" ")[0])
 def test_what_passes_is_tried_again(line: str) -> None:
-    assert passing(parsed(line))
-    assert type(meaning(parsed(line), "there")) is StoreUnavailable
+    assert is_transient(parsed(line))
+    assert type(translate_error(parsed(line), "there")) is StoreUnavailable
 
 
 @pytest.mark.parametrize(("line", "expected"), FINAL.items(), ids=lambda line: str(line).partition(" ")[0])
 def test_what_does_not_pass_is_told(line: str, expected: type[MeshError]) -> None:
-    assert not passing(parsed(line))
-    assert type(meaning(parsed(line), "there")) is expected
+    assert not is_transient(parsed(line))
+    assert type(translate_error(parsed(line), "there")) is expected
 
 
 @pytest.mark.anyio

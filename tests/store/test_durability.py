@@ -54,7 +54,7 @@ async def test_a_call_that_cannot_be_confirmed_says_so_and_has_written(sentinels
     replica = sentinels.nodes[1]
     os.kill(replica.pid, signal.SIGSTOP)
     try:
-        with pytest.raises(Unconfirmed, match="Repeat the call with the same id") as unsure:
+        with pytest.raises(Unconfirmed, match="Repeat the call with the same ID") as unsure:
             await mesh.enqueue("later", id="a")
         assert unsure.value.task.confirmed == "primary"
         assert (await unsure.value.task.record()).state == "queued"

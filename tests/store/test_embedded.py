@@ -30,7 +30,7 @@ def test_users_share_one_server_and_the_last_one_stops_it(tmp_path: Path, monkey
     assert one.pid() == two.pid()
     with monkeypatch.context() as patch:
         # Who is not the last one has nothing to wait for: it does not even ask the server.
-        patch.setattr(one, "_say", lambda _: pytest.fail("it asked"))
+        patch.setattr(one, "_command", lambda _: pytest.fail("it asked"))
         assert one.release() is False
     assert two.alive()
     assert two.release() is True
@@ -125,7 +125,7 @@ def test_a_folder_of_the_server_that_was_made_by_hand_is_closed_to_others(tmp_pa
 def test_a_folder_with_other_things_in_which_others_may_write_is_refused(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").touch()
     tmp_path.chmod(0o777)
-    with pytest.raises(ConfigError, match=f"others may write in {tmp_path}; .* chmod go-w"):
+    with pytest.raises(ConfigError, match=f"other users can write to {tmp_path}; .* chmod go-w"):
         Embedded(tmp_path).start()
     tmp_path.chmod(0o755)
     one = Embedded(tmp_path)
@@ -155,7 +155,7 @@ def test_a_long_path_has_its_socket_in_a_folder_of_its_owner(tmp_path: Path, mon
         assert (made.name, stat.S_IMODE(made.lstat().st_mode)) == (f"streammesh-{os.geteuid()}", 0o700)
         made.rmdir()
         made.symlink_to(tmp_path)
-        with pytest.raises(ConfigError, match="is no usable folder: it is something else"):
+        with pytest.raises(ConfigError, match="it is not a directory"):
             Embedded(tmp_path / ("long" * 25)).start()
 
 
@@ -184,7 +184,7 @@ def test_the_folder_and_the_server_of_another_user_are_refused(tmp_path: Path) -
         try:
             assert stranger.stdout is not None
             assert stranger.stdout.readline() == b"up\n"
-            with pytest.raises(ConfigError, match="another user's"):
+            with pytest.raises(ConfigError, match="belongs to another user"):
                 ours.start()
         finally:
             stranger.communicate(timeout=10)

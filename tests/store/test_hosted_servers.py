@@ -183,7 +183,7 @@ async def test_large_batches_stay_within_the_argument_limit(server: Server, name
 async def test_a_connection_closed_while_idle_is_replaced_without_a_warning(
     server: Server, namespace: str, caplog, monkeypatch
 ) -> None:
-    monkeypatch.setattr(link, "IDLE", 0.0)
+    monkeypatch.setattr(link, "IDLE_CHECK_AFTER_S", 0.0)
     with HostedProxy(server.port) as proxy:
         async with Mesh.connect(proxy.url, namespace=namespace) as mesh:
             await mesh.enqueue("double")
@@ -232,7 +232,7 @@ def test_an_unknown_hostname_is_not_the_node_that_was_asked() -> None:
     url = topology_url("redis+cluster://seed")
     assert url is not None
     ranges = [[0, 99, ["", 6379]], [100, 199, [None, 6380], ["?", 6381]], [200, 16383, ["?", 6379]]]
-    view = primaries._of_cluster(url, ("seed", 6379), ranges, "cluster_current_epoch:1")
+    view = primaries._cluster_view(url, ("seed", 6379), ranges, "cluster_current_epoch:1")
     assert view.owners == (("seed", 6379), ("seed", 6380), None)
     assert view.others == (("seed", 6379), ("seed", 6380))
 

@@ -201,7 +201,7 @@ async def test_a_right_that_is_lost_is_told_once_and_the_agent_is_not_ready(
 ) -> None:
     mesh, url = losing
     monkeypatch.setattr(heartbeat, "ALLOWED", 2.0)
-    monkeypatch.setattr(store, "AGAIN", 0.5)
+    monkeypatch.setattr(store, "PERMISSION_CHECK_INTERVAL_S", 0.5)
     agent, ready = worker(), tmp_path / "ready"
     serving = asyncio.create_task(agent.serve(mesh, ready_file=ready))
     try:
@@ -246,5 +246,5 @@ def test_whoever_may_only_read_can_look(users: Users, namespace: str, name: str)
     url = users.role("observer", namespace)
     call = words(name, dict(every())[name], there)
     with_all, seen = own(*call), Cli(url, namespace)(*call)
-    assert "refuses this user" not in seen.err
+    assert "denied a permission" not in seen.err
     assert (seen.code, len(seen.out.splitlines())) == (with_all.code, len(with_all.out.splitlines())), (seen, with_all)

@@ -88,7 +88,7 @@ async def test_certificates_that_fit_and_are_renewed(
     certificates.sign("DNS:redis.test")
     secured.kill()
     secured.start()
-    with pytest.raises(ConfigError, match="is for another name than the URL's"):
+    with pytest.raises(ConfigError, match="does not match the hostname"):
         await opened(at(secured, ssl_ca_certs=authority), namespace)
 
 
@@ -126,10 +126,10 @@ async def test_a_server_that_wants_to_know_the_client(certificates: Certificates
     server.start()
     files = {name: str(certificates.folder / file) for name, file in (("ssl_ca_certs", "ca.crt"),)}
     try:
-        with pytest.raises(ConfigError, match="it wants a certificate of the client"):
+        with pytest.raises(ConfigError, match="requires a client certificate"):
             await opened(at(server, **files), namespace)
         own = {"ssl_certfile": str(certificates.folder / "server.crt")}
-        with pytest.raises(ConfigError, match="do not belong together"):
+        with pytest.raises(ConfigError, match="do not match"):
             await opened(at(server, **files, **own, ssl_keyfile=str(certificates.folder / "ca.key")), namespace)
         await opened(at(server, **files, **own, ssl_keyfile=str(certificates.folder / "server.key")), namespace)
     finally:

@@ -59,8 +59,8 @@ def test_addresses_behind_a_translation_are_mapped() -> None:
     ("url", "cause"),
     [
         ("redis+sentinel://a:1", "names no service"),
-        ("redis+sentinel://a:x/mesh", "'a:x' is no address"),
-        ("redis+sentinel://a/mesh/x", "'x' is no number"),
+        ("redis+sentinel://a:x/mesh", "'a:x' is not a server address"),
+        ("redis+sentinel://a/mesh/x", "'x' is not a number"),
         ("redis+cluster://a?sentinel_password=geheim", "sentinel_password is an option of redis"),
         ("redis+cluster://a?map=b", "expected map="),
         ("redis+cluster://a?colour=red", "there is no option 'colour'"),
@@ -77,11 +77,11 @@ async def test_the_wrong_kind_of_server_is_told_at_once(
     server: Server, sentinels: Sentinels, cluster: Cluster, namespace: str
 ) -> None:
     wrong = {
-        f"redis+sentinel://127.0.0.1:{server.port}/mesh": "is no sentinel",
-        f"redis+cluster://127.0.0.1:{server.port}": "is no Redis Cluster",
+        f"redis+sentinel://127.0.0.1:{server.port}/mesh": "is not a sentinel",
+        f"redis+cluster://127.0.0.1:{server.port}": "is not a Redis Cluster",
         f"redis://127.0.0.1:{cluster.nodes[0].port}": "redis.cluster://",
         f"redis://127.0.0.1:{sentinels.ports[0]}": "redis.sentinel://",
-        sentinels.url.replace("/mesh", "/other"): "watch no service 'other'",
+        sentinels.url.replace("/mesh", "/other"): "do not monitor a service named 'other'",
     }
     for url, cause in wrong.items():
         with pytest.raises((ConfigError, ServerUnfit), match=cause):

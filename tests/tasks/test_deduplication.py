@@ -164,7 +164,7 @@ async def test_mistakes_are_named_with_their_cure(mesh: Mesh, serve: Serve) -> N
         await mesh.enqueue("report", unique=Unique("a", until="dead"))
     with pytest.raises(InvalidPayload, match="one field, a list"):
         await mesh.enqueue("index", docs=[1], more=2, debounce=Debounce(1, collect=True))
-    with pytest.raises(InvalidSchedule, match="for a task="):
+    with pytest.raises(InvalidSchedule, match="only to task="):
         await mesh.schedule("s", workflow="year", every=60, key="ada")
     if mesh.keys.shards > 1:
         await _other_shards(mesh, serve)

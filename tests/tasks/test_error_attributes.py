@@ -222,7 +222,7 @@ async def test_a_timeout_says_how_it_stands(mesh: Mesh, serve: Serve) -> None:
 async def test_who_waits_for_a_misspelt_capability_is_told(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(reply_listener, "FIRST_LOOK", 0.02)
+    monkeypatch.setattr(reply_listener, "FIRST_POLL_DELAY_S", 0.02)
     agent = Agent("shop")
     agent.capability("summarize")(boom)
     await serve(agent)

@@ -160,7 +160,7 @@ async def test_a_mesh_whose_clock_was_not_taken_never_looks_at_it(url: str, name
         assert not mesh.store.movable
         await mesh.store.command("SET", mesh.keys.clock(), 10**12)
         near = await mesh.status.now_ms()
-        assert (await mesh.schedules._look("none"))[0] - near < 60_000
+        assert (await mesh.schedules._read_fields("none"))[0] - near < 60_000
         await mesh.store.command("DEL", mesh.keys.clock())
     assert "TAG .. 'clock'" not in load_script("due_fire").text
 

@@ -9,7 +9,7 @@ import pytest
 from streammesh import Mesh
 from streammesh.store import shared_reads
 from streammesh.store.link import Link
-from streammesh.store.shared_reads import AGAIN
+from streammesh.store.shared_reads import KEEP_WARM_S
 from streammesh.web import shared_looks
 from tests.web.browser import Browser
 
@@ -69,7 +69,7 @@ async def test_all_open_pages_cost_one_call_a_second(
         for path in pages:
             assert (await browser.get(path)).status == 200
         assert sent == ["EVALSHA_RO"]
-    clock.now += AGAIN
+    clock.now += KEEP_WARM_S
     sent.clear()
     await browser.get("/tasks")
     assert sent == ["EVALSHA_RO"], "what nobody looks at any more is not read again"
@@ -81,7 +81,7 @@ async def test_a_page_is_one_call(mesh: Mesh, browser: Browser, sent: list[str],
     await browser.get("/")
     calls = {}
     for path in LISTS:
-        clock.now += 2 * AGAIN
+        clock.now += 2 * KEEP_WARM_S
         sent.clear()
         await browser.get(path)
         calls[path] = len(sent)

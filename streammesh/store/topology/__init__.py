@@ -1,1 +1,1 @@
-"""Where the primaries are, when the servers are watched by sentinels or form a cluster."""
+"""Discovery of primaries with Redis Sentinel and Redis Cluster."""

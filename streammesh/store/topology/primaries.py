@@ -1,7 +1,7 @@
-"""Which server holds a key: followed while primaries fail over, and slots move.
+"""Tracks which primary holds each key, across failovers and slot migrations.
 
-The sentinels, or the nodes of the cluster, are asked twice a second, and at once when a call has failed. A subscription
-to the sentinels' messages would say it as soon, but its loss cannot be told from silence, and a cluster sends none.
+The sentinels or cluster nodes are polled twice a second, and immediately after a failed call. Subscribing to Sentinel
+events would be as fast, but a lost subscription looks like silence, and a cluster publishes no such events.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 from streammesh.errors import ConfigError, MeshError, StoreUnavailable
 from streammesh.runtime.protected_tasks import background_task, listed, unlist
 from streammesh.store.connections import CALL_TIMEOUT
-from streammesh.store.server_errors import meaning
+from streammesh.store.server_errors import translate_error
 from streammesh.store.topology.topology_url import Address, TopologyURL
 from streammesh.wire.hash_slots import SLOTS, slot_of
 from streammesh.wire.printable import logger
@@ -24,20 +24,21 @@ from streammesh.wire.printable import logger
 __all__ = ["Primaries"]
 
 
-#: Seconds between two questions when all is well, and at least between two that failed calls ask for.
-PACE, AGAIN = 0.5, 0.1
-#: How long, in seconds, one answer may take on a fast network. A frozen server never answers.
-PATIENCE = 0.4
+POLL_INTERVAL_S = 0.5
+#: The minimum pause between polls that failed calls trigger.
+RETRY_INTERVAL_S = 0.1
+#: The query timeout on a fast network. A frozen server never answers.
+MIN_QUERY_TIMEOUT_S = 0.4
 
 _log = logger("streammesh.store")
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The primaries as one server knows them. The highest ``epoch`` is the newest view.
+    """The primaries according to one server. The view with the highest ``epoch`` is the newest.
 
-    ``lasts[i]`` is the last slot of ``owners[i]``, in order; an owner is None where nobody serves the slots.
-    ``others`` can be asked as well.
+    ``lasts[i]`` is the last slot of ``owners[i]``, in ascending order. The owner of unserved slots is None. ``others``
+    are further servers that can be queried.
     """
 
     epoch: int
@@ -49,9 +50,9 @@ class View:
 
 
 class Primaries:
-    """The primaries of the servers at ``url``. ``connect`` makes a connection to one of those who know them.
+    """The current primaries of the deployment at ``url``. ``connect`` creates a connection to a sentinel or node.
 
-    ``on_switch`` is called when other servers have become primaries.
+    ``on_switch`` is called when the primaries change.
     """
 
     def __init__(
@@ -62,20 +63,20 @@ class Primaries:
         self._where = where
         self._on_switch = on_switch
         self._view: View | None = None
-        #: Slots that a server has just said to be elsewhere.
+        #: MOVED redirects that the view does not reflect yet.
         self._moved: dict[int, Address] = {}
         self._open: dict[Address, Any] = {}
-        self._doubted = asyncio.Event()
-        self._looking = asyncio.Lock()
+        self._refresh_requested = asyncio.Event()
+        self._discovery_lock = asyncio.Lock()
         self._follower: asyncio.Task[None] | None = None
-        self._at_work = False
-        #: `PATIENCE`, or more if connecting to these servers has taken long.
-        self._patience = PATIENCE
+        self._agent_running = False
+        #: Grows if connecting to these servers is slow.
+        self._query_timeout = MIN_QUERY_TIMEOUT_S
 
     # -- for calls
 
     def owner(self, key: str) -> Address | None:
-        """The server that holds ``key``, as far as it is known. From any thread."""
+        """Return the last known server for ``key``. Thread-safe."""
         view = self._view
         if view is None:
             return None
@@ -84,16 +85,18 @@ class Primaries:
         return moved or view.owners[bisect_left(view.lasts, slot)]
 
     async def find(self, key: str) -> Address:
-        """The server that holds ``key``. Raises ConnectionError while nobody serves it or knows it, and ConfigError
-        where the servers are of another kind than the URL says."""
+        """Return the server that holds ``key``, discovering the topology if needed.
+
+        Raises ConnectionError if no server is known, or ConfigError if the servers do not match the URL's scheme.
+        """
         if self._view is None:
-            async with self._looking:
+            async with self._discovery_lock:
                 if self._view is None:
-                    self._view = await self._look(everybody=True)
+                    self._view = await self._discover(query_all=True)
         if self._follower is None or self._follower.done():
-            # The application may have cancelled it, with all tasks that it found.
+            # The application may have cancelled it along with everything in `asyncio.all_tasks()`.
             self._follower = background_task(self._follow())
-            self.serve(self._at_work)
+            self.serve(self._agent_running)
         found = self.owner(key)
         if found is None and self._view.unnamed:
             raise ConnectionError(
@@ -104,50 +107,50 @@ class Primaries:
             raise ConnectionError(f"no server serves the slot {slot_of(key)}")
         return found
 
-    def serve(self, at_work: bool) -> None:
-        """Note whether an agent is at work: meanwhile `asyncio.all_tasks()` does not list the loop."""
-        self._at_work = at_work
+    def serve(self, running: bool) -> None:
+        """Record whether an agent is running. While one is, `asyncio.all_tasks()` omits the polling task."""
+        self._agent_running = running
         if self._follower is not None:
-            unlist(self._follower) if at_work else listed(self._follower)
+            unlist(self._follower) if running else listed(self._follower)
 
     def doubt(self) -> None:
-        """A call has failed: ask at once."""
-        self._doubted.set()
+        """Request an immediate poll after a failed call."""
+        self._refresh_requested.set()
 
     def moved(self, slot: int, to: Address) -> None:
-        """A server says that it does not hold ``slot``, but ``to`` does."""
+        """Record a MOVED redirect of ``slot`` to the server ``to``."""
         if (address := self._url.reached(*to))[0] != "?":
             self._moved[slot] = address
         self.doubt()
 
     def all(self) -> list[Address]:
-        """Every primary, as far as they are known; the order stays the same."""
+        """Return all known primaries in a stable order."""
         return sorted({owner for owner in self._view.owners if owner}) if self._view else []
 
-    # -- keeping it current
+    # -- polling
 
     async def _follow(self) -> None:
         while True:
             try:
-                async with asyncio.timeout(PACE):
-                    await self._doubted.wait()
+                async with asyncio.timeout(POLL_INTERVAL_S):
+                    await self._refresh_requested.wait()
             except TimeoutError:
                 pass
-            doubted = self._doubted.is_set()
-            self._doubted.clear()
+            requested = self._refresh_requested.is_set()
+            self._refresh_requested.clear()
             try:
-                found = await self._look(everybody=doubted)
+                found = await self._discover(query_all=requested)
             except (MeshError, OSError) as error:
-                _log.debug("%s does not say which servers are primaries: %s", self._where, error)
+                _log.debug("cannot discover the primaries of %s: %s", self._where, error)
                 found = None
             if found is not None:
-                await self._take(found)
-            if doubted or found is None:
-                await asyncio.sleep(AGAIN)
+                await self._apply(found)
+            if requested or found is None:
+                await asyncio.sleep(RETRY_INTERVAL_S)
 
-    async def _take(self, found: View) -> None:
-        was, self._view = self._view, found
-        switched = was is not None and (was.lasts, was.owners) != (found.lasts, found.owners)
+    async def _apply(self, found: View) -> None:
+        previous, self._view = self._view, found
+        switched = previous is not None and (previous.lasts, previous.owners) != (found.lasts, found.owners)
         if switched or self._moved:
             self._moved.clear()
             _log.info(
@@ -155,25 +158,27 @@ class Primaries:
             )
             await self._on_switch()
 
-    async def _look(self, *, everybody: bool) -> View:
-        """Ask the server that was asked last; if that fails, or with ``everybody``, all at once: then the newest view
-        counts. Raises ConnectionError when nobody answers."""
-        if not everybody and len(self._open) == 1:
-            (one,) = self._open
+    async def _discover(self, *, query_all: bool) -> View:
+        """Query the last used server. If that fails, or with ``query_all``, query all and return the newest view.
+
+        Raises ConnectionError if no server answers.
+        """
+        if not query_all and len(self._open) == 1:
+            (server,) = self._open
             try:
-                found = await self._ask(one)
+                found = await self._query(server)
             except (StoreUnavailable, OSError):
                 pass
             else:
                 if self._view is not None and found.epoch == self._view.epoch:
                     return found
-        asked = dict.fromkeys((*self._url.hosts, *(self._view.others if self._view else ())))
-        replies = await self._ask_all(list(asked))
-        views = {one: reply for one, reply in replies.items() if isinstance(reply, View)}
-        best = max(views, key=lambda one: views[one].epoch, default=None)
-        for one in list(self._open):
-            if one != best:
-                await self._hang_up(one)
+        candidates = dict.fromkeys((*self._url.hosts, *(self._view.others if self._view else ())))
+        replies = await self._query_all(list(candidates))
+        views = {server: reply for server, reply in replies.items() if isinstance(reply, View)}
+        best = max(views, key=lambda server: views[server].epoch, default=None)
+        for server in list(self._open):
+            if server != best:
+                await self._disconnect(server)
         if best is not None:
             return views[best]
         for reply in replies.values():
@@ -181,101 +186,100 @@ class Primaries:
                 raise reply
         name = "sentinels" if self._url.kind == "sentinel" else "nodes"
         first = next((str(reply) for reply in replies.values() if str(reply)), "no answer")
-        raise ConnectionError(f"none of the {len(asked)} {name} says which servers are primaries ({first})")
+        raise ConnectionError(f"none of the {len(candidates)} {name} reported the primaries ({first})")
 
-    async def _ask_all(self, servers: Sequence[Address]) -> dict[Address, View | BaseException]:
-        """The view or error of each server. Once one has answered, a frozen server must not delay a failover."""
-        began = time.monotonic()
-        asking = [background_task(self._ask(one)) for one in servers]
+    async def _query_all(self, servers: Sequence[Address]) -> dict[Address, View | BaseException]:
+        """Return each server's view or error. Once one has answered, a frozen server must not delay a failover."""
+        started_at = time.monotonic()
+        tasks = [background_task(self._query(server)) for server in servers]
         try:
-            pending = set(asking)
+            pending = set(tasks)
             while pending:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 if pending and any(not task.cancelled() and task.exception() is None for task in done):
-                    await asyncio.wait(pending, timeout=max(0.0, began + self._patience - time.monotonic()))
+                    await asyncio.wait(pending, timeout=max(0.0, started_at + self._query_timeout - time.monotonic()))
                     break
         finally:
-            for task in asking:
+            for task in tasks:
                 task.cancel()
-            replies = await asyncio.gather(*asking, return_exceptions=True)
+            replies = await asyncio.gather(*tasks, return_exceptions=True)
         return dict(zip(servers, replies, strict=True))
 
-    async def _ask(self, one: Address) -> View:
-        connection = self._open.get(one) or self._connect(one)
-        self._open[one] = connection
-        questions = _QUESTIONS[self._url.kind](self._url.service)
+    async def _query(self, server: Address) -> View:
+        connection = self._open.get(server) or self._connect(server)
+        self._open[server] = connection
+        queries = _QUERIES[self._url.kind](self._url.service)
         try:
             if not connection.is_connected:
-                began = time.monotonic()
+                started_at = time.monotonic()
                 async with asyncio.timeout(CALL_TIMEOUT):
                     await connection.connect()
                 # Enough for another server at this distance to accept a connection and answer.
-                self._patience = min(CALL_TIMEOUT, max(PATIENCE, 3 * (time.monotonic() - began)))
-            async with asyncio.timeout(self._patience):
-                await connection.send_packed_command(connection.pack_commands(questions), check_health=False)
-                replies = [await connection.read_response() for _ in questions]
+                self._query_timeout = min(CALL_TIMEOUT, max(MIN_QUERY_TIMEOUT_S, 3 * (time.monotonic() - started_at)))
+            async with asyncio.timeout(self._query_timeout):
+                await connection.send_packed_command(connection.pack_commands(queries), check_health=False)
+                replies = [await connection.read_response() for _ in queries]
         except BaseException as error:
-            await self._hang_up(one)
+            await self._disconnect(server)
             if isinstance(error, Exception):
-                raise self._refused(error) from error
+                raise self._translate(error) from error
             raise
         if self._url.kind == "sentinel":
-            return _of_sentinel(self._url, replies[0])
-        return _of_cluster(self._url, one, *replies)
+            return _sentinel_view(self._url, replies[0])
+        return _cluster_view(self._url, server, *replies)
 
-    def _refused(self, error: Exception) -> Exception:
+    def _translate(self, error: Exception) -> Exception:
         if isinstance(error, ConfigError):
             return error
-        said = str(error)
-        if "No such master" in said:
+        message = str(error)
+        if "No such master" in message:
             return ConfigError(
-                f"the sentinels of {self._where} watch no service {self._url.service!r}; their names: redis-cli -p "
-                "26379 "
-                "SENTINEL MASTERS"
+                f"the sentinels of {self._where} do not monitor a service named {self._url.service!r}; list the "
+                "services with: redis-cli -p 26379 SENTINEL MASTERS"
             )
-        if "cluster support disabled" in said:
-            return ConfigError(f"{self._where} is no Redis Cluster; for a single server use redis://")
-        if "unknown command" in said and self._url.kind == "sentinel":
+        if "cluster support disabled" in message:
+            return ConfigError(f"{self._where} is not a Redis Cluster; for a single server, use redis://")
+        if "unknown command" in message and self._url.kind == "sentinel":
             return ConfigError(
-                f"the server at {self._where} is no sentinel; give the addresses of the sentinels (port 26379), or "
+                f"the server at {self._where} is not a sentinel; use the addresses of the sentinels (port 26379), or "
                 "redis:// for a single server"
             )
-        return meaning(error, self._where)
+        return translate_error(error, self._where)
 
-    async def _hang_up(self, one: Address) -> None:
-        connection = self._open.pop(one, None)
+    async def _disconnect(self, server: Address) -> None:
+        connection = self._open.pop(server, None)
         if connection is not None:
             await connection.disconnect(nowait=True)
 
     async def close(self) -> None:
-        """Follow them no longer."""
+        """Stop polling and close the connections."""
         if self._follower is not None:
             self._follower.cancel()
             await asyncio.wait([self._follower])
-        for one in list(self._open):
-            await self._hang_up(one)
+        for server in list(self._open):
+            await self._disconnect(server)
 
 
-_QUESTIONS: dict[str, Callable[[str], Sequence[Sequence[str]]]] = {
+_QUERIES: dict[str, Callable[[str], Sequence[Sequence[str]]]] = {
     "sentinel": lambda service: [("SENTINEL", "MASTER", service)],
     "cluster": lambda _: [("CLUSTER", "SLOTS"), ("CLUSTER", "INFO")],
 }
 
 
-def _of_sentinel(url: TopologyURL, flat: Sequence[Any] | dict[str, Any]) -> View:
+def _sentinel_view(url: TopologyURL, flat: Sequence[Any] | dict[str, Any]) -> View:
     fields = flat if isinstance(flat, dict) else dict(zip(flat[::2], flat[1::2], strict=True))
     return View(int(fields["config-epoch"]), (SLOTS - 1,), (url.reached(str(fields["ip"]), int(fields["port"])),))
 
 
-def _of_cluster(url: TopologyURL, asked: Address, ranges: Sequence[Any], info: str) -> View:
-    """The view of the node ``asked``. An empty host means that of ``asked``; '?' means that the host is unknown."""
+def _cluster_view(url: TopologyURL, asked: Address, ranges: Sequence[Any], info: str) -> View:
+    """Parse the replies of the node ``asked``. An empty host means that node's host, and '?' means unknown."""
     # A proxy that poses as a cluster may report no epoch.
     epoch = int(dict(line.split(":", 1) for line in info.splitlines() if ":" in line).get("cluster_current_epoch", 0))
     lasts: list[int] = []
     owners: list[Address | None] = []
     others: dict[Address, None] = {}
     end, unnamed = -1, False
-    for first, last, *nodes in sorted(ranges, key=lambda one: int(one[0])):
+    for first, last, *nodes in sorted(ranges, key=lambda slot_range: int(slot_range[0])):
         known = [url.reached(str(host or asked[0]), int(port)) for host, port, *_ in nodes]
         if first > end + 1:
             lasts.append(first - 1)
@@ -283,7 +287,7 @@ def _of_cluster(url: TopologyURL, asked: Address, ranges: Sequence[Any], info: s
         lasts.append(last)
         unnamed |= known[0][0] == "?"
         owners.append(None if known[0][0] == "?" else known[0])
-        others.update(dict.fromkeys(one for one in known if one[0] != "?"))
+        others.update(dict.fromkeys(server for server in known if server[0] != "?"))
         end = last
     if end < SLOTS - 1:
         lasts.append(SLOTS - 1)

@@ -1,5 +1,4 @@
-"""URLs of several servers: ``redis+sentinel://host,host/service``, ``redis+cluster://host,host``; both also with
-``rediss``."""
+"""Parses ``redis+sentinel://host,host/service`` and ``redis+cluster://host,host`` URLs, and their ``rediss`` forms."""
 
 from __future__ import annotations
 
@@ -11,18 +10,17 @@ from streammesh.errors import InvalidURL
 #: A server's host and port.
 Address = tuple[str, int]
 
-#: The word after the + in a scheme, and the port that is meant where none is given.
+#: Scheme suffix -> default port.
 KINDS = {"sentinel": 26379, "cluster": 6379}
-#: Options of the URL that concern the sentinels alone.
-_OF_SENTINELS = ("sentinel_username", "sentinel_password", "sentinel_ssl")
+_SENTINEL_OPTIONS = ("sentinel_username", "sentinel_password", "sentinel_ssl")
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class TopologyURL:
-    """``hosts`` are the sentinels, or some nodes of the cluster.
+    """A parsed Sentinel or Cluster URL. ``hosts`` are the sentinels or the seed nodes.
 
-    ``servers`` is the URL of the servers that hold data, and ``asked`` that of those who know which of them are
-    primaries; the host in both is to be replaced. ``mapped``: address that a server announces -> where it is from here.
+    ``servers`` is the URL for data connections, and ``asked`` is the URL for discovery. Both have a placeholder host.
+    ``mapped`` translates announced addresses to reachable ones.
     """
 
     kind: str
@@ -33,12 +31,12 @@ class TopologyURL:
     mapped: dict[Address, Address]
 
     def reached(self, host: str, port: int) -> Address:
-        """Where a server that is announced as ``host`` and ``port`` can be reached from here."""
+        """Return the reachable address of a server that announces ``host`` and ``port``."""
         return self.mapped.get((host, port), (host, port))
 
 
 def topology_url(url: str) -> TopologyURL | None:
-    """The parts of such a URL; None for a URL of a single server. Raises InvalidURL, without any secret."""
+    """Parse ``url``, or return None if it names a single server. Raises InvalidURL, which never quotes a secret."""
     scheme, _, rest = url.partition("://")
     scheme, _, kind = scheme.partition("+")
     if scheme not in ("redis", "rediss") or kind not in KINDS:
@@ -46,35 +44,37 @@ def topology_url(url: str) -> TopologyURL | None:
     rest, _, query = rest.partition("?")
     user, at, rest = rest.rpartition("@")
     listed, _, path = rest.partition("/")
-    hosts = tuple(_address(one, KINDS[kind]) for one in listed.split(","))
+    hosts = tuple(_address(host, KINDS[kind]) for host in listed.split(","))
     service, _, database = path.partition("/") if kind == "sentinel" else ("", "", path)
     if kind == "sentinel" and not service:
         raise InvalidURL(
-            "the URL names no service: it is what the sentinels call the primary, as in "
+            "the URL names no service; add the name under which the sentinels monitor the primary, as in "
             "redis+sentinel://host:26379/mymaster"
         )
     if database and not database.isdecimal():
-        raise InvalidURL(f"the database {database!r} is no number; expected {_form(kind)}")
+        raise InvalidURL(f"the database {database!r} is not a number; expected {_example_url(kind)}")
     options = parse_qsl(query, keep_blank_values=True)
-    own = {name: value for name, value in options if name in _OF_SENTINELS}
-    if own and kind != "sentinel":
-        raise InvalidURL(f"{min(own)} is an option of redis+sentinel:// only")
-    plain = [(name, value) for name, value in options if name not in (*_OF_SENTINELS, "map")]
-    secure = _truth(own.get("sentinel_ssl", "true" if scheme == "rediss" else "false"))
-    whom = f"{quote(own.get('sentinel_username', ''))}:{quote(own.get('sentinel_password', ''), safe='')}@"
-    of_asked = [(name, value) for name, value in plain if secure or not name.startswith("ssl_")]
+    sentinel_options = {name: value for name, value in options if name in _SENTINEL_OPTIONS}
+    if sentinel_options and kind != "sentinel":
+        raise InvalidURL(f"{min(sentinel_options)} is an option of redis+sentinel:// only")
+    plain = [(name, value) for name, value in options if name not in (*_SENTINEL_OPTIONS, "map")]
+    secure = _parse_sentinel_ssl(sentinel_options.get("sentinel_ssl", "true" if scheme == "rediss" else "false"))
+    sentinel_auth = f"{quote(sentinel_options.get('sentinel_username', ''))}:{quote(sentinel_options.get('sentinel_password', ''), safe='')}@"
+    discovery_options = [(name, value) for name, value in plain if secure or not name.startswith("ssl_")]
     servers = _url(scheme, user + at, database, plain)
     return TopologyURL(
         kind,
         hosts,
         service,
         servers,
-        servers if kind == "cluster" else _url("rediss" if secure else "redis", whom if own else "", "", of_asked),
-        dict(_pair(value) for name, value in options if name == "map"),
+        servers
+        if kind == "cluster"
+        else _url("rediss" if secure else "redis", sentinel_auth if sentinel_options else "", "", discovery_options),
+        dict(_parse_mapping(value) for name, value in options if name == "map"),
     )
 
 
-def _form(kind: str) -> str:
+def _example_url(kind: str) -> str:
     return "redis+sentinel://host:26379/service/0" if kind == "sentinel" else "redis+cluster://host:6379/0"
 
 
@@ -88,20 +88,20 @@ def _address(text: str, port: int | None = None) -> Address:
     if not colon or number.endswith("]"):
         host, number = text, str(port or "")
     if not host.strip("[]") or not number.isdecimal() or not 0 < int(number) < 65536:
-        raise InvalidURL(f"{text!r} is no address of a server; expected host:port, as in localhost:6379")
+        raise InvalidURL(f"{text!r} is not a server address; expected host:port, as in localhost:6379")
     return host.strip("[]"), int(number)
 
 
-def _pair(text: str) -> tuple[Address, Address]:
-    announced, arrow, here = text.partition(">")
+def _parse_mapping(text: str) -> tuple[Address, Address]:
+    announced, arrow, reachable = text.partition(">")
     if not arrow:
         raise InvalidURL(
-            f"map={text} is not usable; expected map=ANNOUNCED:PORT>HOST:PORT, as map=10.0.0.5:6379>localhost:1"
+            f"map={text} is invalid; expected map=ANNOUNCED:PORT>HOST:PORT, such as map=10.0.0.5:6379>localhost:7000"
         )
-    return _address(announced), _address(here)
+    return _address(announced), _address(reachable)
 
 
-def _truth(word: str) -> bool:
-    if word.lower() not in ("true", "false"):
-        raise InvalidURL(f"sentinel_ssl={word} is not usable; expected true or false")
-    return word.lower() == "true"
+def _parse_sentinel_ssl(value: str) -> bool:
+    if value.lower() not in ("true", "false"):
+        raise InvalidURL(f"sentinel_ssl={value} is invalid; expected true or false")
+    return value.lower() == "true"
