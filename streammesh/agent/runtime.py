@@ -48,6 +48,8 @@ class AgentRuntime:
         self._mesh = mesh
         self._declared = declared
         self._stop = asyncio.Event()
+        #: Set together with `_stop`, unless the agent is only being recycled.
+        self._stop_requested = asyncio.Event()
         #: Set when the agent no longer needs its mesh.
         self.ended = asyncio.Event()
         #: Set when a heartbeat finds that the agent was missing from the registry.
@@ -248,6 +250,8 @@ class AgentRuntime:
             card.state = "draining"
             parts.beat_now.set()
             try:
+                if declared.recycling.reason:
+                    await shutdown.extend_grace(parts, claiming, declared.grace, self._stop_requested)
                 await shutdown.drain(mesh, parts, claiming, declared.grace, declared.lease)
                 with contextlib.suppress(TimeoutError):
                     # One of these loops calls membership callbacks, which may swallow the cancellation.
@@ -293,7 +297,7 @@ class AgentRuntime:
             return
         if self._declared.recycling.count_task():
             _log.info("agent=%s recycling: %s", self.id, self._declared.recycling.reason)
-            self.stop()
+            self._stop.set()
 
     async def _open(self, parts: Parts) -> None:
         """Create the agent's streams, and read which priority levels are in use and which capabilities are paused."""
@@ -365,10 +369,16 @@ class AgentRuntime:
     def stop(self) -> None:
         """Start the drain and return immediately. Safe to call from any thread."""
         if running_loop() is self._loop:
-            self._stop.set()
+            self._request_stop()
         else:
             with contextlib.suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._stop.set)
+                self._loop.call_soon_threadsafe(self._request_stop)
+
+    def _request_stop(self) -> None:
+        # An agent that is told to stop during a recycling drain is not replaced.
+        self._declared.recycling.reason = ""
+        self._stop_requested.set()
+        self._stop.set()
 
     @property
     def forked(self) -> bool:

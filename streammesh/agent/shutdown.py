@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -25,6 +26,8 @@ Loops = Mapping[Claimer, Sequence[asyncio.Task[None]]]
 
 #: How long beyond its grace period a draining agent waits for an unavailable Redis. Three leases apply if longer.
 MIN_OUTAGE_WAIT_S = 30.0
+#: The longest time by which recycling extends the grace period.
+MAX_EXTENSION_S = 3600.0
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -40,6 +43,35 @@ async def drain(mesh: Mesh, parts: Parts, loops: Loops, grace: float, lease: flo
     else:
         await ended([ending])
         await _abandon(parts, loops)
+
+
+async def extend_grace(parts: Parts, loops: Loops, grace: float, stop: asyncio.Event) -> None:
+    """Before a recycling drain, stop claiming and wait for work that is on a later attempt, or until ``stop``.
+
+    Otherwise a busy agent would interrupt a long task in every attempt. The wait grows with the attempt and is bounded,
+    because a task may be waiting for another task that only the replacement process can run.
+    """
+    claimers = [claimer for claimer in parts.claimers if claimer is not parts.mail]
+    held = [claim for claimer in claimers for claim in claimer.settler.held.values()]
+    attempts = {claim.work: claim.attempt for claim in held if claim.work and not claim.over and claim.attempt > 1}
+    if not attempts:
+        return
+    extension = min(MAX_EXTENSION_S, max(grace, 1.0) * 4 ** min(max(attempts.values()) - 1, 6) - grace)
+    _log.info("agent=%s recycling: waiting up to %.0f s for work that is on a later attempt", parts.id, extension)
+
+    async def finish() -> None:
+        # The drain that follows reports an unavailable Redis.
+        with contextlib.suppress(MeshError):
+            await _stop_claiming(claimers, loops)
+        if parts.run_executor:
+            parts.run_executor.drain()
+        await asyncio.wait(attempts)
+
+    waits = [unlisted(finish()), unlisted(stop.wait())]
+    try:
+        await asyncio.wait(waits, timeout=extension, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await ended(waits)
 
 
 async def _finish_all(parts: Parts, loops: Loops, grace: float, lease: float) -> None:

@@ -13,8 +13,8 @@ from streammesh.sync import Mesh
 from tests.cli.conftest import Cli, Spawner
 
 APP = """
-import os
-from streammesh import Agent
+import asyncio, os, pathlib, sys
+from streammesh import Agent, Retry, TaskContext
 
 agent = Agent("leaky", slots=1)
 leaked = []
@@ -30,6 +30,15 @@ def in_agent(megabytes: int = 0) -> int:
 @agent.capability("in-worker", isolation="process")
 def in_worker(megabytes: int = 0) -> int:
     return leak(megabytes)
+
+@agent.capability("long")
+async def long(ctx: TaskContext) -> int:
+    if ctx.attempt < 4:
+        raise Retry(after=0)
+    print("long task started", file=sys.stderr, flush=True)
+    while not pathlib.Path("finish").exists():
+        await asyncio.sleep(0.02)
+    return ctx.attempt
 """
 
 
@@ -74,6 +83,27 @@ def test_worker_tasks_count_toward_the_worker_only(cli: Cli, spawn: Spawner, app
         pids = [mesh.call("in-worker", timeout=60) for _ in range(3)]
     assert pids[0] == pids[1] != pids[2]
     assert agent.err.count(" ready ") == 1
+
+
+@pytest.mark.full
+@pytest.mark.every_case
+@pytest.mark.parametrize("terminated", [False, True])
+def test_recycling_waits_for_a_later_attempt_unless_terminated(
+    cli: Cli, spawn: Spawner, app: Path, terminated: bool
+) -> None:
+    agent = spawn("agent", "--app", "leaky", "--max-tasks", "4", "--slots", "2", "--grace", "0s", cwd=app)
+    with Mesh.connect(cli.url, namespace=cli.namespace) as mesh:
+        task = mesh.enqueue("long")
+        agent.says("long task started")
+        mesh.call("in-agent", timeout=60)
+        agent.says("recycling: waiting up to 64 s")
+        if terminated:
+            agent.send(signal.SIGTERM)
+            assert agent.ends(30) == 143
+            assert "handed back" in agent.err
+        else:
+            (app / "finish").touch()
+            assert task.result(60) == 4
 
 
 def test_sizes(cli: Cli) -> None:
