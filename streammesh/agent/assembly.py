@@ -18,7 +18,7 @@ from streammesh.agent.claiming.shard_reader import ShardReader
 from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.streams import MailStreams, RunStreams, TaskStreams
 from streammesh.agent.claiming.task_counts import CountedTasks
-from streammesh.agent.claiming.upkeep_counters import Counters
+from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
 from streammesh.agent.collaboration.bidder import Bidder, BidFunction
 from streammesh.agent.collaboration.builtin_messages import builtin_handlers, stops
 from streammesh.agent.collaboration.feed_reader import FeedReader
@@ -112,7 +112,7 @@ class Parts:
 
     id: str
     clock: ServerClock
-    counters: Counters
+    counters: UpkeepCounters
     wakeup: MaintenanceWakeup
     beat_now: threading.Event
     tasks: Claimer
@@ -156,7 +156,7 @@ def assemble(
 ) -> Parts:
     """Build the parts. ``obey`` receives operator commands, and ``deliver`` receives replies on the heartbeat "
     "thread."""
-    counters, wakeup, beat_now = Counters(), MaintenanceWakeup(), threading.Event()
+    counters, wakeup, beat_now = UpkeepCounters(), MaintenanceWakeup(), threading.Event()
     watchers, threads, counted = Watchers(declared.watching), MessageThreads(id), CountedTasks(clock)
     lanes = TaskStreams(mesh.keys, id, [name for name, handler in declared.handlers.items() if not handler.slots])
     tasks, mail = (Settler(mesh, id, slots, counted) for slots in (card.slots, Slots(MAIL_SLOTS)))
@@ -273,7 +273,7 @@ def _maintenance(
     lease: float,
     detection: DetectionLoop,
     wakeup: MaintenanceWakeup,
-    counters: Counters,
+    counters: UpkeepCounters,
     bidder: Bidder,
 ) -> Maintenance:
     async def start_scheduled(name: str) -> None:
@@ -309,7 +309,7 @@ def _heartbeat(
     maintenance: Maintenance,
     full_card: Callable[[], Any],
     deliver: Callable[[Beat | None, list[Renewal]], None],
-    counters: Counters,
+    counters: UpkeepCounters,
     beat_now: threading.Event,
     declared: Declared,
 ) -> Heartbeat:

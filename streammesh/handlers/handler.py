@@ -220,7 +220,9 @@ def _isolation(where: str, isolation: Isolation | None, *, asynchronous: bool) -
     """Validate ``isolation``. The default is the event loop for coroutines and a thread for plain functions."""
     isolation = isolation or ("inline" if asynchronous else "thread")
     if isolation not in ("inline", "thread", "process", "rq"):
-        raise ConfigError(f"{where}: unknown isolation={isolation!r}; expected 'inline', 'thread', 'process' or 'rq'")
+        raise ConfigError(
+            f"{where}: isolation={isolation!r} is unknown; expected 'inline', 'thread', 'process' or 'rq'"
+        )
     if isolation == "inline" and not asynchronous:
         raise ConfigError(
             f"{where}: a plain def cannot run inline because it would block the agent; omit isolation or use async def"

@@ -206,7 +206,7 @@ async def test_a_version_that_is_announced_is_seen_by_those_who_follow_the_feed(
     [
         ({"version": 0}, "version=0 is not usable"),
         ({"version": True}, "version=True is not usable"),
-        ({"metadata": {"lang": 3}}, "texts"),
+        ({"metadata": {"lang": 3}}, "strings"),
         ({"metadata": {"about": "x" * 2000}}, "1024 characters"),
     ],
 )

@@ -68,13 +68,13 @@ async def test_chunks_that_a_full_server_refused_are_missed_at_the_end(
     await writer.finish(context)
     # No chunk, and a number that shows that one is missing.
     assert server.given == [(1, [b""])]
-    assert "chunks of it are lost, its result is not" in caplog.text
+    assert "lost chunks, but its result is unaffected" in caplog.text
     await writer.close()
 
 
 async def test_a_thread_that_waits_for_room_goes_on_when_the_agent_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(chunk_writer, "STRIDE", 0)
-    monkeypatch.setattr(chunk_writer, "ROOM", 1)
+    monkeypatch.setattr(chunk_writer, "BACKPRESSURE_BYTES", 0)
+    monkeypatch.setattr(chunk_writer, "MAX_BUFFERED_BYTES", 1)
     server, context = Server(), TaskContext.fake()
     writer = server.writer()
 

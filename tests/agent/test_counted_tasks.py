@@ -7,7 +7,7 @@ import threading
 from streammesh.agent.claiming.claimed_entry import TaskClaim
 from streammesh.agent.claiming.outcome import Complete, Dead, Release
 from streammesh.agent.claiming.server_clock import ServerClock
-from streammesh.agent.claiming.task_counts import LARGEST, CountedTasks
+from streammesh.agent.claiming.task_counts import MAX_REPORT_BYTES, CountedTasks
 from streammesh.wire.times import iso
 
 NOW = 1_800_000_000_000
@@ -84,7 +84,7 @@ def test_beats_stay_small_and_every_capability_has_its_turn() -> None:
             counts.began(claim(name))
             counts.ended(claim(name), Complete(b"1", 1), counts=True)
     while text := counts.report()[1]:
-        assert len(text) <= LARGEST
+        assert len(text) <= MAX_REPORT_BYTES
         for name, found in read(text).items():
             told[name] += found["succeeded"]
             if told[name] == 3:

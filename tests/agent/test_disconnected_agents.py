@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from streammesh import Agent, Mesh
-from streammesh.agent.claiming.upkeep_counters import Counters
+from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
 from streammesh.agent.liveness.disconnected_agents import VanishedAgents
 from tests.support.eventually import eventually
 from tests.support.programs import program
@@ -213,7 +213,7 @@ async def test_where_it_may_not_be_asked_leases_decide(tmp_path: Path, namespace
                 peer(two, "idle"),
             ):
                 # It ends by itself.
-                await asyncio.wait_for(VanishedAgents(one, "peer.1", Counters(live=2)).loop(), 15)
+                await asyncio.wait_for(VanishedAgents(one, "peer.1", UpkeepCounters(live=2)).loop(), 15)
                 assert presence(agent).looks == 0
                 assert await agents(mesh) == ["idle", "peer"]
     finally:

@@ -9,12 +9,17 @@ from unittest.mock import Mock
 import pytest
 
 from streammesh.agent.liveness import maintenance
-from streammesh.agent.liveness.maintenance import AWAY, BUSY, Maintenance
+from streammesh.agent.liveness.maintenance import BUSY_ROUND_TRIP_S, MAX_SHARD_WAIT_S, Maintenance
 
 
 @pytest.mark.parametrize(
     ("round_trip", "next_in", "calls"),
-    [(AWAY / 4, 0.0, 4), (BUSY / 2, 0.0, 1), (AWAY / 4, 2 * BUSY, 1), (AWAY / 4, None, 1)],
+    [
+        (MAX_SHARD_WAIT_S / 4, 0.0, 4),
+        (BUSY_ROUND_TRIP_S / 2, 0.0, 1),
+        (MAX_SHARD_WAIT_S / 4, 2 * BUSY_ROUND_TRIP_S, 1),
+        (MAX_SHARD_WAIT_S / 4, None, 1),
+    ],
 )
 async def test_how_often_it_fires_in_a_row(
     monkeypatch: pytest.MonkeyPatch, round_trip: float, next_in: float | None, calls: int

@@ -5,20 +5,20 @@ from __future__ import annotations
 import pytest
 
 from streammesh.agent.claiming import streams
-from streammesh.agent.claiming.streams import KEPT, TURNS, ReadOrder, RunStreams, TaskStreams
+from streammesh.agent.claiming.streams import MAX_CACHED_NAMES, PRIORITY_ROTATION, ReadOrder, RunStreams, TaskStreams
 from streammesh.wire.keys import Keys
 
-MANY = [f"c{number}" for number in range(2 * KEPT)]
+MANY = [f"c{number}" for number in range(2 * MAX_CACHED_NAMES)]
 
 
 @pytest.mark.parametrize("names", [["a"], ["a", "b", "c"], MANY], ids=len)
 def test_every_capability_comes_first_in_every_round(names: list[str]) -> None:
     lanes = TaskStreams(Keys("mesh"), "reader.1", names)
     lanes.add(0, "high")
-    size = len(names) * len(TURNS)
+    size = len(names) * len(PRIORITY_ROTATION)
     orders = [lanes.order(0) for _ in range(2 * size)]
     assert orders[:size] == orders[size:]
-    assert [order.capabilities[1] for order in orders[: size : len(TURNS)]] == names
+    assert [order.capabilities[1] for order in orders[: size : len(PRIORITY_ROTATION)]] == names
     for order in orders:
         assert sorted(order.capabilities) == sorted(["", *names, *names])
         assert len(order.about) == 2 * len(order.streams) == 2 * len(set(order.streams))

@@ -24,7 +24,7 @@ def lost(id: str, deaths: int) -> Any:
 async def test_one_has_its_turn_after_the_other_and_that_with_the_fewest_deaths_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(suspects, "ALONE", 0.01)
+    monkeypatch.setattr(suspects, "SOLO_TURN_S", 0.01)
     said: list[str] = []
 
     async def now(id: str, _: int) -> None:

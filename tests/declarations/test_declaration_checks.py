@@ -103,8 +103,8 @@ def test_what_cannot_be_called_as_it_is_is_refused(decorator: str, wrong: str) -
         ),
         (async_generator, {"isolation": "thread"}, "an async def cannot run in a thread"),
         (generator, {"isolation": "inline"}, "a plain def cannot run inline"),
-        (generator, {"result": ", "}, "result=', ' is not usable; expected a def of one list"),
-        (generator, {"result": double}, "expected a def of one list"),
+        (generator, {"result": ", "}, "invalid result=', '; expected a plain function"),
+        (generator, {"result": double}, "expected a plain function that takes a list"),
         (double, {"result": "".join}, "result= is for a handler that yields"),
     ],
 )
@@ -167,14 +167,14 @@ WRONG_OPTIONS: list[tuple[str, Any, str]] = [
     *[("retention", value, "expected") for value in NO_SECONDS],
     *[("retries", value, "expected a whole number") for value in ("3", -1, 1.5, True, None, timedelta(1))],
     ("retry", 3, "did you mean retries=3"),
-    ("retry", "3", "is no policy"),
+    ("retry", "3", "is not a retry policy"),
     ("retry", tenacity.Retrying(stop=cast(Any, 3)), "has stop=3; expected one such as"),
     ("retry", tenacity.Retrying(retry=cast(Any, OSError)), "expected one such as tenacity.retry_if_exception_type"),
     ("retry", tenacity.Retrying, "is the class Retrying"),
     ("retry", tenacity.AsyncRetrying, "is the class AsyncRetrying"),
     ("retry", tenacity.retry(stop=tenacity.stop_after_attempt(3)), "is a decorator"),
     ("retry", tenacity.retry, "is a decorator"),
-    ("retry", tenacity.stop_after_attempt(3), "is no policy"),
+    ("retry", tenacity.stop_after_attempt(3), "is not a retry policy"),
     ("retry", tenacity.Retrying(retry=tenacity.retry_if_result(bool)), "a result is final; raise Retry"),
     ("retry", tenacity.Retrying(before_sleep=print), "before_sleep=…, which nobody calls"),
     ("retry", tenacity.Retrying(retry_error_callback=print), "retry_error_callback=…, which nobody calls"),
@@ -183,9 +183,9 @@ WRONG_OPTIONS: list[tuple[str, Any, str]] = [
         tenacity.Retrying(retry=tenacity.retry_unless_exception_type() | tenacity.retry_if_not_result(bool)),
         "final",
     ),
-    ("metadata", [1], "expected a dict of texts"),
+    ("metadata", [1], "expected a dict of strings"),
     ("metadata", {"a": 1}, "expected names and values that are texts"),
-    ("isolation", "fiber", "is not known"),
+    ("isolation", "fiber", "is unknown"),
 ]
 
 
@@ -389,7 +389,7 @@ async def test_a_capability_that_is_declared_too_late_is_refused(mesh: Mesh) -> 
     agent = Agent("early")
     agent.capability("double")(double)
     async with working(mesh, agent):
-        with pytest.raises(ConfigError, match=r"at work already.*await agent\.announce\('late', function\)"):
+        with pytest.raises(ConfigError, match=r"already running.*await agent\.announce\('late', function\)"):
             agent.capability("late")(double)
         await agent.announce("late", double)
         assert await mesh.call("late", x=1, timeout=10) == 2

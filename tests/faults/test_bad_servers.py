@@ -374,7 +374,7 @@ async def test_no_password_comes_out_anywhere_while_the_server_dies(
             with pytest.raises(StoreUnavailable) as caught:
                 await attempt
             said.append(_everything(caught.value))
-        await eventually(lambda: "no beat" in caplog.text)
+        await eventually(lambda: "heartbeat failed" in caplog.text)
         agent.stop()
         await asyncio.wait({serving}, timeout=10)
     assert CANARY not in "\n".join(said)

@@ -33,7 +33,7 @@ async def test_parts_are_given_out_and_make_the_result(mesh: Mesh, serve: Serve)
     task = await mesh.enqueue("tell-in-a-loop-of-its-own", words=WORDS)
     assert await values(task.stream()) == [*WORDS, "tell-in-a-loop-of-its-own, attempt 1"]
     assert await task.result(5) == WORDS
-    with pytest.raises(TaskDead, match="returned a str as well"):
+    with pytest.raises(TaskDead, match="also returned a str"):
         await mesh.call("both", words=WORDS)
 
 

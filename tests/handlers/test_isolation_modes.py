@@ -161,7 +161,7 @@ def test_what_cannot_work_is_said_when_it_is_declared() -> None:
     agent = Agent("confused")
     with pytest.raises(ConfigError, match="cannot run inline"):
         agent.capability("a", isolation="inline")(lambda: None)
-    with pytest.raises(ConfigError, match="unknown isolation"):
+    with pytest.raises(ConfigError, match="is unknown"):
         agent.capability("b", isolation="fiber")(lambda: None)  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="cannot be combined"):
         agent.capability("c", retries=1, retry=tenacity.Retrying())(lambda: None)

@@ -234,7 +234,7 @@ def test_a_schedule_needs_a_declared_function() -> None:
         agent.cron("@daily")(loose)
     agent.capability("a")(loose)
     agent.every(hours=1)(loose)
-    with pytest.raises(ConfigError, match="has a schedule 'a' already"):
+    with pytest.raises(ConfigError, match="already has a schedule 'a'"):
         agent.every(hours=2)(loose)
     assert agent.schedules["a"].options == {"every": timedelta(hours=1)}
 
@@ -544,7 +544,7 @@ async def test_a_step_that_waits_for_what_its_run_holds_is_named(
 
     async with working(mesh, agent):
         run = await mesh.start("order")
-        await eventually(lambda: asyncio.sleep(0, 'only where work.kind != "run"' in caplog.text))
+        await eventually(lambda: asyncio.sleep(0, 'only if work.kind != "run"' in caplog.text))
         pool.release()
         assert await run.result(10) == 0
 

@@ -74,7 +74,7 @@ async def mended(mesh: Mesh) -> list[tuple[str, str]]:
 async def test_a_wait_with_nothing_behind_it_is_named_and_ends(
     url: str, namespace: str, shards: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("streammesh.agent.liveness.maintenance.AUDIT", 1e9)
+    monkeypatch.setattr("streammesh.agent.liveness.maintenance.AUDIT_INTERVAL_S", 1e9)
     async with Mesh.connect(url, namespace=namespace, shards=shards) as mesh:
         agent = waiter()
         working = asyncio.create_task(agent.serve(mesh))
@@ -134,7 +134,7 @@ async def test_a_wake_up_that_is_gone_comes_again(url: str, namespace: str) -> N
 
 
 async def test_agents_look_by_themselves(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streammesh.agent.liveness.maintenance.AUDIT", 0.1)
+    monkeypatch.setattr("streammesh.agent.liveness.maintenance.AUDIT_INTERVAL_S", 0.1)
     monkeypatch.setattr("streammesh.runs.lost_waits.INTERVAL", 0.0)
     async with Mesh.connect(url, namespace=namespace) as mesh:
         agent = waiter()

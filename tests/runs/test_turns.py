@@ -38,7 +38,7 @@ async def suspects(url: str, namespace: str, deaths: int, begun: list[str], go: 
 
 
 async def test_suspects_are_begun_one_at_a_time(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streammesh.agent.claiming.suspects.ALONE", 60.0)
+    monkeypatch.setattr("streammesh.agent.claiming.suspects.SOLO_TURN_S", 60.0)
     begun: list[str] = []
     go = asyncio.Event()
     async with suspects(url, namespace, 2, begun, go) as mesh:
@@ -58,7 +58,7 @@ async def test_suspects_are_begun_one_at_a_time(url: str, namespace: str, monkey
 
 
 async def test_a_turn_ends_in_a_moment(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streammesh.agent.claiming.suspects.ALONE", 0.01)
+    monkeypatch.setattr("streammesh.agent.claiming.suspects.SOLO_TURN_S", 0.01)
     begun: list[str] = []
     go = asyncio.Event()
     async with suspects(url, namespace, 2, begun, go):
@@ -66,7 +66,7 @@ async def test_a_turn_ends_in_a_moment(url: str, namespace: str, monkeypatch: py
 
 
 async def test_one_death_makes_no_suspect(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streammesh.agent.claiming.suspects.ALONE", 60.0)
+    monkeypatch.setattr("streammesh.agent.claiming.suspects.SOLO_TURN_S", 60.0)
     begun: list[str] = []
     go = asyncio.Event()
     async with suspects(url, namespace, 1, begun, go):

@@ -36,7 +36,7 @@ async def test_where_a_workflow_computes_is_said_once(
     said = threading.Event()
 
     def told(record: logging.LogRecord) -> bool:
-        if "without giving way" in record.getMessage():
+        if "is blocking the event loop" in record.getMessage():
             said.set()
         return True
 
@@ -59,7 +59,7 @@ async def test_where_a_workflow_computes_is_said_once(
             await serving
     finally:
         log.removeFilter(told)
-    texts = [text for text in caplog.messages if "without giving way" in text]
+    texts = [text for text in caplog.messages if "is blocking the event loop" in text]
     assert len(texts) == 1
     assert run.id in texts[0]
     assert f"[{__file__}:" in texts[0]

@@ -80,7 +80,7 @@ async def test_an_agent_with_unnamed_connections_is_not_taken_for_gone(server: S
     caplog.set_level(logging.INFO)
     with HostedProxy(server.port, missing=["CLIENT SETNAME"]) as proxy:
         async with Mesh.connect(proxy.url, namespace=namespace) as mesh, serving(shop(), mesh):
-            await eventually(lambda: "leases decide" in caplog.text)
+            await eventually(lambda: "only leases detect failures" in caplog.text)
             # Other agents declare a member of this set dead if no connection has its name.
             assert (await mesh.store.command("SCAN", 0, "MATCH", mesh.keys.seen("*"), "COUNT", 1000))[1] == []
 

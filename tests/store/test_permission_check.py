@@ -200,7 +200,7 @@ async def test_a_right_that_is_lost_is_told_once_and_the_agent_is_not_ready(
     right: str,
 ) -> None:
     mesh, url = losing
-    monkeypatch.setattr(heartbeat, "ALLOWED", 2.0)
+    monkeypatch.setattr(heartbeat, "PERMISSION_RECOVERY_S", 2.0)
     monkeypatch.setattr(store, "PERMISSION_CHECK_INTERVAL_S", 0.5)
     agent, ready = worker(), tmp_path / "ready"
     serving = asyncio.create_task(agent.serve(mesh, ready_file=ready))

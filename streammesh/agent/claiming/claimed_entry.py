@@ -1,4 +1,4 @@
-"""Claimed entries, while this agent holds them."""
+"""The stream entries that an agent has claimed and not yet settled."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ def _nothing() -> None: ...
 
 @dataclass(slots=True, eq=False)
 class Claim:
-    """One entry that this agent holds: claimed and not yet settled. A message is no more than that; its ``id`` is ''.
+    """A claimed, unsettled stream entry. Messages use this class directly.
 
-    ``id`` is the task's, or 'run <id>'; ``fields`` are those of the entry.
+    ``id`` is the task ID, 'run <id>' for a run, or '' for a message. ``fields`` are the entry's fields.
     """
 
     shard: int
@@ -49,30 +49,29 @@ class Claim:
     capability: str
     fields: dict[str, str]
     work: asyncio.Task[None] | None = None
-    #: Whether its outcome is being sent: then it is not lost, when the server no longer has it as running.
+    #: Whether the outcome is being sent. A renewal may then report the claim as no longer running, which is harmless.
     settling: bool = False
     stopping: StopReason | None = None
-    #: Whether its attempt is over though its code goes on: see `Slots.give_up`.
+    #: Whether the attempt has ended while its code is still running. See `Slots.give_up`.
     over: bool = False
-    #: Called when its code is asked to stop, and when that goes on all the same: then the attempt is settled without
-    #: it.
+    #: `on_stop` runs when the code is asked to stop. `on_give_up` settles the attempt if the code keeps running.
     on_stop: Callable[[], None] = field(default=_nothing, repr=False)
     on_give_up: Callable[[], None] = field(default=_nothing, repr=False)
-    #: Called when its outcome is in the server.
+    #: Called once the outcome is stored.
     on_settled: Callable[[], None] | None = field(default=None, repr=False)
 
     def drop_callbacks(self) -> None:
-        """Its code has ended. Those for stopping it refer to this claim: the payload would wait for the collector."""
+        """Break the reference cycles, so that the payload is freed without waiting for the garbage collector."""
         self.on_stop = self.on_give_up = _nothing
 
 
 @dataclass(slots=True, eq=False)
 class TaskClaim(Claim):
-    """A task. ``failures`` counts the attempts that failed before this one, ``deaths`` the agents that died with it;
-    ``deadline`` is ms by the server's clock.
+    """A claimed task.
 
-    ``flaw`` says why its entry cannot be used; '' for an entry that can. ``took``: how long its attempt has lasted, in
-    seconds, once it has an outcome.
+    ``failures`` counts earlier failed attempts, and ``deaths`` counts agents that crashed while holding the task.
+    ``deadline`` is in ms by the server clock. ``flaw`` explains why the entry is invalid, or is ''. ``took`` is the
+    attempt's duration in seconds, set when it has an outcome.
     """
 
     failures: int = 0
@@ -84,13 +83,13 @@ class TaskClaim(Claim):
     took: float = 0.0
 
     def decode(self, me: str) -> TaskClaim:
-        """Read the entry, which the agent ``me`` has claimed: the claim itself, with what the entry says."""
+        """Parse the entry's fields for the agent ``me``, and return self. A parsing error is stored in ``flaw``."""
         fields = self.fields
         try:
             check_entry(fields)
             given = fields.get("id", self.id)
             if given != self.id:
-                # The claim found the id unusable, and made one of the stream and the entry.
+                # The claim script replaced an invalid ID with one derived from the stream and entry.
                 raise InvalidPayload(
                     f"the entry's id {given[:80]!r} is not usable; expected 1 to 128 of A-Z a-z 0-9 _ . : -"
                 )
@@ -104,17 +103,18 @@ class TaskClaim(Claim):
 
 @dataclass(slots=True, eq=False)
 class RunClaim(Claim):
-    """A run that is to be continued.
+    """A claimed run.
 
-    ``flow`` is its hops and its traceparent; ``journal`` is empty where it is long, and then ``length`` is the number
-    of its records. ``deaths`` counts the agents that died with it since it last made progress; ``read`` is how many
-    records earlier executions may have read, ``rested`` is the text of a `RestingPlace`.
+    ``flow`` holds the hop count and the traceparent. A long journal is not included: ``journal`` is then empty and
+    ``length`` is its record count. ``deaths`` counts agent crashes since the run last made progress. ``read`` is the
+    number of records that earlier activations may have read. ``rested`` is a serialized `RestingPlace`.
     """
 
     flow: str = "0 "
     journal: list[str] = field(default_factory=list)
     length: int = 0
-    #: Whether no other agent has other code for a value that does not fit: then it is an error of the workflow.
+    #: Whether a value that fails validation is a workflow error, because no agent has different code that might accept
+    #: it.
     final: bool = False
     deaths: int = 0
     read: int = 0
@@ -122,5 +122,5 @@ class RunClaim(Claim):
 
     @property
     def traceparent(self) -> str:
-        """It came with the start of the run; '' where none did."""
+        """The traceparent with which the run was started, or ''."""
         return self.flow.partition(" ")[2]

@@ -10,8 +10,14 @@ _log = logging.getLogger("streammesh.agent")
 
 
 def log_dead(
-    agent: str, id: str, capability: str, attempt: int | str, reason: str, said: str, error: BaseException | None = None
+    agent: str,
+    id: str,
+    capability: str,
+    attempt: int | str,
+    reason: str,
+    message: str,
+    error: BaseException | None = None,
 ) -> None:
-    """With the traceback, where code has raised ``error``. A script gives the arguments from ``id`` to ``said``."""
+    """Log a dead letter at ERROR level, with the traceback of ``error``. Scripts return ``id`` to ``message``."""
     line = "agent=%s task=%s capability=%s attempt=%s dead (%s): %s"
-    _log.error(line, agent, id, capability, attempt, reason, said, exc_info=exc_info(error))
+    _log.error(line, agent, id, capability, attempt, reason, message, exc_info=exc_info(error))

@@ -8,7 +8,7 @@ import time
 
 
 class MaintenanceWakeup:
-    """``due_at`` and ``sweep_at`` are the monotonic times of the next work on what is due, and of the next sweep."""
+    """Wakes the maintenance loop. ``due_at`` and ``sweep_at`` are the monotonic times of its next two jobs."""
 
     def __init__(self) -> None:
         self.due_at = math.inf
@@ -16,23 +16,23 @@ class MaintenanceWakeup:
         self._changed = asyncio.Event()
 
     def within(self, seconds: float) -> None:
-        """Something is due in so many seconds: wake up then."""
-        # A millisecond late rather than early: the server's clock has the last word.
+        """Wake the loop in ``seconds`` at the latest, because something is due then."""
+        # Err on the late side, because the server clock decides what is due.
         at = time.monotonic() + seconds + 0.001
         if at < self.due_at:
             self.due_at = at
             self._changed.set()
 
     def sweep_within(self, seconds: float) -> None:
-        """An agent may be gone: sweep in so many seconds."""
+        """Schedule the next sweep, because an agent may have died."""
         self.sweep_at = time.monotonic() + seconds
         self._changed.set()
 
     async def wait(self) -> None:
-        """Wait until there is work."""
-        while (left := min(self.due_at, self.sweep_at) - time.monotonic()) > 0:
+        """Wait until something is due or a sweep is needed."""
+        while (remaining := min(self.due_at, self.sweep_at) - time.monotonic()) > 0:
             try:
-                async with asyncio.timeout(left):
+                async with asyncio.timeout(remaining):
                     await self._changed.wait()
                     self._changed.clear()
             except TimeoutError:

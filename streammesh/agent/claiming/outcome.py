@@ -1,15 +1,15 @@
-"""The outcomes of an attempt: each is a verb of the script `task_settle`, with its three arguments in their order."""
+"""The outcomes of an attempt. Each maps to an operation of the `task_settle` script and its three arguments."""
 
 from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-#: Verb and arguments, as the script takes them.
+#: The operation name and its arguments.
 Args = tuple[str, Any, Any, Any]
 
 
 class Complete(NamedTuple):
-    """It succeeded. ``result`` is JSON; the record stays for ``keep`` ms."""
+    """The task succeeded. ``result`` is JSON, and the record is kept for ``keep`` ms."""
 
     result: bytes
     keep: int
@@ -19,7 +19,7 @@ class Complete(NamedTuple):
 
 
 class Fail(NamedTuple):
-    """Its code failed: another attempt begins in ``wait`` ms. ``detail`` is the traceback."""
+    """The handler failed, and the task is retried in ``wait`` ms. ``detail`` is the traceback."""
 
     error: str
     wait: int
@@ -30,7 +30,7 @@ class Fail(NamedTuple):
 
 
 class RetryLater(NamedTuple):
-    """Another attempt begins in ``wait`` ms; no failure is counted."""
+    """The task is retried in ``wait`` ms without counting a failure."""
 
     reason: str
     wait: int
@@ -39,9 +39,11 @@ class RetryLater(NamedTuple):
         return "again", self.reason, self.wait, ""
 
 
-class Reject(NamedTuple):
-    """The handler rejected the task for good: it has failed, and is no dead letter. ``keep`` in ms; ``kind`` is the
-    class of the user's own that it raised, if it did."""
+class Rejection(NamedTuple):
+    """The handler rejected the task, which fails without becoming a dead letter.
+
+    ``keep`` is in ms. ``kind`` names the user's exception subclass, if any.
+    """
 
     reason: str
     keep: int
@@ -52,7 +54,7 @@ class Reject(NamedTuple):
 
 
 class Dead(NamedTuple):
-    """The task becomes a dead letter. ``reason`` is a word, ``detail`` the traceback."""
+    """The task becomes a dead letter. ``reason`` is a short code, and ``detail`` is the traceback."""
 
     error: str
     reason: str
@@ -63,7 +65,7 @@ class Dead(NamedTuple):
 
 
 class Cancel(NamedTuple):
-    """It was cancelled while it ran. ``keep`` in ms."""
+    """The task was cancelled while running. ``keep`` is in ms."""
 
     why: str
     keep: int
@@ -73,7 +75,7 @@ class Cancel(NamedTuple):
 
 
 class Expire(NamedTuple):
-    """Its deadline has passed. ``keep`` in ms."""
+    """The task's deadline passed. ``keep`` is in ms."""
 
     why: str
     keep: int
@@ -83,14 +85,14 @@ class Expire(NamedTuple):
 
 
 class Release(NamedTuple):
-    """Handed back, for any agent to take; no failure is counted."""
+    """The entry is handed back for any agent to claim, without counting a failure."""
 
     def args(self) -> Args:
         return "release", "", "", ""
 
 
 class Delegate(NamedTuple):
-    """Handed on to the agent ``to``; '' for the queue of its capability."""
+    """The task is reassigned to the agent ``to``, or to its capability's queue if that is ''."""
 
     why: str
     to: str
@@ -100,8 +102,11 @@ class Delegate(NamedTuple):
 
 
 class Ack(NamedTuple):
-    """A message was handled. ``asked`` is its id, its flow and the client's id for it; ``client`` waits for ``answer``,
-    a word and JSON; for 'dead <error>' it is the message's payload."""
+    """A message was handled.
+
+    ``asked`` holds the message ID, its lineage and the client's request ID. ``answer`` is the status and JSON for
+    ``client``. For the status 'dead <error>', the JSON is the message's payload.
+    """
 
     asked: str
     client: str
@@ -111,4 +116,4 @@ class Ack(NamedTuple):
         return "ack", self.asked, self.client, self.answer
 
 
-Outcome = Complete | Fail | RetryLater | Reject | Dead | Cancel | Expire | Release | Delegate | Ack
+Outcome = Complete | Fail | RetryLater | Rejection | Dead | Cancel | Expire | Release | Delegate | Ack

@@ -6,15 +6,15 @@ import time
 
 
 class ServerClock:
-    """Set by every beat, from any thread; ``now_ms`` is ms since 1970."""
+    """Estimates the Redis clock between heartbeats, so that deadlines do not depend on the host clock."""
 
     def __init__(self, now_ms: float) -> None:
         self.set(now_ms)
 
     def set(self, now_ms: float) -> None:
-        """The server's clock shows ``now_ms``."""
+        """Record the server's current time in ms since the Unix epoch. Safe to call from any thread."""
         self._ahead = now_ms - time.monotonic() * 1000
 
     def now(self) -> float:
-        """Milliseconds since 1970."""
+        """Return the server's time in ms since the Unix epoch."""
         return time.monotonic() * 1000 + self._ahead

@@ -1,7 +1,6 @@
-"""Settles outcomes, and keeps the claims of an agent until they are settled.
+"""Tracks an agent's claims and settles their outcomes in batches.
 
-Outcomes are settled in batches: a flush starts at once when none is under way, and takes along all outcomes that came
-meanwhile.
+A flush starts immediately if none is in progress. Outcomes that arrive during a flush form the next batch.
 """
 
 from __future__ import annotations
@@ -20,16 +19,14 @@ from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import error_text
 
-#: The most outcomes of one settlement.
-SETTLE = 500
-#: Outcomes that may wait for a settlement before the agent stops claiming, and bytes of their results.
-UNSETTLED, HEAVY = 2000, 32 * 1024 * 1024
+MAX_BATCH_OUTCOMES = 500
+#: The agent stops claiming while more outcomes, or more bytes of results, are waiting to be settled.
+MAX_UNSETTLED, MAX_UNSETTLED_BYTES = 2000, 32 * 1024 * 1024
 _log = logging.getLogger("streammesh.agent")
 
 
 class Settler:
-    """The claims of the agent ``me`` for one kind of work, done in ``slots``; ``held`` is (stream, entry) -> claim.
-    ``counted`` gets the tasks among them."""
+    """Holds and settles the claims of one kind of work. ``held`` maps (stream, entry) to its claim."""
 
     def __init__(self, mesh: Mesh, me: str, slots: Slots, counted: CountedTasks) -> None:
         self._mesh = mesh
@@ -44,27 +41,27 @@ class Settler:
         self._flushers: list[asyncio.Task[None] | None] = [None for _ in shards]
         #: For each shard, whether its streams were empty at the last check.
         self.empty = [False for _ in shards]
-        #: Set while nothing is held, nothing is unsettled, and nothing more was found, or can be begun.
+        #: Set while nothing is held or unsettled, and no more work is available or can be started.
         self.idle = asyncio.Event()
 
     def hold(self, claim: Claim) -> None:
-        """This agent holds an entry from now on."""
+        """Register a new claim."""
         self.held[claim.stream, claim.entry] = claim
         self.claimed += 1
 
     def behind(self, shard: int) -> bool:
-        """Whether so much waits for a settlement that nothing more should be claimed."""
+        """Return whether so many outcomes are unsettled that claiming should pause."""
         waiting = self._unsettled[shard]
-        results = (len(one.result) for _, one in waiting if isinstance(one, Complete))
-        return len(waiting) > UNSETTLED or sum(results) > HEAVY
+        results = (len(outcome.result) for _, outcome in waiting if isinstance(outcome, Complete))
+        return len(waiting) > MAX_UNSETTLED or sum(results) > MAX_UNSETTLED_BYTES
 
     def forget(self, held: Claim) -> None:
-        """Drop an entry that this agent no longer holds; nothing is settled."""
+        """Drop a lost claim without settling it."""
         self._drop(held)
         self.look()
 
     def _drop(self, held: Claim) -> None:
-        # Not a later attempt of the same entry.
+        # A later attempt of the same entry may have replaced this claim.
         if self.held.get((held.stream, held.entry)) is held:
             del self.held[held.stream, held.entry]
 
@@ -93,7 +90,7 @@ class Settler:
         try:
             verdicts = await self._mesh.queue.settle(shard, self._me, list(keys), items)
         except Forbidden:
-            # The log says it already.
+            # The permission check already logs this.
             self._unsettled[shard][:0] = batch
             await asyncio.sleep(5.0)
         except (StoreUnavailable, ConfigError) as error:
@@ -102,7 +99,7 @@ class Settler:
             self._unsettled[shard][:0] = batch
             await asyncio.sleep(0.5)
         except Exception as error:
-            # One of them cannot be settled: it must not delay the others.
+            # Bisect the batch, so that one bad outcome does not block the others.
             if len(batch) > 1:
                 half = len(batch) // 2
                 await self._settle_batch(shard, batch[:half])
@@ -110,37 +107,35 @@ class Settler:
             else:
                 self._unsettleable(*batch[0], error)
         else:
-            self._take_verdicts(batch, verdicts)
+            self._apply_replies(batch, verdicts)
 
     def _unsettleable(self, held: Claim, outcome: Outcome, error: Exception) -> None:
-        """The server refuses this outcome, and would refuse it again: it becomes a dead letter, or, where that is
-        refused as well, is dropped."""
-        verb = outcome.args()[0]
-        _log.error("agent=%s task=%s its outcome (%s) could not be settled: %s", self._me, held.id, verb, error)
+        """Turn an outcome that Redis rejects into a dead letter. If that is rejected too, drop the claim."""
+        operation = outcome.args()[0]
+        _log.error("agent=%s task=%s its outcome (%s) could not be settled: %s", self._me, held.id, operation, error)
         if isinstance(outcome, Dead) or not isinstance(held, TaskClaim):
             self._drop(held)
         else:
             self.settle(held, Dead(f"its outcome could not be settled: {error_text(error)}", "unsettleable"))
 
     def _take(self, waiting: list[tuple[Claim, Outcome]]) -> list[tuple[Claim, Outcome]]:
-        count = bytes_ = 0
-        for _, outcome in waiting[:SETTLE]:
-            _, a, _, c = outcome.args()
-            bytes_ += len(a) + len(c)
-            if count and bytes_ > 4 * 1024 * 1024:
+        count = size = 0
+        for _, outcome in waiting[:MAX_BATCH_OUTCOMES]:
+            _, value, _, detail = outcome.args()
+            size += len(value) + len(detail)
+            if count and size > 4 * 1024 * 1024:
                 break
             count += 1
         batch = waiting[:count]
         del waiting[:count]
         return batch
 
-    def _take_verdicts(self, batch: Iterable[tuple[Claim, Outcome]], verdicts: Sequence[str]) -> None:
+    def _apply_replies(self, batch: Iterable[tuple[Claim, Outcome]], verdicts: Sequence[str]) -> None:
         for (held, outcome), verdict in zip(batch, verdicts, strict=True):
             if verdict.startswith("unusable"):
-                # The agent still holds it, and settles it when that key is repaired.
+                # Keep the claim, and retry until the key is repaired.
                 _log.error(
-                    "agent=%s task=%s cannot be settled (%s) before the key %s is what it should be, see `streammesh "
-                    "doctor`",
+                    "agent=%s task=%s cannot be settled (%s) until the key %s is repaired; run `streammesh doctor`",
                     self._me,
                     held.id,
                     outcome.args()[0],
@@ -153,15 +148,15 @@ class Settler:
             self.counted.ended(held, outcome, counts=verdict == "ok")
             if verdict != "ok":
                 self.stale += 1
-                said = "agent=%s task=%s attempt=%d %s: %s refused, another attempt owns the task"
-                _log.warning(said, self._me, held.id, held.attempt, verdict, outcome.args()[0])
+                message = "agent=%s task=%s attempt=%d %s: %s refused, another attempt owns the task"
+                _log.warning(message, self._me, held.id, held.attempt, verdict, outcome.args()[0])
             elif held.on_settled is not None:
                 held.on_settled()
         if not self._slots.changed.is_set():
             self._slots.changed.set()
 
     def look(self) -> None:
-        """Check whether everything is done."""
+        """Update the `idle` event."""
         if not self.held and not any(self._unsettled) and (all(self.empty) or self._slots.lost_for is not None):
             self.idle.set()
         else:
@@ -173,9 +168,9 @@ class Settler:
             await asyncio.wait(flushers)
 
     async def close(self) -> None:
-        """Outcomes that are not settled by now stay unsettled."""
-        await ended(one for one in self._flushers if one is not None)
+        """Cancel the flushes. Pending outcomes remain unsettled."""
+        await ended(flusher for flusher in self._flushers if flusher is not None)
 
     def find(self, id: str) -> Claim | None:
-        """The claim of the task ``id``."""
+        """Return the claim of the task ``id``, if this agent holds it."""
         return next((held for held in self.held.values() if held.id == id), None)

@@ -1,7 +1,7 @@
-"""The blocking read of an agent in one shard: one connection for all claim loops there.
+"""A blocking stream read that all claim loops of a shard share, so that they need only one connection.
 
-One of the loops that wait does the read for all of them; when it ends, all of them look what it has brought. A loop
-that comes later ends it, and the next read is for that one as well.
+The first waiting loop leads the read on behalf of all. A loop that arrives later interrupts the read, and the next read
+includes its streams.
 """
 
 from __future__ import annotations
@@ -18,26 +18,22 @@ from streammesh.store.reply_listener import ended
 from streammesh.store.store import BLOCK
 from streammesh.wire.keys import GROUP
 
-__all__ = ["ShardReader"]
-
-
-#: How long, in seconds, a read waits for loops that are still busy with what the last one brought: a loop that comes
-#: later has to end it, which costs two calls more.
-GATHER = 0.1
-#: The longest read, in seconds, on a server without CLIENT UNBLOCK. Other loops have to wait until it ends.
-SHORT_BLOCK = 0.25
+#: How long a read waits for loops that are still processing the last one. Interrupting a read costs two more calls.
+GATHER_WAIT_S = 0.1
+#: The longest read on a server without CLIENT UNBLOCK, where other loops must wait for it to finish.
+SHORT_BLOCK_S = 0.25
 
 
 @dataclass(slots=True, eq=False)
-class _Waiting:
-    """The claim loop ``who`` waits for entries of ``streams``, while it ``wants`` any."""
+class _Waiter:
+    """A claim loop that waits for entries of ``streams`` for as long as ``wants()`` is true."""
 
-    who: object
+    owner: object
     streams: Sequence[str]
     wants: Callable[[], bool]
     entries: list[tuple[str, str]] = field(default_factory=list)
     error: MeshError | None = None
-    over: bool = False
+    done: bool = False
 
 
 class ShardReader:
@@ -48,78 +44,82 @@ class ShardReader:
         self._me = me
         self._prefix = mesh.keys.prefix(shard)
         self.link = mesh.store.link(f"read-{shard}", mesh.keys.owner(me))
-        self._waiting: list[_Waiting] = []
-        #: Loops that the last read served and that do not wait again yet, and whether there are none.
-        self._expected: set[object] = set()
+        self._waiting: list[_Waiter] = []
+        #: Loops from the last read that have not come back yet. `_complete` is set once they all have.
+        self._expected_owners: set[object] = set()
         self._complete = asyncio.Event()
-        #: Those for whom a read is under way, and what is set when it ends.
-        self._served: list[_Waiting] | None = None
+        #: The waiters of the read in progress, and the event that is set when it finishes.
+        self._served: list[_Waiter] | None = None
         self._end = asyncio.Event()
-        #: The end of the read that is to be ended, and the task that does so.
+        #: The end event of the read to interrupt, and the task that interrupts it.
         self._stopped = self._end
         self._stopper: asyncio.Task[None] | None = None
 
-    async def read(self, who: object, streams: Sequence[str], wants: Callable[[], bool]) -> list[tuple[str, str]]:
-        """For the loop ``who``: the next (stream, entry) of ``streams``, one of each at most; none when BLOCK has
-        passed, and where it ``wants`` none any more. Raises MeshError."""
-        one = _Waiting(who, streams, wants)
-        self._waiting.append(one)
-        self._expected.discard(who)
-        if not self._expected:
+    async def read(self, owner: object, streams: Sequence[str], wants: Callable[[], bool]) -> list[tuple[str, str]]:
+        """Return at most one new (stream, entry) per stream. Raises MeshError.
+
+        The result is empty after BLOCK seconds, or once ``wants()`` is false.
+        """
+        waiter = _Waiter(owner, streams, wants)
+        self._waiting.append(waiter)
+        self._expected_owners.discard(owner)
+        if not self._expected_owners:
             self._complete.set()
         try:
-            while not one.over:
+            while not waiter.done:
                 if self._served is None:
                     await self._lead()
                     continue
-                if self._served and one not in self._served:
+                if self._served and waiter not in self._served:
                     self.stop()
                 await self._end.wait()
         finally:
-            self._waiting = [other for other in self._waiting if other is not one]
-        if one.error is not None:
-            raise one.error
-        return one.entries
+            self._waiting = [other for other in self._waiting if other is not waiter]
+        if waiter.error is not None:
+            raise waiter.error
+        return waiter.entries
 
     async def _lead(self) -> None:
-        """Read once for all that wait."""
+        """Perform one read for all waiters."""
         self._served, self._end = [], asyncio.Event()
         try:
-            if self._expected:
+            if self._expected_owners:
                 self._complete.clear()
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(GATHER):
+                    async with asyncio.timeout(GATHER_WAIT_S):
                         await self._complete.wait()
             if self.link.client_id is None:
                 await self._store.identify(self.link, self._prefix)
             self._served = list(self._waiting)
-            streams = [stream for one in self._served if one.wants() for stream in one.streams]
+            streams = [stream for waiter in self._served if waiter.wants() for stream in waiter.streams]
             if streams:
                 await self._read(streams)
         except MeshError as error:
             self._served = self._served or list(self._waiting)
-            for one in self._served:
-                one.error = error
+            for waiter in self._served:
+                waiter.error = error
         finally:
-            for one in self._served:
-                one.over = True
-            # At once: the next read may begin before they all have gone on.
-            self._waiting = [one for one in self._waiting if one not in self._served]
-            self._expected = {one.who for one in self._served}
+            for waiter in self._served:
+                waiter.done = True
+            # Remove them now, because the next read may start before they have all resumed.
+            self._waiting = [waiter for waiter in self._waiting if waiter not in self._served]
+            self._expected_owners = {waiter.owner for waiter in self._served}
             self._served = None
             self._end.set()
 
     async def _read(self, streams: Sequence[str]) -> None:
-        block = BLOCK if self._store.can_unblock else SHORT_BLOCK
-        words = ["XREADGROUP", "GROUP", GROUP, self._me, "COUNT", 1, "BLOCK", int(block * 1000), "STREAMS"]
-        got = await self._store.command(*words, *streams, *([">"] * len(streams)), link=self.link, timeout=BLOCK + 3)
-        for stream, entries in got or ():
-            for one in self._served or ():
-                if stream in one.streams:
-                    one.entries += [(stream, entry) for entry, _ in entries]
+        block = BLOCK if self._store.can_unblock else SHORT_BLOCK_S
+        command = ["XREADGROUP", "GROUP", GROUP, self._me, "COUNT", 1, "BLOCK", int(block * 1000), "STREAMS"]
+        reply = await self._store.command(
+            *command, *streams, *([">"] * len(streams)), link=self.link, timeout=BLOCK + 3
+        )
+        for stream, entries in reply or ():
+            for waiter in self._served or ():
+                if stream in waiter.streams:
+                    waiter.entries += [(stream, entry) for entry, _ in entries]
 
     def stop(self) -> None:
-        """End the read that is under way, if any. Returns at once."""
+        """Interrupt the read in progress, if any, without waiting."""
         if self._served is None:
             return
         self._stopped = self._end
@@ -127,7 +127,7 @@ class ShardReader:
             self._stopper = unlisted(self._unblock())
 
     async def _unblock(self) -> None:
-        # An UNBLOCK that overtakes a read that is just being sent misses it, hence more than one.
+        # Repeat, because an UNBLOCK that arrives before the read has no effect.
         while self._store.can_unblock and not self._stopped.is_set():
             try:
                 await self._store.unblock(self.link)
@@ -136,5 +136,5 @@ class ShardReader:
             await asyncio.sleep(0.02)
 
     async def close(self) -> None:
-        """End no reads any more."""
+        """Cancel any pending interruption."""
         await ended([self._stopper] if self._stopper is not None else [])

@@ -1,4 +1,4 @@
-"""The slots of one kind of work: how many attempts run at once, and how their code is started, stopped and given up."""
+"""Concurrency slots, and the starting, stopping and abandoning of the attempts in them."""
 
 from __future__ import annotations
 
@@ -11,25 +11,24 @@ from streammesh.agent.claiming.claimed_entry import Claim, StopReason
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S
 from streammesh.runtime.protected_tasks import cancel_once_started, listed, unlisted
 
-__all__ = ["Slots"]
-
 
 class Slots:
-    """``count`` slots, made in the task that serves the agent. A slot is taken from the claim until the attempt's code
-    has ended.
+    """A pool of ``count`` slots. A slot is occupied from the claim until the attempt's code exits.
+
+    Create it in the task that serves the agent.
     """
 
     def __init__(self, count: int) -> None:
         self.count = count
         self.free = count
-        #: Slots that claims under way may fill.
+        #: Slots set aside for claims in flight.
         self.reserved = 0
-        #: Attempts that are over, and whose code still runs: each takes its slot until it ends.
+        #: Attempts that have ended but whose code still runs and occupies a slot.
         self.behind: set[Claim] = set()
-        self._last_left = 0.0
-        #: Whether no new work is begun any more.
+        self._last_abandoned_at = 0.0
+        #: Whether the agent has stopped starting new work.
         self.draining = False
-        #: Set when a slot has become free, or the loops that wait for one should check again.
+        #: Set when a slot is freed, or when the waiting loops should check again.
         self.changed = asyncio.Event()
         #: Called with each claim whose code has ended.
         self.on_ended: Callable[[Claim], None] | None = None
@@ -37,23 +36,23 @@ class Slots:
 
     @property
     def open(self) -> int:
-        """Slots in which nothing runs, including those that a claim under way may fill."""
+        """The number of idle slots, including reserved ones."""
         return self.free + self.reserved
 
     @property
     def running(self) -> int:
-        """Slots in use."""
+        """The number of slots in use."""
         return self.count - self.free
 
     @property
     def full(self) -> bool:
-        """Whether every slot is in use, rather than reserved by a claim under way."""
+        """Whether every slot is in use, and none is merely reserved."""
         return self.free <= 0 and not self.reserved
 
     @property
     def lost_for(self) -> float | None:
-        """For how many seconds code that was left behind has taken all slots; None where it has not."""
-        return time.monotonic() - self._last_left if len(self.behind) >= self.count else None
+        """The seconds for which abandoned code has occupied all slots, or None if it does not."""
+        return time.monotonic() - self._last_abandoned_at if len(self.behind) >= self.count else None
 
     def resize(self, count: int) -> None:
         """Change the number of slots. `free` is negative while more than ``count`` are in use."""
@@ -63,19 +62,18 @@ class Slots:
         self.count = count
 
     def reserve(self, count: int) -> None:
-        """Reserve so many for a claim."""
+        """Reserve slots for a claim."""
         self.free -= count
         self.reserved += count
 
     def fill(self, reserved: int, taken: int) -> None:
-        """A claim for which ``reserved`` were reserved has brought ``taken``: the rest is free again, for every loop
-        that waits."""
+        """Free the part of a reservation that the claim did not use."""
         self.reserved -= reserved
         self.free += reserved - taken
         self.changed.set()
 
     async def take(self) -> bool:
-        """Take one away from the claim loops; False when none is free. A claim under way reserves some for a moment."""
+        """Take a slot outside the claim loops, waiting briefly for reservations. Return False if none is free."""
         for _ in range(100):
             if self.free > 0:
                 self.free -= 1
@@ -86,11 +84,11 @@ class Slots:
         return False
 
     def release(self) -> None:
-        """A slot is free again."""
+        """Free a slot."""
         self.free += 1
         self.changed.set()
 
-    # -- the work in them
+    # -- attempts
 
     def begin(
         self,
@@ -99,8 +97,7 @@ class Slots:
         on_give_up: Callable[[], None],
         on_stop: Callable[[], None] | None = None,
     ) -> None:
-        """Begin the work on a claim. ``on_stop`` is called when its code is asked to stop, ``on_give_up`` settles the
-        attempt where that goes on all the same."""
+        """Start the work for a claim. See `Claim` for the callbacks."""
         claim.on_give_up = on_give_up
         claim.on_stop = on_stop or claim.on_stop
         claim.work = unlisted(work)
@@ -115,20 +112,22 @@ class Slots:
         asyncio.get_running_loop().call_later(CANCEL_TIMEOUT_S, self.give_up, claim)
 
     def give_up(self, claim: Claim) -> bool:
-        """Settle an attempt that was stopped and whose code goes on: a thread cannot be stopped, an ``async def`` may
-        swallow its cancellation. Its slot stays taken until it ends. False when there is nothing to give up.
+        """Settle a stopped attempt whose code is still running. Return False if that does not apply.
+
+        Threads cannot be stopped, and coroutines may swallow a cancellation. The slot stays occupied until the code
+        exits.
         """
         if not claim.stopping or claim.over or claim.work is None or claim.work.done():
             return False
         claim.on_give_up()
         claim.over = True
         self.behind.add(claim)
-        self._last_left = time.monotonic()
+        self._last_abandoned_at = time.monotonic()
         listed(claim.work)
         return True
 
     def ended(self, claim: Claim) -> bool:
-        """The code that worked on ``claim`` has ended: its slot is free. True when its attempt was over before."""
+        """Free the slot of a claim whose code has exited. Return whether the attempt was already given up."""
         self.release()
         self.behind.discard(claim)
         claim.drop_callbacks()
@@ -137,11 +136,11 @@ class Slots:
         return claim.over
 
     async def unwound(self, stopped: Collection[Claim]) -> None:
-        """Wait until the code of these has ended, or was given up."""
-        while going := [claim.work for claim in stopped if claim.work and not claim.work.done() and not claim.over]:
-            await asyncio.wait(going, timeout=0.05)
+        """Wait until the code of these claims has exited or been abandoned."""
+        while running := [claim.work for claim in stopped if claim.work and not claim.work.done() and not claim.over]:
+            await asyncio.wait(running, timeout=0.05)
 
     def torn(self) -> bool:
-        """Whether a cancellation from outside is that of the whole agent, whose loop is being closed."""
+        """Return whether the whole agent is being cancelled, as happens when its event loop closes."""
         serving = self._serving
         return serving is None or serving.done() or serving.cancelling() > 0

@@ -1,8 +1,8 @@
-"""Runs and tasks with which several agents were lost are tried alone, one by one: the next loss shows the cause.
+"""Identifies poison tasks and runs by executing suspects one at a time.
 
-One that those agents merely held makes progress in its turn. When its turn comes, that is noted in its head; the deaths
-of agents before its turn do not count for it. Those with the fewest deaths come first: where agents die for another
-reason, as in a bad release, none of them is found guilty.
+A suspect is work that was held by several agents when they crashed. The start of its turn is recorded in Redis, and
+only a crash during its turn counts against it. Suspects with the fewest crashes go first, so that none is blamed when
+agents crash for another reason, such as a bad release.
 """
 
 from __future__ import annotations
@@ -15,23 +15,24 @@ from itertools import count
 from streammesh.agent.claiming.claimed_entry import RunClaim, TaskClaim
 from streammesh.runtime.protected_tasks import unlisted
 
-#: Deaths of agents, of a run in a row and without progress in between, after which it is tried alone; as in task_claim.
-SUSPECT = 2
-#: Seconds that one has for itself, a run once its journal is replayed. Then others may have their turn beside it.
-ALONE = 1.0
-#: How many times longer its turn is after each further death: it may need that long to end an agent. The longest turn,
-#: in seconds: long tasks begin one after the other.
-LONGER, LONGEST = 8, 30.0
-#: Seconds for each further death, in which all that an agent has claimed ask for their turns.
-GATHERED = 0.1
+#: The crashes without progress after which work is a suspect. Must match task_claim.lua.
+SUSPECT_DEATHS = 2
+#: How long a suspect runs before the next one may start. For a run, this starts after the replay.
+SOLO_TURN_S = 1.0
+#: Each further crash multiplies the turn, because the suspect may need longer to crash an agent. The cap keeps long
+#: tasks from running strictly in sequence.
+TURN_GROWTH, MAX_TURN_S = 8, 30.0
+#: Lets suspects with fewer crashes from the same claim queue up first.
+DELAY_PER_DEATH_S = 0.1
 
 _Claim = RunClaim | TaskClaim
 
 
 class Suspects:
-    """The turns of the runs, or of the tasks, of one agent. One that is no suspect has none, and does not wait.
-    ``note`` records in the server that the turn of an id has come in an attempt, ``outlived`` that it is over and the
-    agent lives."""
+    """Schedules the turns of an agent's suspect tasks or runs. Other work does not wait.
+
+    ``note`` records that an attempt's turn has started, and ``outlived`` records that the agent survived it.
+    """
 
     def __init__(
         self,
@@ -43,15 +44,14 @@ class Suspects:
         self._turn: _Claim | None = None
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._numbers = count()
-        self._over: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self._passing: asyncio.Task[None] | None = None
 
     async def begin(self, held: _Claim) -> None:
-        """Wait for the turn of ``held``, if it is a suspect, and record that its turn has come."""
-        if held.deaths < SUSPECT:
+        """If ``held`` is a suspect, wait for its turn and record the start."""
+        if held.deaths < SUSPECT_DEATHS:
             return
-        # Others that were claimed with it may have fewer.
-        await asyncio.sleep(GATHERED * (held.deaths - SUSPECT))
+        await asyncio.sleep(DELAY_PER_DEATH_S * (held.deaths - SUSPECT_DEATHS))
         while self._turn is not None:
             free = asyncio.get_running_loop().create_future()
             heappush(self._waiting, (held.deaths, next(self._numbers), free))
@@ -59,37 +59,37 @@ class Suspects:
                 await free
             except asyncio.CancelledError:
                 if not free.cancelled():
-                    self._next()
+                    self._wake_next()
                 raise
         self._turn = held
         await self._note(held.id.removeprefix("run "), held.attempt)
 
     def limit(self, held: _Claim) -> None:
-        """It begins now: its turn ends after a while, whatever it does."""
+        """Start the timer that ends the turn of ``held``."""
         if self._turn is held:
-            turn = min(LONGEST, ALONE * LONGER ** (held.deaths - SUSPECT))
-            self._over = asyncio.get_running_loop().call_later(turn, self._pass_on, held)
+            turn = min(MAX_TURN_S, SOLO_TURN_S * TURN_GROWTH ** (held.deaths - SUSPECT_DEATHS))
+            self._timer = asyncio.get_running_loop().call_later(turn, self._pass_on, held)
 
     def _pass_on(self, held: _Claim) -> None:
         self._passing = unlisted(self._outlive(held))
 
     async def _outlive(self, held: _Claim) -> None:
-        # The next one may end this process at once.
+        # Record the survival first, because the next suspect may crash the process immediately.
         if self._outlived is not None:
             await self._outlived(held.id, held.attempt)
         self.end(held)
 
     def end(self, held: _Claim) -> None:
-        """It made more progress than with any agent before, or it is over; does nothing where it is not its turn."""
+        """End the turn of ``held``, if it has one, because it finished or made new progress."""
         if self._turn is not held:
             return
         self._turn = None
-        if self._over is not None:
-            self._over.cancel()
-            self._over = None
-        self._next()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._wake_next()
 
-    def _next(self) -> None:
+    def _wake_next(self) -> None:
         while self._turn is None and self._waiting:
             _, _, free = heappop(self._waiting)
             if not free.done():

@@ -1,4 +1,4 @@
-"""Counts the tasks of an agent in its memory, for its heartbeat to report."""
+"""In-memory counters of an agent, for its heartbeat and statistics."""
 
 from __future__ import annotations
 
@@ -13,24 +13,23 @@ from streammesh.agent.claiming.outcome import (
     Expire,
     Fail,
     Outcome,
-    Reject,
+    Rejection,
     RetryLater,
 )
 from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.store.lenient_replies import number, whole
 from streammesh.wire.task_statistics import BOUNDS, COUNTED
 
-#: The most bytes of one report: each is a part of a heartbeat. The rest goes with the next one.
-LARGEST = 1400
-#: ms from which on a waiting time is read from the text of the entry: that is slower, and right also where the clock of
-#: a mesh under test was moved.
-LONG = 60_000.0
+#: Reports are part of the heartbeat. Whatever does not fit goes with the next one.
+MAX_REPORT_BYTES = 1400
+#: Longer waits are computed from the entry's timestamp field. That is slower, but correct if a test moved the clock.
+LONG_WAIT_MS = 60_000.0
 _BOUNDS_MS = tuple(bound * 1000 for bound in BOUNDS)
 _STARTED, _RECLAIMED, _STALE, _WAITED, _RAN = map(COUNTED.index, ("started", "reclaimed", "stale", "wait_ms", "run_ms"))
 #: Dead letters are counted by the script that writes them.
 _OUTCOMES: dict[type[Outcome], int | None] = {
     Complete: COUNTED.index("succeeded"),
-    Reject: COUNTED.index("failed"),
+    Rejection: COUNTED.index("failed"),
     Cancel: COUNTED.index("cancelled"),
     Expire: COUNTED.index("expired"),
     Fail: COUNTED.index("retried"),
@@ -40,40 +39,40 @@ _OUTCOMES: dict[type[Outcome], int | None] = {
 
 
 class CountedTasks:
-    """For each capability the numbers of `COUNTED`, since the agent began.
+    """The `COUNTED` totals per capability since the agent started.
 
-    They only grow, and are written by the event loop alone. The heartbeat's thread reads them, and remembers which of
-    them the server knows: so neither waits for the other, and no task is lost between them.
+    Only the event loop writes the totals, and they only grow. The heartbeat thread reads them and tracks what it has
+    reported, so no lock is needed and no count is lost.
     """
 
     def __init__(self, clock: ServerClock) -> None:
         self._clock = clock
         self._counted: dict[str, list[float]] = {}
-        #: The numbers that the server knows. The capability whose report is the oldest comes first.
+        #: The totals that Redis has confirmed, least recently reported first.
         self._reported: dict[str, list[int]] = {}
         self._number = 0
-        #: The report that the server has not confirmed, and the numbers behind it.
+        #: The unconfirmed report and the totals that it covers.
         self._text = ""
-        self._behind: dict[str, list[int]] = {}
+        self._unconfirmed: dict[str, list[int]] = {}
 
     # -- on the event loop
 
     def began(self, claim: TaskClaim) -> None:
-        """An attempt begins."""
+        """Count the start of an attempt."""
         row = self._row(claim)
         row[_STARTED] += 1
         if claim.attempt > 1 and claim.attempt > whole(claim.fields.get("attempt"), 1):
-            # Another agent had begun the attempt for which the entry was made.
+            # Another agent already started the attempt for which this entry was created.
             row[_RECLAIMED] += 1
             return
         now = self._clock.now()
         waited = now - float(claim.entry.partition("-")[0])
-        if waited > LONG:
+        if waited > LONG_WAIT_MS:
             waited = now - _queued_at(claim)
         _add_time(row, _WAITED, max(0.0, waited))
 
     def ended(self, claim: Claim, outcome: Outcome, *, counts: bool) -> None:
-        """An outcome was settled; ``counts`` is False where another attempt owned the task by then."""
+        """Count a settled outcome. ``counts`` is False if another attempt owned the task by then."""
         at = _OUTCOMES.get(type(outcome), _STALE)
         if at == _STALE or not isinstance(claim, TaskClaim):
             return
@@ -94,44 +93,46 @@ class CountedTasks:
     # -- on the heartbeat's thread
 
     def report(self) -> tuple[int, str]:
-        """Number and text of the next report: a line for each capability with its name, and names and numbers of what
-        is new. The text is '' where nothing is. It stays the same until it is `confirmed`."""
+        """Return the next report's sequence number and text, which stay the same until `confirmed` is called.
+
+        Each line holds a capability followed by counter names and increments. The text is '' if nothing changed.
+        """
         if self._text:
             return self._number, self._text
         lines: list[str] = []
         size = 0
-        for capability in [*(one for one in list(self._counted) if one not in self._reported), *self._reported]:
+        for capability in [*(name for name in list(self._counted) if name not in self._reported), *self._reported]:
             now = [int(count) for count in self._counted[capability]]
             before = self._reported.get(capability, [0] * len(now))
-            news = [f" {name} {new - old}" for name, new, old in zip(COUNTED, now, before, strict=True) if new > old]
-            line = capability + "".join(news)
-            if not news:
+            deltas = [f" {name} {new - old}" for name, new, old in zip(COUNTED, now, before, strict=True) if new > old]
+            line = capability + "".join(deltas)
+            if not deltas:
                 continue
-            if lines and size + len(line) >= LARGEST:
+            if lines and size + len(line) >= MAX_REPORT_BYTES:
                 break
             lines.append(line)
             size += len(line) + 1
-            self._behind[capability] = now
+            self._unconfirmed[capability] = now
         self._number += bool(lines)
         self._text = "\n".join(lines)
         return self._number, self._text
 
     def confirmed(self) -> None:
-        """The server has the last report."""
-        for capability, known in self._behind.items():
+        """Record that Redis has received the last report."""
+        for capability, known in self._unconfirmed.items():
             self._reported.pop(capability, None)
             self._reported[capability] = known
-        self._text, self._behind = "", {}
+        self._text, self._unconfirmed = "", {}
 
 
 def _add_time(row: list[float], at: int, ms: float) -> None:
-    """Add a time to its sum, and to the classes behind that."""
+    """Add a duration to its sum and to the histogram buckets that follow the sum."""
     row[at] += ms
     row[at + 1 + bisect_left(_BOUNDS_MS, ms)] += 1
 
 
 def _queued_at(claim: TaskClaim) -> float:
-    """When the entry was made, in ms; anybody may have written it."""
+    """Return when the entry was created, in ms. Any client may have written the field."""
     try:
         return datetime.fromisoformat(claim.fields["at"]).timestamp() * 1000
     except (KeyError, ValueError, OverflowError):

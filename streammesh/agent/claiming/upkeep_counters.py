@@ -1,4 +1,4 @@
-"""Counters of an agent at work, written by one part of it and read by others."""
+"""UpkeepCounters of an agent at work, written by one part of it and read by others."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 
 @dataclass(slots=True)
-class Counters:
-    """Since the agent began: passes of its sweep, tasks and timers that it fired, its own heartbeats that failed."""
+class UpkeepCounters:
+    """The sweeps, fired timers and failed heartbeats since the agent started."""
 
     sweeps: int = 0
     fired: int = 0

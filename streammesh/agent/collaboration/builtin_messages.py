@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from streammesh.agent.claiming.settler import Settler
-from streammesh.agent.claiming.upkeep_counters import Counters
+from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
 from streammesh.agent.collaboration.gossip import GossipLoop
 from streammesh.messaging.message import Message
 from streammesh.registry.registry import Card
@@ -25,7 +25,7 @@ def stops(me: str, obey: Callable[[Mapping[str, str]], Awaitable[None]]) -> dict
 
 
 def builtin_handlers(
-    me: str, card: Callable[[], Card], tasks: Settler, counters: Counters, gossiping: GossipLoop
+    me: str, card: Callable[[], Card], tasks: Settler, counters: UpkeepCounters, gossiping: GossipLoop
 ) -> dict[str, Callable[..., Any]]:
     """Return the built-in handlers by message type. ``card`` returns the agent's current heartbeat card."""
     started = time.monotonic()

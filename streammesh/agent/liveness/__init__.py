@@ -1,1 +1,1 @@
-"""Finds dead agents and takes over their work: `heartbeat` `disconnected_agents` `suspicion` `sweep` `maintenance`."""
+"""Sends heartbeats, detects dead agents and takes over their work."""

@@ -1,6 +1,6 @@
-"""The work that every agent does for the mesh besides its own: it sweeps after dead agents, and fires due timers.
+"""The housekeeping that all agents share: sweeping up after dead agents and firing due timers.
 
-None of the agents is special: all of them do this, in turns, and each action is one script that any number may repeat.
+There is no leader. Each action is one idempotent script, so any number of agents may run it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
-from streammesh.agent.claiming.upkeep_counters import Counters
+from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
 from streammesh.agent.liveness.sweep import Sweep
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
@@ -24,22 +24,21 @@ from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import error_text, exc_info
 
-#: Seconds between two checks of an agent for runs that wait for lost things.
-AUDIT = 2.0
-#: How long, in seconds, work on one shard may delay that on the others: its server may be away.
-AWAY = 0.25
-#: An agent is busy where a round trip takes longer than so many seconds.
-BUSY = 0.005
+#: The time between checks for runs that wait for something that no longer exists.
+AUDIT_INTERVAL_S = 2.0
+#: How long one shard, whose server may be unavailable, may delay work on the others.
+MAX_SHARD_WAIT_S = 0.25
+#: A slower round trip means that the agent's event loop is busy.
+BUSY_ROUND_TRIP_S = 0.005
 
 _log = logging.getLogger("streammesh.agent")
 
 
 class Maintenance:
-    """The maintenance loop of the agent ``me``; ``claimers`` are its claim loops. ``lease``
-    in seconds; ``health`` is the agent's judgement of its own punctuality.
+    """The maintenance loop of the agent ``me``. ``lease`` is in seconds, and ``health`` tracks the agent's own stalls.
 
-    ``due_handlers`` handle a due '<kind> <id>': each gets the id, and its script removes the member.
-    ``on_death`` gets the agents that this one found dead.
+    ``due_handlers`` process due members of the form '<kind> <id>'. Each receives the ID, and its script removes the
+    member. ``on_death`` receives the agents that this agent declared dead.
     """
 
     def __init__(
@@ -50,7 +49,7 @@ class Maintenance:
         lease: float,
         health: SelfHealth,
         wakeup: MaintenanceWakeup,
-        counters: Counters,
+        counters: UpkeepCounters,
         due_handlers: Mapping[str, Callable[[str], Awaitable[object]]],
         on_death: Callable[[Sequence[str]], Awaitable[object]],
     ) -> None:
@@ -65,16 +64,16 @@ class Maintenance:
         self._on_death = on_death
         self._sweeper = Sweep(mesh.store, mesh.keys, mesh.registry, lease)
         self._auditor = LostWaits(mesh.store, mesh.keys)
-        #: (kind of work, shard) -> that work, while it is under way.
-        self._under_way: dict[tuple[str, int], asyncio.Task[None]] = {}
-        #: When the loop last moved (monotonic).
+        #: The running task for each (job, shard).
+        self._in_progress: dict[tuple[str, int], asyncio.Task[None]] = {}
+        #: The monotonic time of the loop's last progress.
         self.tick = time.monotonic()
-        self._next_audit = time.monotonic() + AUDIT
-        #: Recent log lines -> when (monotonic).
-        self._said: dict[str, float] = {}
+        self._next_audit = time.monotonic() + AUDIT_INTERVAL_S
+        #: Recently logged messages, with their monotonic times.
+        self._logged_at: dict[str, float] = {}
 
     async def loop(self) -> None:
-        """Sweep about once a second, and fire due timers in time; for ever."""
+        """Sweep about once a second and fire timers when they are due, until cancelled."""
         interval = min(1.0, self._lease / 8)
         shards = range(self._mesh.keys.shards)
         wakeup = self._wakeup
@@ -84,128 +83,129 @@ class Maintenance:
                 self.tick = now = time.monotonic()
                 if now >= wakeup.sweep_at:
                     if wakeup.sweep_at and now - wakeup.sweep_at > self._lease / 4:
-                        # This loop stood still, or was busy: agents that look late to it may be on time.
+                        # This loop was stalled, so agents that appear late may be on time.
                         self._health.stumbled()
-                    # Before the pass: a call that hurries it meanwhile asks for another one.
+                    # Reset before the pass, so that a wakeup during the pass triggers another.
                     wakeup.sweep_at = float("inf")
-                    await self._side_by_side("find the dead", [0], self._find_dead)
-                    await self._side_by_side("sweep", shards, self._sweep)
+                    await self._on_each_shard("find dead agents", [0], self._find_dead)
+                    await self._on_each_shard("sweep", shards, self._sweep)
                     self._counters.sweeps += 1
-                    # Many agents sweep in turns rather than all at once: about twenty passes in an interval, over all
-                    # shards, are plenty.
+                    # In a large mesh, spread the sweeps. About twenty per interval across all shards are enough.
                     pause = min(interval * max(1.0, self._counters.live * len(shards) / 20), self._lease)
                     wakeup.sweep_at = min(wakeup.sweep_at, time.monotonic() + pause * random.uniform(0.9, 1.0))
                 if now >= self._next_audit:
-                    self._next_audit = now + AUDIT
-                    await self._side_by_side("look for runs that wait in vain", shards, self._audit)
+                    self._next_audit = now + AUDIT_INTERVAL_S
+                    await self._on_each_shard("check for lost waits", shards, self._audit)
                 if time.monotonic() >= wakeup.due_at:
                     wakeup.due_at = float("inf")
-                    await self._side_by_side("fire what is due", shards, self._fire)
+                    await self._on_each_shard("fire due timers", shards, self._fire)
                 await wakeup.wait()
         finally:
-            await ended(self._under_way.values())
+            await ended(self._in_progress.values())
 
-    async def _side_by_side(self, what: str, shards: Iterable[int], act: Callable[[int], Awaitable[None]]) -> None:
-        """Do the work on all shards at once. It goes on behind this where a server is away, which delays no other
-        shard, and does not begin again there before it has ended."""
+    async def _on_each_shard(self, job: str, shards: Iterable[int], action: Callable[[int], Awaitable[None]]) -> None:
+        """Run a job on all shards concurrently. A slow shard continues in the background and is skipped until done."""
 
         async def guarded(shard: int) -> None:
             try:
-                with self._going_on(what):
-                    await act(shard)
+                with self._logging_errors(job):
+                    await action(shard)
             finally:
-                del self._under_way[what, shard]
+                del self._in_progress[job, shard]
 
-        begun = [(what, shard) for shard in shards if (what, shard) not in self._under_way]
-        self._under_way.update((one, unlisted(guarded(one[1]))) for one in begun)
+        begun = [(job, shard) for shard in shards if (job, shard) not in self._in_progress]
+        self._in_progress.update((key, unlisted(guarded(key[1]))) for key in begun)
         if begun:
-            await asyncio.wait([self._under_way[one] for one in begun], timeout=AWAY)
+            await asyncio.wait([self._in_progress[key] for key in begun], timeout=MAX_SHARD_WAIT_S)
 
     @contextlib.contextmanager
-    def _going_on(self, what: str) -> Iterator[None]:
-        """Log an error of this block, once a minute; the work behind the block goes on."""
+    def _logging_errors(self, job: str) -> Iterator[None]:
+        """Suppress errors in the block, and log each distinct one at most once a minute."""
         try:
             yield
         except Forbidden:
-            # The log says it already.
+            # The permission check already logs this.
             pass
         except Exception as error:
-            why = f"could not {what}: {error_text(error)}"
+            message = f"could not {job}: {error_text(error)}"
             now = time.monotonic()
-            if now - self._said.get(why, float("-inf")) > 60.0:
-                self._said = {one: at for one, at in self._said.items() if now - at < 60.0}
-                self._said[why] = now
+            if now - self._logged_at.get(message, float("-inf")) > 60.0:
+                self._logged_at = {text: at for text, at in self._logged_at.items() if now - at < 60.0}
+                self._logged_at[message] = now
                 _log.warning(
-                    "agent=%s %s", self._me, why, exc_info=None if isinstance(error, MeshError) else exc_info(error)
+                    "agent=%s %s", self._me, message, exc_info=None if isinstance(error, MeshError) else exc_info(error)
                 )
 
     async def _find_dead(self, _: int) -> None:
-        """Take the dead out of the registry, and tell of them."""
+        """Remove dead agents from the registry and report them."""
         found = await self._sweeper.find_dead(sound=self._health.sound)
         self._counters.live = len(found.live)
         for agent in found.dead:
             _log.warning("agent=%s found %s dead", self._me, agent)
         if found.dead:
-            with self._going_on("tell of the dead"):
+            with self._logging_errors("report dead agents"):
                 await self._on_death(found.dead)
 
     async def _sweep(self, shard: int) -> None:
-        """One pass over a shard."""
+        """Sweep one shard."""
         vanished = self._sweeper.expired.vanished
-        served = [stream for one in self._claimers for stream in one.lanes.streams(shard)[0]]
-        missing = [stream for one in self._claimers for stream in one.missing(shard)]
+        served = [stream for claimer in self._claimers for stream in claimer.lanes.streams(shard)[0]]
+        missing = [stream for claimer in self._claimers for stream in claimer.missing(shard)]
         report = await self._sweeper.shard(shard, served, missing)
         if report.orphans:
-            for one in self._claimers:
-                own = set(one.lanes.streams(shard)[0])
-                one.take_over(shard, [orphan for orphan in report.orphans if orphan[0] in own], vanished)
-        for one in self._claimers:
-            await one.open_lanes(shard, report.appeared)
+            for claimer in self._claimers:
+                own = set(claimer.lanes.streams(shard)[0])
+                claimer.take_over(shard, [orphan for orphan in report.orphans if orphan[0] in own], vanished)
+        for claimer in self._claimers:
+            await claimer.open_lanes(shard, report.appeared)
         if report.leapt:
-            with self._going_on("look through what is due"):
-                await self._check(shard)
+            with self._logging_errors("repair due times"):
+                await self._repair_due_times(shard)
         self._wakeup.within(report.due_in)
         if report.more:
             self._wakeup.sweep_within(0.0)
         for failure in report.failures:
-            with self._going_on("sweep"):
+            with self._logging_errors("sweep"):
                 raise failure
 
-    async def _check(self, shard: int) -> None:
-        """The server's clock has jumped: times that it set meanwhile may be far ahead."""
+    async def _repair_due_times(self, shard: int) -> None:
+        """Correct due times that were set while the server clock was ahead."""
         count, schedules = await self._mesh.timers.check(shard)
         for name in schedules:
-            with self._going_on(f"reckon the times of schedule {name}"):
+            with self._logging_errors(f"recompute the times of schedule {name}"):
                 await self._mesh.schedules.check(name)
         if count:
-            _log.warning("agent=%s set %d times anew: the server's clock had been ahead", self._me, count)
+            _log.warning("agent=%s reset %d due times: the server's clock had been ahead", self._me, count)
 
     async def _audit(self, shard: int) -> None:
         """Check some runs for waits that can never end."""
         live = await self._mesh.store.command("ZRANGE", self._mesh.keys.agents, 0, -1)
-        for run, what in await self._auditor.mend(shard, live):
-            _log.warning("agent=%s run=%s is mended: %s", self._me, run, what)
+        for run, job in await self._auditor.mend(shard, live):
+            _log.warning("agent=%s run=%s was repaired: %s", self._me, run, job)
 
     async def _fire(self, shard: int) -> None:
-        """Fire what is due. A busy agent goes on at once where more is: the way through `loop` takes several turns of
-        the event loop, each as long as all the work that the last timers have woken."""
-        again, until = True, time.monotonic() + AWAY
+        """Fire due timers.
+
+        A busy agent repeats immediately if more are due. Returning to `loop` would take several event loop iterations,
+        each as long as all the work that was just woken.
+        """
+        again, until = True, time.monotonic() + MAX_SHARD_WAIT_S
         while again:
             began = time.monotonic()
             fired = await self._mesh.timers.fire(shard)
             self._counters.fired += fired.count
             if fired.next_in is not None:
                 self._wakeup.within(fired.next_in)
-            more = fired.next_in is not None and fired.next_in < BUSY
-            again = more and began + BUSY < time.monotonic() < until
+            more = fired.next_in is not None and fired.next_in < BUSY_ROUND_TRIP_S
+            again = more and began + BUSY_ROUND_TRIP_S < time.monotonic() < until
             for member in fired.others:
                 kind, _, id = member.partition(" ")
-                act = self._due_handlers.get(kind)
-                # If it fails, it stays due, and the next agent that checks tries again.
-                with self._going_on(f"act on {member}"):
-                    if act is not None:
-                        await act(id)
+                handler = self._due_handlers.get(kind)
+                # After a failure the member stays due, and the next agent retries it.
+                with self._logging_errors(f"process {member}"):
+                    if handler is not None:
+                        await handler(id)
 
     def sweep_now(self) -> None:
-        """Sweep now, because an agent is gone. Many agents do not all sweep in the same moment."""
+        """Sweep soon because an agent is gone, with jitter so that agents do not all sweep together."""
         self._wakeup.sweep_within(random.uniform(0.0, 0.002 * self._counters.live))

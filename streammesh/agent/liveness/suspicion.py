@@ -1,7 +1,7 @@
-"""The peers that an agent suspects, by their heartbeats: one small read in each interval between its own.
+"""Tracks which peers are late with their heartbeats, using one small read per heartbeat interval.
 
-Suspicion is for routing alone: a suspect gets no directed work. Only its lease decides whether its work moves, and
-never an agent that has just stood still itself.
+Suspicion only affects routing: a suspect receives no directed work. Its work moves only when its lease expires, and an
+agent that has just stalled never makes that decision.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import Mapping
 
-from streammesh.agent.claiming.upkeep_counters import Counters
+from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
 from streammesh.client.mesh import Mesh
 from streammesh.registry.peer_suspicion import FailureDetector, SelfHealth
 
@@ -19,22 +19,20 @@ _log = logging.getLogger("streammesh.agent")
 
 
 class DetectionLoop:
-    """The knowledge of the agent ``me`` about the heartbeats of all others. ``lease`` in seconds: it beats four times
-    in one."""
+    """Feeds peers' heartbeat times to the failure detector of the agent ``me``. ``lease`` is in seconds."""
 
-    def __init__(self, mesh: Mesh, me: str, lease: float, counters: Counters) -> None:
+    def __init__(self, mesh: Mesh, me: str, lease: float, counters: UpkeepCounters) -> None:
         self._mesh = mesh
         self._me = me
         self._beat = lease / 4
         self.health = SelfHealth(self._beat, self._beat)
         self.suspicion = FailureDetector(self._beat, self.health)
         self._counters = counters
-        #: The ids of the agents in the registry at the last check, this one among them.
+        #: The IDs of the registered agents at the last check, including this agent.
         self.live: tuple[str, ...] = ()
 
     async def loop(self) -> None:
-        """Check once in a beat, for ever; in large meshes less often, so that the sum of all checks does not grow as a
-        square."""
+        """Check once per heartbeat interval, or less often in large meshes so that the total cost stays linear."""
         mesh, failures = self._mesh, self._counters.failed_beats
         mesh.roster.doubt = self.suspicion.why
         interval = self._beat
@@ -50,7 +48,7 @@ class DetectionLoop:
             )
 
     def look(self, beats: Mapping[str, float], now: float) -> None:
-        """``beats``: when each agent beat last, in ms by the server's clock; ``now`` is that clock in seconds."""
+        """Update suspicions from each agent's last heartbeat (server time in ms). ``now`` is server time in seconds."""
         for gone in set(self.live).difference(beats):
             self.suspicion.forget(gone)
             self._mesh.edges.forget(gone)
@@ -63,12 +61,12 @@ class DetectionLoop:
         for id in beats:
             self.suspicion.broken(id, id in resting)
         was_held = self.suspicion.held
-        said = self.suspicion.judge(now)
-        for id, reason in said.suspected.items():
+        verdict = self.suspicion.judge(now)
+        for id, reason in verdict.suspected.items():
             _log.info("agent=%s suspects %s: %s", self._me, id, reason)
-        for id in said.cleared:
+        for id in verdict.cleared:
             _log.info("agent=%s no longer suspects %s", self._me, id)
-        if said.held and not was_held:
+        if verdict.held and not was_held:
             _log.warning(
-                "agent=%s most of %d agents look late at once: nobody is suspected for it", self._me, len(beats)
+                "agent=%s most of %d agents appear late at the same time, so none is suspected", self._me, len(beats)
             )

@@ -1,7 +1,7 @@
-"""One bounded pass over the work of dead agents. Every agent makes one about once a second; none is special.
+"""A bounded pass over the work of dead agents, which every agent makes about once a second.
 
-A pass expires agents whose lease has ended, clears the inboxes that they left, and names the consumers from which the
-next claim takes over. Each move is one script, so any number of agents may sweep at once: late, never wrong.
+A pass expires agents whose lease has ended, empties their inboxes, and finds the consumers that the next claim should
+take over from. Each move is one script, so concurrent sweeps are safe.
 """
 
 from __future__ import annotations
@@ -20,76 +20,80 @@ from streammesh.tasks.record import POISON
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import raw_tag
 
-#: The most inboxes of dead agents that one pass clears; as in task_find_orphans.
-INBOXES = 50
+#: Must match task_find_orphans.lua.
+MAX_INBOXES_PER_PASS = 50
 
-#: Nobody is known to be alive: then nothing is taken from anybody.
+#: Used while the live agents are unknown. No work is taken over in that state.
 UNKNOWN = Expired((), (), 0, 0, frozenset())
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
-    """The state of one shard: the (stream, dead consumer) to claim from, the missing streams that exist by now, and the
-    seconds until something is due (infinite: nothing is)."""
+class SweepReport:
+    """The result of sweeping one shard.
+
+    ``orphans`` are (stream, dead consumer) pairs to claim from. ``appeared`` are the missing streams that now exist.
+    ``due_in`` is the seconds until the next due item, or infinity.
+    """
 
     orphans: tuple[tuple[str, str], ...]
     appeared: tuple[str, ...]
     due_in: float
     #: Whether dead agents left more inboxes than one pass clears.
     more: bool
-    #: The errors of the pass.
     failures: tuple[Exception, ...]
-    #: Whether the clock has jumped to the right time: due times may have been set by a clock that was ahead.
+    #: Whether the server clock jumped back to the correct time, so that due times may be too far ahead.
     leapt: bool
 
 
 class Sweep:
-    """The sweep of one agent. ``lease`` in seconds."""
+    """Sweeps on behalf of one agent. ``lease`` is in seconds."""
 
     def __init__(self, store: Store, keys: Keys, registry: Registry, lease: float) -> None:
         self._store = store
         self._keys = keys
         self._registry = registry
         self._lease = lease
-        #: The longest gap between two passes that is no standstill of the server.
+        #: A longer gap between passes means that the server stalled.
         self._stall = lease / 2
-        #: Seconds from this machine's monotonic clock to its time of day, as it was at the start.
+        #: The offset in seconds from the monotonic clock to this machine's wall clock, at startup.
         self._began = time.time() - time.monotonic()
-        #: ms from the monotonic clock to that of each shard's server. No two servers' clocks are compared.
+        #: The offset in ms from the monotonic clock to each shard's server clock. Server clocks are never compared.
         self._ahead: dict[int, float] = {}
-        #: The agents that were alive at the last look, and when they were asked for (monotonic).
+        #: The latest view of the live agents, and the monotonic time at which it was requested.
         self.expired, self._asked = UNKNOWN, -math.inf
 
     async def find_dead(self, *, sound: bool = True) -> Expired:
-        """Take agents whose lease has ended out of the registry. A caller that is not ``sound`` (it stood still itself)
-        declares nobody dead. Raises MeshError; then the next passes take nothing from anybody."""
+        """Remove agents with expired leases from the registry.
+
+        A caller that has stalled (``sound=False``) declares no agent dead. Raises MeshError, after which no work is
+        taken over until the next successful call.
+        """
         self.expired = UNKNOWN
         self._asked = time.monotonic()
         self.expired = await self._registry.expire(50 if sound else 0, spare=2 * self._lease, stall=self._stall)
         return self.expired
 
-    async def shard(self, shard: int, served: Sequence[str], missing: Sequence[str]) -> Report:
-        """Sweep one shard; ``served`` are the streams there that this agent serves, ``missing`` those that it waits
-        for."""
+    async def shard(self, shard: int, served: Sequence[str], missing: Sequence[str]) -> SweepReport:
+        """Sweep one shard. The agent reads the ``served`` streams, and waits for the ``missing`` ones to appear."""
         known = [*served, *missing]
-        found, inboxes, wait, fresh, leap = await self._ask(shard, known, len(served))
+        found, inboxes, wait, fresh, leap = await self._find_orphans(shard, known, len(served))
         failures = await self._drain_all(shard, inboxes)
-        return Report(
+        return SweepReport(
             tuple((served[found[i] - 2], found[i + 1]) for i in range(0, len(found), 2)),
             tuple(known[at - 2] for at in fresh),
             math.inf if wait == "" else int(wait) / 1000,
-            len(inboxes) >= INBOXES and not failures,
+            len(inboxes) >= MAX_INBOXES_PER_PASS and not failures,
             tuple(failures),
-            bool(leap) and self._back_in_place(*leap),
+            bool(leap) and self._clock_was_corrected(*leap),
         )
 
-    async def _ask(
+    async def _find_orphans(
         self, shard: int, streams: Sequence[str], served: int
     ) -> tuple[list[Any], list[str], str, list[int], tuple[int, ...]]:
-        """The reply of the script: see there."""
+        """Run task_find_orphans.lua and return its reply."""
         while True:
             expired, asked, ahead = self.expired, self._asked, self._ahead.get(shard)
-            # By the clock of this shard: when those were found alive who are.
+            # When the list of live agents was read, by this shard's clock.
             at = 0 if ahead is None or not expired.live else int(asked * 1000 + ahead)
             found, inboxes, wait, fresh, now, *leap = await self._store.run(
                 "task_find_orphans",
@@ -108,7 +112,7 @@ class Sweep:
                 return found, inboxes, wait, fresh, tuple(map(int, leap))
 
     async def _drain_all(self, shard: int, agents: Sequence[str]) -> list[Exception]:
-        """Clear the inboxes of those who are gone; returns the errors."""
+        """Empty the inboxes of departed agents, and return the errors."""
         failures: list[Exception] = []
         offered: tuple[str, ...] | None = None
         for agent in agents:
@@ -122,30 +126,28 @@ class Sweep:
                 failures.append(error)
         return failures
 
-    def _back_in_place(self, now: int, leap: int) -> bool:
-        """Whether the server's clock (ms) is nearer to the truth since it jumped, as far as this machine knows it.
+    def _clock_was_corrected(self, now: int, leap: int) -> bool:
+        """Return whether a jump moved the server clock (ms) closer to this machine's clock.
 
-        No time is set anew by a clock that is behind for a moment: it would come too early when the clock is right
-        again.
+        Due times must not be reset by a clock that is briefly behind, or they would fire early once it is corrected.
         """
         off = now - (self._began + time.monotonic()) * 1000
         return abs(off) < abs(off - leap) / 2
 
     async def drain(self, shard: int, agent: str, offered: Sequence[str]) -> tuple[int, int]:
-        """Clear the inbox of an agent that is gone; returns (tasks moved to others, entries that became dead
-        letters)."""
+        """Empty a departed agent's inbox. Return the number of reassigned tasks and of new dead letters."""
         if shard and await self._store.command("EXISTS", self._keys.agent(agent)):
-            # It is back. The script sees that itself in the first shard only, which holds the registry.
+            # The agent has rejoined. The script can check that only on the first shard, which holds the registry.
             return 0, 0
-        moved = buried = 0
+        moved = dead = 0
         while True:
-            word, some, few, letters = await self._store.run(
+            status, moved_now, dead_now, letters = await self._store.run(
                 "inbox_drain",
                 [self._keys.prefix(shard)],
                 [agent, 200, raw_tag(self._keys.inbox(agent, shard), shard), POISON, self._keys.shards, *offered],
             )
             for letter in letters:
                 log_dead(agent, *letter)
-            moved, buried = moved + int(some), buried + int(few)
-            if word != "more":
-                return moved, buried
+            moved, dead = moved + int(moved_now), dead + int(dead_now)
+            if status != "more":
+                return moved, dead

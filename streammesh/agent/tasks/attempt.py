@@ -11,7 +11,7 @@ from functools import cache, partial
 
 from streammesh.agent.claiming.claimed_entry import StopReason, TaskClaim
 from streammesh.agent.claiming.outcome import Complete, Expire, Fail, Outcome, RetryLater
-from streammesh.agent.claiming.suspects import SUSPECT
+from streammesh.agent.claiming.suspects import SUSPECT_DEATHS
 from streammesh.agent.tasks.attempt_services import AttemptServices
 from streammesh.agent.tasks.failure_outcomes import FailureOutcomes, retention_ms
 from streammesh.agent.tasks.runners import HandlerCall, Runner
@@ -62,7 +62,7 @@ class Attempt:
                 if outcome is not None:
                     self._settle(outcome)
             elif self._call is None or self._call.abandoned is None or self._call.abandoned.done():
-                line = "agent=%s task=%s its code has ended, after its attempt %d"
+                line = "agent=%s task=%s the abandoned code of attempt %d has exited"
                 _log.info(line, self._services.agent_id, claim.id, claim.attempt)
 
     def request_stop(self) -> None:
@@ -74,7 +74,8 @@ class Attempt:
         """Settle an attempt whose code is still running after it was asked to stop."""
         claim = self._claim
         _log.warning(
-            "agent=%s task=%s attempt=%d was asked to stop (%s), and its code goes on: it takes a slot until it ends",
+            "agent=%s task=%s attempt=%d was asked to stop (%s) but is still running; it occupies a slot until it "
+            "exits",
             self._services.agent_id,
             claim.id,
             claim.attempt,
@@ -92,7 +93,7 @@ class Attempt:
         try:
             try:
                 # A batch isolates poison candidates itself.
-                if claim.deaths >= SUSPECT and not (handler and handler.slots):
+                if claim.deaths >= SUSPECT_DEATHS and not (handler and handler.slots):
                     await services.suspects.begin(claim)
                     services.suspects.limit(claim)
                 if services.forwarded is not None:
@@ -184,7 +185,7 @@ class Attempt:
                 _log.warning("task=%s: its tokens of %r were not counted: %s", claim.id, limit, error)
             else:
                 if not known:
-                    _log.warning("task=%s has used tokens of %r, which is no limit of the mesh", claim.id, limit)
+                    _log.warning("task=%s spent tokens of %r, but the mesh has no such limit", claim.id, limit)
 
     def _settle(self, outcome: Outcome) -> None:
         self._claim.took = time.monotonic() - self._started
@@ -227,8 +228,8 @@ class Attempt:
 @cache
 def _warn_of_option(capability: str, name: str) -> None:
     _log.warning(
-        "capability=%s got a task with the option %s=, and nothing for its parameter of that name; a field with such a "
-        "name is given in a dict, as in call(…, {…})",
+        "capability=%s got a task with the option %s= but no value for its parameter of that name; pass such a field "
+        "in a dict, as in call(…, {…})",
         capability,
         name,
     )

@@ -1,4 +1,4 @@
-"""Writes what handlers give out while they are at work: in order, those of all tasks of an agent in one call."""
+"""Writes the chunks that handlers emit, in order, batching all of an agent's tasks into one call."""
 
 from __future__ import annotations
 
@@ -14,64 +14,67 @@ from streammesh.runtime.protected_tasks import running_loop, unlisted
 from streammesh.tasks.result_stream import EmittedChunks
 from streammesh.wire.printable import logger
 
-#: Seconds between two writes; what comes after a longer pause is written at once.
-PAUSE = 0.02
-#: The most chunks of one entry, and the bytes after which it takes no more.
-TOGETHER, ENTRY = 500, 64 * 1024
-#: The most bytes of one task that may wait to be written.
-ROOM = 1024 * 1024
-#: After so many bytes a thread waits until the loop has taken them over.
-STRIDE = 256 * 1024
+#: A chunk that arrives after a longer pause is written immediately.
+WRITE_INTERVAL_S = 0.02
+#: A stream entry is closed when it reaches either limit.
+MAX_ENTRY_CHUNKS, MAX_ENTRY_BYTES = 500, 64 * 1024
+#: The buffer size per task.
+MAX_BUFFERED_BYTES = 1024 * 1024
+#: A thread checks for backpressure after emitting this much.
+BACKPRESSURE_BYTES = 256 * 1024
 
 _log = logger("streammesh.agent")
 
 
 @dataclass(slots=True)
 class _Unsent:
-    """The chunks of one attempt that wait, each with its number."""
+    """An attempt's buffered chunks, each with its sequence number."""
 
     chunks: deque[tuple[int, bytes]] = field(default_factory=deque)
     size: int = 0
-    #: Whether some are on their way to the server.
+    #: Whether a write is in flight.
     sent: bool = False
-    #: Whether some are lost: the log says it once, and the readers are told at the end at the latest.
+    #: Whether chunks were lost. This is logged once, and readers learn of it by the end of the attempt.
     lost: bool = False
 
 
 class ChunkWriter:
-    """The chunks of all handlers of the agent ``me``. Nothing is done for a handler that gives out none."""
+    """The chunk buffers of all handlers of the agent ``me``."""
 
     def __init__(self, mesh: Mesh, me: str) -> None:
         self._mesh = mesh
         self._me = me
         self._loop, self._process = asyncio.get_running_loop(), os.getpid()
-        #: Those of all attempts that have given out any, until they end.
+        #: Attempts are added on their first chunk and removed when they end.
         self._unsent: dict[TaskContext, _Unsent] = {}
         self._writer: asyncio.Task[None] | None = None
-        #: Set where an attempt has ended, and waits for its last chunks.
-        self._hurry = asyncio.Event()
-        #: Set when the write that is under way, or the next one, is over; then there is another event.
+        #: Set when a finished attempt is waiting for its last chunks.
+        self._flush_now = asyncio.Event()
+        #: Set and replaced after each write.
         self._written = asyncio.Event()
         self._closed = False
 
     def give(self, context: TaskContext, chunk: bytes) -> None:
-        """Write a chunk soon; from any thread. A thread waits here while too much is unsent. On the loop nothing can
-        wait: there the chunk is dropped, and its number is missing, which readers notice."""
+        """Buffer a chunk. Safe to call from any thread.
+
+        If the buffer is full, a thread blocks. The event loop cannot block, so it drops the chunk, and readers notice
+        the missing sequence number.
+        """
         if running_loop() is self._loop:
             if self._is_full(context):
                 context.emitted += 1
-                self._lose(context, "more than 1 MiB waits to be written; await ctx.drain() between chunks")
+                self._mark_lost(context, "more than 1 MiB is buffered; await ctx.drain() between chunks")
             else:
                 self._add(context, chunk)
             return
         if os.getpid() != self._process:
             raise ConfigError(
-                "ctx.emit is called in a process that the handler has started, from which no chunk reaches the agent; "
-                "pass the chunk to the handler, and emit it there"
+                "ctx.emit was called in a process that the handler has started, which cannot reach the agent; pass "
+                "the chunk back to the handler and emit it there"
             )
         self._loop.call_soon_threadsafe(self._add, context, chunk)
         context.stride += len(chunk)
-        if context.stride > STRIDE:
+        if context.stride > BACKPRESSURE_BYTES:
             context.stride = 0
             asyncio.run_coroutine_threadsafe(self.drain(context), self._loop).result()
 
@@ -89,63 +92,63 @@ class ChunkWriter:
             self._writer = unlisted(self._write())
 
     def _is_full(self, context: TaskContext) -> bool:
-        return context in self._unsent and self._unsent[context].size > ROOM
+        return context in self._unsent and self._unsent[context].size > MAX_BUFFERED_BYTES
 
     def spend(self, context: TaskContext, limit: str, tokens: float) -> None:
-        """Count tokens: the end of the attempt settles them."""
+        """Record tokens, which are charged when the attempt ends."""
         count_spent(context, limit, tokens)
 
     async def drain(self, context: TaskContext) -> None:
-        """Wait until there is room for more chunks of an attempt."""
+        """Wait until the attempt's buffer has room."""
         while self._is_full(context):
             await self._written.wait()
 
     async def finish(self, context: TaskContext) -> None:
-        """Wait until all chunks of an attempt are written; they come before its outcome."""
+        """Wait until all of an attempt's chunks are written, so that they precede its outcome."""
         unsent = self._unsent.get(context)
         if unsent is not None and unsent.lost:
-            # An entry without a chunk, whose number shows that some are missing before it.
+            # An empty entry whose sequence number reveals the gap to readers.
             self._put(context, b"")
         while (unsent := self._unsent.get(context)) is not None and (unsent.chunks or unsent.sent):
-            self._hurry.set()
+            self._flush_now.set()
             await self._written.wait()
         self._unsent.pop(context, None)
 
     async def close(self) -> None:
-        """End the writer; chunks that are left belong to attempts that have lost their tasks."""
+        """Stop the writer. Any remaining chunks belong to attempts that lost their tasks."""
         self._closed, writer = True, self._writer
         if writer is not None:
             writer.cancel()
             await asyncio.wait({writer})
 
     async def _write(self) -> None:
-        """Write until nothing has come for a PAUSE."""
+        """Write until no chunk arrives for one interval."""
         try:
             while waiting := [context for context, unsent in self._unsent.items() if unsent.chunks]:
                 more = await self._write_once(waiting)
                 self._wake()
                 if not more:
-                    await self._rest()
+                    await self._pause()
         finally:
             self._writer = None
-            # Threads that wait for room go on. The end of an attempt still has to tell that chunks of it are lost.
-            self._unsent = {one: _Unsent(lost=True) for one, unsent in self._unsent.items() if unsent.lost}
+            # Release blocked threads, but remember lost chunks so that `finish` can report them.
+            self._unsent = {context: _Unsent(lost=True) for context, unsent in self._unsent.items() if unsent.lost}
             self._wake()
 
     def _wake(self) -> None:
         self._written.set()
         self._written = asyncio.Event()
 
-    async def _rest(self) -> None:
+    async def _pause(self) -> None:
         try:
-            async with asyncio.timeout(PAUSE):
-                await self._hurry.wait()
+            async with asyncio.timeout(WRITE_INTERVAL_S):
+                await self._flush_now.wait()
         except TimeoutError:
             return
-        self._hurry.clear()
+        self._flush_now.clear()
 
     async def _write_once(self, contexts: list[TaskContext]) -> bool:
-        """Write an entry for each of these attempts; True where one has more."""
+        """Write one entry per attempt. Return whether chunks remain."""
         given = [self._take(context) for context in contexts]
         more = any(self._unsent[context].chunks for context in contexts)
         try:
@@ -153,27 +156,32 @@ class ChunkWriter:
         except MeshError as error:
             owners = [True] * len(given)
             for context in contexts:
-                self._lose(context, str(error))
+                self._mark_lost(context, str(error))
         for context, owner in zip(contexts, owners, strict=True):
             self._unsent[context].sent = False
             if not owner:
-                # Another attempt owns the task: this one is about to be told.
+                # Another attempt owns the task, and this attempt will be stopped shortly.
                 del self._unsent[context]
         return more
 
     def _take(self, context: TaskContext) -> EmittedChunks:
         unsent = self._unsent[context]
         first, size, taken = unsent.chunks[0][0], 0, list[bytes]()
-        # Not across a number that is missing.
-        while unsent.chunks and unsent.chunks[0][0] == first + len(taken) and len(taken) < TOGETHER and size < ENTRY:
+        # An entry holds only consecutive sequence numbers.
+        while (
+            unsent.chunks
+            and unsent.chunks[0][0] == first + len(taken)
+            and len(taken) < MAX_ENTRY_CHUNKS
+            and size < MAX_ENTRY_BYTES
+        ):
             taken.append(unsent.chunks.popleft()[1])
             size += len(taken[-1])
         unsent.size -= size
         unsent.sent = True
         return EmittedChunks(context.id, context.attempt, first, taken)
 
-    def _lose(self, context: TaskContext, why: str) -> None:
+    def _mark_lost(self, context: TaskContext, reason: str) -> None:
         unsent = self._unsent.get(context)
         if unsent is not None and not unsent.lost:
             unsent.lost = True
-            _log.warning("agent=%s task=%s chunks of it are lost, its result is not: %s", self._me, context.id, why)
+            _log.warning("agent=%s task=%s lost chunks, but its result is unaffected: %s", self._me, context.id, reason)

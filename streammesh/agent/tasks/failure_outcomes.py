@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 from streammesh.agent.claiming.claimed_entry import StopReason, TaskClaim
 from streammesh.agent.claiming.dead_letter_log import log_dead
-from streammesh.agent.claiming.outcome import Cancel, Dead, Expire, Fail, Outcome, Reject, Release, RetryLater
+from streammesh.agent.claiming.outcome import Cancel, Dead, Expire, Fail, Outcome, Rejection, Release, RetryLater
 from streammesh.agent.tasks.attempt_services import AttemptServices
-from streammesh.agent.tasks.refused_tasks import patience
+from streammesh.agent.tasks.refused_tasks import can_handle_timeout
 from streammesh.agent.tasks.runners import seconds_since_first_attempt
 from streammesh.errors import BoundaryError, ConfigError
 from streammesh.handlers.handler import Handler
@@ -60,7 +60,9 @@ class FailureOutcomes:
             case StopReason.TIMEOUT if handler is not None:
                 timeout = TimeoutError(f"{claim.capability} took longer than {handler.timeout:.3g} s")
             case StopReason.CAN_HANDLE_TIMEOUT if handler is not None:
-                timeout = TimeoutError(f"can_handle of {claim.capability} took longer than {patience(handler):.3g} s")
+                timeout = TimeoutError(
+                    f"can_handle of {claim.capability} took longer than {can_handle_timeout(handler):.3g} s"
+                )
             case _:
                 return Release()
         timeout.__cause__ = error
@@ -75,14 +77,16 @@ class FailureOutcomes:
                 return self.stopped()
             case control.Reject():
                 subclass = "" if type(inner) is control.Reject else type(inner).__name__
-                return Reject(reason_text(getattr(inner, "reason", inner)), retention_ms(self.handler), subclass)
+                return Rejection(reason_text(getattr(inner, "reason", inner)), retention_ms(self.handler), subclass)
             case control.Refuse() | control.Defer():
                 return await refused.hand_on(claim, inner)
             case control.Retry() if inner.after <= MAX_RETRY_DELAY_S:
                 return RetryLater(reason_text(inner.args[0]), int(inner.after * 1000))
             case control.Throttled() if inner.after <= MAX_RETRY_DELAY_S:
                 if not await self.services.mesh.limits.close(inner.limit, inner.after, claim.fields.get("key", "")):
-                    _log.warning("task=%s is throttled by %r, which is no limit of the mesh", claim.id, inner.limit)
+                    _log.warning(
+                        "task=%s raised Throttled for %r, but the mesh has no such limit", claim.id, inner.limit
+                    )
                 return RetryLater(reason_text(inner.args[0]), int(inner.after * 1000))
             case BoundaryError():
                 return self.dead(error_text(error), "boundary", error)

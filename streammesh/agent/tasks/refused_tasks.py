@@ -1,10 +1,11 @@
-"""Decides where a task goes that this agent refuses: to another agent, then to all, and it is never lost.
+"""Reassigns tasks that this agent refuses.
 
-A refused task goes to one healthy agent that offers its capability and has not refused it (the less loaded of two drawn
-at random); after the second refusal it goes to the queue of its capability, where any agent with a free slot claims it.
-Each hand-on is one script: the task has one owner at any time, and no failure is counted. It becomes a dead letter,
-`no_capable_agent`, when no live agent offers the capability, or when its deadline would pass before it could be offered
-again.
+A refused task goes to a healthy agent that offers the capability and has not refused it, chosen as the less loaded of
+two random candidates. After the second refusal, it returns to the capability's queue. Each move is one script, so the
+task always has one owner, and no failure is counted.
+
+The task becomes a dead letter (`no_capable_agent`) if no live agent offers the capability, or if its deadline would
+pass before it is offered again.
 """
 
 from __future__ import annotations
@@ -35,34 +36,34 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import reason_text
 from streammesh.wire.text_checks import truncated
 
-#: After so many refusals a task is no longer handed to a chosen agent.
-REFUSALS = 2
-#: The longest wait, in seconds, before a task that everybody refused is offered again; the first is half a second, then
-#: they double.
-LONGEST_WAIT = 30.0
-#: Seconds for a ``can_handle`` whose capability has no timeout.
-PATIENCE = 30.0
+#: After this many refusals, a task returns to the queue instead of going to a chosen agent.
+MAX_REFUSALS = 2
+#: The cap on the backoff, starting at 0.5 s, before a task that every agent refused is offered again.
+MAX_REOFFER_DELAY_S = 30.0
+#: Applies if the capability has no timeout.
+CAN_HANDLE_TIMEOUT_S = 30.0
 
 _log = logging.getLogger("streammesh.agent")
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """The load of this agent, for ``can_handle``: ``busy`` of ``slots`` are in use, with the slot of the task in
-    question."""
+    """The agent's load, as passed to `Agent.can_handle`.
+
+    ``busy`` of the agent's ``slots`` are in use, including the slot of the task being decided.
+    """
 
     slots: int
     busy: int
 
 
-def patience(handler: Handler) -> float:
-    """Seconds that the ``can_handle`` of a capability may take."""
-    return PATIENCE if handler.timeout is None else handler.timeout
+def can_handle_timeout(handler: Handler) -> float:
+    """Return the time limit in seconds for a capability's ``can_handle`` predicate."""
+    return CAN_HANDLE_TIMEOUT_S if handler.timeout is None else handler.timeout
 
 
 class RefusedTasks:
-    """Decides for the agent ``me``; ``predicates`` are the functions declared with ``can_handle``, ``closed`` the
-    capabilities that it withdraws."""
+    """Applies the ``can_handle`` ``predicates`` of the agent ``me``. ``closed`` lists withdrawn capabilities."""
 
     def __init__(
         self,
@@ -79,20 +80,20 @@ class RefusedTasks:
         self._slots = slots
         self._clock = clock
         self._closed = closed
-        #: The live agents, and when they were asked for (monotonic). One task reads them for all that ask meanwhile.
+        #: The live agents, and the monotonic time at which they were read.
         self._agents: list[AgentInfo] = []
-        self._looked = -math.inf
-        self._looking = asyncio.Lock()
+        self._agents_read_at = -math.inf
+        self._agents_lock = asyncio.Lock()
 
     def __contains__(self, capability: object) -> bool:
-        """Whether this agent may refuse its tasks."""
+        """Return whether this agent might refuse tasks of the capability."""
         return capability in self._predicates or capability in self._closed
 
     async def ask(self, claim: TaskClaim, handler: Handler | None, threads: Executor) -> None:
-        """Whether this agent does the task: raises Raised with a Refuse or Defer where it does not, and with any error
-        of the predicate.
+        """Return if this agent accepts the task. Otherwise raise Raised with a Refuse, a Defer or the predicate's
+        error.
 
-        The predicate may take as long as the handler, else PATIENCE; then the attempt is stopped, as by a timeout.
+        A predicate that exceeds `can_handle_timeout` stops the attempt like a handler timeout.
         """
         if handler is None:
             raise Raised(Refuse(f"{self._me} has no handler for capability {claim.capability!r}"))
@@ -101,18 +102,22 @@ class RefusedTasks:
         predicate = self._predicates.get(claim.capability)
         if predicate is None:
             return
-        # A payload of its own: the handler must not find what the predicate did to it.
+        # Decode a separate copy, so that the predicate cannot modify the handler's payload.
         payload = codec.decode_object(claim.fields.get("payload", ""))
         load = Load(self._slots.count, self._slots.running)
-        late = CallTimeout(
-            asyncio.get_running_loop(), patience(handler), self._slots.stop, claim, StopReason.CAN_HANDLE_TIMEOUT
+        timer = CallTimeout(
+            asyncio.get_running_loop(),
+            can_handle_timeout(handler),
+            self._slots.stop,
+            claim,
+            StopReason.CAN_HANDLE_TIMEOUT,
         )
         try:
             verdict = await call_function(
                 predicate, payload, load, threads=threads, left=partial(self._slots.give_up, claim)
             )
         finally:
-            late.cancel()
+            timer.cancel()
         if verdict is False or isinstance(verdict, Refuse | Defer):
             raise Raised(Refuse() if verdict is False else verdict)
         if verdict is not None and verdict is not True:
@@ -122,66 +127,73 @@ class RefusedTasks:
             )
 
     async def hand_on(self, claim: TaskClaim, refuse: Refuse | Defer) -> Outcome:
-        """The outcome of a task that this agent refused."""
+        """Return the outcome of a refused or deferred task."""
         if isinstance(refuse, Defer):
-            return self._later(claim, refuse.seconds, reason_text(refuse.args[0]))
-        why = truncated(f"refused by {self._me}: {reason_text(refuse.reason)}")
+            return self._defer(claim, refuse.seconds, reason_text(refuse.args[0]))
+        reason = truncated(f"refused by {self._me}: {reason_text(refuse.reason)}")
         before = claim.fields.get("refused", "").split()
         offering = await self._mesh.peers(claim.capability)
         if all(peer.id == self._me for peer in offering):
-            # Before a final answer: include agents that have just joined.
+            # Before giving up, check for agents that have just joined.
             offering = await self._mesh.peers(claim.capability, fresh=True)
         if not offering:
-            return self._dead(claim, f"no live agent offers {claim.capability} ({why})")
-        able = [peer for peer in offering if peer.willing and peer.id != self._me and peer.id not in before]
-        if able and len(before) + 1 < REFUSALS:
-            to = two_choices(able)
+            return self._dead(claim, f"no live agent offers {claim.capability} ({reason})")
+        candidates = [peer for peer in offering if peer.willing and peer.id != self._me and peer.id not in before]
+        if candidates and len(before) + 1 < MAX_REFUSALS:
+            to = two_choices(candidates)
             _log.info("agent=%s task=%s handed on to %s: %s", self._me, claim.id, to.id, refuse.reason)
-            return Delegate(why, to.id)
+            return Delegate(reason, to.id)
         if claim.stream == self._mesh.keys.inbox(self._me, claim.shard):
             # Any agent with a free slot claims it from the queue.
-            return Delegate(why, "")
+            return Delegate(reason, "")
         wait = refuse.retry_after
-        return self._later(claim, min(LONGEST_WAIT, 2.0 ** min(claim.attempt - 2, 10)) if wait is None else wait, why)
+        return self._defer(
+            claim, min(MAX_REOFFER_DELAY_S, 2.0 ** min(claim.attempt - 2, 10)) if wait is None else wait, reason
+        )
 
-    async def misfit(self, claim: TaskClaim, why: str, *, anybody: bool = False) -> Outcome | None:
-        """The outcome of a task whose payload the handler does not take, or whose function it cannot load: while a new
-        release is rolled out, an agent of another release may take it, or ``anybody`` else. None: nobody is there."""
+    async def misfit(self, claim: TaskClaim, reason: str, *, anybody: bool = False) -> Outcome | None:
+        """Reassign a task whose payload is invalid here, or whose handler cannot be loaded.
+
+        During a rollout, an agent with a different signature may accept it. With ``anybody``, any other agent
+        qualifies. Return None if there is no candidate.
+        """
         before = claim.fields.get("refused", "").split()
-        if len(before) + 1 >= REFUSALS:
+        if len(before) + 1 >= MAX_REFUSALS:
             return None
         asked = time.monotonic()
-        async with self._looking:
-            # Thousands of tasks may have the same fault: those that ask meanwhile share one look. An older one may lack
-            # the agent of a new release that has just begun.
-            if self._looked < asked:
-                looked = time.monotonic()
-                self._agents, self._looked = await self._mesh.registry.agents(), looked
-        known = {one.id: _parameters(one, claim.capability) for one in self._agents}
+        async with self._agents_lock:
+            # Thousands of tasks may fail alike, so concurrent callers share one read. An older read could miss an agent
+            # that has just started.
+            if self._agents_read_at < asked:
+                read_at = time.monotonic()
+                self._agents, self._agents_read_at = await self._mesh.registry.agents(), read_at
+        known = {peer.id: _parameter_hash(peer, claim.capability) for peer in self._agents}
         mine = known.get(self._me)
-        others = [one for one in self._agents if one.willing and one.id not in (self._me, *before) and known[one.id]]
-        able = [one for one in others if mine and (anybody or known[one.id] != mine)]
-        if not able:
+        others = [
+            peer for peer in self._agents if peer.willing and peer.id not in (self._me, *before) and known[peer.id]
+        ]
+        candidates = [peer for peer in others if mine and (anybody or known[peer.id] != mine)]
+        if not candidates:
             return None
-        to = two_choices(able)
-        _log.warning("agent=%s task=%s is left to %s, which has other code: %s", self._me, claim.id, to.id, why)
-        return Delegate(truncated(f"{self._me} could not take it: {why}"), to.id)
+        to = two_choices(candidates)
+        _log.warning("agent=%s task=%s is left to %s, which runs different code: %s", self._me, claim.id, to.id, reason)
+        return Delegate(truncated(f"{self._me} could not take it: {reason}"), to.id)
 
-    def _later(self, claim: TaskClaim, seconds: float, why: str) -> Outcome:
+    def _defer(self, claim: TaskClaim, seconds: float, reason: str) -> Outcome:
         if not 0 <= seconds <= 10**10:
-            raise ValueError(f"a task cannot be put off for {seconds} s")
+            raise ValueError(f"a task cannot be deferred for {seconds} s")
         if claim.deadline is not None and self._clock.now() + seconds * 1000 >= claim.deadline:
-            said = f"its deadline would pass before {claim.capability} could be offered again ({why})"
-            return self._dead(claim, said)
-        return RetryLater(truncated(why), int(seconds * 1000))
+            message = f"its deadline would pass before {claim.capability} could be offered again ({reason})"
+            return self._dead(claim, message)
+        return RetryLater(truncated(reason), int(seconds * 1000))
 
-    def _dead(self, claim: TaskClaim, said: str) -> Outcome:
-        log_dead(self._me, claim.id, claim.capability, claim.attempt, "no_capable_agent", said)
-        return Dead(said, "no_capable_agent")
+    def _dead(self, claim: TaskClaim, message: str) -> Outcome:
+        log_dead(self._me, claim.id, claim.capability, claim.attempt, "no_capable_agent", message)
+        return Dead(message, "no_capable_agent")
 
 
-def _parameters(agent: AgentInfo, capability: str) -> str:
-    """The digits of the agent's card for the parameters of a capability; '' where it does not offer it."""
+def _parameter_hash(agent: AgentInfo, capability: str) -> str:
+    """Return the hash of a capability's parameters from the agent's card, or '' if it does not offer it."""
     if capability not in agent.capabilities:
         return ""
     at = 4 * agent.capabilities.index(capability)

@@ -1,4 +1,4 @@
-"""Runs claimed tasks: the threads, processes and reports that their attempts share."""
+"""Starts task attempts, and owns the threads, processes and progress reports that they share."""
 
 from __future__ import annotations
 
@@ -34,16 +34,14 @@ from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.tasks.queue import Turn
 from streammesh.wire.error_text import error_text
 
-__all__ = [
-    "TaskExecutor",
-]
-
 _log = logging.getLogger("streammesh.agent")
 
 
 class TaskExecutor:
-    """Runs claimed tasks for the agent ``me``, and settles them by ``settler``; ``wakeup`` gets the time of each
-    retry, ``workers`` are the processes of handlers with isolation="process"."""
+    """Runs claimed tasks for the agent ``me``.
+
+    ``wakeup`` is told when each retry is due. ``workers`` run the handlers with ``isolation="process"``.
+    """
 
     def __init__(
         self,
@@ -94,18 +92,18 @@ class TaskExecutor:
             loop=asyncio.get_running_loop(),
             forwarded=self._forwarded,
             loop_calls=set(),
-            suspects=Suspects(partial(self._note_turn, "now"), partial(self._note_turn, "over")),
+            suspects=Suspects(partial(self._record_turn, "now"), partial(self._record_turn, "over")),
         )
 
     def start(self, claim: TaskClaim) -> None:
-        """Begin the work on a fresh entry."""
+        """Start an attempt for a claimed task."""
         _begin(self._services, claim)
 
     def starting(self, settler: Settler) -> Callable[[TaskClaim], None]:
-        """The same for claims of ``settler``, in its slots."""
+        """Return a function like `start` that uses ``settler`` and its slots."""
         return partial(_begin, replace(self._services, settler=settler))
 
-    async def _note_turn(self, turn: Turn, id: str, attempt: int) -> None:
+    async def _record_turn(self, turn: Turn, id: str, attempt: int) -> None:
         with suppress(MeshError):
             await self._mesh.queue.try_alone(self._me, id, attempt, turn)
 
@@ -128,14 +126,13 @@ class TaskExecutor:
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as error:
-            # Also errors of the user's code, which may run while a value is encoded.
+            # Encoding the value can run user code, which may raise anything.
             _log.warning("agent=%s task=%s progress not written: %s", self._me, id, error_text(error))
         finally:
             self._reporting.discard(id)
 
     async def close(self) -> None:
-        """End the worker processes, and close the threads; calls that still run end with the process, and what they run
-        on the loop with that."""
+        """Stop the worker processes and thread pool. Running threads and their loop calls are abandoned."""
         for task in self._services.loop_calls:
             listed(task)
         await self.horses.close()

@@ -1,10 +1,9 @@
-"""Moves tasks on that were sent to an agent while all its slots are busy.
+"""Reassigns tasks that are waiting in the inbox of a busy agent.
 
-A task that was sent to an id waits for that very agent. One whose agent was chosen (by a name, a strategy, an affinity,
-or because another one refused it) need not wait behind a long task: after a quarter of a second it goes to another
-agent that offers its capability and has a free slot (the less loaded of two drawn at random), never to one that it has
-been with, and after the second time to the queue of its capability, where any agent with a free slot claims it. Where
-no other agent offers it, it stays.
+A task addressed to an agent ID waits for that agent. A task that was routed by name, strategy, affinity or refusal
+moves after 0.25 s to another agent with a free slot that has not had it before. That agent is the less loaded of two
+random candidates. The second move returns the task to its capability's queue. If no other agent offers the capability,
+the task stays.
 """
 
 from __future__ import annotations
@@ -13,20 +12,19 @@ import asyncio
 import logging
 
 from streammesh.agent.claiming.claimer import Claimer
-from streammesh.agent.tasks.refused_tasks import REFUSALS
+from streammesh.agent.tasks.refused_tasks import MAX_REFUSALS
 from streammesh.client.mesh import Mesh
 from streammesh.routing.strategies import two_choices
 
-#: How often, in seconds, an agent without a free slot checks its inbox, and how long a task must have waited there.
-PACE = PATIENCE = 0.25
-#: About how many tasks are handed on in one step.
-LIMIT = 32
+CHECK_INTERVAL_S = MAX_INBOX_WAIT_S = 0.25
+#: The approximate number of tasks reassigned per check.
+BATCH_SIZE = 32
 
 _log = logging.getLogger("streammesh.agent")
 
 
 class TaskHandover:
-    """Hands on tasks of the agent ``me`` with its ``claims``; ``moved`` counts them."""
+    """Reassigns waiting tasks of the agent ``me``. ``moved`` counts them."""
 
     def __init__(self, mesh: Mesh, me: str, claims: Claimer) -> None:
         self._mesh = mesh
@@ -35,32 +33,34 @@ class TaskHandover:
         self.moved = 0
 
     async def loop(self) -> None:
-        """Check now and then while no slot is free, for ever; with a free slot this costs the server nothing."""
+        """Check the inbox periodically. Redis is only called while all slots are busy."""
         while True:
-            await asyncio.sleep(PACE)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             for shard in range(self._mesh.keys.shards):
                 if self._claims.slots.open <= 0 and not self._claims.slots.draining:
-                    await self._look(shard)
+                    await self._reassign_waiting(shard)
 
-    async def _look(self, shard: int) -> None:
+    async def _reassign_waiting(self, shard: int) -> None:
         keys = [self._mesh.keys.prefix(shard), self._mesh.keys.inbox(self._me, shard)]
-        # Running tasks are in the inbox too, before all waiting ones.
-        about = [self._me, int(PATIENCE * 1000), self._claims.slots.count + LIMIT]
-        waiting = await self._mesh.store.run("inbox_hand_on", keys, about)
+        # Running tasks are also in the inbox, ahead of the waiting ones.
+        args = [self._me, int(MAX_INBOX_WAIT_S * 1000), self._claims.slots.count + BATCH_SIZE]
+        waiting = await self._mesh.store.run("inbox_hand_on", keys, args)
         if not waiting:
             return
-        # Old loads would send work to agents that are full themselves.
+        # Stale load figures would send work to agents that are full too.
         peers = await self._mesh.peers(fresh=True)
         moves: list[str] = []
         for entry, id, capability, refused in waiting:
             before = refused.split()
-            others = [one for one in peers if capability in one.capabilities and one.willing and one.id != self._me]
-            able = [one for one in others if not one.full and one.id not in before]
-            if able and len(before) + 1 < REFUSALS:
-                moves += (entry, id, two_choices(able).id)
+            others = [
+                peer for peer in peers if capability in peer.capabilities and peer.willing and peer.id != self._me
+            ]
+            candidates = [peer for peer in others if not peer.full and peer.id not in before]
+            if candidates and len(before) + 1 < MAX_REFUSALS:
+                moves += (entry, id, two_choices(candidates).id)
             elif others:
                 moves += (entry, id, "")
         if moves:
-            moved = int(await self._mesh.store.run("inbox_hand_on", keys, [*about, *moves]))
+            moved = int(await self._mesh.store.run("inbox_hand_on", keys, [*args, *moves]))
             self.moved += moved
-            _log.info("agent=%s has no room and handed on %d tasks", self._me, moved)
+            _log.info("agent=%s has no free slot and reassigned %d tasks", self._me, moved)
