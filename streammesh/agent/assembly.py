@@ -11,14 +11,12 @@ from typing import Any
 
 from streammesh.agent.agent_card import AgentCard
 from streammesh.agent.claiming.claimer import Claimer
-from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
-from streammesh.agent.claiming.server_clock import ServerClock
+from streammesh.agent.claiming.counters import CountedTasks, UpkeepCounters
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.shard_reader import ShardReader
 from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.streams import MailStreams, RunStreams, TaskStreams
-from streammesh.agent.claiming.task_counts import CountedTasks
-from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
+from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
 from streammesh.agent.collaboration.bidder import Bidder, BidFunction
 from streammesh.agent.collaboration.builtin_messages import builtin_handlers, stops
 from streammesh.agent.collaboration.feed_reader import FeedReader

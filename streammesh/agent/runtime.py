@@ -19,8 +19,8 @@ from streammesh.agent.agent_card import AgentCard
 from streammesh.agent.assembly import Declared, Parts, assemble
 from streammesh.agent.claiming.claimed_entry import Claim, StopReason, TaskClaim
 from streammesh.agent.claiming.claimer import Claimer
-from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.slots import Slots
+from streammesh.agent.claiming.timing import ServerClock
 from streammesh.agent.collaboration.builtin_messages import BUILTIN
 from streammesh.agent.live_declarations import LiveDeclarations
 from streammesh.agent.liveness.heartbeat import Renewal

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim
+from streammesh.agent.claiming.counters import MAX_REPORT_BYTES, CountedTasks
 from streammesh.agent.claiming.outcome import Complete, Dead, Release
-from streammesh.agent.claiming.server_clock import ServerClock
-from streammesh.agent.claiming.task_counts import MAX_REPORT_BYTES, CountedTasks
+from streammesh.agent.claiming.timing import ServerClock
 from streammesh.wire.times import iso
 
 NOW = 1_800_000_000_000

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from streammesh import Agent, Mesh
-from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
+from streammesh.agent.claiming.counters import UpkeepCounters
 from streammesh.agent.liveness.disconnected_agents import VanishedAgents
 from tests.support.eventually import eventually
 from tests.support.programs import program

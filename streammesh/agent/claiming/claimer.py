@@ -15,8 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import Claim, RunClaim, TaskClaim
-from streammesh.agent.claiming.dead_letter_log import log_dead
-from streammesh.agent.claiming.outcome import Release
+from streammesh.agent.claiming.outcome import Release, log_dead
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.shard_reader import ShardReader
 from streammesh.agent.claiming.streams import MailStreams, ReadOrder, RunStreams, TaskStreams

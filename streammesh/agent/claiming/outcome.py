@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any, NamedTuple
+
+from streammesh.wire.error_text import exc_info
+
+_log = logging.getLogger("streammesh.agent")
 
 #: The operation name and its arguments.
 Args = tuple[str, Any, Any, Any]
@@ -117,3 +122,17 @@ class Ack(NamedTuple):
 
 
 Outcome = Complete | Fail | RetryLater | Rejection | Dead | Cancel | Expire | Release | Delegate | Ack
+
+
+def log_dead(
+    agent: str,
+    id: str,
+    capability: str,
+    attempt: int | str,
+    reason: str,
+    message: str,
+    error: BaseException | None = None,
+) -> None:
+    """Log a dead letter at ERROR level, with the traceback of ``error``. Scripts return ``id`` to ``message``."""
+    line = "agent=%s task=%s capability=%s attempt=%s dead (%s): %s"
+    _log.error(line, agent, id, capability, attempt, reason, message, exc_info=exc_info(error))

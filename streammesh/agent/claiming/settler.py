@@ -10,9 +10,9 @@ import logging
 from collections.abc import Iterable, Sequence
 
 from streammesh.agent.claiming.claimed_entry import Claim, TaskClaim
+from streammesh.agent.claiming.counters import CountedTasks
 from streammesh.agent.claiming.outcome import Complete, Dead, Outcome
 from streammesh.agent.claiming.slots import Slots
-from streammesh.agent.claiming.task_counts import CountedTasks
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, Forbidden, StoreUnavailable
 from streammesh.runtime.protected_tasks import unlisted

@@ -12,10 +12,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim
-from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
-from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.streams import TaskStreams
+from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
 from streammesh.agent.messages.message_threads import MessageThreads
 from streammesh.auctions.bid import Bid, CallForBids, Refusal
 from streammesh.client.mesh import Mesh

@@ -6,8 +6,8 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+from streammesh.agent.claiming.counters import UpkeepCounters
 from streammesh.agent.claiming.settler import Settler
-from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
 from streammesh.agent.collaboration.gossip import GossipLoop
 from streammesh.messaging.message import Message
 from streammesh.registry.registry import Card

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
+from streammesh.agent.claiming.timing import MaintenanceWakeup
 from streammesh.agent.messages.message_handlers import MessageHandlers
 from streammesh.agent.messages.message_threads import MessageThreads
 from streammesh.client.mesh import Mesh

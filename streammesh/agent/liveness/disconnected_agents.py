@@ -22,7 +22,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
+from streammesh.agent.claiming.counters import UpkeepCounters
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError, StoreUnavailable
 

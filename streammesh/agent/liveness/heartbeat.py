@@ -18,9 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from streammesh.agent.claiming.server_clock import ServerClock
-from streammesh.agent.claiming.task_counts import CountedTasks
-from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
+from streammesh.agent.claiming.counters import CountedTasks, UpkeepCounters
+from streammesh.agent.claiming.timing import ServerClock
 from streammesh.agent.runs.local_steps import blocking_step
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError

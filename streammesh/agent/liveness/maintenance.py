@@ -13,8 +13,8 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 
 from streammesh.agent.claiming.claimer import Claimer
-from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
-from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
+from streammesh.agent.claiming.counters import UpkeepCounters
+from streammesh.agent.claiming.timing import MaintenanceWakeup
 from streammesh.agent.liveness.sweep import Sweep
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError

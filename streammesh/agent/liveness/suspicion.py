@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import Mapping
 
-from streammesh.agent.claiming.upkeep_counters import UpkeepCounters
+from streammesh.agent.claiming.counters import UpkeepCounters
 from streammesh.client.mesh import Mesh
 from streammesh.registry.peer_suspicion import FailureDetector, SelfHealth
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from streammesh.agent.claiming.dead_letter_log import log_dead
+from streammesh.agent.claiming.outcome import log_dead
 from streammesh.errors import MeshError, StoreUnavailable
 from streammesh.registry.registry import Expired, Registry
 from streammesh.store.store import Store

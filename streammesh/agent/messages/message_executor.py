@@ -17,8 +17,8 @@ from functools import partial
 
 from streammesh.agent.claiming.claimed_entry import Claim, StopReason
 from streammesh.agent.claiming.outcome import Ack
-from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.settler import Settler
+from streammesh.agent.claiming.timing import ServerClock
 from streammesh.agent.messages.message_handlers import MessageHandlers, kind_of
 from streammesh.agent.messages.message_threads import MessageThreads
 from streammesh.errors import BoundaryError, InvalidPayload, PayloadError

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from streammesh.agent.claiming.server_clock import ServerClock
+from streammesh.agent.claiming.timing import ServerClock
 from streammesh.agent.messages.message_threads import MessageThreads
 from streammesh.client.mesh import Mesh
 from streammesh.declarations.signature import written

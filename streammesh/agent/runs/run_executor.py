@@ -10,11 +10,10 @@ from functools import partial
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import RunClaim, StopReason
-from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
 from streammesh.agent.claiming.outcome import Release
-from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.suspects import Suspects
+from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import Threads
 from streammesh.agent.runs.run_activation import ActivationServices, RunActivation

@@ -8,10 +8,9 @@ from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import Any
 
-from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
-from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.suspects import Suspects
+from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
 from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.agent.tasks.cross_shard_limits import ForwardedTasks
 from streammesh.agent.tasks.refused_tasks import RefusedTasks

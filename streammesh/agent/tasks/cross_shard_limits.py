@@ -11,8 +11,8 @@ from collections.abc import Coroutine
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim
-from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
 from streammesh.agent.claiming.outcome import Cancel, Complete, Dead, Expire, Outcome, Rejection, RetryLater
+from streammesh.agent.claiming.timing import MaintenanceWakeup
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
 from streammesh.runtime.protected_tasks import unlisted

@@ -8,8 +8,17 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass
 
 from streammesh.agent.claiming.claimed_entry import StopReason, TaskClaim
-from streammesh.agent.claiming.dead_letter_log import log_dead
-from streammesh.agent.claiming.outcome import Cancel, Dead, Expire, Fail, Outcome, Rejection, Release, RetryLater
+from streammesh.agent.claiming.outcome import (
+    Cancel,
+    Dead,
+    Expire,
+    Fail,
+    Outcome,
+    Rejection,
+    Release,
+    RetryLater,
+    log_dead,
+)
 from streammesh.agent.tasks.attempt_services import AttemptServices
 from streammesh.agent.tasks.refused_tasks import can_handle_timeout
 from streammesh.agent.tasks.runners import seconds_since_first_attempt

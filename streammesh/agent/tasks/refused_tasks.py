@@ -21,10 +21,9 @@ from functools import partial
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import StopReason, TaskClaim
-from streammesh.agent.claiming.dead_letter_log import log_dead
-from streammesh.agent.claiming.outcome import Dead, Delegate, Outcome, RetryLater
-from streammesh.agent.claiming.server_clock import ServerClock
+from streammesh.agent.claiming.outcome import Dead, Delegate, Outcome, RetryLater, log_dead
 from streammesh.agent.claiming.slots import Slots
+from streammesh.agent.claiming.timing import ServerClock
 from streammesh.client.mesh import Mesh
 from streammesh.handlers.handler import Handler
 from streammesh.registry.agent_info import AgentInfo

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Any, cast
 
 from streammesh.agent.claiming.claimed_entry import StopReason, TaskClaim
-from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.slots import Slots
+from streammesh.agent.claiming.timing import ServerClock
 from streammesh.errors import PayloadError
 from streammesh.handlers.around import ThreadHook, Work
 from streammesh.handlers.context import TaskContext

@@ -12,10 +12,9 @@ from functools import partial
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim
-from streammesh.agent.claiming.maintenance_wakeup import MaintenanceWakeup
-from streammesh.agent.claiming.server_clock import ServerClock
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.suspects import Suspects
+from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
 from streammesh.agent.tasks.attempt import Attempt
 from streammesh.agent.tasks.attempt_services import AttemptServices
 from streammesh.agent.tasks.chunk_writer import ChunkWriter

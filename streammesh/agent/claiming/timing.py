@@ -1,10 +1,25 @@
-"""The alarm clock of an agent's maintenance: any part that learns of a due time sets it."""
+"""The estimated server time, and the wakeup timer of the maintenance loop."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 import time
+
+
+class ServerClock:
+    """Estimates the Redis clock between heartbeats, so that deadlines do not depend on the host clock."""
+
+    def __init__(self, now_ms: float) -> None:
+        self.set(now_ms)
+
+    def set(self, now_ms: float) -> None:
+        """Record the server's current time in ms since the Unix epoch. Safe to call from any thread."""
+        self._ahead = now_ms - time.monotonic() * 1000
+
+    def now(self) -> float:
+        """Return the server's time in ms since the Unix epoch."""
+        return time.monotonic() * 1000 + self._ahead
 
 
 class MaintenanceWakeup:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from dataclasses import dataclass
 from datetime import datetime
 
 from streammesh.agent.claiming.claimed_entry import Claim, TaskClaim
@@ -16,7 +17,7 @@ from streammesh.agent.claiming.outcome import (
     Rejection,
     RetryLater,
 )
-from streammesh.agent.claiming.server_clock import ServerClock
+from streammesh.agent.claiming.timing import ServerClock
 from streammesh.store.lenient_replies import number, whole
 from streammesh.wire.task_statistics import BOUNDS, COUNTED
 
@@ -137,3 +138,14 @@ def _queued_at(claim: TaskClaim) -> float:
         return datetime.fromisoformat(claim.fields["at"]).timestamp() * 1000
     except (KeyError, ValueError, OverflowError):
         return number(claim.entry.partition("-")[0])
+
+
+@dataclass(slots=True)
+class UpkeepCounters:
+    """The sweeps, fired timers and failed heartbeats since the agent started."""
+
+    sweeps: int = 0
+    fired: int = 0
+    failed_beats: int = 0
+    #: The number of live agents at the last sweep.
+    live: int = 0
