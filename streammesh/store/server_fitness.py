@@ -40,8 +40,8 @@ def check_fit(
     mode = info.get("server_mode") or info.get("redis_mode")
     if other := next((name for name in _INCOMPATIBLE_SERVERS if name in info), ""):
         raise ServerUnfit(
-            f"the server at {where} is {_INCOMPATIBLE_SERVERS[other]} {info[other]}, which does not run scripts as Redis does; Redis "
-            "7.0 or Valkey 8 is needed"
+            f"the server at {where} is {_INCOMPATIBLE_SERVERS[other]} {info[other]}, which does not run scripts "
+            "as Redis does; Redis 7.0 or Valkey 8 is needed"
         )
     if int(info.get("redis_version", "0").split(".")[0]) < 7:
         raise ServerUnfit(f"the server at {where} is version {version}; Redis 7.0 or Valkey 8 is needed")

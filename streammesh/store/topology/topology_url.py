@@ -59,7 +59,8 @@ def topology_url(url: str) -> TopologyURL | None:
         raise InvalidURL(f"{min(sentinel_options)} is an option of redis+sentinel:// only")
     plain = [(name, value) for name, value in options if name not in (*_SENTINEL_OPTIONS, "map")]
     secure = _parse_sentinel_ssl(sentinel_options.get("sentinel_ssl", "true" if scheme == "rediss" else "false"))
-    sentinel_auth = f"{quote(sentinel_options.get('sentinel_username', ''))}:{quote(sentinel_options.get('sentinel_password', ''), safe='')}@"
+    username, password = (sentinel_options.get(name, "") for name in ("sentinel_username", "sentinel_password"))
+    sentinel_auth = f"{quote(username)}:{quote(password, safe='')}@"
     discovery_options = [(name, value) for name, value in plain if secure or not name.startswith("ssl_")]
     servers = _url(scheme, user + at, database, plain)
     return TopologyURL(
