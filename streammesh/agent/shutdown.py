@@ -7,6 +7,7 @@ import contextlib
 import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import Any
 
 from streammesh.agent.assembly import Parts
 from streammesh.agent.claiming.claimed_entry import Claim, StopReason
@@ -67,7 +68,7 @@ async def extend_grace(parts: Parts, loops: Loops, grace: float, stop: asyncio.E
             parts.run_executor.drain()
         await asyncio.wait(attempts)
 
-    waits = [unlisted(finish()), unlisted(stop.wait())]
+    waits: list[asyncio.Task[Any]] = [unlisted(finish()), unlisted(stop.wait())]
     try:
         await asyncio.wait(waits, timeout=extension, return_when=asyncio.FIRST_COMPLETED)
     finally:
