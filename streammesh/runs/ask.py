@@ -36,10 +36,10 @@ async def ask(
     """Ask a question, wait for the answer, and deserialize it. See `Run.ask`."""
     body, shape = _checked(question, options, schema, to)
     # Each generation has its own paths, so a late answer cannot reach a later question.
-    place = f"ask-{commands.cursor.start.generation}" if commands.cursor.start.generation else "ask"
-    path, name = commands.path(place), truncated(question.strip().partition("\n")[0], MAX_NAME_CHARS)
-    lasts = option_checks.seconds_left(timeout, "timeout", error=InvalidPayload) if timeout is not None else None
-    end = commands.loop.now + lasts if lasts is not None else None
+    path_name = f"ask-{commands.cursor.start.generation}" if commands.cursor.start.generation else "ask"
+    path, name = commands.path(path_name), truncated(question.strip().partition("\n")[0], MAX_NAME_CHARS)
+    duration = option_checks.seconds_left(timeout, "timeout", error=InvalidPayload) if timeout is not None else None
+    end = commands.loop.now + duration if duration is not None else None
     while True:
         left = max(1, int((end - commands.loop.now) * 1000)) if end is not None else 0
         given = {**({"to": to} if to else {}), **digested([question, body.get("options")])}
@@ -52,11 +52,11 @@ async def ask(
             if reworded and "options" in body and answer not in body["options"]:
                 raise ValueMismatch(f"{answer!r:.80} is no longer one of the options")
             return answer if shape is None else with_defaults(commands, path, shape.build, answer)
-        except ValueMismatch as misfit:
+        except ValueMismatch as error:
             # Only the workflow can run custom validators. An invalid answer does not fail the run: it asks again.
-            body["problem"] = truncated(str(misfit), MAX_NAME_CHARS)
-            path = commands.path(place)
-            commands.check_past(path, f"the answer to {question!r:.80} does not fit: {misfit}")
+            body["problem"] = truncated(str(error), MAX_NAME_CHARS)
+            path = commands.path(path_name)
+            commands.check_past(path, f"invalid answer to {question!r:.80}: {error}")
 
 
 def _check_wording(commands: Commands, path: str, name: str, digest: str | None) -> dict[str, Any] | None:
@@ -70,8 +70,8 @@ def _check_wording(commands: Commands, path: str, name: str, digest: str | None)
         return None
     if digest in commands.cursor.reworded:
         commands.mismatch(
-            f"the journal has the question {name!r} at path {commands.cursor.reworded[digest]!r}, and the code "
-            f"asks another question there and this one at {path!r}"
+            f"the journal has the question {name!r} at path {commands.cursor.reworded[digest]!r}, but the code "
+            f"now asks it at {path!r}, after a different question"
         )
     # A fork with a new input, or a replay without the run's ID, may build any text.
     if (

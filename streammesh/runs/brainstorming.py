@@ -1,17 +1,18 @@
-"""Solving a problem together: brainstorm, critique, vote, implement; a workflow that no crash can stop.
+"""A ready-made workflow in which agents solve a problem together: brainstorm, critique, vote and implement.
 
-    agent.workflow("solve")(solve)                                  # any agent may execute it
+    agent.workflow("solve")(solve)
     run = await mesh.start("solve", problem={"goal": "…"}, implement="build")
 
-Agents take part by these declarations:
+Agents take part through these declarations:
 
-    @agent.on("brainstorm")          {problem} -> an idea (any JSON), or None for none
-    @agent.on("critique")            {problem, ideas: [{id, author, idea}]} -> the critique (any JSON)
-    @agent.votes("solve")            a ballot: its options are ids of ideas, its payload is {problem, ideas, critiques}
+    @agent.on("brainstorm")          {problem} -> an idea (any JSON), or None
+    @agent.on("critique")            {problem, ideas: [{id, author, idea}]} -> a critique (any JSON)
+    @agent.votes("solve")            a ballot whose options are idea IDs and whose payload is {problem, ideas, critiques}
     @agent.capability("build")       {problem, idea, critiques} -> the result
 
-Each phase is one step of the run, so the agent that takes over the run goes on behind the last phase that was closed.
-The input of a phase does not change once its agents were asked: its hash stands in the result.
+Each phase is journaled, so after a crash the run resumes after the last completed phase. A phase's input does not
+change once agents have been asked, and the result includes its hash. Callers can catch the errors raised here in a
+replay, so their texts must not change.
 """
 
 from __future__ import annotations
@@ -44,37 +45,41 @@ async def solve(
     quorum: int | None = None,
     own: bool = False,
 ) -> dict[str, Any]:
-    """Solve ``problem`` with all agents that take part; may also be called in a workflow of your own.
+    """Solve ``problem`` with all participating agents. Declare it as a workflow, or call it from your own workflow.
 
-    ``brainstorm`` and ``critique`` are message types (critique=None: no such phase), ``topic`` that of the vote,
-    ``implement`` a capability (None: the idea is the result). ``at_least`` ideas and ``critiques`` have to come; a
-    phase ends when all have answered or died, ``stall`` seconds after the last of enough answers, or after ``timeout``
-    seconds. ``own=False``: nobody may choose its own idea. ``method``, ``tie`` and ``quorum`` as for `Run.vote`.
+    - ``brainstorm``, ``critique``: the message types of those phases. ``critique=None`` skips the critique.
+    - ``topic``: the topic of the vote. ``method``, ``tie`` and ``quorum`` are as in `Run.vote`.
+    - ``implement``: the capability that implements the winning idea. With None, the idea is the result.
+    - ``at_least``, ``critiques``: the minimum numbers of ideas and critiques.
+    - ``timeout``, ``stall``: a phase ends when every agent has answered or died, or after ``timeout`` seconds. Once
+      there are enough answers, it also ends ``stall`` seconds after the latest one.
+    - ``own``: whether an agent may vote for its own idea.
 
-    Returns {idea, ideas, critiques, owner, result, phases}. An idea is {id, author, idea}; ``owner`` is the agent that
-    got the task to implement it: its author, where that agent offers the capability (should the owner die, another one
-    that offers it does the work). A phase is {phase, inputs: a hash, asked, answered, silent, dead, refused, …}, the
-    middle four as lists of agents, refused with reasons.
-    Raises TooFewAnswers, StepFailed (nobody to ask), VoteError when the vote comes to no decision.
+    Returns a dict with ``idea``, ``ideas``, ``critiques``, ``owner``, ``result`` and ``phases``. Each idea has ``id``,
+    ``author`` and ``idea``. ``owner`` is the agent that was given the implementation: the idea's author, if that agent
+    offers the capability. If the owner dies, another agent takes over. Each phase has its name (``phase``), the hash of
+    its ``inputs``, the agent lists ``asked``, ``answered``, ``silent`` and ``dead``, and ``refused`` with reasons.
+
+    Raises TooFewAnswers, StepFailed if there is no agent to ask, or VoteError if there is no idea or no decision.
     """
     phases: list[dict[str, Any]] = []
-    gathered = partial(_gathered, run, phases, timeout, stall)
-    answers = await gathered("brainstorm", brainstorm, {"problem": problem}, at_least)
+    collect = partial(_collect_phase, run, phases, timeout, stall)
+    answers = await collect("brainstorm", brainstorm, {"problem": problem}, at_least)
     ideas = [{"id": f"idea-{n}", "author": author, "idea": idea} for n, (author, idea) in enumerate(answers, 1)]
     if not ideas:
         raise VoteError(f"solving {run.id}: all who were asked answered, and none had an idea")
-    said: list[tuple[str, Any]] = []
+    responses: list[tuple[str, Any]] = []
     if critique is not None:
-        said = await gathered("critique", critique, {"problem": problem, "ideas": ideas}, critiques)
-    remarks = [{"author": author, "said": text} for author, text in said]
-    papers = {"problem": problem, "ideas": ideas, "critiques": remarks}
+        responses = await collect("critique", critique, {"problem": problem, "ideas": ideas}, critiques)
+    remarks = [{"author": author, "said": text} for author, text in responses]
+    material = {"problem": problem, "ideas": ideas, "critiques": remarks}
     rules = VoteOptions(topic=topic, method=method, tie=tie, quorum=quorum, deadline=timeout)
-    chosen = await _chosen(run, phases, papers, rules, own=own)
-    owner, result = await _implemented(run, phases, papers, chosen, implement)
+    chosen = await _vote_phase(run, phases, material, rules, own=own)
+    owner, result = await _implement_phase(run, phases, material, chosen, implement)
     return {"idea": chosen, "ideas": ideas, "critiques": remarks, "owner": owner, "result": result, "phases": phases}
 
 
-async def _gathered(
+async def _collect_phase(
     run: Run,
     phases: list[dict[str, Any]],
     timeout: float,
@@ -82,31 +87,31 @@ async def _gathered(
     phase: str,
     type: str,
     payload: dict[str, Any],
-    least: int,
+    at_least: int,
 ) -> list[tuple[str, Any]]:
-    """One phase in which all are asked: (agent, answer) of those who had one."""
+    """Ask all agents, and return the (agent, answer) pairs whose answer is not None."""
     run.set_status(phase=phase)
-    got = await run.collect(type, payload, at_least=least, timeout=timeout, stall=stall)
-    phases.append({"phase": phase, "inputs": hashed(payload), **heard(got)})
-    return [(agent, said) for agent, said in got.responses if said is not None]
+    collected = await run.collect(type, payload, at_least=at_least, timeout=timeout, stall=stall)
+    phases.append({"phase": phase, "inputs": _input_hash(payload), **_participation(collected)})
+    return [(agent, answer) for agent, answer in collected.responses if answer is not None]
 
 
-async def _chosen(
-    run: Run, phases: list[dict[str, Any]], papers: dict[str, Any], rules: VoteOptions, *, own: bool
+async def _vote_phase(
+    run: Run, phases: list[dict[str, Any]], material: dict[str, Any], rules: VoteOptions, *, own: bool
 ) -> dict[str, Any]:
-    """The idea that the vote is for."""
+    """Hold the vote, and return the winning idea."""
     run.set_status(phase="vote")
-    ideas: list[dict[str, Any]] = papers["ideas"]
+    ideas: list[dict[str, Any]] = material["ideas"]
     if len(ideas) == 1:
         return ideas[0]
     barred = {} if own else {str(idea["author"]): [str(idea["id"])] for idea in ideas}
     options = [str(idea["id"]) for idea in ideas]
-    rules["payload"], rules["barred"] = papers, barred
+    rules["payload"], rules["barred"] = material, barred
     decision = await run.vote("Which idea is to be implemented?", options, **rules)
     phases.append(
         {
             "phase": "vote",
-            "inputs": hashed(papers),
+            "inputs": _input_hash(material),
             "vote": decision.id,
             "outcome": decision.outcome,
             "winner": decision.winner,
@@ -123,29 +128,29 @@ async def _chosen(
     return next(idea for idea in ideas if idea["id"] == decision.winner)
 
 
-async def _implemented(
-    run: Run, phases: list[dict[str, Any]], papers: dict[str, Any], chosen: dict[str, Any], implement: str | None
+async def _implement_phase(
+    run: Run, phases: list[dict[str, Any]], material: dict[str, Any], chosen: dict[str, Any], implement: str | None
 ) -> tuple[str, Any]:
-    """The agent that got the task to implement the idea, and the result; without such a task '' and the idea."""
+    """Implement the idea, and return the owner and the result. Without a capability, return '' and the idea."""
     if implement is None:
         return "", chosen["idea"]
     run.set_status(phase="implement")
-    work = {"problem": papers["problem"], "idea": chosen["idea"], "critiques": papers["critiques"]}
-    able = await run.agents(implement)
+    work = {"problem": material["problem"], "idea": chosen["idea"], "critiques": material["critiques"]}
+    candidates = await run.agents(implement)
     author = str(chosen["author"])
-    owner = author if author in able else run.random().choice(able) if able else ""
-    phases.append({"phase": "implement", "inputs": hashed(work), "owner": owner})
+    owner = author if author in candidates else run.random().choice(candidates) if candidates else ""
+    phases.append({"phase": "implement", "inputs": _input_hash(work), "owner": owner})
     return owner, await run.call(implement, work, to=owner or None)
 
 
-def heard(got: Collected) -> dict[str, Any]:
-    """The agents that were asked, that answered, and that did not."""
-    answered = [agent for agent, _ in got.responses]
-    absent = {"silent": list(got.silent), "dead": list(got.dead), "refused": dict(got.refused)}
-    asked = sorted([*answered, *got.silent, *got.dead, *got.refused])
-    return {"asked": asked, "answered": answered, **absent, "reason": got.reason}
+def _participation(collected: Collected) -> dict[str, Any]:
+    """List the agents that were asked, that answered, and that did not."""
+    answered = [agent for agent, _ in collected.responses]
+    absent = {"silent": list(collected.silent), "dead": list(collected.dead), "refused": dict(collected.refused)}
+    asked = sorted([*answered, *collected.silent, *collected.dead, *collected.refused])
+    return {"asked": asked, "answered": answered, **absent, "reason": collected.reason}
 
 
-def hashed(inputs: dict[str, Any]) -> str:
-    """A hash that is the same for the same inputs, on every agent."""
+def _input_hash(inputs: dict[str, Any]) -> str:
+    """Return a hash of the inputs that is the same on every agent."""
     return sha256(codec.encode(inputs, sort=True)).hexdigest()[:16]

@@ -1,4 +1,4 @@
-"""The ids of the tasks and children that a run starts: the run's id, a mark, and the path of the step."""
+"""Derives the IDs of a run's tasks and children from the run's ID and the step's path."""
 
 from __future__ import annotations
 
@@ -6,31 +6,28 @@ import uuid
 
 from streammesh.wire.names import check_id, known_id
 
-#: The most characters of a task's or child's id.
-LONGEST_TASK = 128
+#: The maximum length of a task or child ID.
+MAX_ID_CHARS = 128
 
 
-def child_id(run: str, path: str, life: str = "", generation: int = 0, longest: int = LONGEST_TASK) -> str:
-    """The id of the task or child that the command at ``path`` of the run makes in this ``life`` and ``generation`` of
-    it.
-    """
-    # Paths repeat in each life and generation of a run. Ids may not: the server would know the task already, and never
-    # answer.
+def child_id(run: str, path: str, life: str = "", generation: int = 0, longest: int = MAX_ID_CHARS) -> str:
+    """Return the ID of the task or child that the command at ``path`` starts."""
+    # Paths repeat in each life and generation. A repeated ID would be taken for a duplicate and never be answered.
     if life:
         id = f"{run}~{life}.{generation}/{path}" if generation else f"{run}~{life}/{path}"
     else:
-        # Random ids, and journals that were written before runs had lives.
+        # Used for random seeds, and by older journals that have no life.
         id = f"{run}:g{generation}:{path}" if generation else f"{run}:{path}"
     if len(id) > longest:
-        # The part that decides the shard is never cut (`check_run_id` leaves room for it).
+        # This never cuts the part that selects the shard, because `check_run_id` leaves room for it.
         id = f"{run[: longest - 33]}{'~' if life else ':'}{uuid.uuid5(uuid.NAMESPACE_URL, id).hex}"
     return id
 
 
 def named_child(run: str, id: str, life: str = "") -> str:
-    """The id of the child that the run calls ``id`` itself. Raises InvalidName."""
-    # A name with a colon has another mark: the child `y` of `o:x` is not the child `x:y` of `o`. A journal without a
-    # life was written when both had the same mark.
+    """Return the full ID of a child that the workflow named ``id``. Raises InvalidName."""
+    # A name with a colon gets another separator, so that child `y` of `o:x` differs from child `x:y` of `o`.
+    # Older journals, which have no life, always use a colon.
     id = check_id(id, "id of the child")
-    mark = "/" if ":" in id and life else ":"
-    return known_id(f"{run}{mark}{id}", "id of the child")
+    separator = "/" if ":" in id and life else ":"
+    return known_id(f"{run}{separator}{id}", "id of the child")

@@ -1,7 +1,7 @@
-"""Finds runs that wait for something that no longer exists: a task, child or timer, or the run's own wake-up.
+"""Finds runs that wait for a task, child, timer or wake-up that no longer exists.
 
-No script causes this; people who delete keys do, and servers that lose data. The sweep checks some runs each time, and
-all of them in turn, and ends the wait: the step fails with a text that says why, and the workflow decides.
+Only deleted keys and data loss cause this. Each maintenance sweep checks the next batch of runs and fails such steps
+with an explanation, which the workflow can handle.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from streammesh.store.lenient_replies import fields_of, list_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-#: About how many keys one check reads, and about how many open commands it asks about.
-LOOKED, ASKED = 500, 2000
+#: The approximate number of keys and open commands that one check reads.
+KEYS_PER_CHECK, COMMANDS_PER_CHECK = 500, 2000
 #: Seconds between two checks of a shard, by any agent.
-INTERVAL = 1.0
-#: The most runs and open commands that `LostWaits.lost` checks.
-BOUND = 2000
-#: The most runs and workflows that `LostWaits.parked` looks at.
-LISTED = 1000
+CHECK_INTERVAL_S = 1.0
+#: The limit on the runs and open commands that `LostWaits.lost` checks.
+MAX_CHECKED = 2000
+#: The limit on the runs and workflows that `LostWaits.parked` scans.
+MAX_LISTED = 1000
 
 
 class LostWaits:
@@ -31,35 +31,46 @@ class LostWaits:
         self._store = store
         self._keys = keys
 
-    async def mend(self, shard: int, live: Sequence[str], interval: float = INTERVAL) -> list[tuple[str, str]]:
-        """Check the next runs of a shard and end each wait for a lost thing: returns (run, lost thing) pairs. One
-        bounded script.
+    async def mend(self, shard: int, live: Sequence[str], interval: float = CHECK_INTERVAL_S) -> list[tuple[str, str]]:
+        """Check a shard's next batch of runs, end their lost waits, and return (run, lost target) pairs.
 
-        ``live`` are the live agents: a run that one of them holds needs no wake-up.
+        ``live`` lists the live agents. A run that one of them holds needs no wake-up.
         """
         flat = await self._store.run(
-            "run_audit", [self._keys.prefix(shard)], [LOOKED, int(interval * 1000), ASKED, *live]
+            "run_audit", [self._keys.prefix(shard)], [KEYS_PER_CHECK, int(interval * 1000), COMMANDS_PER_CHECK, *live]
         )
         return list(zip(flat[::2], flat[1::2], strict=True))
 
     async def parked(self, limit: int = 500) -> list[RunRecord]:
-        """Up to ``limit`` parked runs of each shard, those that were started last, with all their fields."""
+        """Return the records of up to ``limit`` of the newest parked runs in each shard."""
         ids: list[str] = []
         for shard in range(self._keys.shards):
-            asked = (LISTED, limit, LISTED, "", "", " parked ", 0, "state", "started_at", "capability", "version")
-            _, rows = await self._store.view("run_list", self._keys.prefix(shard), *asked)
+            args = (
+                MAX_LISTED,
+                limit,
+                MAX_LISTED,
+                "",
+                "",
+                " parked ",
+                0,
+                "state",
+                "started_at",
+                "capability",
+                "version",
+            )
+            _, rows = await self._store.view("run_list", self._keys.prefix(shard), *args)
             ids += [str(row[0]) for row in rows]
         heads = await self._store.commands([("HGETALL", self._keys.run(id)) for id in ids])
         return [RunRecord(id, fields_of(flat)) for id, flat in zip(ids, heads, strict=True) if list_of(flat)]
 
     def idle(self, heads: Sequence[RunRecord]) -> Mapping[str, str]:
-        """The parked runs that wait for something that can never come: run -> file and line."""
+        """Return the file and line, by run ID, of each parked run whose wait can never end."""
         found = {head.id: head.fields.get("waits", "") for head in heads if head.state == "parked"}
-        return {run: codec.decode(said) for run, said in found.items() if said.startswith('"')}
+        return {run: codec.decode(waits) for run, waits in found.items() if waits.startswith('"')}
 
     async def lost(self, heads: Sequence[RunRecord]) -> Mapping[str, list[str]]:
-        """The lost things that each parked run still waits for, in words: run -> list of them. Changes nothing."""
-        asked: list[tuple[str, str]] = []
+        """Describe the lost targets that each parked run waits for, by run ID, without changing anything."""
+        targets: list[tuple[str, str]] = []
         commands: list[tuple[str, ...]] = []
         for head in heads:
             due = self._keys.due(self._keys.shard_of(head.id))
@@ -68,22 +79,22 @@ class LostWaits:
                 name = rest.partition(" ")[0]
                 match kind:
                     case "timer":
-                        asked.append((head.id, f"timer {path}"))
+                        targets.append((head.id, f"timer {path}"))
                         commands.append(("ZSCORE", due, f"run {head.id} {path}"))
                     case "task":
-                        asked.append((head.id, f"task {name}"))
+                        targets.append((head.id, f"task {name}"))
                         commands.append(("EXISTS", self._keys.task(name)))
                     case "child":
-                        asked.append((head.id, f"run {name}"))
+                        targets.append((head.id, f"run {name}"))
                         commands.append(("EXISTS", self._keys.run(name)))
                     case "vote" | "auction":
-                        asked.append((head.id, f"{kind} {name}"))
-                        at = self._keys.vote(name) if kind == "vote" else self._keys.auction(name)
-                        commands.append(("EXISTS", at))
-            if len(commands) > BOUND:
+                        targets.append((head.id, f"{kind} {name}"))
+                        key = self._keys.vote(name) if kind == "vote" else self._keys.auction(name)
+                        commands.append(("EXISTS", key))
+            if len(commands) > MAX_CHECKED:
                 break
         found: dict[str, list[str]] = {}
-        for (run, what), reply in zip(asked, await self._store.commands(commands), strict=True):
+        for (run, what), reply in zip(targets, await self._store.commands(commands), strict=True):
             if reply is None or reply == 0:
                 found.setdefault(run, []).append(what)
         return found

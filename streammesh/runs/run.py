@@ -29,7 +29,7 @@ from streammesh.declarations.generic_results import returned_by_call
 from streammesh.declarations.signature import Arguments, asked_shape
 from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidVote, StepFailed
 from streammesh.runs.ask import ask
-from streammesh.runs.child_ids import LONGEST_TASK, child_id, named_child
+from streammesh.runs.child_ids import MAX_ID_CHARS, child_id, named_child
 from streammesh.runs.engine import input_digest
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.input_digest import digested
@@ -623,7 +623,7 @@ class Run:
             self._commands.cursor.start.seed, self._commands.path(name), "", self._commands.cursor.start.generation
         )
 
-    def _child_id(self, path: str, longest: int = LONGEST_TASK) -> str:
+    def _child_id(self, path: str, longest: int = MAX_ID_CHARS) -> str:
         return child_id(
             self.id, path, self._commands.cursor.start.life, self._commands.cursor.start.generation, longest
         )

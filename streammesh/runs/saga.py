@@ -54,7 +54,10 @@ class _Compensation(NamedTuple):
 
 
 class Saga:
-    """The compensations that run in reverse order if an exception leaves the block of `Run.saga`."""
+    """The compensations of a `Run.saga` block. If an exception leaves the block, they run in reverse order.
+
+    Call `undo` after each step that may have to be reversed.
+    """
 
     def __init__(
         self,
@@ -97,14 +100,15 @@ class Saga:
     def undo(self, step: str | Callable[..., Any] | Callee[..., Any], /, *args: Any, **kwargs: Any) -> None:
         """Register a compensation for the step that has just finished.
 
-        ``saga.undo("refund", payment=p)`` runs a task, as `Run.call` does; so does a declared function.
-        ``saga.undo(run.step, gateway.refund, p)`` runs a local step. You can omit ``run.step`` for a module-level
-        function or a method of an object that outlives the run, if the arguments are data or such objects. These
-        compensations receive their arguments as they are now. Any other function, such as a lambda, is workflow code:
-        it is called and awaited in every replay.
+        - ``saga.undo("refund", payment=p)`` runs a task, as `Run.call` does. You can also pass a declared function.
+        - ``saga.undo(run.step, gateway.refund, p)`` runs a local step. You can omit ``run.step`` for a module-level
+          function or a method of an object that outlives the run, if the arguments are data or such objects.
+        - Any other function, such as a lambda, is workflow code. It is called and awaited in every replay.
 
-        If the block has already failed, the compensation runs immediately. Raises ConfigError if the block has already
-        succeeded, and ConfigError or InvalidPayload if the arguments are invalid.
+        Tasks and local steps receive their arguments as they were when you called `undo`. If the block has already
+        failed, the compensation runs immediately.
+
+        Raises ConfigError if the block has already succeeded, and ConfigError or InvalidPayload for invalid arguments.
         """
         if self.over and not self.undone:
             raise ConfigError(

@@ -1,7 +1,6 @@
-"""Writes that a workflow commits together with its journal: the allowed commands and keys.
+"""Implements `Run.redis`: validates the writes that a workflow commits together with its journal.
 
-The lists of commands here and in ``lua/run_commit.lua`` must be equal; the script also names the type that each command
-needs.
+The allowed commands must match the list in ``lua/run_commit.lua``, which also has each command's key type.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ from streammesh.runs.engine.cpython.asyncio_tasks import cancel_again, take_canc
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.outbox import Effect
 
-#: Commands that write to one key, their first argument, and whose reply fits into JSON.
+#: Commands that write only the key in their first argument, and whose reply can be stored as JSON.
 _NAMES = """
 SET SETNX SETEX PSETEX APPEND INCR INCRBY INCRBYFLOAT DECR DECRBY HSET HSETNX HDEL HINCRBY HINCRBYFLOAT LPUSH RPUSH LREM
 LTRIM SADD SREM ZADD ZINCRBY ZREM XADD DEL EXPIRE PEXPIRE PERSIST
 """
 COMMANDS = frozenset(_NAMES.split())
-#: The limits of one call, and the most arguments of one command.
-MAX_WRITES, MAX_BYTES, MAX_WORDS = 100, 256 * 1024, 1000
+#: The limits of one call, and the maximum number of arguments of one command.
+MAX_WRITES, MAX_BYTES, MAX_ARGUMENTS = 100, 256 * 1024, 1000
 
 
 async def write(commands: Commands, prefix: str, writes: Sequence[Sequence[Any]]) -> list[Any]:
@@ -53,9 +52,9 @@ async def write(commands: Commands, prefix: str, writes: Sequence[Sequence[Any]]
 
 
 def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
-    """The words of ``writes`` for `run_commit`: their number, then for each the number of its words and these.
+    """Flatten ``writes`` for `run_commit`: their count, then each write's length and arguments.
 
-    Raises InvalidPayload: an unknown command, a key that does not begin with ``prefix``, a value that is no text or
+    Raises InvalidPayload for an unsupported command, a key without ``prefix``, or a value that is not a string or
     number.
     """
     if not 0 < len(writes) <= MAX_WRITES:
@@ -66,7 +65,7 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
     for write in writes:
         if isinstance(write, str | bytes) or len(write) < 2:
             raise InvalidPayload(f"{write!r} is no write; expected a tuple such as ('SET', run.key('stock'), 5)")
-        name, key = _word(write[0]).upper(), write[1]
+        name, key = _argument(write[0]).upper(), write[1]
         if name not in COMMANDS:
             raise InvalidPayload(f"run.redis cannot do {name}; it can do {' '.join(sorted(COMMANDS))}")
         if not isinstance(key, str) or not key.startswith(prefix) or key == prefix:
@@ -75,9 +74,9 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
             )
         if name == "DEL" and len(write) > 2:
             raise InvalidPayload("run.redis deletes one key with each DEL")
-        words = [name, key, *(_word(value) for value in write[2:])]
-        if len(words) > MAX_WORDS:
-            raise InvalidPayload(f"{name} has {len(words)} words, {MAX_WORDS} are allowed; use several")
+        words = [name, key, *(_argument(value) for value in write[2:])]
+        if len(words) > MAX_ARGUMENTS:
+            raise InvalidPayload(f"{name} has {len(words)} words, {MAX_ARGUMENTS} are allowed; use several")
         flat += (str(len(words)), *words)
     size = sum(len(word.encode()) for word in flat)
     if size > MAX_BYTES:
@@ -85,7 +84,7 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
     return flat
 
 
-def _word(value: Any) -> str:
+def _argument(value: Any) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         raise InvalidPayload(f"{value!r} is neither text nor a number; encode it, for example as JSON")
     if value != value:

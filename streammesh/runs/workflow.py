@@ -38,7 +38,7 @@ R = TypeVar("R")
 
 
 class WorkflowDecorator(Protocol):
-    """The decorator of `Agent.workflow`: it declares a function. Callers do not give its first parameter, the Run."""
+    """The decorator that `Agent.workflow` returns. Callers of the declared function omit its `Run` parameter."""
 
     def __call__(
         self, function: Callable[Concatenate[Run, P], Coroutine[Any, Any, R]], /
@@ -54,8 +54,8 @@ class Workflow:
     function: Callable[..., Awaitable[Any]]
     takes: Arguments
     #: Mutable defaults, such as []. Each execution gets a copy, so a replay does not see earlier changes.
-    changeable: Mapping[str, Any]
-    #: How long a run is kept after its end, in seconds.
+    mutable_defaults: Mapping[str, Any]
+    #: Seconds to keep a finished run.
     retention: float = RUN_RETENTION
 
     @staticmethod
@@ -79,16 +79,16 @@ class Workflow:
         check_unions(f"workflow {name!r}", function, takes)
         if takes.injected:
             raise ConfigError(
-                f"workflow {name!r}: {takes.injected[0][0]!r} is injected, and a workflow cannot have it: it would be "
-                "another one in a replay; take it in the steps"
+                f"workflow {name!r}: {takes.injected[0][0]!r} is injected, which a workflow does not allow because "
+                "the value could differ in a replay; inject it into a step instead"
             )
         for parameter, shape in takes.shapes:
             if check := next(filter(None, map(lapsing_check, shape.pydantic)), ""):
                 raise ConfigError(
-                    f"workflow {name!r}: {parameter!r} has a {check}; each replay checks the input again, and later it "
-                    "would not fit. Annotate it with datetime, date or Path, and check it where the run is started"
+                    f"workflow {name!r}: {parameter!r} has a {check}; each replay validates the input again, so the "
+                    "check would fail later. Annotate it with datetime, date or Path, and check it before the start"
                 )
-        return Workflow(name, version, function, takes, _changeable(function), retention)
+        return Workflow(name, version, function, takes, _mutable_defaults(function), retention)
 
     def begin(self, execution: Execution, run: Run, input: Mapping[str, Any]) -> Coroutine[Any, Any, Any]:
         """Create the coroutine of one execution. Raises InvalidPayload if the input is invalid."""
@@ -103,20 +103,20 @@ class Workflow:
 
     def _bind(self, input: Mapping[str, Any]) -> dict[str, Any]:
         given = self.takes.bind(dict(input), "input", f"workflow {self.name}")
-        return {name: deepcopy(value) for name, value in self.changeable.items()} | given
+        return {name: deepcopy(value) for name, value in self.mutable_defaults.items()} | given
 
     def written(self, result: Any) -> bytes:
-        """Its result as JSON. Raises PayloadError."""
+        """Serialize a result as JSON. Raises PayloadError."""
         return written(self.function, result, "result of the run")
 
     @property
     def about(self) -> str:
-        """The first line of its docstring."""
+        """The first line of the workflow's docstring."""
         return (inspect.getdoc(self.function) or "").partition("\n")[0]
 
     @property
     def stream(self) -> str:
-        """Its name in ``{mesh}:runs:<workflow>``."""
+        """The workflow's name in the key ``{mesh}:runs:<workflow>``."""
         return self.name if self.version == 1 else f"{self.name}@{self.version}"
 
 
@@ -128,7 +128,7 @@ def _may_be_run(annotation: Any) -> bool:
     return not isinstance(kind, type) or issubclass(Run, kind) or getattr(kind, "_is_protocol", False)
 
 
-def _changeable(function: Callable[..., Any]) -> Mapping[str, Any]:
+def _mutable_defaults(function: Callable[..., Any]) -> Mapping[str, Any]:
     """Return the default values that each run gets a copy of.
 
     Sentinels, module-level clients and arguments of a partial are shared instead, and are marked as long-lived.
@@ -144,15 +144,15 @@ def _changeable(function: Callable[..., Any]) -> Mapping[str, Any]:
     for name, parameter in signature_of(function).parameters.items():
         if (default := parameter.default) is parameter.empty or type(default) in FIXED:
             continue
-        others = chain(known, *([*attributes_of(one).values()] for one in known))
-        if not _is_data(default) and (type(default) is object or any(one is default for one in others)):
+        others = chain(known, *([*attributes_of(value).values()] for value in known))
+        if not _is_data(default) and (type(default) is object or any(other is default for other in others)):
             shared.append(default)
             continue
         with suppress(Exception):
             if deepcopy(default) is not default:
                 found[name] = default
-    for one in {outer, inner} if shared and type(outer) is type(inner) is FunctionType else ():
-        setattr(one, LASTING, (*getattr(one, LASTING, ()), *shared))
+    for target in {outer, inner} if shared and type(outer) is type(inner) is FunctionType else ():
+        setattr(target, LASTING, (*getattr(target, LASTING, ()), *shared))
     return found
 
 
@@ -174,13 +174,13 @@ def shapes(workflows: Iterable[Workflow]) -> str:
     An agent hands an invalid value over to agents with another checksum, whose code may accept it.
     """
     found: dict[str, str] = {}
-    for one in workflows:
-        found[one.stream] = one.takes.usage()
-        names = getattr(inspect.unwrap(one.function), "__globals__", {})
-        # Also `models.Order`.
-        scopes = [names, *(vars(one) for one in list(names.values()) if issubclass(type(one), ModuleType))]
-        # Neither `isinstance` nor `hash`: a proxy, or the metaclass of a library, would be asked, and may raise.
-        kinds = {id(one): one for scope in scopes for one in list(scope.values()) if issubclass(type(one), type)}
+    for workflow in workflows:
+        found[workflow.stream] = workflow.takes.usage()
+        names = getattr(inspect.unwrap(workflow.function), "__globals__", {})
+        # Include the classes of imported modules, such as `models.Order`.
+        scopes = [names, *(vars(value) for value in list(names.values()) if issubclass(type(value), ModuleType))]
+        # Avoid `isinstance` and `hash`, which call into proxies and metaclasses that may raise.
+        kinds = {id(kind): kind for scope in scopes for kind in list(scope.values()) if issubclass(type(kind), type)}
         for kind in kinds.values():
             with suppress(Exception):
                 if fields := inspect.get_annotations(kind):

@@ -75,7 +75,7 @@ def test_an_answer_counts_that_came_while_no_agent_was_alive(cli: Cli, spawn: Sp
     cli.ok("inbox", "answer", "r7/ask.0", "refuse", "--by", "jane")
     second = cli("inbox", "answer", "r7/ask.0", "refund", "--by", "bob")
     assert (second.code, second.out) == (6, "")
-    assert "jane has answered question r7/ask.0 already" in second.err
+    assert "jane has already answered question r7/ask.0" in second.err
     spawn("agent", "--app", APP)
     assert cli.ok("run", "wait", "r7", "--timeout", "20s").json == ["refuse"]
 

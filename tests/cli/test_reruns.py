@@ -70,7 +70,7 @@ def test_replay_knows_where_a_parked_run_waits_for_a_signal(press: Cli) -> None:
     in_state(press, "drafted", "parked")
     assert "the code waits" in press.ok("run", "replay", "drafted", "--app", PRESS, "--prefixes").out
     other = press("run", "replay", "drafted", "--app", "tests.cli.press:changed")
-    assert (other.code, "the code ends where an earlier execution went on" in other.err) == (1, True)
+    assert (other.code, "the code ends where an earlier execution continued" in other.err) == (1, True)
     press.ok("run", "cancel", "drafted")
 
 

@@ -276,7 +276,7 @@ async def test_listeners_voters_bidders_and_steps_get_it_as_well_and_a_workflow_
         assert await mesh.request("ask", timeout=10) is True
         assert (await mesh.vote("open?", ["yes", "no"], topic="open", deadline=10)).winner == "yes"
         assert await (await mesh.start("order")).result(10) is True
-    with pytest.raises(ConfigError, match="take it in the steps"):
+    with pytest.raises(ConfigError, match="is injected"):
 
         @agent.workflow("wrong")
         async def wrong(run: Run, pool: Pool = injected) -> None: ...
@@ -341,7 +341,7 @@ async def test_an_error_beside_a_run_is_that_of_the_code_around_it(
 async def test_a_run_is_stuck_where_the_code_around_it_never_lets_it_begin(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(run_executor, "TRIES_AROUND", 1)
+    monkeypatch.setattr(run_executor, "MAX_MIDDLEWARE_FAILURES", 1)
     agent, away = Agent("shop"), [True]
 
     @agent.around
@@ -361,7 +361,7 @@ async def test_a_run_is_stuck_where_the_code_around_it_never_lets_it_begin(
 
         await eventually(stuck, timeout=30)
         cause = await RunExplainer(mesh.store, mesh.keys).explain(run.id)
-        assert "the code around it (@agent.around) failed 1 times: ConnectionError: the database is away" in cause.text
+        assert "middleware (@agent.around) failed 1 times: ConnectionError: the database is away" in cause.text
         await run.terminate()
 
 

@@ -114,7 +114,7 @@ async def test_what_no_longer_fits_leaves_the_run_to_others_and_then_to_an_opera
                 for run in runs:
                     why = (await run.head()).fields["error"]
                     assert "misses country" in why
-                    assert "give a new field or parameter a default" in why
+                    assert "give new fields and parameters a default" in why
             agent.stop()
             await working
         assert {await run.result(1) for run in runs} == {"hello Ada"}
@@ -164,5 +164,5 @@ async def test_what_never_fitted_is_the_error_of_the_workflow_in_each_replay(url
     assert replay_every_prefix(workflow, journal).remark == ""
     # A parked run, as an older agent would have left it.
     unmarked = [record for record in journal if record["what"] != "patched"]
-    with pytest.raises(NonDeterminism, match="took a value that no longer fits the code: what the step 'lies'"):
+    with pytest.raises(NonDeterminism, match="accepted now fails validation: what the step 'lies'"):
         replay(workflow, unmarked[:2])

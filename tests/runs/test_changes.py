@@ -35,7 +35,7 @@ def test_an_input_that_changed_code_does_not_take_is_the_cause() -> None:
     world = World(Shape("before", before))
     world.journal[0]["input"] = {"page": 7}
     assert world.run()[0] == "succeeded"
-    with pytest.raises(NonDeterminism, match=r"the code failed before it: TypeError: .*'page'"):
+    with pytest.raises(NonDeterminism, match=r"the code failed before reaching it: TypeError: .*'page'"):
         execute(after, world.journal)
 
 

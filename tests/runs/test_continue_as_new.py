@@ -203,7 +203,7 @@ async def test_what_a_journal_cannot_hold_does_not_begin_and_mended_code_goes_on
     await serve(former)
     run = await mesh.start("many")
     await reaches(run, "stuck")
-    assert "it asks for 41 steps" in (await run.head()).fields["error"]
+    assert "issued 41 commands" in (await run.head()).fields["error"]
     assert await whats(run) == ["start", "call", "done"]
     assert begun == []
     assert len(await mesh.runs()) == 1

@@ -278,5 +278,5 @@ def test_an_input_that_would_lapse_is_refused(kind: Any) -> None:
 
     Agent("fine").workflow("remind")(remind)
     remind.__annotations__["what"] = kind
-    with pytest.raises(ConfigError, match=r"'what' has a (Future|NewPath).*check it where the run is started"):
+    with pytest.raises(ConfigError, match=r"'what' has a (Future|NewPath).*check it before the start"):
         Agent("clock").workflow("remind")(remind)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.agent.runs.run_committer import KNOWN_BY
+from streammesh.agent.runs.run_committer import RECORD_SUFFIX_BYTES
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.run_store import Commit
 from tests.support.eventually import eventually
@@ -112,7 +112,7 @@ async def test_a_commit_by_anybody_else_changes_nothing(url: str, namespace: str
                 Effect("redis", "redis.0", (0, 1, 2, "INCR", mesh.keys.user("n"))),
                 Effect("status", "", ('{"by":"a ghost"}',)),
             ]
-            last = texts[-1].encode()[-KNOWN_BY:]
+            last = texts[-1].encode()[-RECORD_SUFFIX_BYTES:]
             commit = Commit("r", attempt, 424242, len(texts), last, then, value, [step], effects)
             assert await mesh.journal.commit(agent, commit) == ["fenced"]
             assert (await run.head()).fields == head

@@ -16,7 +16,7 @@ import pytest
 import tenacity
 
 from streammesh.errors import NonDeterminism
-from streammesh.runs.engine.input_digest import SHOWN, difference, digested, given, sketched
+from streammesh.runs.engine.input_digest import MAX_INLINE_BYTES, difference, digested, given, sketched
 from streammesh.runs.replay import replay
 from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow
@@ -57,7 +57,7 @@ HOW = ["call", "child", "child by name", "step", "step by name", "once"]
 PAIRS: list[tuple[Any, Any]] = [
     (1, 2),
     ("ada", "bob"),
-    ("x" * 2 * SHOWN, "x" * SHOWN + "y" + "x" * SHOWN),
+    ("x" * 2 * MAX_INLINE_BYTES, "x" * MAX_INLINE_BYTES + "y" + "x" * MAX_INLINE_BYTES),
     ([1, 2], [2, 1]),
     ({"a": 1}, {"a": 2}),
     (1.5, 1.25),
@@ -72,7 +72,9 @@ def test_another_payload_at_a_path_is_found(how: str, one: Any, other: Any) -> N
     assert world.run() == ("succeeded", "ended")
     assert replayed(giving(how, [one]), world.journal)[2] == ("succeeded", b'"ended"')
     for length in range(3, len(world.journal)):
-        with pytest.raises(NonDeterminism, match=rf"the journal has .* and the code gives .*{Path(__file__).name}:\d+"):
+        with pytest.raises(
+            NonDeterminism, match=rf"the journal has .* but the code passes .*{Path(__file__).name}:\d+"
+        ):
             execute(giving(how, [other]), world.journal[:length])
 
 

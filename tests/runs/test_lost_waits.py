@@ -9,7 +9,7 @@ import pytest
 from streammesh import Agent, Mesh, Run
 from streammesh.inspection.doctor import examine_mesh
 from streammesh.inspection.run_explain import RunExplainer
-from streammesh.runs.lost_waits import LOOKED, LostWaits
+from streammesh.runs.lost_waits import KEYS_PER_CHECK, LostWaits
 from streammesh.testing.until_idle import working
 from tests.support.eventually import eventually
 
@@ -62,7 +62,7 @@ async def delete(mesh: Mesh, what: str) -> None:
 async def mended(mesh: Mesh) -> list[tuple[str, str]]:
     """The waits that are mended while all of the server is looked through, however much others keep there."""
     audit, found = LostWaits(mesh.store, mesh.keys), []
-    looks = 2 * (int(await mesh.store.command("DBSIZE")) // LOOKED + 2)
+    looks = 2 * (int(await mesh.store.command("DBSIZE")) // KEYS_PER_CHECK + 2)
     for shard in range(mesh.keys.shards):
         for _ in range(looks):
             found += await audit.mend(shard, [], 0.0)
@@ -135,7 +135,7 @@ async def test_a_wake_up_that_is_gone_comes_again(url: str, namespace: str) -> N
 
 async def test_agents_look_by_themselves(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("streammesh.agent.liveness.maintenance.AUDIT_INTERVAL_S", 0.1)
-    monkeypatch.setattr("streammesh.runs.lost_waits.INTERVAL", 0.0)
+    monkeypatch.setattr("streammesh.runs.lost_waits.CHECK_INTERVAL_S", 0.0)
     async with Mesh.connect(url, namespace=namespace) as mesh:
         agent = waiter()
         working = asyncio.create_task(agent.serve(mesh))

@@ -97,10 +97,10 @@ async def test_two_people_answer_at_once_and_one_is_told_who_was_first(mesh: Mes
     assert isinstance(second, QuestionClosed)
     first = next(who for who, one in zip(people, said, strict=True) if one is None)
     assert second.by == first
-    assert f"{first} has answered question {id} already" in str(second)
+    assert f"{first} has already answered question {id}" in str(second)
     assert (await run.result(10))[1] == people[first]
     # Much later it is still known.
-    with pytest.raises(QuestionClosed, match=f"^{first} has answered"):
+    with pytest.raises(QuestionClosed, match=f"^{first} has already answered"):
         await mesh.inbox.answer(id, "refund", by="eve")
 
 
@@ -159,7 +159,7 @@ async def test_nobody_answers_in_time(mesh: Mesh, serve: Serve) -> None:
     await serve(till())
     run = await mesh.start("refund", id="late", timeout=0.3)
     assert await run.result(10) == [14, "nobody", 2]
-    with pytest.raises(QuestionClosed, match=r"the time of question late/ask\.0 is over"):
+    with pytest.raises(QuestionClosed, match=r"question late/ask\.0 has timed out"):
         await mesh.inbox.answer("late/ask.0", "refund")
 
 
@@ -187,7 +187,7 @@ async def test_an_operator_may_skip_a_question(mesh: Mesh, serve: Serve) -> None
     await asked(mesh, "r7")
     assert await run.skip("ask.0", "refund", by="ada") == "ok"
     assert await run.result(10) == [14, "refund", 2]
-    with pytest.raises(QuestionClosed, match=r"^ada has answered"):
+    with pytest.raises(QuestionClosed, match=r"^ada has already answered"):
         await mesh.inbox.answer("r7/ask.0", "refund")
 
 
@@ -242,7 +242,7 @@ async def test_a_late_answer_never_meets_the_question_of_a_later_life(mesh: Mesh
     first = await asked(mesh, "d")
     await mesh.inbox.answer(first.id, "yes", by="jane")
     second = await asked(mesh, "d", "ask-1.0")
-    with pytest.raises(QuestionClosed, match=r"^jane has answered question d/ask\.0 already"):
+    with pytest.raises(QuestionClosed, match=r"^jane has already answered question d/ask\.0"):
         await mesh.inbox.answer(first.id, "no", by="bob")
     await mesh.inbox.answer(second.id, "no")
     assert await run.result(10) == 1

@@ -76,7 +76,7 @@ def basket(name: str, count: bool) -> Callable[..., Any]:
 
 @pytest.mark.parametrize(
     ("name", "count", "why"),
-    [("put", False, "no function of the code reads it; keep @run.update('add')"), ("add", True, "misses count")],
+    [("put", False, "the code has no handler for it; keep @run.update('add')"), ("add", True, "misses count")],
     ids=["renamed", "new parameter"],
 )
 @pytest.mark.leaves_work
@@ -131,7 +131,7 @@ async def test_code_that_waits_for_what_was_taken_back_does_not_fit(mesh: Mesh, 
     async with release(mesh, ordering(new=True)):
         await run.signal("sent")
         await reaches(run, "stuck")
-        assert "which an earlier execution has taken back" in (await run.head()).fields["error"]
+        assert "which an earlier execution cancelled" in (await run.head()).fields["error"]
 
 
 @dataclass
@@ -300,7 +300,7 @@ async def test_code_that_raises_in_lines_that_a_run_has_passed_does_not_fit(mesh
     async with release(mesh, ordering(0)):
         await run.signal("item", 0)
         await reaches(run, "stuck")
-        assert "fails where an earlier execution went on: ZeroDivisionError" in (await run.head()).fields["error"]
+        assert "fails where an earlier execution continued: ZeroDivisionError" in (await run.head()).fields["error"]
     async with release(mesh, ordering(1)):
         await run.resume()
         assert await run.result(20) == 10
@@ -368,7 +368,7 @@ async def test_a_release_leads_no_run_past_the_signal_that_it_waited_for(mesh: M
     async with release(mesh, ordering(0)):
         await run.signal("go")
         await reaches(run, "stuck")
-        assert "where an earlier execution went on" in (await run.head()).fields["error"]
+        assert "where an earlier execution continued" in (await run.head()).fields["error"]
         assert (await run.history())[:-1] == before
     async with release(mesh, ordering(1)):
         await run.resume()

@@ -52,7 +52,7 @@ def test_removed_option_is_a_mismatch_once_the_run_has_acted_on_it() -> None:
 
 
 def test_question_inserted_before_an_answered_one_is_a_mismatch() -> None:
-    with pytest.raises(NonDeterminism, match="asks another question there"):
+    with pytest.raises(NonDeterminism, match="after a different question"):
         replayed(asking(("Refund all orders?", ORIGINAL[1]), ORIGINAL), journal(ANSWER))
 
 

@@ -64,9 +64,7 @@ async def test_an_update_that_no_function_answers_is_told(
     cart = await mesh.start("cart", items=["mat"])
     with pytest.raises(ResultTimeout):
         await cart.update("ad", item="pen", timeout=0.01)
-    await eventually(
-        lambda: "the update 'ad', which no function answers so far (it answers: add, pay, wait)" in caplog.text
-    )
+    await eventually(lambda: "the update 'ad', which has no handler yet (handlers: add, pay, wait)" in caplog.text)
     await cart.terminate()
 
 

@@ -266,7 +266,7 @@ def test_questions_are_listed_and_answered(mesh: sync.Mesh) -> None:
     assert mesh.inbox.question(question.id).options == ("yes", "no")
     mesh.inbox.answer(question.id, "yes", by="jane")
     assert run.result(10) == "yes"
-    with pytest.raises(errors.QuestionClosed, match="jane has answered"):
+    with pytest.raises(errors.QuestionClosed, match="jane has already answered"):
         mesh.inbox.answer(question.id, "no")
 
 

@@ -126,7 +126,7 @@ async def test_an_operators_morning(mesh: Mesh, serve: Serve, browser: Browser) 
     on = await browser.submit("/inbox/r-1/ask.0", answer="refund", note="it was broken")
     assert "Your answer was recorded" in on.text
     late = await browser.submit("/inbox/r-1/ask.0", answer="refuse")
-    assert (late.status, "ada has answered question" in late.words) == (409, True)
+    assert (late.status, "ada has already answered question" in late.words) == (409, True)
     await parked(mesh, "r-1", "ask.1")
     form = await browser.get("/inbox/r-1/ask.1")
     assert 'name="field.amount"' in form.text

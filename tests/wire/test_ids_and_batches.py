@@ -92,7 +92,7 @@ async def test_a_named_child_is_of_one_workflow_and_input(mesh: Mesh) -> None:
     async with working(mesh, agent):
         *same, input, workflow, version = await (await mesh.start("parent", id="p")).result(30)
         assert same == [1, 1]
-        assert "run p:one could not be started: it already exists with a different input" in input
+        assert "run p:one could not be started: it already exists with another input" in input
         assert "with another workflow kid" in workflow
         assert "with another version 1" in version
 
@@ -119,9 +119,9 @@ async def test_a_child_that_nobody_waits_for_and_is_refused_is_told(
 
     async with working(mesh, agent):
         assert await (await mesh.start("parent", id="p")).result(30) == 2
-    [said] = [text for text in caplog.messages if "nobody waits for" in text]
+    [said] = [text for text in caplog.messages if "detached child" in text]
     assert "run=p " in said
-    assert "run p:mail could not be started: it already exists with a different input" in said
+    assert "run p:mail could not be started: it already exists with another input" in said
     assert "run p:mail could not be started" in (await RunExplainer(mesh.store, mesh.keys).explain("p")).text
 
 

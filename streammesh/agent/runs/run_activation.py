@@ -36,7 +36,7 @@ from streammesh.errors import (
 )
 from streammesh.handlers.around import Around, Work
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, Unread, named, read_record
+from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, UnreadInvalidValue, named, read_record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.replay_cursor import RestingPlace
 from streammesh.runs.run import Run
@@ -157,8 +157,8 @@ class RunActivation:
         self._execution.cursor.read, self._execution.cursor.rested = held.read, RestingPlace.read(held.rested)
         # Handing over the run would restart its running steps, which an invalid value must not cause.
         self._execution.commands.defers_invalid_values = lambda: not held.final and not self._steps.at_work
-        self._moved = TimedEvent()
-        #: The number of records so far, and the last of them, where it is short.
+        self._wakeup = TimedEvent()
+        #: For each announced record: the journal's length, and the record itself if it is short.
         self._nudges: deque[tuple[int, str | None]] = deque()
         self._steps = LocalSteps(
             shared.me,
@@ -166,7 +166,7 @@ class RunActivation:
             held,
             shared.threads,
             now=shared.now_iso,
-            moved=self._moved.set,
+            moved=self._wakeup.set,
             torn=shared.slots.torn,
             around=shared.around,
             filled=shared.filled,
@@ -180,33 +180,33 @@ class RunActivation:
         #: Whether an operator has paused the run.
         self._paused = False
         #: The bytes reserved for a long journal, and the size of announced records that have not been read.
-        self._weight = self._coming = 0
+        self._reserved_bytes = self._announced_bytes = 0
 
     async def go(self) -> bool:
         """Execute until the run is parked, finished, stuck or lost. Return True to restart with a final claim."""
         try:
             await self._load()
-            await (self._live_within() if self._services.around else self._live())
+            await (self._live_with_middleware() if self._services.around else self._live())
         except Raised:
             # The middleware failed, so the run is retried.
             raise
         except NonDeterminism as error:
-            return await self._mismatched(str(error), isinstance(error, Unread))
+            return await self._mismatched(str(error), isinstance(error, UnreadInvalidValue))
         except (HistoryFull, PayloadError, WorkflowRunaway) as error:
-            await self._get_stuck(str(error))
+            await self._mark_stuck(str(error))
         except MeshError:
             raise
         except Exception as error:
             # Every agent would hit this error, so leave the run to an operator.
             _log.exception("agent=%s run=%s could not be executed", self._services.me, self._id)
-            await self._get_stuck(f"it could not be executed: {error_text(error)}")
+            await self._mark_stuck(f"the run could not be executed: {error_text(error)}")
         return False
 
     async def _load(self) -> None:
         """Wait for the run's turn and replay its journal. Raises NonDeterminism on a mismatch."""
         await self._services.turns.begin(self._held)
         if self._held.length:
-            await self._enter()
+            await self._reserve_memory()
         # Subscribe only now, because notifications need memory too.
         self._mesh.replies.watch(f"run {self._id}", self._nudged)
         async with self._services.reading if self._held.length else contextlib.nullcontext():
@@ -218,33 +218,33 @@ class RunActivation:
                 raise
         if found is not None:
             # Release the memory and the turn during the delay.
-            self._leave()
+            self._release_memory()
             self._services.turns.end(self._held)
             found.passed += 1
             await asyncio.sleep(min(MAX_HANDOVER_DELAY_S, 0.05 * 2 ** min(found.passed, 10)))
-            raise (Unread if found.unread else NonDeterminism)(found.why)
+            raise (UnreadInvalidValue if found.unread else NonDeterminism)(found.why)
         self._services.turns.limit(self._held)
         if self._held.deaths:
             self._steps.suspect_open_ones()
         await self._check_updates()
         # Record the doubt last, because the crashed agent may have received further notifications.
         for path, doubted in self._execution.commands.doubts.items():
-            why = (
-                f"step {doubted['name']!r} at path {path!r} had begun when its agent died, and may run once at most; "
-                "whether it did is unknown"
+            reason = (
+                f"step {doubted['name']!r} at path {path!r} had started when its agent died, and may run at most once; "
+                "its outcome is unknown"
             )
-            self._execution.outbox.records.append({**doubted, "what": "step", "error": why, "doubt": True})
+            self._execution.outbox.records.append({**doubted, "what": "step", "error": reason, "doubt": True})
 
     async def _check_updates(self) -> None:
         """Raise NonDeterminism if the code no longer reads an update that an earlier execution answered."""
         unread = {} if self._execution.cursor.fork else unread_updates(self._execution.commands)
         for id in await self._mesh.journal.closed(self._id, "update", unread) if unread else ():
             raise NonDeterminism(
-                f"an earlier execution has answered the update {unread[id]!r} ({id}), and no function of the code "
-                f"reads it; keep @run.update({unread[id]!r}) for runs that have got one"
+                f"an earlier execution answered the update {unread[id]!r} ({id}), but the code has no handler for it; "
+                f"keep @run.update({unread[id]!r}) for runs that have received it"
             )
 
-    async def _live_within(self) -> None:
+    async def _live_with_middleware(self) -> None:
         """Run `_live` inside the middleware, which sees the error of a failed run."""
         execution, held = self._execution, self._held
         committed: BaseException | None = None
@@ -268,59 +268,59 @@ class RunActivation:
         """Commit the workflow's commands and feed it the answers, until the run is idle."""
         execution = self._execution
         # The journal is as old as the claim: read it once more before waiting.
-        peek = whole = True
+        peek = fully_committed = True
         while True:
-            leaves = self._paused or self._services.slots.draining
-            if whole and leaves and (execution.outbox.starts or not (execution.done or self._steps.tasks)):
-                await self._leave_to_others()
+            leaving = self._paused or self._services.slots.draining
+            if fully_committed and leaving and (execution.outbox.starts or not (execution.done or self._steps.tasks)):
+                await self._release()
                 return
             then, value = execution.ending() if execution.done else ("continue", "")
             self._check_length(then)
             begun = await self._steps.move() if execution.outbox.starts or execution.outbox.given_up else []
             if execution.outbox.records or execution.outbox.effects or then != "continue" or peek:
-                status, heard = await self._commit(then, value)
-                whole = status == "ok"
+                status, delivered = await self._commit(then, value)
+                fully_committed = status == "ok"
                 if status == "fenced" or (status == "ok" and then != "continue"):
                     return
                 peek = False
                 if begun:
-                    await self._steps.resume(begun, committed=whole)
-                if heard:
+                    await self._steps.resume(begun, committed=fully_committed)
+                if delivered:
                     continue
             if self._nudges and await self._take_nudges():
                 continue
             if execution.commands.holds and not self._steps.tasks:
-                path, why = next(iter(execution.commands.holds.items()))
-                await self._get_stuck(
-                    f"what was done could not be undone: {why}; put it right by hand, then: streammesh run skip "
+                path, reason = next(iter(execution.commands.holds.items()))
+                await self._mark_stuck(
+                    f"a compensation failed: {reason}; fix it by hand, then run: streammesh run skip "
                     f"{self._id} {path}, and streammesh run resume {self._id}"
                 )
                 return
             if not await self._wait():
                 if dead_wait := await self._find_dead_wait():
-                    status, heard = await self._commit("continue", "")
+                    status, delivered = await self._commit("continue", "")
                     if status == "fenced":
                         return
-                    if heard:
+                    if delivered:
                         # The answer may have just arrived.
                         continue
                     raise NonDeterminism(
                         f"the code waits for {named(execution.cursor.known[dead_wait])} at path {dead_wait!r}, "
-                        "which an earlier execution has taken back: nothing would ever come; run.patched(…) keeps "
-                        "the old way for old runs"
+                        "which an earlier execution cancelled, so the wait would never end; guard the change with "
+                        "run.patched(…)"
                     )
                 status, _ = await self._commit("park", waits_of(execution))
                 if status not in ("more", "part"):
-                    self._tell_unanswered()
+                    self._log_unhandled()
                     return
             if self._nudges:
                 await self._take_nudges()
             peek = self._missed()
-            if peek and self._coming > UNBUDGETED_BYTES and not self._held.length:
+            if peek and self._announced_bytes > UNBUDGETED_BYTES and not self._held.length:
                 # Many runs may get large results at once. Release the reservation first, or they could deadlock.
-                self._leave()
-                await self._services.room.enter(self._coming)
-                self._weight, self._coming = self._coming, 0
+                self._release_memory()
+                await self._services.room.enter(self._announced_bytes)
+                self._reserved_bytes, self._announced_bytes = self._announced_bytes, 0
 
     async def _find_dead_wait(self) -> str:
         """Return the path of a command that the code waits for but that an earlier execution cancelled, or ''."""
@@ -331,16 +331,16 @@ class RunActivation:
             return ""
         return next(iter(await self._mesh.journal.closed(self._id, "open", former)), "")
 
-    def _tell_unanswered(self) -> None:
+    def _log_unhandled(self) -> None:
         """Log unhandled updates and unawaited errors once, because they may explain why the run stays parked."""
         for name, error in self._execution.loop.unawaited():
-            message = f"is parked, and nothing has awaited a task that has failed [{name}]"
+            message = f"is parked with a failed task that was never awaited [{name}]"
             self._services.report(self._id, message, error, self._execution.cursor.start.generation)
         for id, name in unread_updates(self._execution.commands).items():
             if name not in self._execution.commands.updates and (self._id, id) not in self._services.reported:
                 self._services.reported.append((self._id, id))
                 _log.warning(
-                    "agent=%s run=%s has got the update %r, which no function answers so far (it answers: %s)",
+                    "agent=%s run=%s received the update %r, which has no handler yet (handlers: %s)",
                     self._services.me,
                     self._id,
                     name,
@@ -349,13 +349,13 @@ class RunActivation:
 
     def drain(self) -> bool:
         """Start to release the run. Return whether running work has to finish first."""
-        self._moved.set()
-        # A step that may run only once has begun in the journal before it does so here.
+        self._wakeup.set()
+        # A queued at-most-once step is already recorded as started.
         busy = bool(self._steps.tasks) or self._held.settling
         self._steps.take_back_queued()
         return busy
 
-    async def _leave_to_others(self) -> None:
+    async def _release(self) -> None:
         """Let the running steps finish, commit their outcomes, and release the run."""
         execution, reread = self._execution, list[Effect]()
         while self._steps.tasks or execution.outbox.records:
@@ -363,7 +363,7 @@ class RunActivation:
             self._steps.drop()
             if any(record["what"] == "patched" and record["name"] == "unfit" for record in execution.outbox.records):
                 reread = [Effect("reread", "", (self._held.read,))]
-            # A replay gives the other commands again. They are younger than any step that runs.
+            # A replay issues the other commands again. They are newer than any running step.
             execution.outbox.keep_only_step_outcomes()
             execution.outbox.effects.extend(reread)
             if execution.outbox.records:
@@ -374,17 +374,17 @@ class RunActivation:
         self._services.slots.stop(self._held, StopReason.RELEASE)
         await asyncio.sleep(0)
 
-    async def _enter(self) -> None:
+    async def _reserve_memory(self) -> None:
         """Reserve memory for a long journal until the activation ends."""
         async with self._services.reading:
             weight = await self._mesh.journal.weigh(self._id, self._held.length, self._services.room.size)
         await self._services.room.enter(weight)
-        self._weight = weight
+        self._reserved_bytes = weight
 
-    def _leave(self) -> None:
-        if self._weight:
-            self._services.room.leave(self._weight)
-            self._weight = 0
+    def _release_memory(self) -> None:
+        if self._reserved_bytes:
+            self._services.room.leave(self._reserved_bytes)
+            self._reserved_bytes = 0
 
     async def _replay(self) -> Mismatch | None:
         """Replay the journal as of the claim, or return the mismatch if one is already known."""
@@ -395,14 +395,14 @@ class RunActivation:
         if held.length:
             # Parse the records as they arrive. Keeping their JSON as well would double the memory.
             records: list[dict[str, Any]] = []
-            sound, since = True, time.monotonic()
+            input_is_utf8, since = True, time.monotonic()
             async for last in self._mesh.journal.read(self._id, held.length):
-                sound = sound and (bool(records) or is_text(last))
+                input_is_utf8 = input_is_utf8 and (bool(records) or is_text(last))
                 records.append(read_record(last))
                 since = await give_way(since)
-            replay = execution.replaying(records, sound)
+            replay = execution.replaying(records, input_is_utf8)
         if not last:
-            raise MeshError(f"run {self._id} has no journal: somebody deleted it, or the server has lost it")
+            raise MeshError(f"run {self._id} has no journal: it was deleted, or Redis lost data")
         self._last = self._held_last = known_by(last)
         found = None if held.final else self._services.mismatches.find(self._id, self._last)
         if found is not None:
@@ -443,16 +443,16 @@ class RunActivation:
         if status == "fenced":
             return status, False
         if status == "more":
-            # Nothing was changed: these records and effects come again, after the notifications that were missing.
+            # Nothing was written. Send these records and effects again after the missed notifications.
             execution.outbox.put_back(records, effects)
-            await self._tell(tail)
+            await self._deliver(tail)
             return status, True
         if then in ("continue", "park"):
             if effects:
                 self._watch_timers(effects)
             try:
-                await self._tell(tail)
-            except Unread:
+                await self._deliver(tail)
+            except UnreadInvalidValue:
                 # The restarted activation must read these records too.
                 execution.cursor.seen += len(records)
                 raise
@@ -479,30 +479,30 @@ class RunActivation:
             left = min(due - now if span == "" else span for due, span in times)
             self._services.wakeup.within(max(0.0, left / 1000))
 
-    async def _tell(self, texts: list[str]) -> None:
+    async def _deliver(self, texts: list[str]) -> None:
         if texts:
             self._last = known_by(texts[-1])
             await self._services.pieces.work(self._execution.telling(texts))
 
     def _check_length(self, then: str) -> None:
         """Reject commands beyond the journal's limit before they start, so that fixed code can resume the run."""
-        asked = self._execution.cursor.command_count
-        if asked > MAX_COMMANDS and then in ("continue", "succeeded"):
+        count = self._execution.cursor.command_count
+        if count > MAX_COMMANDS and then in ("continue", "succeeded"):
             raise HistoryFull(
-                f"it asks for {asked} steps and other commands, and a journal holds {MAX_COMMANDS}; nothing of what it "
-                "asked for last has begun: share the work out among children (run.child) of some 1,000 steps each, or "
-                "go on by run.continue_as_new(…) in time"
+                f"the workflow has issued {count} commands, but a journal holds {MAX_COMMANDS}; the latest commands "
+                "were not started. Split the work among children (run.child) of about 1,000 steps each, or call "
+                "run.continue_as_new(…) earlier"
             )
-        if asked > WARN_COMMANDS and not self._warned:
+        if count > WARN_COMMANDS and not self._warned:
             self._warned = True
             _log.warning(
                 "agent=%s run=%s has a journal of %d steps and other commands; use run.continue_as_new(…)",
                 self._services.me,
                 self._id,
-                asked,
+                count,
             )
 
-    async def _mismatched(self, why: str, unread: bool) -> bool:
+    async def _mismatched(self, reason: str, unread: bool) -> bool:
         """Hand a mismatched run to agents that may have other code, or make it stuck.
 
         Return True if the problem is an ``unread`` invalid value that is now the workflow's own error.
@@ -511,50 +511,49 @@ class RunActivation:
             self._id, self._workflow.stream, self._services.me, other_shapes=unread
         )
         if others:
-            # Warn once per journal. The run keeps coming back until another agent takes it or the others are found
-            # dead.
-            fresh = self._services.mismatches.add(self._id, self._held_last, why, unread)
+            # Warn once per journal. The run keeps returning until another agent takes it or the others have died.
+            fresh = self._services.mismatches.add(self._id, self._held_last, reason, unread)
             _log.log(
                 logging.WARNING if fresh else logging.DEBUG,
-                "agent=%s run=%s does not fit the code here, and is left to %s: %s",
+                "agent=%s run=%s does not match this agent's code, and is left to %s: %s",
                 self._services.me,
                 self._id,
                 ", ".join(others[:5]),
-                why,
+                reason,
             )
             status = await self._mesh.journal.give_up(
-                self._services.me, self._id, self._held.attempt, why, "misfit", MAX_HANDOVERS
+                self._services.me, self._id, self._held.attempt, reason, "misfit", MAX_HANDOVERS
             )
             if status == "stuck":
-                _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, why)
+                _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, reason)
         elif unread:
             self._held.final, self._held.length = True, self._execution.cursor.seen
             return True
         else:
-            await self._get_stuck(why)
+            await self._mark_stuck(reason)
         return False
 
-    async def _get_stuck(self, why: str) -> None:
-        _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, why)
+    async def _mark_stuck(self, reason: str) -> None:
+        _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, reason)
         execution = self._execution
         commit = Commit(
-            self._id, self._held.attempt, self._number + 1, execution.cursor.seen, self._last, "stuck", why, [], []
+            self._id, self._held.attempt, self._number + 1, execution.cursor.seen, self._last, "stuck", reason, [], []
         )
         await self._services.committer.send_last(self._held, commit)
 
     # -- waiting
 
     def _nudged(self, answer: Answer) -> None:
-        _, _, told = answer.state.partition(" ")
-        count, _, size = told.partition(" ")
-        self._coming += int(size or 0)
+        _, _, details = answer.state.partition(" ")
+        count, _, size = details.partition(" ")
+        self._announced_bytes += int(size or 0)
         if count == "pause":
             self._paused = True
             self._steps.take_back_queued()
-            self._moved.set()
+            self._wakeup.set()
         if count.isdigit():
             self._nudges.append((int(count), answer.value))
-            self._moved.set()
+            self._wakeup.set()
 
     async def _take_nudges(self) -> bool:
         """Feed the records that arrived with notifications, up to the first gap. Return whether there were any."""
@@ -567,7 +566,7 @@ class RunActivation:
                     break
                 texts.append(text)
             self._nudges.popleft()
-        await self._tell(texts)
+        await self._deliver(texts)
         return bool(texts)
 
     def _missed(self) -> bool:
@@ -577,12 +576,12 @@ class RunActivation:
     async def _wait(self) -> bool:
         """Wait for an event. Return False if the linger time passes while no step is running."""
         linger = self._services.linger if self._services.slots.free > 0 else 0.005
-        return await self._moved.wait(None if self._steps.tasks else linger)
+        return await self._wakeup.wait(None if self._steps.tasks else linger)
 
     def close(self) -> None:
         """Free the activation's memory."""
         self._mesh.replies.unwatch(f"run {self._id}", self._nudged)
-        self._leave()
+        self._release_memory()
         self._services.turns.end(self._held)
         self._steps.close()
         self._execution.close()

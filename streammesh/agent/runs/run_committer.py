@@ -21,8 +21,8 @@ from streammesh.wire.error_text import traceback_text
 from streammesh.wire.text_checks import truncated
 
 #: A record ends with its time, so this many trailing bytes identify it.
-KNOWN_BY = 40
-#: The most bytes in one commit. Carried signals, chunks and update replies cannot be split across commits.
+RECORD_SUFFIX_BYTES = 40
+#: The size limit of a commit. Carried signals, chunks and update replies cannot be split across commits.
 MAX_COMMIT_BYTES = 64 * 1024 * 1024
 
 _log = logging.getLogger("streammesh.agent")
@@ -30,7 +30,7 @@ _log = logging.getLogger("streammesh.agent")
 
 def known_by(record: str | bytes) -> bytes:
     """Return the bytes by which a commit identifies the last record that it has seen."""
-    return (record.encode(errors="surrogateescape") if isinstance(record, str) else record)[-KNOWN_BY:]
+    return (record.encode(errors="surrogateescape") if isinstance(record, str) else record)[-RECORD_SUFFIX_BYTES:]
 
 
 def waits_of(execution: Execution) -> str:
@@ -45,11 +45,11 @@ def check_weight(commit: Commit) -> None:
     """Raise HistoryFull for a commit that would block Redis for seconds."""
     if commit.weight > MAX_COMMIT_BYTES:
         what, fix = (
-            (f"goes on as new with {commit.weight} bytes of signals that it has not read", "read them")
+            (f"continues as new with {commit.weight} bytes of unread signals", "read them first")
             if commit.then == "again"
-            else (f"gives out {commit.weight} bytes at once", "wait in between, as by await run.sleep(0.001)")
+            else (f"emits {commit.weight} bytes without waiting", "wait in between, such as with run.sleep(0.001)")
         )
-        raise HistoryFull(f"it {what}, {MAX_COMMIT_BYTES} are allowed; {fix}")
+        raise HistoryFull(f"the workflow {what}, but the limit is {MAX_COMMIT_BYTES}; {fix}")
 
 
 def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: bool) -> list[Effect]:
@@ -61,7 +61,7 @@ def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: b
     failure = execution.lifecycle.failure
     if then == "failed" and failure is not None:
         inner = (
-            f"\nThe step {failure.path} ended so:\n{failure.detail}"
+            f"\nTraceback of the step {failure.path}:\n{failure.detail}"
             if type(failure) is StepFailed and failure.detail
             else ""
         )
@@ -92,7 +92,7 @@ class RunCommitter:
                     reply = await self._journal.commit(self._me, commit)
                 except ServerFull as error:
                     # Keep the finished steps, instead of executing them again on each retry.
-                    _log.warning("agent=%s run=%s waits with what it has come to: %s", self._me, commit.id, error)
+                    _log.warning("agent=%s run=%s cannot commit and will retry: %s", self._me, commit.id, error)
                     await asyncio.sleep(1.0)
         finally:
             held.settling = False
@@ -100,7 +100,7 @@ class RunCommitter:
         # The run has been released, and a heartbeat may notice that before the activation ends.
         held.settling = status == "ok" and commit.then != "continue"
         if unstarted:
-            _log.error("agent=%s run=%s asked for a child that nobody waits for: %s", self._me, commit.id, unstarted)
+            _log.error("agent=%s run=%s could not start a detached child: %s", self._me, commit.id, unstarted)
         self.fenced += status == "fenced"
         return status, reply[1:]
 

@@ -34,7 +34,7 @@ LINGER_S = 0.2
 #: The limits on the long journals that an agent replays concurrently and holds in memory.
 MAX_CONCURRENT_READS, JOURNAL_BUDGET_BYTES = 4, 32 * 1024 * 1024
 #: The interruptions, other than Redis outages, after which a run is stuck. Middleware failures have their own limit.
-TRIES, TRIES_AROUND = 3, 100
+MAX_INTERRUPTIONS, MAX_MIDDLEWARE_FAILURES = 3, 100
 #: The longest delay before a run is retried after a middleware failure.
 MAX_RETRY_DELAY_S = 30.0
 
@@ -42,8 +42,7 @@ _log = logging.getLogger("streammesh.agent")
 
 
 class RunExecutor:
-    """Executes claimed runs for the agent ``me``, and hands them back by ``settler``; ``threads`` is the number of
-    threads for local steps."""
+    """Executes the runs that the agent ``me`` has claimed. ``threads`` is the number of threads for local steps."""
 
     def __init__(
         self,
@@ -97,7 +96,7 @@ class RunExecutor:
             activation = self._active.get(held)
             if not (held.settling if activation is None else activation.drain()):
                 self.slots.stop(held, StopReason.RELEASE)
-        # Steps that still wait may run once at most, and count as begun: they need the whole grace.
+        # Queued at-most-once steps are recorded as started, so start them now to use the whole grace period.
         self.shared.threads.open_all()
 
     async def _activate(self, held: RunClaim) -> None:
@@ -137,33 +136,36 @@ class RunExecutor:
             else:
                 self._settler.forget(held)
             return
-        around = isinstance(error, Raised)
+        in_middleware = isinstance(error, Raised)
         error = error.error if isinstance(error, Raised) else error
         run = held.id.removeprefix("run ")
         if isinstance(error, MeshError):
-            _log.warning("agent=%s run=%s interrupted, it begins anew from its journal: %s", self._me, run, error)
+            _log.warning("agent=%s run=%s was interrupted and will be replayed: %s", self._me, run, error)
         else:
-            _log.error(
-                "agent=%s run=%s interrupted, it begins anew from its journal", self._me, run, exc_info=exc_info(error)
-            )
-        if not around:
+            _log.error("agent=%s run=%s was interrupted and will be replayed", self._me, run, exc_info=exc_info(error))
+        if not in_middleware:
             # Back off, because Redis may be full or unavailable.
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(1.0)
         try:
             # A key of the wrong type needs an operator, and does not count against the run.
             waits = isinstance(error, StoreUnavailable) or (isinstance(error, MeshError) and "WRONGTYPE" in str(error))
-            if (around or not waits) and not held.stopping:
+            if (in_middleware or not waits) and not held.stopping:
                 # Middleware may need a database that is down. Wait in Redis, so that other runs can use the slot.
-                tries, wait = (TRIES_AROUND, MAX_RETRY_DELAY_S) if around else (TRIES, 0.0)
-                failed = "the code around it (@agent.around) failed" if around else "it could not be executed"
-                why = f"{failed} {tries} times: {error_text(error)}"
-                if await self._mesh.journal.give_up(self._me, run, held.attempt, why, "failed", tries, wait) == "stuck":
-                    _log.error("agent=%s run=%s is stuck: %s", self._me, run, why)
+                tries, wait = (
+                    (MAX_MIDDLEWARE_FAILURES, MAX_RETRY_DELAY_S) if in_middleware else (MAX_INTERRUPTIONS, 0.0)
+                )
+                failed = "middleware (@agent.around) failed" if in_middleware else "the run could not be executed"
+                reason = f"{failed} {tries} times: {error_text(error)}"
+                if (
+                    await self._mesh.journal.give_up(self._me, run, held.attempt, reason, "failed", tries, wait)
+                    == "stuck"
+                ):
+                    _log.error("agent=%s run=%s is stuck: %s", self._me, run, reason)
                 self._settler.forget(held)
                 return
         except MeshError as other:
-            _log.warning("agent=%s run=%s could not be given up: %s", self._me, run, other)
+            _log.warning("agent=%s run=%s could not be released: %s", self._me, run, other)
         self._settler.settle(held, Release())
 
     def close(self) -> None:

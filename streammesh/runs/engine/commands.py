@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 from streammesh.errors import NonDeterminism
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.input_digest import sketched
-from streammesh.runs.engine.journal_records import OLD_WAY, Unread, named
+from streammesh.runs.engine.journal_records import OLD_WAY, UnreadInvalidValue, named
 from streammesh.runs.engine.lifecycle import Lifecycle
 from streammesh.runs.engine.outbox import Effect, Outbox, Status, StepStart
 from streammesh.runs.engine.replay_cursor import ReplayCursor
@@ -91,11 +91,11 @@ class Commands:
             return False
         if cursor.last_command_after > cursor.consumed:
             self.mismatch(
-                f"the code gives {what} {name!r} at path {path!r} after {cursor.consumed} notifications, and the "
-                f"journal, which goes on to {cursor.last_command_after}, does not have it"
+                f"the code issues {what} {name!r} at path {path!r}, which is not in the journal: the recorded run "
+                "went past this point without it, so it was added or moved"
             )
         if cursor.rested.signals and what != "patched" and cursor.passed:
-            self._check_resting_place(f"gives {what} {name!r}")
+            self._check_resting_place(f"issues {what} {name!r}")
         self.outbox.records.append({"what": what, "path": path, "name": name, **fields, "after": cursor.consumed})
         if effect is not None:
             self.outbox.effects.append(effect)
@@ -138,7 +138,7 @@ class Commands:
                 self.doubts[path] = known or {}
                 return
         elif known is not None:
-            self.mismatch(f"at path {path!r} the journal has {named(known)}, and the code gives step {name!r}")
+            self.mismatch(f"at path {path!r} the journal has {named(known)}, but the code issues step {name!r}")
         # A replay does not run the step, so the workflow must not see changes to the arguments now either.
         owners = partial(Owners, self.lifecycle.root, self.loop, function)
         seed = f"{cursor.start.seed} {cursor.start.generation} {path}"
@@ -225,36 +225,36 @@ class Commands:
 
     # Mismatches
 
-    def mismatch(self, reason: str, fix: str = "run.patched(…) keeps the old way for old runs") -> NoReturn:
-        """Raise NonDeterminism, and remember it in case the workflow catches it."""
+    def mismatch(self, reason: str, fix: str = "guard the change with run.patched(…)") -> NoReturn:
+        """Raise NonDeterminism, and remember it in case the workflow catches it.
+
+        The execution is then discarded, so these texts never reach a journal and can be reworded.
+        """
         self.broken = NonDeterminism(f"{reason}; {fix}{self.lifecycle.where()}")
         raise self.broken
 
     def check_past(self, path: str, reason: str) -> None:
         """Check whether a validation error, to be recorded at ``path``, is the workflow's to handle.
 
-        Raises NonDeterminism if an earlier execution accepted the value. Aborts the execution with `Unread` if agents
+        Raises NonDeterminism if an earlier execution accepted the value. Aborts the execution with `UnreadInvalidValue` if agents
         with other code may accept it.
         """
         cursor = self.cursor
         if path in cursor.known or self.lifecycle.over:
             return
-        fix = "give a new field or parameter a default; let no validator look at the clock or at files"
+        fix = "give new fields and parameters a default, and do not read the clock or files in validators"
         if max(cursor.delivered_before, cursor.last_command_after - 1) >= cursor.consumed:
-            self.mismatch(f"an earlier execution took a value that no longer fits the code: {reason}", fix)
+            self.mismatch(f"a value that an earlier execution accepted now fails validation: {reason}", fix)
         if self.defers_invalid_values():
-            self.broken = Unread(f"a value does not fit the code: {reason}; {fix}{self.lifecycle.where()}")
+            self.broken = UnreadInvalidValue(f"a value fails validation: {reason}; {fix}{self.lifecycle.where()}")
             raise asyncio.CancelledError("bypasses the workflow's `except Exception` blocks")
 
     def check_progress(self) -> None:
         """Raise NonDeterminism if the code, now idle, has not come as far as the journal."""
         if record := self.cursor.next_missing():
             failure = self.lifecycle.failure
-            how = f"failed before it: {error_text(failure)}" if failure else "did not come to it"
-            self.mismatch(
-                f"the journal has {named(record)} at path {record['path']!r} (after {record['after']} "
-                f"notifications), and the code {how}"
-            )
+            outcome = f"failed before reaching it: {error_text(failure)}" if failure else "did not reach it"
+            self.mismatch(f"the journal has {named(record)} at path {record['path']!r}, but the code {outcome}")
         if self.cursor.passed:
             self._check_resting_place()
 
@@ -262,15 +262,15 @@ class Commands:
         """Raise NonDeterminism if the code fails, stops or issues ``new_command`` where earlier code continued."""
         lifecycle = self.lifecycle
         cause = next((saga.cause for saga in lifecycle.sagas if saga.cause is not None), None)
-        acts = new_command or any(not record["path"].startswith(OLD_WAY) for record in self.outbox.records)
-        error = cause if acts and cause is not None else lifecycle.failure if lifecycle.done else None
+        issued = new_command or any(not record["path"].startswith(OLD_WAY) for record in self.outbox.records)
+        error = cause if issued and cause is not None else lifecycle.failure if lifecycle.done else None
         if error is not None and not lifecycle.again:
-            self.mismatch(f"the code fails where an earlier execution went on: {error_text(error)}")
-        if how := new_command or self._stops_elsewhere():
+            self.mismatch(f"the code fails where an earlier execution continued: {error_text(error)}")
+        if behavior := new_command or self._stops_elsewhere():
             unawaited = (error for _, error in self.loop.unawaited())
             error = cause or lifecycle.failure or sys.exception() or next(unawaited, None)
             after = f", after {error_text(error)}" if error is not None else ""
-            self.mismatch(f"the code {how} where an earlier execution went on and waited for a signal{after}")
+            self.mismatch(f"the code {behavior} where an earlier execution continued and waited for a signal{after}")
 
     def _stops_elsewhere(self) -> str:
         after, signals = self.cursor.rested
@@ -279,5 +279,5 @@ class Commands:
         if self.lifecycle.done:
             return "ends"
         if self.outbox.starts:
-            return f"gives step {self.outbox.starts[0].name!r}"
+            return f"issues step {self.outbox.starts[0].name!r}"
         return "waits for fewer signals" if self.signals.count() < signals else ""

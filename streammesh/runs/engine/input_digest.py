@@ -25,16 +25,16 @@ from streammesh.serialization import codec
 from streammesh.serialization.pydantic_models import holds_classes, without_defaults
 
 #: The parts of a record that hold the arguments of a command.
-_GIVEN = ("payload", "bytes", "digest", "wait")
+_ARGUMENT_FIELDS = ("payload", "bytes", "digest", "wait")
 #: Payloads of up to this many bytes are journaled in full.
-SHOWN = 256
+MAX_INLINE_BYTES = 256
 #: The string length, collection size and nesting depth that a sketch covers.
 SKETCH_CHARS, SKETCH_ITEMS, SKETCH_DEPTH = 1_000, 40, 6
 #: A function that uses more names than this is not compared, which keeps its record small.
 MAX_USED_NAMES = 20
 _SIMPLE = frozenset((type(None), bool, float))
 _SCALARS = _SIMPLE | {str, int}
-_BIG = 1 << 53
+_MAX_EXACT_INT = 1 << 53
 #: The types that identify a step. Times and paths may harmlessly differ between processes.
 _FIXED = (str, int, bytes, UUID, Decimal)
 _METHODS, _OWNERS = (MethodType, BuiltinMethodType), (*_FIXED, date, PurePath)
@@ -42,7 +42,7 @@ _METHODS, _OWNERS = (MethodType, BuiltinMethodType), (*_FIXED, date, PurePath)
 
 def given(body: bytes, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the record fields for the payload ``body``, which is ``values`` as JSON."""
-    if len(body) <= SHOWN:
+    if len(body) <= MAX_INLINE_BYTES:
         return {"payload": codec.decode_own(body), **_core(values)}
     # Equal payloads have equal digests, in whatever order their keys came.
     return {"bytes": len(body), **digested(codec.decode_own(body)), **_core(values)}
@@ -78,16 +78,16 @@ def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mappin
     """Return the record fields for a local step, whose arguments can have any type and size."""
     used = _uses(function)
     if not used and type(function) in _METHODS and isinstance(owner := cast(Any, function).__self__, _OWNERS):
-        # As in `path.read_text`: it is the first argument. The folder may be that of a release.
+        # In `path.read_text`, the owner acts as the first argument. An absolute directory may change with a release.
         owner = owner.name if isinstance(owner, PurePath) and owner.is_absolute() else owner
         used = _digest(ascii(_sketch(owner, 0)).encode())
-    members = [one for one in (*args, *kwargs.values()) if isinstance(one, Enum)] if args or kwargs else ()
+    members = [value for value in (*args, *kwargs.values()) if isinstance(value, Enum)] if args or kwargs else ()
     if members:
         # Kept out of the argument digest for compatibility with the first release.
-        used = " ".join([*used.split(), *(_digest(ascii(one.name).encode()) for one in members)])
+        used = " ".join([*used.split(), *(_digest(ascii(member.name).encode()) for member in members)])
     fields = {"uses": used} if used else {}
     if args or kwargs:
-        # Not as JSON: this is done for each local step, also in a replay.
+        # JSON would be too slow: this runs for every local step, also in a replay.
         sketch = [_sketch(arg, 0) for arg in args], _sketch(kwargs, 0) if kwargs else None
         fields["digest"] = _digest(ascii(sketch).encode())
     return fields
@@ -109,7 +109,7 @@ def brief(value: Any) -> str:
 def difference(known: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """Describe how the arguments differ from the recorded ones, or return ''. Older records have fewer fields."""
     used = known.get("uses")
-    for key in _GIVEN:
+    for key in _ARGUMENT_FIELDS:
         if key in known and known[key] != now.get(key):
             break
     else:
@@ -117,19 +117,19 @@ def difference(known: Mapping[str, Any], now: Mapping[str, Any]) -> str:
             return ""
     if ("core" in known or "core" in now) and _core_of(known) == _core_of(now):
         return ""
-    was, given = ({key: record[key] for key in (*_GIVEN, "uses") if key in record} for record in (known, now))
-    text = f"{brief(was)}, and the code gives {brief(given)}"
+    was, given = ({key: record[key] for key in (*_ARGUMENT_FIELDS, "uses") if key in record} for record in (known, now))
+    text = f"{brief(was)}, but the code passes {brief(given)}"
     if known.get("wait") != now.get("wait") or known.get("uses") != now.get("uses"):
         return text
     return (
-        f"{text}: it depends on something that is not in the journal, such as the order of a set, the clock, chance or "
-        "the line numbers of a traceback; use sorted(…), run.now(), run.random(), run.uuid() or a step"
+        f"{text}: the arguments may depend on something that is not in the journal, such as set ordering, the current "
+        "time, randomness or traceback line numbers; use sorted(…), run.now(), run.random(), run.uuid() or a step"
     )
 
 
 def fingerprint(record: Mapping[str, Any]) -> bytes:
     """Return a value that is equal for records with the same arguments."""
-    return codec.encode_record([record.get(key) for key in (*_GIVEN, "uses")])
+    return codec.encode_record([record.get(key) for key in (*_ARGUMENT_FIELDS, "uses")])
 
 
 def _digest(text: bytes) -> str:
@@ -140,7 +140,11 @@ def _digest(text: bytes) -> str:
 def _sketch(value: Any, level: int) -> Any:
     """Summarize a value in bounded time. Objects that may differ between processes are reduced to their type."""
     kind = type(value)
-    if kind in _SIMPLE or (kind is str and len(value) <= SKETCH_CHARS) or (kind is int and -_BIG < value < _BIG):
+    if (
+        kind in _SIMPLE
+        or (kind is str and len(value) <= SKETCH_CHARS)
+        or (kind is int and -_MAX_EXACT_INT < value < _MAX_EXACT_INT)
+    ):
         return value
     if isinstance(value, int):
         return hash(value)
@@ -158,7 +162,7 @@ def _sketch(value: Any, level: int) -> Any:
         return [len(value), *[_sketch(item, level + 1) for item in value[:SKETCH_ITEMS]]]
     if isinstance(value, dict):
         items = value.items() if len(value) <= SKETCH_ITEMS else ()
-        return [len(value), sorted(ascii((_sketch(key, level + 1), _sketch(one, level + 1))) for key, one in items)]
+        return [len(value), sorted(ascii((_sketch(key, level + 1), _sketch(item, level + 1))) for key, item in items)]
     return kind.__name__
 
 
@@ -204,11 +208,11 @@ def _collect(function: Any, words: set[str], seen: set[int]) -> None:
             own = around.co_cellvars if around is not None else ()
             named = zip(function.__code__.co_freevars, function.__closure__, strict=True)
             for name, cell in named:
-                for one in _contents(cell) if name in own else ():
-                    if word := _plain(one):
+                for captured in _contents(cell) if name in own else ():
+                    if word := _plain(captured):
                         words.add(f"{name}={word}")
                     else:
-                        values.append(one)
+                        values.append(captured)
     for value in values:
         if isinstance(value, FunctionType | partial):
             words.add(getattr(value, "__name__", "partial").strip("<>"))
@@ -239,6 +243,7 @@ def _coroutine_around(module: str, name: str) -> CodeType | None:
     for part in inner:
         nested = code.co_consts if code is not None else ()
         code = next(
-            (one for one in nested if isinstance(one, CodeType) and one.co_name == part.rpartition(".")[2]), None
+            (const for const in nested if isinstance(const, CodeType) and const.co_name == part.rpartition(".")[2]),
+            None,
         )
     return code if code is not None and code.co_flags & inspect.CO_COROUTINE else None

@@ -35,7 +35,7 @@ OLD_WAY = "unpatched/"
 _SILENT = frozenset(("start", "reissued"))
 
 
-class Unread(NonDeterminism):
+class UnreadInvalidValue(NonDeterminism):
     """A value failed validation, and no execution has read it before."""
 
 

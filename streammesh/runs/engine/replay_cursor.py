@@ -125,12 +125,15 @@ class ReplayCursor:
         was, now = known.get("run"), fields.get("run")
         same_child = was == now or (fork and was and now and fork.same_child(known["path"], was, now, self.id))
         if not same_kind or known.get("name", name) != name or not same_child:
-            return f"{named(known)}, and the code gives {what} {name!r}{f' {now}' if now else ''}"
+            return f"{named(known)}, but the code issues {what} {name!r}{f' {now}' if now else ''}"
         arguments = difference(known, fields) if self.compares else ""
         if arguments and not (fork and fork.excuses(known, fields)):
             return f"{named(known)} with {arguments}"
         if known["after"] != self.consumed:
-            return f"{named(known)} after {known['after']} notifications, and the code gives it after {self.consumed}"
+            return (
+                f"{named(known)}, but the code issues it {'earlier' if self.consumed < known['after'] else 'later'}: "
+                f"after {self.consumed} results, timers and signals instead of {known['after']}"
+            )
         return ""
 
     def mark_path(self, id: str) -> str | None:

@@ -23,7 +23,7 @@ def unread_effect(counts: Mapping[str, int]) -> Effect:
     return Effect("unread", "", (codec.encode(dict(islice(counts.items(), MAX_REPORTED_NAMES))),))
 
 
-class _Reader(NamedTuple):
+class _SignalWaiter(NamedTuple):
     name: str
     future: asyncio.Future[Any]
     #: Whether it may read while signals are kept for the next generation.
@@ -36,7 +36,7 @@ class Signals:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._unread: dict[str, deque[Any]] = {}
-        self._readers: list[_Reader] = []
+        self._readers: list[_SignalWaiter] = []
         #: Whether the counts of unread signals have changed since the last commit.
         self._changed = False
         #: During continue-as-new: the number of the last earlier task, and the paths of the cleanup's commands.
@@ -49,7 +49,7 @@ class Signals:
         leaves = self.kept and self._leaves()
         if name in self._unread and (leaves or not self.kept):
             return self._take(name)
-        reader = _Reader(name, self._loop.create_future(), leaves)
+        reader = _SignalWaiter(name, self._loop.create_future(), leaves)
         self._readers.append(reader)
         try:
             return await reader.future
@@ -64,7 +64,7 @@ class Signals:
             del self._unread[name]
         return payload
 
-    def _reader(self, name: str) -> _Reader | None:
+    def _reader(self, name: str) -> _SignalWaiter | None:
         for reader in self._readers:
             if reader.name == name and not reader.future.done() and (reader.leaves or not self.kept):
                 return reader
