@@ -237,7 +237,7 @@ def _work(overview: Overview) -> list[Finding]:
                     f"streammesh caps resume {status.capability}",
                 )
             )
-    dead = sorted((one for one in overview.capabilities if one.dead), key=lambda status: -status.dead)
+    dead = sorted((status for status in overview.capabilities if status.dead), key=lambda status: -status.dead)
     if dead:
         text = ", ".join(f"{status.dead} of {status.capability}" for status in dead[:5])
         text += f", and {sum(status.dead for status in dead[5:])} of {len(dead) - 5} others" if len(dead) > 5 else ""
@@ -444,7 +444,7 @@ async def _streams(store: Store, keys: Keys, overview: Overview, brief: bool) ->
                     Finding(
                         "orphans",
                         "note" if recoverable else "fault",
-                        f"{consumer['pending']} entries of {stream} are held by {consumer['name']}, which is not running",
+                        f"{consumer['pending']} entries of {stream} held by {consumer['name']}, which is not running",
                         "the next sweep reassigns them"
                         if recoverable
                         else f"start an agent that offers {known[stream]}",

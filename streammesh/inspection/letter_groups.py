@@ -14,7 +14,8 @@ from streammesh.tasks.dead_letters import DeadLetter
 _VARYING = re.compile(r"[\w.:~/@-]*\d[\w.:~/@-]*")
 #: An HTTP status code is part of the cause. It is recognized by a label before it or a reason phrase after it.
 _HTTP_STATUS = re.compile(
-    r"(?i:\bHTTP(?:/[\d.]+| ?Error)?|\bstatus(?:[ _]?code)?|\berror code|ResponseError)['\"]?[:= ]{1,3}[1-5]\d\d\b(?!\.\d)"
+    r"(?i:\bHTTP(?:/[\d.]+| ?Error)?|\bstatus(?:[ _]?code)?|\berror code|ResponseError)"
+    r"['\"]?[:= ]{1,3}[1-5]\d\d\b(?!\.\d)"
     r"|(?<![\w.:~/@-])(?:[45]\d\d (?:Client|Server) Error|"
     + "|".join(f"{status.value} {re.escape(status.phrase)}" for status in HTTPStatus if status >= 300)
     + r")\b"

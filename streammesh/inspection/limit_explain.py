@@ -38,7 +38,7 @@ class Holder:
 
 @dataclass(frozen=True, slots=True)
 class KeyBacklog:
-    """The number of waiting tasks with one key. `blocked_by` is `concurrency`, `rate`, or empty if the limit has room."""
+    """A key's waiting tasks. `blocked_by` is `concurrency`, `rate`, or empty if the limit has capacity."""
 
     key: str
     waiting: int
@@ -46,7 +46,7 @@ class KeyBacklog:
 
 
 async def backlog_of(store: Store, keys: Keys, limit: LimitState) -> list[KeyBacklog]:
-    """Sample the keys that have waiting tasks in the limit's capabilities. Blocked keys and long backlogs come first."""
+    """Sample the keys with waiting tasks under the limit. Blocked keys and long backlogs come first."""
     if not limit.waiting:
         return []
     queues = [(capability, lane) for capability in limit.capabilities for lane in LANES]

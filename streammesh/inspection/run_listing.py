@@ -193,7 +193,7 @@ class RunListing:
     async def numbers(self) -> RunNumbers:
         """Count the runs in each state exactly."""
         shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
-        replies = await asyncio.gather(*(self._store.view("runs", one, MAX_WORKFLOWS) for one in shards))
+        replies = await asyncio.gather(*(self._store.view("runs", shard, MAX_WORKFLOWS) for shard in shards))
         offered = {name for _, names, _ in replies for name in names}
         states, unserved, active = Counter[str](), Counter[str](), Counter[str]()
         for name, *counts in (row for _, _, rows in replies for row in rows):

@@ -119,7 +119,8 @@ class Access:
         """Create a session cookie value from the expiry time, a nonce, the user's name and a signature."""
         token = next(token for token, kind in self._tokens.items() if isinstance(who, Viewer) == (kind is Viewer))
         default_name = "operator" if token == self._token else "viewer"
-        claims = f"{int(time.time()) + SESSION_LIFETIME_S}.{secrets.token_urlsafe(9)}.{_encode_name(who.strip()[:60] or default_name)}"
+        name = _encode_name(who.strip()[:60] or default_name)
+        claims = f"{int(time.time()) + SESSION_LIFETIME_S}.{secrets.token_urlsafe(9)}.{name}"
         return f"{claims}.{_sign(token, 'session', claims)}"
 
     async def who(self, request: Request) -> str | None:

@@ -100,7 +100,7 @@ def test_all_slots_are_busy_and_an_inbox_waits(shop: Cli) -> None:
     state, word, text = explained(shop, "busy3")
     assert (state, word) == ("queued", "busy")
     assert "its only agent shop.1 is busy (2 of 2 slots), 1 task ahead of it" in text
-    assert "it is for shop.1, which is busy (2 of 2 slots)" in explained(shop, "mine")[2]
+    assert "addressed to shop.1, which is busy (2 of 2 slots)" in explained(shop, "mine")[2]
     state, word, text = explained(shop, "busy0")
     assert (state, word) == ("running", "running")
     assert "on shop.1 for " in text

@@ -185,7 +185,7 @@ def test_a_replica(cli: Cli, url: str, tmp_path: Path) -> None:
     try:
         eventually_sync(lambda: "role" in verdicts(cli, replica.url)[1])
         code, found = verdicts(cli, replica.url)
-        assert (code, found["role"][0], found["role"][2]) == (1, "fault", "give the URL of the primary")
+        assert (code, found["role"][0], found["role"][2]) == (1, "fault", "use the primary's URL")
     finally:
         replica.stop()
 

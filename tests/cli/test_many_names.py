@@ -79,7 +79,7 @@ async def test_a_look_goes_through_a_page_and_what_agents_offer_is_in_it(mesh: M
         count = Counting(mesh, patch)
         findings = {item.subject: item.text for item in await examine_mesh(mesh.store, mesh.keys)}
         assert count.commands < 20 * PAGE
-    assert findings["capabilities"].startswith(f"{PAGE} of {NAMES + 1} were looked at")
+    assert findings["capabilities"].startswith(f"checked {PAGE} of {NAMES + 1},")
     assert "stream" not in findings, "a capability beyond the page is none that was never offered"
 
 

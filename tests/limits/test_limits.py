@@ -225,7 +225,7 @@ async def test_an_operator_changes_a_limit_until_it_is_reset(mesh: Mesh) -> None
         cause = await TaskExplainer(mesh.store, mesh.keys).explain(listed.records[0].id)
         assert cause.word == "limited"
         assert re.search(
-            r"waits for limit api: 5 of 5 in use \(oldest \S+ on ann.1 for .*\), \d tasks? bef", cause.text
+            r"waits for limit api: 5 of 5 in use \(oldest \S+ on ann.1 for .*\), \d tasks? ahead", cause.text
         )
         await mesh.limits.set("api", concurrency=0, by="ada")
         found = [one for one in await examine_mesh(mesh.store, mesh.keys) if one.subject == "limit"]

@@ -117,7 +117,7 @@ async def test_one_that_waits_elsewhere_is_explained_and_cancelled(mesh: Mesh) -
 
         async def waits() -> bool:
             text = (await explainer.explain(ids[last])).text
-            return f"task {mesh.keys.work_of(ids[last])} does its work" in text and "limit api: 2 of 2 in use" in text
+            return f"as task {mesh.keys.work_of(ids[last])}, which" in text and "limit api: 2 of 2 in use" in text
 
         await eventually(waits)
         assert await tasks[last].cancel() == "ok"
