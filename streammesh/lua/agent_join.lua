@@ -1,19 +1,19 @@
 #!lua flags=allow-oom
--- Registers a process under a new epoch, which makes its id unique: <name>.<epoch>.
+-- Registers an agent under a new epoch, which makes its ID unique: <name>.<epoch>.
 -- Uses members
 -- KEYS 1 prefix of shard 0
--- ARGV 1 name  2 boot (a word that only this process knows)  3 lease ms  4 number of card pairs, then the pairs,
---      then the capabilities
--- Returns {id, ms now}; {'unreadable', what stands there} where the last epoch is no number that another one can follow
+-- ARGV 1 name  2 boot token (known only to this process)  3 lease ms  4 number of card pairs, then the pairs, then the
+--      capabilities
+-- Returns {agent ID, now in ms}, or {'unreadable', stored value} if the last epoch is not a valid number
 -- Called by registry.registry.Registry.join
 local now = clock()
-local wrong = check_types('meta', 'hash', 'agents', 'zset')
-if wrong then return wrong end
+local type_error = check_types('meta', 'hash', 'agents', 'zset')
+if type_error then return type_error end
 local before = redis.call('HGET', TAG .. 'meta', 'epoch')
 if before and (#before > 15 or string.find(before, '[^0-9]')) then return {'unreadable', before} end
 local epoch = redis.call('HINCRBY', TAG .. 'meta', 'epoch', 1)
 local id = ARGV[1] .. '.' .. text(epoch)
--- Whatever is there under an id that nobody has had is nobody's card.
+-- The ID is new, so any key under it is a leftover.
 redis.call('DEL', TAG .. 'agent:' .. id)
 local card = {'name', ARGV[1], 'epoch', epoch, 'boot', ARGV[2], 'joined_at', iso(now)}
 local last = 4 + 2 * tonumber(ARGV[4])

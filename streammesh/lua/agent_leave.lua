@@ -1,17 +1,17 @@
 #!lua flags=allow-oom
--- Takes an agent that goes by its own will out of the registry.
+-- Removes an agent that is shutting down from the registry.
 -- Uses members
 -- KEYS 1 prefix of shard 0
--- ARGV 1 id  2 boot  3.. capabilities
--- Returns 'ok' | 'stale' (the id is another process's)
+-- ARGV 1 agent ID  2 boot token  3.. capabilities
+-- Returns 'ok' | 'stale' (another process has the ID)
 -- Called by registry.registry.Registry.leave
 local key = TAG .. 'agent:' .. ARGV[1]
-local known = redis.call('HGET', key, 'boot')
-if known and known ~= ARGV[2] then return 'stale' end
+local boot = redis.call('HGET', key, 'boot')
+if boot and boot ~= ARGV[2] then return 'stale' end
 redis.call('DEL', key)
-local was = soft('ZREM', TAG .. 'agents', ARGV[1])
-withdrawn(ARGV[1])
-if was == 1 then
+local removed = soft('ZREM', TAG .. 'agents', ARGV[1])
+withdraw_offers(ARGV[1])
+if removed == 1 then
   local at = iso(clock())
   soft('XADD', TAG .. 'members', 'MAXLEN', '~', 10000, '*', 'type', 'left', 'agent', ARGV[1], 'reason', 'left',
     'capabilities', table.concat(ARGV, ' ', 3), 'at', at)

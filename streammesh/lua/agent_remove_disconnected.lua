@@ -1,13 +1,12 @@
 #!lua flags=allow-oom
--- Takes agents of which no connection is left out of the registry, whether their lease has ended or not, and lets
--- everybody know.
+-- Removes agents that have no Redis connection left, even if their lease has not expired, and notifies the others.
 -- Uses members
 -- KEYS 1 prefix of shard 0
--- ARGV for each: its id, the ms of its last beat when it was missed. One that has beaten since is left alone.
--- Returns the ids of those buried now
+-- ARGV per agent: its ID, and the time in ms of its last known heartbeat. An agent with a newer heartbeat is kept.
+-- Returns the IDs of the removed agents
 -- Called by registry.registry.Registry.vanish
-local wrong = check_types('agents', 'zset')
-if wrong then return wrong end
+local type_error = check_types('agents', 'zset')
+if type_error then return type_error end
 local now = clock()
 local at = iso(now)
 local dead = {}
@@ -15,8 +14,8 @@ for i = 1, #ARGV, 2 do
   local id = ARGV[i]
   local beat = redis.call('ZSCORE', TAG .. 'agents', id)
   if beat and tonumber(beat) == tonumber(ARGV[i + 1]) then
-    take_out(id, 'vanished', now)
-    event('agent.died', 'agent', id, 'msg', 'no connection is left of it', 'at', at)
+    remove_agent(id, 'vanished', now)
+    event('agent.died', 'agent', id, 'msg', 'the agent has no connection to Redis left', 'at', at)
     dead[#dead + 1] = id
   end
 end

@@ -1,75 +1,74 @@
 #!lua flags=allow-oom
--- The winner has reserved a slot: the work becomes a task in its inbox, running there already. Or it has no slot: next
--- best.
+-- Records the winner's answer to an award. On confirm, the work becomes a running task in the winner's inbox. On
+-- decline, the next best bidder gets the award.
 -- Uses streams, limits, tasks, auction_endings, enqueue, auctions
 -- KEYS 1 prefix of the shard
--- ARGV 1 id  2 agent  3 number of the award  4 'confirm' | 'decline'
--- Returns {'ok', entry, task id, attempt, failures, fields of the entry} | {'declined'} | {'stale'} (not, or no longer,
---      its award)
+-- ARGV 1 auction ID  2 agent  3 award number  4 'confirm' | 'decline'
+-- Returns {'ok', entry, task ID, attempt, failures, entry fields} | {'declined'} | {'stale'} (the agent does not hold
+--      this award)
 -- Called by auctions.auctions.Auctions.confirm
-local id, me = ARGV[1], ARGV[2]
+local id, agent = ARGV[1], ARGV[2]
 local now = clock()
 local key, work = TAG .. 'auction:' .. id, ARGV[1] .. '/work'
-local a = fields(redis.call('HGETALL', key))
-if a.winner ~= me or a.award ~= ARGV[3] then return {'stale'} end
-local task = TAG .. 'task:' .. work
-local r = fields(redis.call('HGETALL', task))
+local auction = fields(redis.call('HGETALL', key))
+if auction.winner ~= agent or auction.award ~= ARGV[3] then return {'stale'} end
+local task_key = TAG .. 'task:' .. work
+local task = fields(redis.call('HGETALL', task_key))
 redis.call('HLEN', TAG .. 'bids:' .. id)
-local stream = TAG .. 'inbox:' .. me
+local stream = TAG .. 'inbox:' .. agent
 
-local function given(entry, attempt, failures)
+local function confirmation(entry, attempt, failures)
   local got = redis.call('XRANGE', stream, entry, entry)
   return {'ok', entry, work, tonumber(attempt), tonumber(failures) or 0, got[1] and got[1][2] or {}}
 end
 
-if a.state == 'working' and r.state == 'running' and r.agent == me and a.begun == r.attempt then
-  -- Confirmed already; the reply was lost.
-  return given(r.entry, r.attempt, r.failures)
+if auction.state == 'working' and task.state == 'running' and task.agent == agent and auction.begun == task.attempt then
+  -- A retry after a lost reply.
+  return confirmation(task.entry, task.attempt, task.failures)
 end
-if a.state ~= 'awarded' then return {'stale'} end
+if auction.state ~= 'awarded' then return {'stale'} end
 if ARGV[4] == 'decline' then
-  audit_auction(id, 'declined', now, 'bidder', me)
-  award_next(id, a, now)
+  audit_auction(id, 'declined', now, 'bidder', agent)
+  award_next(id, auction, now)
   return {'declined'}
 end
-if r.state and r.state ~= 'delayed' then
-  -- It went to the queue by itself meanwhile.
+if task.state and task.state ~= 'delayed' then
+  -- The task has already fallen back to the capability's queue.
   redis.call('HSET', key, 'state', 'queued', 'winner', '')
   return {'stale'}
 end
-if gates_of(a.capability) then
-  -- Its tasks wait for their limits in one line, not with an agent.
-  a.fallback = 'queue'
-  conclude(id, a, 'limits', now)
+if gates_of(auction.capability) then
+  -- Tasks with limits must go through the wait queue, so they cannot go to a specific agent.
+  auction.fallback = 'queue'
+  fall_back(id, auction, 'limits', now)
   return {'stale'}
 end
 local kind = stream_kind(stream)
 if not kind then
-  award_next(id, a, now)
+  award_next(id, auction, now)
   return {'declined'}
 end
 local at = iso(now)
-if r.state then
+if task.state then
   soft('ZREM', TAG .. 'due', 'task:' .. work)
-  redis.call('HDEL', task, 'due', 'delay')
-  redis.call('HSET', task, 'to', me)
-  r.to = me
-  if not requeue_task(work, r, now) then return {'declined'} end
+  redis.call('HDEL', task_key, 'due', 'delay')
+  redis.call('HSET', task_key, 'to', agent)
+  task.to = agent
+  if not requeue_task(work, task, now) then return {'declined'} end
 else
-  local extra = {'to', me, 'waiters', 'auction', 'correlation', a.correlation, 'causation', id}
-  if a.deadline then extra[#extra + 1], extra[#extra + 2] = 'deadline', a.deadline end
-  if enqueue(stream, kind, a.capability, work, a.payload, '', extra, now, at) ~= 'ok' then
-    award_next(id, a, now)
+  local extra = {'to', agent, 'waiters', 'auction', 'correlation', auction.correlation, 'causation', id}
+  if auction.deadline then extra[#extra + 1], extra[#extra + 2] = 'deadline', auction.deadline end
+  if enqueue(stream, kind, auction.capability, work, auction.payload, '', extra, now, at) ~= 'ok' then
+    award_next(id, auction, now)
     return {'declined'}
   end
 end
-local attempt = (tonumber(r.attempt) or 0) + 1
-redis.call('HSET', task, 'state', 'running', 'agent', me, 'attempt', attempt, 'started_at', at)
+local attempt = (tonumber(task.attempt) or 0) + 1
+redis.call('HSET', task_key, 'state', 'running', 'agent', agent, 'attempt', attempt, 'started_at', at)
 redis.call('HSET', key, 'state', 'working', 'confirmed_at', at, 'begun', attempt)
 soft('ZREM', TAG .. 'due', 'auction ' .. id)
-audit_auction(id, 'confirmed', now, 'bidder', me, 'attempt', attempt)
-event('auction.confirmed', 'auction', id, 'capability', a.capability, 'agent', me, 'task', work, 'correlation',
-  a.correlation,
-  'causation', id, 'at', at)
-reject(id, me, 'lost', now)
-return given(redis.call('HGET', task, 'entry'), attempt, r.failures)
+audit_auction(id, 'confirmed', now, 'bidder', agent, 'attempt', attempt)
+event('auction.confirmed', 'auction', id, 'capability', auction.capability, 'agent', agent, 'task', work, 'correlation',
+  auction.correlation, 'causation', id, 'at', at)
+notify_losers(id, agent, 'lost', now)
+return confirmation(redis.call('HGET', task_key, 'entry'), attempt, task.failures)

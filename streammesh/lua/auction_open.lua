@@ -2,10 +2,13 @@
 -- Opens an auction and calls for bids.
 -- Uses auctions
 -- KEYS 1 prefix of the shard
--- ARGV 1 id  2 number of terms, then the terms (name, value): capability, payload (JSON), window and confirm (ms),
---      weights (JSON: term -> weight), fallback (queue | none), and where wanted min_score, deadline (ms from now),
---      scorer (a client that scores), waiters, correlation, causation; then the ids of the bidders
--- Returns 'ok' | 'duplicate <state>' | 'conflict <state>' (known id, other capability or payload; nothing changed)
+-- ARGV 1 auction ID  2 number of terms, then the terms as name/value pairs, then the bidders' IDs
+--      Required terms: capability, payload (JSON), window and confirm (ms), weights (JSON: term -> weight), fallback
+--      (queue | none)
+--      Optional terms: min_score, deadline (ms from now), scorer (the client that scores the bids), waiters,
+--      correlation, causation
+-- Returns 'ok' | 'duplicate <state>' | 'conflict <state>' (nothing changed: the ID exists with another capability or
+--      payload)
 -- Called by auctions.auctions.Auctions.open
 local terms = {}
 local first = 3 + 2 * tonumber(ARGV[2])

@@ -1,9 +1,9 @@
 #!lua flags=allow-oom
--- Takes auctions a step on where their time has come, or where the dead are what they waited for.
+-- Advances auctions that are due, or that wait for an agent that has died.
 -- Uses auctions
 -- KEYS 1 prefix of the shard
--- ARGV 1 id, '' for every unfinished one  2.. agents that died
--- Returns ms until the (next) one should be looked at again, '' when none has to be
+-- ARGV 1 auction ID, or '' for all unfinished auctions  2.. IDs of dead agents
+-- Returns the ms until the next check, or '' if none is needed
 -- Called by auctions.auctions.Auctions.tend
 local now = clock()
 local dead = {}

@@ -1,9 +1,9 @@
 #!lua
--- Notes things that somebody has chosen to act on together; nothing is done with them before `bulk_begin`.
+-- Adds items to a bulk operation. Nothing happens to them before `bulk_begin`.
 -- KEYS 1 prefix of the shard
--- ARGV 1 id of the act  2 how many were noted before  3.. things: '<capability> <entry> <id>' of a dead letter, or the
---      id of a task
--- Returns how many are noted now. Safe to repeat: things that are there already are not added
+-- ARGV 1 operation ID  2 number of items added so far  3.. items: '<capability> <entry> <id>' for a dead letter, or a
+--      task ID
+-- Returns the new number of items. Idempotent: a repeated call adds nothing.
 -- Called by tasks.bulk_acts.BulkActs._begin
 local list = TAG .. 'chosen:' .. ARGV[1]
 if redis.call('LLEN', list) == tonumber(ARGV[2]) then redis.call('RPUSH', list, unpack(ARGV, 3)) end

@@ -1,7 +1,7 @@
 #!lua flags=allow-oom
--- Stops an act on many things: those that it has not come to stay as they are.
+-- Stops a bulk operation. The remaining items are left unchanged.
 -- KEYS 1 prefix of the shard
--- ARGV 1 id  2 who asks
+-- ARGV 1 operation ID  2 who asks
 -- Returns 'ok' | 'closed <state>' | 'missing'
 -- Called by tasks.bulk_acts.BulkActs.stop
 local key, now = TAG .. 'bulk:' .. ARGV[1], clock()

@@ -1,80 +1,79 @@
 #!lua flags=allow-oom
--- Puts tasks whose time has come at the tail of their streams, ends those whose deadline has, tells runs of their
--- timers, and names what else is due.
+-- Fires due items: queues delayed tasks, expires tasks and runs at their deadline, and fires run timers. Returns the
+-- items that the caller must handle.
 -- Uses deadlines, list_updates, journal, questions, replies, limits, tasks, statistics, runs, debounce_order
 -- KEYS 1 prefix of the shard
--- ARGV 1 limit  2 how far ahead of now to look, ms (0, except in tests)
---        (schedules and deadlines wait for their own time: there would always be one more schedule, and a deadline
---        would come before the work that it ends)
--- Returns {number fired, ms until the next one ('' when there is none), members that are for the caller to act on …}.
---      Those stay, and are named again two seconds later: whoever acts on one takes it away, in its own script.
+-- ARGV 1 maximum number of items  2 lookahead in ms (0 except in tests). Schedules and deadlines never fire early: a
+--      schedule would repeat endlessly, and a deadline would precede its work.
+-- Returns {number fired, ms until the next item (or ''), members for the caller...}. Those members stay in `due` and
+--      are returned again after two seconds, until the script that handles them removes them.
 -- Called by scheduling.timers.Timers.fire
-local wrong = check_types('due', 'zset')
-if wrong then return wrong end
+local type_error = check_types('due', 'zset')
+if type_error then return type_error end
 local now = clock()
-local OTHERS = {schedule = true, vote = true, auction = true, forwarded = true, bulk = true}
-local IN_TIME = {schedule = true, deadline = true, ['end'] = true}
+local HANDLED_BY_CALLER = {schedule = true, vote = true, auction = true, forwarded = true, bulk = true}
+local NEVER_EARLY = {schedule = true, deadline = true, ['end'] = true}
 local due = TAG .. 'due'
 local horizon = now + tonumber(ARGV[2])
 local members = redis.call('ZRANGEBYSCORE', due, '-inf', text(horizon), 'LIMIT', 0, ARGV[1])
--- Timers of runs leave `due` together: one that fires again changes nothing.
+-- Run timers are removed from `due` in one batch at the end. Firing a timer twice has no effect.
 local fired, others, timers = 0, {}, {}
 
--- The deadline of a task: it ends, unless somebody runs it, who will say so. An entry that nobody has renewed for a
--- minute is a dead agent's, and nobody else offers the capability.
+-- Expires a task at its deadline. A running task is left to its agent, unless its entry has been idle for a minute,
+-- which means that the agent died and no other agent offers the capability.
 local function expire(id, member)
   local key = TAG .. 'task:' .. id
   local got = redis.pcall('HGETALL', key)
-  local r = got.err and {} or fields(got)
-  if r.state == 'running' then
-    local p = redis.pcall('XPENDING', lane_of(r), 'agents', r.entry or '-', r.entry or '-', 1)
-    if p.err or not p[1] or p[1][3] < 60000 then
+  local task = got.err and {} or fields(got)
+  if task.state == 'running' then
+    local delivery = redis.pcall('XPENDING', lane_of(task), 'agents', task.entry or '-', task.entry or '-', 1)
+    if delivery.err or not delivery[1] or delivery[1][3] < 60000 then
       redis.call('ZADD', due, text(horizon + 2000), member)
       return false, true
     end
   end
-  if r.state == 'delayed' then
+  if task.state == 'delayed' then
     redis.call('ZREM', due, 'task:' .. id)
-  elseif r.state == 'queued' or r.state == 'running' then
-    dequeue_task(id, r)
+  elseif task.state == 'queued' or task.state == 'running' then
+    dequeue_task(id, task)
   else
     return false
   end
-  local why = 'its deadline passed before ' .. (r.state == 'running' and 'anybody took it over from ' ..
-    (r.agent or '') or (tonumber(r.attempt) or 0) > 0 and 'its next attempt' or 'it could start')
-  left_running(id, r, true, now)
+  local why = 'its deadline passed before ' .. (task.state == 'running' and 'another agent took it over from ' ..
+    (task.agent or '') or (tonumber(task.attempt) or 0) > 0 and 'its next attempt' or 'it could start')
+  left_running(id, task, true, now)
   redis.call('HDEL', key, 'due')
   redis.call('HSET', key, 'state', 'expired', 'error', why, 'finished_at', iso(now))
   redis.call('PEXPIRE', key, 3600000)
-  note_ended('expired:' .. (r.capability or 'inbox'), {id})
-  event('task.expired', 'task', id, 'capability', r.capability, 'msg', why, 'at', iso(now))
-  count_tasks(r.capability, {'expired', 1}, now)
-  notify_waiters(id, r, 'expired', why, now)
+  note_ended('expired:' .. (task.capability or 'inbox'), {id})
+  event('task.expired', 'task', id, 'capability', task.capability, 'msg', why, 'at', iso(now))
+  count_tasks(task.capability, {'expired', 1}, now)
+  notify_waiters(id, task, 'expired', why, now)
   return true
 end
 
--- Puts one back in its place; returns whether it was fired, and whether it stays in `due`.
+-- Handles one member of `due`. Returns whether it fired, and whether the caller must leave it in `due`.
 local function fire(member)
   local run, path = string.match(member, '^run (%S+) (%S+)$')
   if run then
-    local told, open = tell_timer(run, path, now)
+    local status, open = tell_timer(run, path, now)
     if open and string.sub(open, 1, 4) == 'ask ' then close_question(run, path, 'expired', '', now) end
     timers[#timers + 1] = member
-    return told == 'woken' or told == 'told', true
+    return status == 'woken' or status == 'told', true
   end
   local id = string.match(member, '^task:(.+)$')
   if id then
-    local r = redis.pcall('HGETALL', TAG .. 'task:' .. id)
-    if r.err then return event('due.set_aside', 'task', id, 'msg', tostring(r.err), 'at', iso(now)) end
-    r = fields(r)
-    if r.state ~= 'delayed' then return false end
-    if is_unfinished(r.debounce_after) then
-      -- The end of that task makes this one due again. The second look is for agents of earlier releases.
+    local task = redis.pcall('HGETALL', TAG .. 'task:' .. id)
+    if task.err then return event('due.set_aside', 'task', id, 'msg', tostring(task.err), 'at', iso(now)) end
+    task = fields(task)
+    if task.state ~= 'delayed' then return false end
+    if is_unfinished(task.debounce_after) then
+      -- The end of that task makes this one due again. The recheck covers tasks that an earlier release ends.
       redis.call('ZADD', due, text(horizon + 5000), member)
       return false, true
     end
     redis.call('HDEL', TAG .. 'task:' .. id, 'due', 'delay')
-    return requeue_task(id, r, now)
+    return requeue_task(id, task, now)
   end
   local bucket = string.match(member, '^limit (%S+)$')
   if bucket then
@@ -83,29 +82,28 @@ local function fire(member)
     return true
   end
   local kind, name = string.match(member, '^(%a+) ([%w_.:~/%-]+)$')
-  if IN_TIME[kind] and horizon > now and (finite(redis.call('ZSCORE', due, member)) or 0) > now then
+  if NEVER_EARLY[kind] and horizon > now and (finite(redis.call('ZSCORE', due, member)) or 0) > now then
     return false, true
   end
   if kind == 'deadline' then return expire(name, member) end
   if kind == 'end' then
-    -- The deadline of a run, unless it has been started anew since.
+    -- A run's deadline. Ignore it if the run has been restarted without one.
     if not finite(soft('HGET', TAG .. 'run:' .. name, 'deadline')) then return false end
     redis.call('HDEL', TAG .. 'run:' .. name, 'deadline')
     cancel_run(name, 'its deadline', now, true)
     return true
   end
   if kind == 'wake' then
-    -- Its time to begin has come, or its stream could not take it before. All that was told since is unread.
-    local r = redis.pcall('HMGET', TAG .. 'run:' .. name, 'state', 'capability', 'version')
-    if r.err or r[1] ~= 'parked' then return false end
+    -- A delayed start is due, or an earlier wake-up could not be written.
+    local head = redis.pcall('HMGET', TAG .. 'run:' .. name, 'state', 'capability', 'version')
+    if head.err or head[1] ~= 'parked' then return false end
     redis.call('ZREM', due, member)
     redis.call('HDEL', TAG .. 'run:' .. name, 'begins')
-    wake(name, r[2], r[3], now, 'parked')
+    wake(name, head[2], head[3], now, 'parked')
     return true, true
   end
-  if not OTHERS[kind] then
-    return event('due.set_aside', 'msg', 'what was due is none of ours, and was taken out', 'member', member, 'at',
-      iso(now))
+  if not HANDLED_BY_CALLER[kind] then
+    return event('due.set_aside', 'msg', 'removed an unknown member from the due set', 'member', member, 'at', iso(now))
   end
   redis.call('ZADD', due, text(horizon + 2000), member)
   others[#others + 1] = member

@@ -1,68 +1,69 @@
 #!lua flags=allow-oom
--- Changes a limit while agents are at work: the next start obeys it.
+-- Changes a limit at runtime. The change applies from the next task start.
 -- Uses limits, buckets, limit_changes
 -- KEYS 1 prefix of the shard
 -- ARGV 1 'set'     2 limit       3 who  4.. names and values: concurrency, rate, per (s), burst
---        'reset'   2 limit       3 who  (what the code says counts again)
---        'close'   2 limit       3 key of the task that says so ('' for none)  4 ms for which nothing begins
---        'spend'   2 limit       3 id of a task  4 its attempt  5 the tokens that this has used, in place of its cost
---        'skip'    2 limit       3 key  4 who  (a dead task holds it up no longer)
+--        'reset'   2 limit       3 who  (restores the values declared in code)
+--        'close'   2 limit       3 key of the calling task, or ''  4 ms during which no task starts
+--        'spend'   2 limit       3 task ID  4 attempt  5 tokens actually used, which replace the task's cost
+--        'skip'    2 limit       3 key  4 who  (unblocks a key that a dead task holds)
 --        'weight'  2 capability  3 key  4 weight
 --        'reopen'  (continues a change that returned 'more')
--- Returns 'ok', and after 'skip' the ids of the dead | 'missing' (there is no such limit) | 'unfair' (keys of that
---         capability do not share turns) | 'more' (the limit has changed; call 'reopen' for the remaining keys)
+-- Returns 'ok' (after 'skip', followed by the dead tasks' IDs) | 'missing' (no such limit) | 'unfair' (the capability
+--      does not use fair order) | 'more' (the limit has changed; call 'reopen' for the remaining keys)
 -- Called by limits.limit_store.Limits._act, limits.limit_store.Limits.close
 -- Called by limits.limit_store.Limits.spend, limits.limit_store.Limits.weigh
-local verb, name, now = ARGV[1], ARGV[2], clock()
-if verb == 'reopen' then return reopen_page(now) end
-if verb == 'weight' then
+local action, name, now = ARGV[1], ARGV[2], clock()
+if action == 'reopen' then return reopen_page(now) end
+if action == 'weight' then
   if string.sub(gates_of(name) or '', 1, 4) ~= 'fair' then return 'unfair' end
   redis.call('HSET', TAG .. 'weights:' .. name, ARGV[3], ARGV[4])
   return 'ok'
 end
 local key = TAG .. 'limit:' .. name
 if redis.call('EXISTS', key) == 0 then return 'missing' end
-if verb == 'close' then
-  local l, bucket = limit_of(name), bucket_of(name, {key = ARGV[3]})
-  pause_bucket(l, bucket, now + tonumber(ARGV[4]), now)
+if action == 'close' then
+  local limit, bucket = limit_of(name), bucket_of(name, {key = ARGV[3]})
+  pause_bucket(limit, bucket, now + tonumber(ARGV[4]), now)
   event('limit.closed', 'limit', bucket, 'ms', ARGV[4], 'at', iso(now))
   return 'ok'
 end
-if verb == 'skip' then
+if action == 'skip' then
   local skipped = 'ok'
   for _, id in ipairs(redis.call('SMEMBERS', TAG .. 'slots:' .. name .. ':' .. ARGV[3])) do
-    local task = TAG .. 'task:' .. id
-    local r = redis.call('HMGET', task, 'state', 'slots')
-    if r[1] == 'dead' then
-      left_running(id, {slots = r[2]}, true, now)
-      redis.call('PEXPIRE', task, 604800000)
+    local task_key = TAG .. 'task:' .. id
+    local record = redis.call('HMGET', task_key, 'state', 'slots')
+    if record[1] == 'dead' then
+      left_running(id, {slots = record[2]}, true, now)
+      redis.call('PEXPIRE', task_key, 604800000)
       event('limit.skipped', 'limit', name, 'key', ARGV[3], 'task', id, 'by', ARGV[4], 'at', iso(now))
       skipped = skipped .. ' ' .. id
     end
   end
   return skipped
 end
-if verb == 'spend' then
-  local task = TAG .. 'task:' .. ARGV[3]
-  local r, said = fields(redis.call('HGETALL', task)), ARGV[4] .. ' ' .. ARGV[5]
-  local l, bucket = limit_of(name), bucket_of(name, r)
-  -- The reply was lost, and it comes again.
-  if r['spent ' .. name] == said then return 'ok' end
-  if r.state then redis.call('HSET', task, 'spent ' .. name, said) end
-  local taken = string.find(' ' .. (r.slots or '') .. ' ', ' ' .. bucket .. ' ', 1, true) and cost_of(r) or 0
-  take_tokens(l, bucket, tonumber(ARGV[5]) - taken, now)
+if action == 'spend' then
+  local task_key = TAG .. 'task:' .. ARGV[3]
+  local record, report = fields(redis.call('HGETALL', task_key)), ARGV[4] .. ' ' .. ARGV[5]
+  local limit, bucket = limit_of(name), bucket_of(name, record)
+  -- A retry after a lost reply.
+  if record['spent ' .. name] == report then return 'ok' end
+  if record.state then redis.call('HSET', task_key, 'spent ' .. name, report) end
+  local taken = string.find(' ' .. (record.slots or '') .. ' ', ' ' .. bucket .. ' ', 1, true) and cost_of(record) or 0
+  take_tokens(limit, bucket, tonumber(ARGV[5]) - taken, now)
   open_bucket(bucket, now)
   return 'ok'
 end
 local before = limit_of(name)
-if verb == 'set' then
+if action == 'set' then
   redis.call('HSET', key, 'by', ARGV[3], 'at', iso(now), unpack(ARGV, 4))
 else
-  local c, rate, per, burst = string.match(redis.call('HGET', key, 'declared') or ',,,', '^(.-),(.-),(.-),(.-)$')
-  redis.call('HSET', key, 'concurrency', c, 'rate', rate, 'per', per, 'burst', burst)
+  local concurrency, rate, per, burst = string.match(redis.call('HGET', key, 'declared') or ',,,',
+    '^(.-),(.-),(.-),(.-)$')
+  redis.call('HSET', key, 'concurrency', concurrency, 'rate', rate, 'per', per, 'burst', burst)
   redis.call('HDEL', key, 'by', 'at')
 end
-event('limit.changed', 'limit', name, 'by', ARGV[3], 'msg', verb == 'set' and table.concat(ARGV, ' ', 4) or
-  'as in the code', 'at', iso(now))
+event('limit.changed', 'limit', name, 'by', ARGV[3], 'msg', action == 'set' and table.concat(ARGV, ' ', 4) or
+  'reset to the declared values', 'at', iso(now))
 limit_written(name, before, now)
 return reopen_page(now)

@@ -1,19 +1,19 @@
 #!lua flags=allow-oom
--- Writes the limits that an agent declares, and which capabilities have them. The value of an operator stays until it
+-- Stores the limits that an agent declares, and the capabilities that use them. An operator's override stays until it
 -- is reset.
 -- Uses limits, limit_changes
 -- KEYS 1 prefix of the shard
--- ARGV 1 number of limits, then seven for each: name, concurrency, rate, per (s), burst ('' for what it does not
---      limit), each ('key' or ''), strict ('1', 'stop' or '')
---      then two for each capability: its name, and its order and the names of its limits ('' where it has none)
+-- ARGV 1 number of limits, then seven values per limit: name, concurrency, rate, per (s), burst (each '' if unlimited),
+--      each ('key' or ''), strict ('1', 'stop' or '')
+--      then two values per capability: its name, and '<order> <limit names>' (or '' if it has no limits)
 -- Returns 'ok' | 'more' (call limit_act with 'reopen' for the remaining keys)
 -- Called by limits.limit_store.Limits.declare
-local wrong = check_types('gated', 'hash')
-if wrong then return wrong end
+local type_error = check_types('gated', 'hash')
+if type_error then return type_error end
 local now = clock()
-local capabilities = 3 + 7 * tonumber(ARGV[1]) - 1
+local capabilities_at = 3 + 7 * tonumber(ARGV[1]) - 1
 local previous = {}
-for i = 2, capabilities - 1, 7 do
+for i = 2, capabilities_at - 1, 7 do
   previous[ARGV[i]] = limit_of(ARGV[i])
   local key = TAG .. 'limit:' .. ARGV[i]
   redis.call('HSET', key, 'each', ARGV[i + 5], 'strict', ARGV[i + 6],
@@ -25,7 +25,7 @@ for i = 2, capabilities - 1, 7 do
 end
 
 local changed = {}
-for i = capabilities, #ARGV, 2 do
+for i = capabilities_at, #ARGV, 2 do
   local before = redis.call('HGET', TAG .. 'gated', ARGV[i])
   local gates = ARGV[i + 1] ~= '' and ARGV[i + 1] or before and 'over'
   if gates and gates ~= before then
@@ -35,7 +35,7 @@ for i = capabilities, #ARGV, 2 do
   if gates then changed[#changed + 1] = ARGV[i] end
 end
 
--- Which capabilities wait for each limit.
+-- Limit name -> the capabilities that use it.
 local waiting = {}
 local gated = redis.call('HGETALL', TAG .. 'gated')
 for i = 1, #gated, 2 do
@@ -46,7 +46,7 @@ for _, name in ipairs(soft('SMEMBERS', TAG .. 'limits') or {}) do
 end
 for name, before in pairs(previous) do limit_written(name, before, now) end
 for _, capability in ipairs(changed) do
-  for _, lane in ipairs({'', ':high', ':low'}) do ring(capability .. lane, now) end
+  for _, lane in ipairs({'', ':high', ':low'}) do ring_bell(capability .. lane, now) end
   if gates_of(capability) == 'over' then no_more_lines(capability) end
 end
 return reopen_page(now)

@@ -1,38 +1,38 @@
 #!lua flags=no-writes
--- Reads for people who look: lists and numbers, each bounded whatever the size of the mesh. Changes nothing.
+-- Runs read-only queries for the CLI, the console and metrics. The cost of each query is bounded, whatever the size of
+-- the mesh.
 -- Uses streams, newest_entries, task_list, run_list, overview_counts, runnable_counts
 -- KEYS 1 prefix of the shard
--- ARGV for each look: number of its words, then these:
---      numbers  the most capabilities, delayed tasks to look at, then the capabilities ('' for those of the mesh)
---      delayed  the most tasks to look at, a share of the timers (from 0), the number of shares: see count_delayed
---      runnable the most timers and keys to look at, then the capabilities with per-key limits: see count_runnable
---      runs     the most workflows: how many runs of each are in which state
---      tasks    most, limit, names, capability, since, states, number of words for headers, these, fields: see
---               list_tasks
---      run_list most, limit, names, workflow, since, states, number of words for headers, these, fields: see list_runs
---      letters  the most, '1' with payloads: the newest dead letters of all capabilities
---      each     number of words of a command that finds members, this, then commands that read each of them, with a ';'
---               between two: see read_each
---      or a command of the server that reads, and its arguments
--- Returns the reply of each, or its error
+-- ARGV per query: its number of arguments, then one of:
+--        numbers   max capabilities, max delayed tasks to scan, then the capabilities (none for all)
+--        delayed   max tasks to scan, share index (from 0), number of shares: see count_delayed
+--        runnable  max timers and keys to scan, then the capabilities with per-key limits: see count_runnable
+--        runs      max workflows: see count_runs
+--        tasks     most, limit, names, capability, since, states, header count, headers, fields: see list_tasks
+--        run_list  most, limit, names, workflow, since, states, header count, headers, fields: see list_runs
+--        letters   max dead letters, '1' to include payloads: see newest_letters
+--        each      argument count of a command that lists members, that command, then the commands that read each
+--          member, separated by ';': see read_each
+--        or any read-only Redis command with its arguments
+-- Returns the reply or the error of each query
 -- Called by store.store.Store.read_together
 
--- The reply of a command that finds members, and for each of them the replies to commands that read it. In their words
--- `*` stands for the member, `*1` and `*2` for what is before and after its last space.
+-- Runs a command that lists members, then the given commands for each member. In their arguments, `*` stands for the
+-- member, and `*1` and `*2` for the parts before and after its last space.
 local function read_each(count, ...)
-  local words = {...}
-  local members = see(unpack(words, 1, count)) or {}
+  local args = {...}
+  local members = see(unpack(args, 1, count)) or {}
   local rows = {}
-  for at = 1, #members, words[tonumber(count)] == 'WITHSCORES' and 2 or 1 do
+  for at = 1, #members, args[tonumber(count)] == 'WITHSCORES' and 2 or 1 do
     local first, last = string.match(members[at], '^(.*) (%S*)$')
     local parts = {[''] = members[at], ['1'] = first or members[at], ['2'] = last or ''}
-    local asked, row = {}, {}
-    for n = count + 1, #words + 1 do
-      if not words[n] or words[n] == ';' then
-        row[#row + 1] = redis.pcall(unpack(asked))
-        asked = {}
+    local command, row = {}, {}
+    for n = count + 1, #args + 1 do
+      if not args[n] or args[n] == ';' then
+        row[#row + 1] = redis.pcall(unpack(command))
+        command = {}
       else
-        asked[#asked + 1] = string.gsub(words[n], '%*([12]?)', parts)
+        command[#command + 1] = string.gsub(args[n], '%*([12]?)', parts)
       end
     end
     rows[#rows + 1] = row
@@ -40,10 +40,10 @@ local function read_each(count, ...)
   return {members, rows}
 end
 
--- The newest dead letters: how many there are in all, keys that cannot be read, and capability, entry and fields of
--- each. Without `payloads` these are '', and there are fewer letters where they would be too much to read.
+-- Returns the total number of dead letters, the unreadable keys, and {capability, entry, fields} of the newest letters.
+-- Without `payloads`, the payloads are '', and the list ends early once they exceed BUDGET.
 local function newest_letters(most, payloads)
-  local sources, total, rows, spent = {}, 0, {}, 0
+  local sources, total, rows, bytes = {}, 0, {}, 0
   for _, name in ipairs(see('ZRANGE', TAG .. 'letters', 0, 499, 'REV') or {}) do
     local key = TAG .. 'dead:' .. name
     local length = see('XLEN', key) or 0
@@ -60,15 +60,15 @@ local function newest_letters(most, payloads)
     local flat = item[3]
     for n = 1, payloads and 0 or #flat, 2 do
       if flat[n] == 'payload' then
-        spent = spent + #flat[n + 1]
+        bytes = bytes + #flat[n + 1]
         flat[n + 1] = ''
       end
     end
     rows[#rows + 1] = item
-    return #rows >= most or spent > BUDGET
+    return #rows >= most or bytes > BUDGET
   end)
   local unreadable = {}
-  for key in pairs(odd) do unreadable[#unreadable + 1] = key end
+  for key in pairs(wrong_type_keys) do unreadable[#unreadable + 1] = key end
   return {total, unreadable, rows}
 end
 
@@ -93,7 +93,7 @@ while i <= #ARGV do
   local count = tonumber(ARGV[i])
   local view = VIEWS[ARGV[i + 1]]
   if view then
-    odd = {}
+    wrong_type_keys = {}
     replies[#replies + 1] = view(unpack(ARGV, i + 2, i + count))
   else
     replies[#replies + 1] = redis.pcall(unpack(ARGV, i + 1, i + count))

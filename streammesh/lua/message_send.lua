@@ -1,16 +1,15 @@
 #!lua
--- Publishes a message: into the mail of a live agent, to everybody, or on a topic. The flow that it belongs to is
--- held to its bounds.
+-- Publishes a message to a live agent's mailbox, to all agents or to a topic, subject to the limits of its flow.
 -- Uses streams, runaway_limits
 -- KEYS 1 prefix of shard 0
--- ARGV 1 where: 'agent <id>' | 'broadcast' | 'topic <name>'  2 how many entries a broadcast or a topic keeps, about;
---      how many may wait for the agent (0: any number)
---      3 bounds ('hops count fan_out', '' for none)
---      4 'forward' (never to an agent it has been with) | 'require' (only where somebody subscribes to the topic) | ''
---      5.. fields and values of the entry (`deadline` may be '+ms', and then an upper limit)
--- Returns 'ok' | 'unusable <key>' (that takes nothing; nothing was sent) | 'missing' (no live agent of that id) | 'full
---      <length of its mail> <ms that the oldest of it has waited>' | 'nobody' (subscribes) | 'refused <guard> <limit>'
---      (hops deadline messages fan_out cycle)
+-- ARGV 1 target: 'agent <id>' | 'broadcast' | 'topic <name>'
+--      2 approximate length of the broadcast or topic stream, or the mailbox limit (0 for none)
+--      3 flow limits ('hops count fan_out', or '')
+--      4 'forward' (reject an agent that already had the message) | 'require' (the topic needs a subscriber) | ''
+--      5.. entry fields and values (`deadline` may be '+ms', optionally followed by an upper limit)
+-- Returns 'ok' | 'unusable <key>' (the key cannot be written) | 'missing' (no such live agent) | 'full <mailbox length>
+--      <age of its oldest message in ms>' | 'nobody' (no subscriber) | 'refused <guard> <limit>' (the guard is hops,
+--      deadline, messages, fan_out or cycle)
 -- Called by messaging.messages.Messages.publish
 local now = clock()
 local at = iso(now)
@@ -19,18 +18,19 @@ for i = 5, #ARGV, 2 do
   args[#args + 1] = ARGV[i]
   args[#args + 1] = ARGV[i] == 'deadline' and earliest(ARGV[i + 1], now) or ARGV[i + 1]
 end
-local f = fields(args)
-local where, name = string.match(ARGV[1], '^(%a+) ?(.*)$')
--- A call that is repeated because its reply was lost must not make a second message. The story of a flow tells whether
--- the message that begins it was sent; on a topic the id may be the sender's own, and that on other topics as well.
-local begins = f.id and f.id == f.correlation and where ~= 'topic'
-local sent = f.id and TAG .. (begins and 'flow:' or 'sent:') .. (where == 'topic' and name .. '/' or '') .. f.id
+local message = fields(args)
+local target, name = string.match(ARGV[1], '^(%a+) ?(.*)$')
+-- A retry after a lost reply must not send the message twice. For a flow's first message, the flow's trace shows that
+-- it was sent. On a topic, the sender may choose the ID and reuse it on other topics.
+local starts_flow = message.id and message.id == message.correlation and target ~= 'topic'
+local sent = message.id and TAG .. (starts_flow and 'flow:' or 'sent:') ..
+  (target == 'topic' and name .. '/' or '') .. message.id
 if sent and redis.call('EXISTS', sent) == 1 then return 'ok' end
-local stream = TAG .. (where == 'agent' and 'mail:' .. name or where == 'topic' and 'topic:' .. name or 'broadcast')
-if where == 'agent' and redis.call('EXISTS', TAG .. 'agent:' .. name) == 0 then return 'missing' end
+local stream = TAG .. (target == 'agent' and 'mail:' .. name or target == 'topic' and 'topic:' .. name or 'broadcast')
+if target == 'agent' and redis.call('EXISTS', TAG .. 'agent:' .. name) == 0 then return 'missing' end
 if ARGV[4] == 'require' and redis.call('ZCOUNT', stream .. ':readers', '(' .. text(now), '+inf') == 0 and
   (redis.call('EXISTS', stream) == 0 or #redis.call('XINFO', 'GROUPS', stream) == 0) then return 'nobody' end
-if where == 'agent' and ARGV[2] ~= '0' and stream_kind(stream) == 'stream' then
+if target == 'agent' and ARGV[2] ~= '0' and stream_kind(stream) == 'stream' then
   local length = redis.call('XLEN', stream)
   if length >= tonumber(ARGV[2]) then
     local oldest = redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)
@@ -38,27 +38,27 @@ if where == 'agent' and ARGV[2] ~= '0' and stream_kind(stream) == 'stream' then
   end
 end
 if not stream_kind(stream) then return 'unusable ' .. stream end
-f.bounds = ARGV[3]
-local what = 'message ' .. (f.type or '')
-if ARGV[4] == 'forward' and string.find(' ' .. (f.via or '') .. ' ', ' ' .. name .. ' ', 1, true) then
-  return refuse_publish('cycle', name, f, what, now)
+message.bounds = ARGV[3]
+local what = 'message ' .. (message.type or '')
+if ARGV[4] == 'forward' and string.find(' ' .. (message.via or '') .. ' ', ' ' .. name .. ' ', 1, true) then
+  return refuse_publish('cycle', name, message, what, now)
 end
-local refused = check_flow(f, what, now)
+local refused = check_flow(message, what, now)
 if refused then return refused end
 args[#args + 1] = 'at'
 args[#args + 1] = at
-if where == 'agent' then
+if target == 'agent' then
   if redis.call('EXISTS', stream) == 0 then create_stream(stream, nil, name, now) end
   if not soft('XADD', stream, '*', unpack(args)) then return 'unusable ' .. stream end
 else
-  -- By these numbers whoever fell behind what is kept knows how much was missed.
-  local counter = where == 'topic' and name or '*'
+  -- Sequence numbers let a reader that fell behind count the messages that it missed.
+  local counter = target == 'topic' and name or '*'
   local number = soft('HINCRBY', TAG .. 'topics', counter, 1)
   if number then
     args[#args + 1] = 'number'
     args[#args + 1] = text(number)
   end
-  -- Entries older than a week are dropped, however few there are.
+  -- Drop entries older than a week, even if the stream is short.
   redis.pcall('XTRIM', stream, 'MINID', '~', text(math.max(0, now - 604800000)))
   if not soft('XADD', stream, 'MAXLEN', '~', ARGV[2], '*', unpack(args)) then
     if number == 1 then redis.call('HDEL', TAG .. 'topics', counter) end
@@ -66,10 +66,10 @@ else
     return 'unusable ' .. stream
   end
 end
-if sent and not begins then redis.call('SET', sent, '1', 'PX', 60000) end
-if f.correlation then
-  record_in_flow(f.correlation, {message = f.type, id = f.id, to = ARGV[1], causation = f.causation ~= ''
-    and f.causation or nil,
-    hops = f.hops ~= '0' and f.hops or nil, by = f.source, at = at})
+if sent and not starts_flow then redis.call('SET', sent, '1', 'PX', 60000) end
+if message.correlation then
+  record_in_flow(message.correlation, {message = message.type, id = message.id, to = ARGV[1],
+    causation = message.causation ~= '' and message.causation or nil,
+    hops = message.hops ~= '0' and message.hops or nil, by = message.source, at = at})
 end
 return 'ok'

@@ -1,7 +1,7 @@
 #!lua flags=no-writes
--- Reads a schedule, with the time.
+-- Reads a schedule and the current time.
 -- KEYS 1 prefix of the shard
 -- ARGV 1 name
--- Returns {ms now, its fields and values as a flat list (empty when there is none)}
+-- Returns {now in ms, the schedule's fields and values as a flat list, which is empty if it does not exist}
 -- Called by scheduling.schedules.Schedules.read
 return {text(clock()), redis.call('HGETALL', TAG .. 'schedule:' .. ARGV[1])}

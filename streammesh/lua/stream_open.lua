@@ -1,15 +1,15 @@
 #!lua flags=allow-oom
--- Makes sure that an agent's streams and their groups exist.
+-- Creates an agent's streams and their consumer groups if they are missing.
 -- KEYS 1 prefix of the shard  2.. streams
--- ARGV for each stream: its capability, '' for the agent's inbox and mail, or 'run <workflow>'; then the agent
+-- ARGV per stream: its capability, '' for the agent's inbox and mailbox, or 'run <workflow>'; then the agent ID
 -- Returns 'ok'
 -- Called by registry.registry.Registry.open_streams
 for s = 2, #KEYS do
   local capability = ARGV[s - 1]
-  local made = redis.pcall('XGROUP', 'CREATE', KEYS[s], 'agents', '0', 'MKSTREAM')
-  if made.err and not string.find(tostring(made.err), 'BUSYGROUP') then
-    -- Not a stream: told, and passed over, so that the agent can serve all the others.
-    event('stream.unusable', 'stream', KEYS[s], 'msg', tostring(made.err), 'at', iso(clock()))
+  local created = redis.pcall('XGROUP', 'CREATE', KEYS[s], 'agents', '0', 'MKSTREAM')
+  if created.err and not string.find(tostring(created.err), 'BUSYGROUP') then
+    -- The key is not a stream. Report it and continue, so that the agent can serve its other streams.
+    event('stream.unusable', 'stream', KEYS[s], 'msg', tostring(created.err), 'at', iso(clock()))
   end
   if capability == '' then
     soft('ZADD', TAG .. 'inboxes', 'NX', text(clock()), ARGV[#ARGV])

@@ -1,14 +1,14 @@
 #!lua
--- Enqueues a batch of tasks of which there is one at a time, or that wait until no more of them come: all or none.
+-- Atomically enqueues a batch of unique or debounced tasks.
 -- Uses streams, deduplication
 -- KEYS 1 prefix of the shard  2.. streams that the items name
--- ARGV as of task_enqueue. The first pair of each item is one of
---        unique    '<finished | started> <ms for which it stays unique after it has succeeded, from now> <keep |
---                  replace> <key>'
---        debounce  '<ms to wait> <ms to wait at most, from the first one; 0: no end> <1: lists are joined> <key>'
--- Returns one word for each: those of task_enqueue | 'unique <id>' (there is that one; nothing changed)
---      | 'debounced <id>' (it was given to that one, which waits) | 'replaced <id> <agent>' (it is enqueued, and that
---      agent has to be told to stop the one before it)
+-- ARGV as in task_enqueue. The first pair of each item is one of:
+--        unique    '<finished | started> <ms from now for which a successful task keeps the key> <keep | replace>
+--          <key>'
+--        debounce  '<wait ms> <maximum wait ms since the first call, or 0> <1 to join lists, else 0> <key>'
+-- Returns one status per item: those of task_enqueue | 'unique <id>' (nothing changed: that task holds the key) |
+--      'debounced <id>' (merged into that waiting task) | 'replaced <id> <agent>' (enqueued; that agent must stop the
+--      previous task)
 -- Called by tasks.queue.Tasks.enqueue
 local now = clock()
 local at = iso(now)

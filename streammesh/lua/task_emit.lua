@@ -1,35 +1,35 @@
 #!lua
--- Adds chunks to what running tasks give out, and tells those who wait for them that there are some.
+-- Appends chunks to the output streams of running tasks, and notifies their readers.
 -- Uses chunks
 -- KEYS 1 prefix of the shard
--- ARGV 1 agent  2 number of items, then four for each: id, attempt, number of the first chunk (from 0 in each attempt),
---      the chunks (JSON array)
--- Returns one word for each: 'ok' | 'stale' (another attempt owns the task, or it has ended)
--- A repeated call adds the same numbers again, which readers leave out.
+-- ARGV 1 agent  2 number of items, then four values per item: ID, attempt, sequence number of the first chunk (from 0
+--      in each attempt), the chunks (JSON array)
+-- Returns one status per item: 'ok' | 'stale' (another attempt owns the task, or it has ended)
+-- A repeated call appends the same sequence numbers again, and readers skip the duplicates.
 -- Called by tasks.result_stream.Chunks.add
-local words, told = {}, {}
+local statuses, readers = {}, {}
 for n = 1, tonumber(ARGV[2]) do
   local i = 3 + (n - 1) * 4
   local id, attempt, first, chunks = ARGV[i], ARGV[i + 1], ARGV[i + 2], ARGV[i + 3]
-  local r = redis.pcall('HMGET', TAG .. 'task:' .. id, 'state', 'agent', 'attempt', 'waiters', 'run', 'step', 'emit_to',
-    'started_at', 'cancel')
-  -- A run that has gone on as new, or ended, gets no more of the steps that it has left behind.
-  local left = r[7] and r[9]
-  if r.err or r[1] ~= 'running' or r[2] ~= ARGV[1] or r[3] ~= attempt or left then
-    words[n] = 'stale'
-  elseif r[7] and r[5] then
-    add_chunks_of_step(r[5], r[6], told, 'attempt', attempt, 'from', first, 'chunks', chunks)
-    words[n] = 'ok'
+  local task = redis.pcall('HMGET', TAG .. 'task:' .. id, 'state', 'agent', 'attempt', 'waiters', 'run', 'step',
+    'emit_to', 'started_at', 'cancel')
+  -- A run that has ended or continued as new gets no more chunks from its abandoned steps.
+  local abandoned = task[7] and task[9]
+  if task.err or task[1] ~= 'running' or task[2] ~= ARGV[1] or task[3] ~= attempt or abandoned then
+    statuses[n] = 'stale'
+  elseif task[7] and task[5] then
+    add_chunks_of_step(task[5], task[6], readers, 'attempt', attempt, 'from', first, 'chunks', chunks)
+    statuses[n] = 'ok'
   else
     if attempt == '1' and first == '0' then
-      -- Chunks of an earlier task with this id, whose record was kept for a shorter time.
+      -- Delete the chunks of an earlier task with this ID, which can outlive its record.
       local last = redis.pcall('XREVRANGE', TAG .. 'chunks:' .. id, '+', '-', 'COUNT', 1)
       local since = not last.err and last[1] and tonumber(string.match(last[1][1], '^%d+'))
-      if since and iso(since) < (r[8] or '') then redis.call('DEL', TAG .. 'chunks:' .. id) end
+      if since and iso(since) < (task[8] or '') then redis.call('DEL', TAG .. 'chunks:' .. id) end
     end
-    add_chunks(id, r[4], told, 'attempt', attempt, 'from', first, 'chunks', chunks)
-    words[n] = 'ok'
+    add_chunks(id, task[4], readers, 'attempt', attempt, 'from', first, 'chunks', chunks)
+    statuses[n] = 'ok'
   end
 end
-tell_readers(told)
-return words
+tell_readers(readers)
+return statuses

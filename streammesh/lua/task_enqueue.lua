@@ -1,16 +1,14 @@
 #!lua
--- Enqueues a batch of tasks: record and entry (or due time) of each, all or none.
+-- Atomically enqueues a batch of tasks. Each task gets a record, plus a stream entry or a due time.
 -- Uses streams, enqueue
 -- KEYS 1 prefix of the shard  2.. streams that the items name
--- ARGV 1 number of items, then for each: index into KEYS of its stream, capability, id, payload (JSON),
---        when ('' now | '+ms' from now | ms since 1970), number of pairs, then the pairs (name, value). Pairs go into
---        the record; `waiters priority to chosen` stay there, `header.x` is `x` in the entry, `deadline` may be '+ms'
---        and then an upper limit, `bounds` ('hops count fan_out') is what its flow is held to
--- Returns one word for each: 'ok' | 'duplicate <state>' | 'conflict <state>' (known id, other payload; nothing changed;
---         the state is `unusable` where the key of the record holds another type, and 'other <capability>' where it is
---         another capability's) | 'refused due <ms>' (it would be due so long after its deadline) | 'refused <guard>
---         <limit>' (its flow has come to a boundary: hops deadline tasks) | 'unusable <key>' (that takes nothing;
---         nothing changed for this one)
+-- ARGV 1 number of items, then for each item: index into KEYS of its stream, capability, ID, payload (JSON), when (''
+--      for now | '+ms' from now | epoch ms), number of pairs, then field/value pairs for the record (see `enqueue` in
+--      lib/enqueue.lua). The pair `bounds` ('hops count fan_out') gives the limits of the task's flow.
+-- Returns one status per item. Only 'ok' means that the task was enqueued. The others are 'duplicate <state>' |
+--      'conflict <state>' (the ID exists with another payload) | 'conflict unusable' (the record key has the wrong
+--      type) | 'conflict other <capability>' | 'refused due <ms>' (due that long after its deadline) | 'refused <guard>
+--      <limit>' (the flow exceeded its hops, deadline or tasks limit) | 'unusable <key>' (the key cannot be written)
 -- Called by tasks.queue.Tasks.enqueue
 local now = clock()
 local at = iso(now)

@@ -1,13 +1,13 @@
 #!lua flags=allow-oom
--- Records how far a running attempt has come.
+-- Records the progress of a running attempt.
 -- Uses progress_watchers
 -- KEYS 1 prefix of the shard
 -- ARGV 1 id  2 agent  3 attempt  4 progress (JSON)
 -- Returns 'ok' | 'stale'
 -- Called by tasks.queue.Tasks.progress
 local key = TAG .. 'task:' .. ARGV[1]
-local r = redis.call('HMGET', key, 'state', 'agent', 'attempt', 'waiters')
-if r[1] ~= 'running' or r[2] ~= ARGV[2] or r[3] ~= ARGV[3] then return 'stale' end
+local task = redis.call('HMGET', key, 'state', 'agent', 'attempt', 'waiters')
+if task[1] ~= 'running' or task[2] ~= ARGV[2] or task[3] ~= ARGV[3] then return 'stale' end
 redis.call('HSET', key, 'progress', ARGV[4])
-tell_watchers(ARGV[1], r[4], 'progress')
+tell_watchers(ARGV[1], task[4], 'progress')
 return 'ok'

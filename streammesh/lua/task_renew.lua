@@ -1,34 +1,34 @@
 #!lua flags=allow-oom
--- Renews the lease of everything an agent holds, and hands back what is pending with it though it does not hold it: an
--- entry whose delivery it never saw (a lost reply).
+-- Renews the lease on everything that an agent holds, and releases strays. A stray is an entry that is pending with the
+-- agent but never reached it, because a reply was lost.
 -- Uses streams, dead_letters, journal, replies, tasks
 -- KEYS 1 prefix of the shard  2.. streams that the agent reads
--- ARGV 1 agent  2 idle ms from which an entry that is not renewed counts as a stray
---      3 number of held ones, then for each: index into KEYS, entry, id ('' for a message), attempt
---      then for each stream from KEYS 2 on: the first word of its raw ids; then the time at which the agent looked what
---      it holds, ms since 1970: the server may have stood still since then, or this call may have been under way for
---      long, and what was delivered meanwhile is no stray
--- Returns {lost ones, each as '<id> <attempt>', ids to cancel, number of strays handed back}
+-- ARGV 1 agent  2 idle ms after which an unrenewed entry is a stray
+--      3 number of held entries, then for each: index into KEYS, entry, ID ('' for a message), attempt
+--      then the raw ID prefix of each stream from KEYS 2 on
+--      then the epoch ms at which the agent listed its held entries. This call may have been delayed, and entries
+--      delivered since then are not strays.
+-- Returns {lost tasks as '<id> <attempt>', IDs to cancel, number of strays released}
 -- Called by agent.liveness.heartbeat.Heartbeat._renewal
-local me = ARGV[1]
+local agent = ARGV[1]
 local now = clock()
 local lost, cancel, strays = {}, {}, 0
-local held, ours = {}, {}
-local raw = 4 + 4 * tonumber(ARGV[3]) - 2
+local held, reported = {}, {}
+local prefixes_at = 4 + 4 * tonumber(ARGV[3]) - 2
 for n = 1, tonumber(ARGV[3]) do
   local i = 4 + (n - 1) * 4
   local s, entry, id = tonumber(ARGV[i]), ARGV[i + 1], ARGV[i + 2]
-  ours[s .. ' ' .. entry] = true
-  local mine
+  reported[s .. ' ' .. entry] = true
+  local owned
   if id == '' then
-    local p = redis.pcall('XPENDING', KEYS[s], 'agents', entry, entry, 1)
-    mine = not p.err and p[1] and p[1][2] == me
+    local delivery = redis.pcall('XPENDING', KEYS[s], 'agents', entry, entry, 1)
+    owned = not delivery.err and delivery[1] and delivery[1][2] == agent
   else
-    local r = redis.pcall('HMGET', key_of(id), 'state', 'agent', 'attempt', 'cancel')
-    mine = r[1] == 'running' and r[2] == me and r[3] == ARGV[i + 3]
-    if mine and r[4] then cancel[#cancel + 1] = id end
+    local record = redis.pcall('HMGET', key_of(id), 'state', 'agent', 'attempt', 'cancel')
+    owned = record[1] == 'running' and record[2] == agent and record[3] == ARGV[i + 3]
+    if owned and record[4] then cancel[#cancel + 1] = id end
   end
-  if mine then
+  if owned then
     held[s] = held[s] or {}
     table.insert(held[s], entry)
   elseif id ~= '' then
@@ -40,35 +40,36 @@ for s, entries in pairs(held) do
     local args = {}
     for i = from, math.min(from + 499, #entries) do args[#args + 1] = entries[i] end
     args[#args + 1] = 'JUSTID'
-    -- A stream that went away has nothing to renew; the records say who owns what.
-    redis.pcall('XCLAIM', KEYS[s], 'agents', me, 0, unpack(args))
+    -- Ignore a missing stream. The records determine ownership.
+    redis.pcall('XCLAIM', KEYS[s], 'agents', agent, 0, unpack(args))
   end
 end
--- A stray that another agent runs (its group was made anew) is that one's: its next renewal takes the entry back. Only
--- when that did not happen for ten leases there is nobody left who could.
-local function hand_back(s, entry, idle)
+-- After a group is recreated, a stray may be running on another agent, whose next renewal takes the entry back. Release
+-- it only if that has not happened for ten leases.
+local function release_stray(s, entry, idle)
   local got = redis.call('XRANGE', KEYS[s], entry, entry)
   local flat = got[1] and got[1][2]
   if flat then
-    local f = fields(flat)
-    local word = ARGV[raw + s]
-    local run = string.sub(word, 1, 4) == 'run '
-    local id = identity(f, entry, run and string.sub(word, 5) or word)
-    local key = TAG .. (run and 'run:' or 'task:') .. id
-    local r = f.type and {} or redis.pcall('HMGET', key, 'state', 'entry', 'agent')
-    if r[1] == 'running' and r[2] == entry and r[3] ~= me and idle < 20 * tonumber(ARGV[2]) then return end
-    if r.err or not r[1] then
-      -- A claim will say what it is.
+    local values = fields(flat)
+    local raw_prefix = ARGV[prefixes_at + s]
+    local is_run = string.sub(raw_prefix, 1, 4) == 'run '
+    local id = identity(values, entry, is_run and string.sub(raw_prefix, 5) or raw_prefix)
+    local key = TAG .. (is_run and 'run:' or 'task:') .. id
+    local record = values.type and {} or redis.pcall('HMGET', key, 'state', 'entry', 'agent')
+    if record[1] == 'running' and record[2] == entry and record[3] ~= agent and idle < 20 * tonumber(ARGV[2]) then
+      return
+    end
+    if record.err or not record[1] then
+      -- There is no usable record. Add the entry again, and let task_claim classify it.
       if #flat > WIDEST then
-        write_dead_letter('inbox', id, f.payload, 'invalid_payload', 'the entry has ' .. #flat / 2 .. ' fields', nil,
-          nil,
-          iso(now))
+        write_dead_letter('inbox', id, values.payload, 'invalid_payload', 'the entry has ' .. #flat / 2 .. ' fields',
+          nil, nil, iso(now))
       else
         if not soft('XADD', KEYS[s], '*', unpack(flat)) then return end
       end
-    elseif r[2] == entry and (r[1] == 'queued' or r[1] == 'running') then
+    elseif record[2] == entry and (record[1] == 'queued' or record[1] == 'running') then
       local head = fields(redis.call('HGETALL', key))
-      if run then wake(id, head.capability, head.version, now) else requeue_task(id, head, now) end
+      if is_run then wake(id, head.capability, head.version, now) else requeue_task(id, head, now) end
     end
   end
   ack_and_delete(KEYS[s], {entry})
@@ -77,10 +78,10 @@ end
 
 local idle = text(ARGV[2] + math.max(0, now - ARGV[#ARGV]))
 for s = 2, #KEYS do
-  local pending = redis.pcall('XPENDING', KEYS[s], 'agents', 'IDLE', idle, '-', '+', 100, me)
-  for _, p in ipairs(pending.err and {} or pending) do
-    if not ours[s .. ' ' .. p[1]] then hand_back(s, p[1], p[3]) end
+  local pending = redis.pcall('XPENDING', KEYS[s], 'agents', 'IDLE', idle, '-', '+', 100, agent)
+  for _, delivery in ipairs(pending.err and {} or pending) do
+    if not reported[s .. ' ' .. delivery[1]] then release_stray(s, delivery[1], delivery[3]) end
   end
 end
-if strays > 0 then event('task.strays_handed_back', 'agent', me, 'count', strays, 'at', iso(now)) end
+if strays > 0 then event('task.strays_handed_back', 'agent', agent, 'count', strays, 'at', iso(now)) end
 return {lost, cancel, strays}

@@ -1,125 +1,130 @@
 #!lua flags=allow-oom
--- Settles a batch of attempts: outcome, acknowledgement, deletion, retention and the waiter's reply of each, all or
--- none.
+-- Atomically settles a batch of attempts: records each outcome, acknowledges and deletes its entry, sets the retention
+-- and notifies the waiters.
 -- Uses streams, dead_letters, list_updates, journal, replies, deadlines, limits, tasks, runaway_limits
 -- Uses progress_watchers, statistics
 -- KEYS 1 prefix of the shard  2.. streams that the items name
--- ARGV 1 agent  2 number of items, then eight for each: index into KEYS, entry, id ('' for a message), attempt, verb,
---      a, b, c
---   complete a=result (JSON)  b=retention ms            fail    a=error  b=ms until the next attempt  c=detail
---   again    a=reason         b=ms until then           dead    a=error  b=reason (a word)            c=detail
---   reject   a=reason         b=retention ms            c=class that the handler raised, if it is the user's own
---   cancel   a=why            b=retention ms            expire  a=why    b=retention ms
---   release  (handed back: no failure is counted)
---   delegate a=why          b=agent that shall have it ('' for the queue of its capability)
---   ack      (message) a=its id, flow and what the client calls it (the last two may be left out)
---            b=client that waits     c=word and answer, as 'replied {json}'; or 'dead <error>' with b=payload
--- Returns one word for each: 'ok' | 'stale' (not the owner; nothing changed) | 'broken' (the record is no hash) |
---         'unusable <key>' (what it needs holds another type; nothing changed, and it can be settled once that is
---         right)
--- Fence: the record is running, owned by this agent, in this attempt. Safe to repeat: an attempt that this agent
--- settled already answers 'ok' again, unless its task was queued anew since: then it is 'stale', and nothing changes.
+-- ARGV 1 agent  2 number of items, then eight values per item: index into KEYS, entry, ID ('' for a message), attempt,
+--      action, value, option, detail
+--        action    value          option                             detail
+--        complete  result (JSON)  retention ms
+--        fail      error          ms until the next attempt          traceback
+--        again     reason         ms until the next attempt
+--        dead      error          reason code                        traceback
+--        reject    reason         retention ms                       exception class, if it is user-defined
+--        cancel    reason         retention ms
+--        expire    reason         retention ms
+--        delegate  reason         target agent, or '' for the queue
+--        release   (takes no values, and counts no failure)
+--        ack       '<message ID> [<flow> [<client's reference>]]', then the waiting client and '<status> <answer>',
+--                  such as 'replied {json}'. For 'dead <error>', the option is the payload.
+-- Returns one status per item: 'ok' | 'stale' (nothing changed: not the owner) | 'broken' (the record is not a hash) |
+--      'unusable <key>' (nothing changed: the key has the wrong type; settle again once that is fixed)
+-- Fence: the task must be running, and owned by this agent and attempt. Idempotent: repeating a settle returns 'ok', or
+-- 'stale' if the task has been requeued since.
 -- Called by tasks.queue.Tasks.settle
-local me = ARGV[1]
+local agent = ARGV[1]
 local now = clock()
 local at = iso(now)
 local verdicts, done, ended = {}, {}, {}
--- Most tasks of a batch end in the same state, and are of the same capability: the list of their ids.
-local same_state, same_name, same
-local ends = {complete = 'succeeded', reject = 'failed', cancel = 'cancelled', expire = 'expired'}
-local leads = {dead = 'dead', fail = 'delayed', again = 'delayed', release = 'queued', delegate = 'queued'}
-for verb, state in pairs(ends) do leads[verb] = state end
+-- Most tasks in a batch share their final state and capability, so cache the last ID list.
+local same_state, same_capability, same_ids
+local final_states = {complete = 'succeeded', reject = 'failed', cancel = 'cancelled', expire = 'expired'}
+local next_states = {dead = 'dead', fail = 'delayed', again = 'delayed', release = 'queued', delegate = 'queued'}
+for action, state in pairs(final_states) do next_states[action] = state end
 
 for n = 1, tonumber(ARGV[2]) do
   local i = 3 + (n - 1) * 8
-  local s, entry, id, attempt, verb = tonumber(ARGV[i]), ARGV[i + 1], ARGV[i + 2], ARGV[i + 3], ARGV[i + 4]
-  local a, b, c = ARGV[i + 5], ARGV[i + 6], ARGV[i + 7]
+  local s, entry, id, attempt, action = tonumber(ARGV[i]), ARGV[i + 1], ARGV[i + 2], ARGV[i + 3], ARGV[i + 4]
+  local value, option, detail = ARGV[i + 5], ARGV[i + 6], ARGV[i + 7]
   local verdict = 'ok'
-  if verb == 'ack' then
-    local p = redis.pcall('XPENDING', KEYS[s], 'agents', entry, entry, 1)
-    if not p.err and p[1] and p[1][2] == me then
-      local space = string.find(c, ' ', 1, true)
-      local word, said = string.sub(c, 1, (space or 1) - 1), string.sub(c, (space or 0) + 1)
-      local id, flow, asked = string.match(a, '^(%S*) ?(%S*) ?(%S*)$')
-      if id then a = asked ~= '' and asked or id end
+  if action == 'ack' then
+    local delivery = redis.pcall('XPENDING', KEYS[s], 'agents', entry, entry, 1)
+    if not delivery.err and delivery[1] and delivery[1][2] == agent then
+      local space = string.find(detail, ' ', 1, true)
+      local status, answer = string.sub(detail, 1, (space or 1) - 1), string.sub(detail, (space or 0) + 1)
+      local id, flow, client_ref = string.match(value, '^(%S*) ?(%S*) ?(%S*)$')
+      if id then value = client_ref ~= '' and client_ref or id end
       if flow and flow ~= '' then
-        record_in_flow(flow, {heard = me, id = id, state = word, at = at,
-          error = word ~= 'replied' and word ~= 'forwarded' and said or nil})
+        record_in_flow(flow, {heard = agent, id = id, state = status, at = at,
+          error = status ~= 'replied' and status ~= 'forwarded' and answer or nil})
       end
-      if word == 'dead' then
-        write_dead_letter('inbox', id or a, b, 'message_failed', said, '1', me, at)
-      elseif word == 'not_understood' and b == '' then
-        event('message.not_understood', 'message', a, 'agent', me, 'correlation', flow or '', 'msg', said, 'at', at)
-      elseif b ~= '' and space and word ~= 'forwarded' then
-        tell_client(b, a, word, 'value', said)
+      if status == 'dead' then
+        write_dead_letter('inbox', id or value, option, 'message_failed', answer, '1', agent, at)
+      elseif status == 'not_understood' and option == '' then
+        event('message.not_understood', 'message', value, 'agent', agent, 'correlation', flow or '', 'msg',
+          answer, 'at', at)
+      elseif option ~= '' and space and status ~= 'forwarded' then
+        tell_client(option, value, status, 'value', answer)
       end
     else
       verdict = 'stale'
     end
   else
     local key = key_of(id)
-    -- Each field that it does not have costs a search through the record.
-    local r = try('HMGET', key, 'state', 'agent', 'attempt', 'capability', 'entry', 'cancel', 'waiters', 'run',
+    -- Read few fields: each missing field costs a scan of the record.
+    local task = try('HMGET', key, 'state', 'agent', 'attempt', 'capability', 'entry', 'cancel', 'waiters', 'run',
       'deadline', 'slots')
-    if r.err and check_permissions(r, 'HGET', key, 'state') then
+    if task.err and check_permissions(task, 'HGET', key, 'state') then
       verdict = 'broken'
-    elseif r[2] ~= me or r[3] ~= attempt or (r[5] ~= entry and not (leads[verb] == 'queued' and r[1] == 'queued')) then
+    elseif task[2] ~= agent or task[3] ~= attempt
+      or (task[5] ~= entry and not (next_states[action] == 'queued' and task[1] == 'queued')) then
       verdict = 'stale'
-    elseif r[1] ~= 'running' then
-      -- Settled by this very attempt, or ended by somebody else: in both cases nothing of it is left to do.
-      verdict = (r[1] == leads[verb] or (r[1] == 'cancelled' and r[6] and not ends[verb] and verb ~= 'dead')) and 'ok'
-        or 'stale'
-    elseif ends[verb] or r[6] and verb ~= 'dead' then
-      -- A cancelled task does not come back: what would have been another attempt ends it.
-      local state = ends[verb] or 'cancelled'
-      if not ends[verb] then
-        a, b = 'cancelled by ' .. r[6], '3600000'
-        -- Its agent counts another attempt, or nothing.
-        count_tasks(r[4], {'cancelled', 1}, now)
+    elseif task[1] ~= 'running' then
+      -- This attempt already settled the task, or something else ended it.
+      verdict = (task[1] == next_states[action]
+        or (task[1] == 'cancelled' and task[6] and not final_states[action] and action ~= 'dead')) and 'ok' or 'stale'
+    elseif final_states[action] or task[6] and action ~= 'dead' then
+      -- If cancellation was requested, an outcome that would lead to another attempt ends the task instead.
+      local state = final_states[action] or 'cancelled'
+      if not final_states[action] then
+        value, option = 'cancelled by ' .. task[6], '3600000'
+        -- The agent's own metrics do not count this outcome as a cancellation.
+        count_tasks(task[4], {'cancelled', 1}, now)
       end
-      -- The error of an attempt before this one is not its outcome.
+      -- Clear the error of an earlier attempt.
       if attempt ~= '1' then redis.call('HDEL', key, 'error', 'error_detail', 'reason') end
-      redis.call('HSET', key, 'state', state, verb == 'complete' and 'result' or 'error', a, 'finished_at', at)
-      if c ~= '' and verb == 'reject' then redis.call('HSET', key, 'reason', c) end
-      redis.call('PEXPIRE', key, b)
-      if state ~= same_state or r[4] ~= same_name then
-        same_state, same_name = state, r[4]
-        local word = state .. ':' .. (r[4] or 'inbox')
-        same = ended[word] or {}
-        ended[word] = same
+      redis.call('HSET', key, 'state', state, action == 'complete' and 'result' or 'error', value, 'finished_at', at)
+      if detail ~= '' and action == 'reject' then redis.call('HSET', key, 'reason', detail) end
+      redis.call('PEXPIRE', key, option)
+      if state ~= same_state or task[4] ~= same_capability then
+        same_state, same_capability = state, task[4]
+        local group = state .. ':' .. (task[4] or 'inbox')
+        same_ids = ended[group] or {}
+        ended[group] = same_ids
       end
-      same[#same + 1] = id
-      if r[9] then unwatch_deadline(id, r[9]) end
-      if r[10] then left_running(id, {slots = r[10]}, true, now) end
-      if verb ~= 'complete' then event('task.' .. state, 'task', id, 'msg', a, 'at', at) end
-      if r[7] or r[8] then
-        local step = r[8] and redis.call('HGET', key, 'step')
-        notify_waiters(id, {waiters = r[7], run = r[8], step = step}, state, a, now)
+      same_ids[#same_ids + 1] = id
+      if task[9] then unwatch_deadline(id, task[9]) end
+      if task[10] then left_running(id, {slots = task[10]}, true, now) end
+      if action ~= 'complete' then event('task.' .. state, 'task', id, 'msg', value, 'at', at) end
+      if task[7] or task[8] then
+        local step = task[8] and redis.call('HGET', key, 'step')
+        notify_waiters(id, {waiters = task[7], run = task[8], step = step}, state, value, now)
       end
-    elseif verb == 'fail' or verb == 'again' then
-      local due = text(now + tonumber(b))
+    elseif action == 'fail' or action == 'again' then
+      local due = text(now + tonumber(option))
       local placed = soft('ZADD', TAG .. 'due', due, 'task:' .. id)
       if placed then
-        redis.call('HSET', key, 'state', 'delayed', 'error', a, 'due', due, 'delay', b)
-        if r[10] then left_running(id, {slots = r[10]}, false, now) end
-        if verb == 'fail' then
-          local past = redis.call('HMGET', key, 'failures', 'started_at')
-          redis.call('HSET', key, 'failures', text((finite(past[1]) or 0) + 1))
-          -- For policies that stop after a while: the next entry takes it along.
-          redis.call('HSETNX', key, 'first_attempt_at', past[2] or at)
+        redis.call('HSET', key, 'state', 'delayed', 'error', value, 'due', due, 'delay', option)
+        if task[10] then left_running(id, {slots = task[10]}, false, now) end
+        if action == 'fail' then
+          local previous = redis.call('HMGET', key, 'failures', 'started_at')
+          redis.call('HSET', key, 'failures', text((finite(previous[1]) or 0) + 1))
+          -- Retry policies with a time limit need this. It is copied to the next entry.
+          redis.call('HSETNX', key, 'first_attempt_at', previous[2] or at)
         end
-        if c ~= '' then redis.call('HSET', key, 'error_detail', c) end
-        tell_watchers(id, r[7], 'delayed')
-        event('task.delayed', 'task', id, 'agent', me, 'attempt', attempt, 'msg', a, 'at', at)
+        if detail ~= '' then redis.call('HSET', key, 'error_detail', detail) end
+        tell_watchers(id, task[7], 'delayed')
+        event('task.delayed', 'task', id, 'agent', agent, 'attempt', attempt, 'msg', value, 'at', at)
       else
         verdict = 'unusable ' .. TAG .. 'due'
       end
-    elseif verb == 'dead' then
-      -- Of these two no code of the task came to run.
-      if b ~= 'invalid_payload' and b ~= 'no_capable_agent' then redis.call('HINCRBY', key, 'failures', 1) end
-      bury_task(id, fields(redis.call('HGETALL', key)), b, a, now, c)
-    elseif verb == 'delegate' then
-      hand_on(id, fields(redis.call('HGETALL', key)), me, b, a, now)
+    elseif action == 'dead' then
+      -- The handler never ran for these two reasons, so they are not failures.
+      if option ~= 'invalid_payload' and option ~= 'no_capable_agent' then redis.call('HINCRBY', key, 'failures', 1) end
+      bury_task(id, fields(redis.call('HGETALL', key)), option, value, now, detail)
+    elseif action == 'delegate' then
+      hand_on(id, fields(redis.call('HGETALL', key)), agent, option, value, now)
     elseif string.sub(id, 1, 4) == 'run ' then
       local head = redis.call('HMGET', key, 'capability', 'version')
       wake(string.sub(id, 5), head[1], head[2], now)
@@ -129,15 +134,15 @@ for n = 1, tonumber(ARGV[2]) do
   end
   verdicts[n] = verdict
   if verdict == 'ok' then
-    local some = done[s]
-    if not some then
-      some = {}
-      done[s] = some
+    local entries = done[s]
+    if not entries then
+      entries = {}
+      done[s] = entries
     end
-    some[#some + 1] = entry
+    entries[#entries + 1] = entry
   end
 end
 
-for word, ids in pairs(ended) do note_ended(word, ids) end
+for group, ids in pairs(ended) do note_ended(group, ids) end
 for s, entries in pairs(done) do ack_and_delete(KEYS[s], entries) end
 return verdicts

@@ -1,21 +1,20 @@
 #!lua flags=allow-oom
--- Ends a subscription: what the member still holds may be taken by another one at once; its consumer goes only when it
--- holds nothing.
+-- Ends a subscription. Releases the member's pending messages to the group, and deletes its consumer once it has none.
 -- KEYS 1 prefix of shard 0
--- ARGV 1 topic  2 group ('' for a reader by cursor)  3 who
--- Returns 'ok' | 'kept' (there is more than one call can hand back: the leases of it run out by themselves)
+-- ARGV 1 topic  2 group ('' for a cursor reader)  3 member
+-- Returns 'ok' | 'kept' (too many messages for one call; the rest are redelivered when their leases expire)
 -- Called by messaging.topics.Topics.leave
-local stream, group, me = TAG .. 'topic:' .. ARGV[1], ARGV[2], ARGV[3]
+local stream, group, member = TAG .. 'topic:' .. ARGV[1], ARGV[2], ARGV[3]
 if group == '' then
-  redis.call('ZREM', stream .. ':readers', me)
+  redis.call('ZREM', stream .. ':readers', member)
   return 'ok'
 end
-local pending = redis.pcall('XPENDING', stream, group, '-', '+', 1000, me)
+local pending = redis.pcall('XPENDING', stream, group, '-', '+', 1000, member)
 if pending.err then return 'ok' end
-for _, p in ipairs(pending) do
-  -- To a consumer that nobody is, idle for longer than any lease.
-  redis.call('XCLAIM', stream, group, '-', 0, p[1], 'IDLE', 86400000, 'JUSTID')
+for _, delivery in ipairs(pending) do
+  -- Assign the entry to a placeholder consumer, with an idle time longer than any lease.
+  redis.call('XCLAIM', stream, group, '-', 0, delivery[1], 'IDLE', 86400000, 'JUSTID')
 end
-if redis.call('XPENDING', stream, group, '-', '+', 1, me)[1] then return 'kept' end
-redis.call('XGROUP', 'DELCONSUMER', stream, group, me)
+if redis.call('XPENDING', stream, group, '-', '+', 1, member)[1] then return 'kept' end
+redis.call('XGROUP', 'DELCONSUMER', stream, group, member)
 return 'ok'

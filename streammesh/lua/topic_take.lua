@@ -1,74 +1,76 @@
 #!lua flags=allow-oom
--- Gives a member of a group messages of a topic: first those that another one held for a lease without renewing, then
--- new ones. Renews what the member holds. A message that several members did not survive becomes a dead letter of
--- `inbox`.
+-- Renews a group member's messages and delivers more: first those whose lease has expired, then new ones. A message
+-- that has reached the delivery limit becomes a dead letter of `inbox`.
 -- Uses dead_letters
 -- KEYS 1 prefix of shard 0
--- ARGV 1 topic  2 group  3 member  4 how many (0: only renew)  5 lease in ms  6 deliveries after which a message is
---      given up
+-- ARGV 1 topic  2 group  3 member  4 number of messages (0 to only renew)  5 lease ms  6 delivery limit
 --      7.. entries that the member holds
--- Returns {held ones that are another's now, newest entry, number of messages that were trimmed unread, first entry
---      kept, items: {entry, delivery, fields and values}}
+-- Returns {held entries that another member now owns, newest entry, number of messages trimmed unread, oldest retained
+--      entry, items as {entry, delivery count, fields and values}}
 -- Called by messaging.topics.Topics.take
 local now = clock()
 local stream, counts = TAG .. 'topic:' .. ARGV[1], TAG .. 'topics'
-local group, me, left, lease = ARGV[2], ARGV[3], tonumber(ARGV[4]), ARGV[5]
-local read = ARGV[1] .. ' ' .. group
+local group, member, left, lease = ARGV[2], ARGV[3], tonumber(ARGV[4]), ARGV[5]
+local position_field = ARGV[1] .. ' ' .. group
 local lost, items, missed = {}, {}, 0
 for i = 7, #ARGV do
-  local p = redis.pcall('XPENDING', stream, group, ARGV[i], ARGV[i], 1)
-  if not p.err and p[1] then
-    if p[1][2] == me then redis.pcall('XCLAIM', stream, group, me, 0, ARGV[i],
-      'JUSTID') else lost[#lost + 1] = ARGV[i] end
+  local delivery = redis.pcall('XPENDING', stream, group, ARGV[i], ARGV[i], 1)
+  if not delivery.err and delivery[1] then
+    if delivery[1][2] == member then
+      redis.pcall('XCLAIM', stream, group, member, 0, ARGV[i], 'JUSTID')
+    else
+      lost[#lost + 1] = ARGV[i]
+    end
   end
 end
 local pending = left > 0 and redis.pcall('XPENDING', stream, group, 'IDLE', lease, '-', '+', left) or {}
-for _, p in ipairs(pending.err and {} or pending) do
-  local got = redis.call('XRANGE', stream, p[1], p[1])[1]
-  local f = got and fields(got[2])
+for _, delivery in ipairs(pending.err and {} or pending) do
+  local got = redis.call('XRANGE', stream, delivery[1], delivery[1])[1]
+  local message = got and fields(got[2])
   if not got then
-    -- It fell behind the retention while somebody held it.
-    redis.call('XACK', stream, group, p[1])
+    -- The message was trimmed while it was pending.
+    redis.call('XACK', stream, group, delivery[1])
     missed = missed + 1
-  elseif p[4] >= tonumber(ARGV[6]) then
-    redis.call('XACK', stream, group, p[1])
-    write_dead_letter('inbox', f.id or p[1], f.payload, 'message_poison', 'message ' .. ARGV[1] .. ': ' .. p[4] ..
-      ' members of group ' .. group ..
-      ' did not finish it, the last one was ' .. p[2], text(p[4]), p[2], iso(now))
-    event('topic.poison', 'topic', ARGV[1], 'group', group, 'message', f.id or p[1], 'correlation', f.correlation
-      or '', 'at', iso(now))
+  elseif delivery[4] >= tonumber(ARGV[6]) then
+    redis.call('XACK', stream, group, delivery[1])
+    write_dead_letter('inbox', message.id or delivery[1], message.payload, 'message_poison', 'message ' .. ARGV[1] ..
+      ': ' .. delivery[4] .. ' members of group ' .. group .. ' did not finish it; the last was ' .. delivery[2],
+      text(delivery[4]), delivery[2], iso(now))
+    event('topic.poison', 'topic', ARGV[1], 'group', group, 'message', message.id or delivery[1], 'correlation',
+      message.correlation or '', 'at', iso(now))
   else
-    local claimed = redis.call('XCLAIM', stream, group, me, lease, p[1])
+    local claimed = redis.call('XCLAIM', stream, group, member, lease, delivery[1])
     if claimed[1] and claimed[1][2] then
-      items[#items + 1] = {p[1], p[4] + 1, got[2]}
+      items[#items + 1] = {delivery[1], delivery[4] + 1, got[2]}
       left = left - 1
     end
   end
 end
 if left > 0 then
-  local got = redis.pcall('XREADGROUP', 'GROUP', group, me, 'COUNT', left, 'STREAMS', stream, '>')
+  local got = redis.pcall('XREADGROUP', 'GROUP', group, member, 'COUNT', left, 'STREAMS', stream, '>')
   if type(got) == 'table' and got.err then
-    -- The topic or its group went away: data was lost or deleted. Begin again at what is kept, and say so.
+    -- The topic or its group was lost or deleted. Recreate the group at the oldest retained entry.
     redis.call('XGROUP', 'CREATE', stream, group, '0', 'MKSTREAM')
-    redis.call('HDEL', counts, read)
+    redis.call('HDEL', counts, position_field)
     event('stream.group_recreated', 'stream', stream, 'group', group, 'at', iso(now))
-    got = redis.call('XREADGROUP', 'GROUP', group, me, 'COUNT', left, 'STREAMS', stream, '>')
+    got = redis.call('XREADGROUP', 'GROUP', group, member, 'COUNT', left, 'STREAMS', stream, '>')
   end
   for _, e in ipairs(got and got[1] and got[1][2] or {}) do
     local number = tonumber(fields(e[2]).number)
     if number then
-      local last = tonumber(redis.call('HGET', counts, read) or number - 1)
+      local last = tonumber(redis.call('HGET', counts, position_field) or number - 1)
       if number > last + 1 then missed = missed + number - last - 1 end
-      redis.call('HSET', counts, read, text(number))
+      redis.call('HSET', counts, position_field, text(number))
     end
     items[#items + 1] = {e[1], 1, e[2]}
   end
   if #items == 0 then
-    -- Members that died are forgotten once nothing is left with them, and long after they could have come back.
-    for _, one in ipairs(redis.call('XINFO', 'CONSUMERS', stream, group)) do
-      local c = fields(one)
-      if c.pending == 0 and c.idle > 20 * lease and c.name ~= me then
-        redis.call('XGROUP', 'DELCONSUMER', stream, group, c.name) end
+    -- Delete the consumers of long-dead members once they have nothing pending.
+    for _, flat in ipairs(redis.call('XINFO', 'CONSUMERS', stream, group)) do
+      local consumer = fields(flat)
+      if consumer.pending == 0 and consumer.idle > 20 * lease and consumer.name ~= member then
+        redis.call('XGROUP', 'DELCONSUMER', stream, group, consumer.name)
+      end
     end
   end
 end

@@ -1,12 +1,12 @@
 #!lua
--- Opens a vote, or a collection of answers, and asks its voters, in one.
+-- Opens a vote or a collection of answers, and asks its voters.
 -- Uses votes
 -- KEYS 1 prefix of the shard of its id
--- ARGV 1 id  2.. fields of its hash and their values (motions.Motion.fields; `lasts` ms, `electorate` 'agent weight
---      agent weight …')
--- Returns {'ok' | 'known' (there is this vote: nothing was changed but its list of waiters) | 'conflict' (another vote
---      has that id), its state, its result as JSON ('' while it is open)}
+-- ARGV 1 vote ID  2.. fields and values of its hash (see motions.Motion.fields). `lasts` is in ms, and `electorate` is
+--      'agent weight agent weight …'.
+-- Returns {status, vote state, result as JSON ('' while open)}. The status is 'ok' | 'known' (the vote exists, and only
+--      its waiters changed) | 'conflict' (another vote has this ID)
 -- Called by voting.votes.Votes.open
-local v = {}
-for i = 2, #ARGV, 2 do v[ARGV[i]] = ARGV[i + 1] end
-return open_vote(ARGV[1], v, clock())
+local vote = {}
+for i = 2, #ARGV, 2 do vote[ARGV[i]] = ARGV[i + 1] end
+return open_vote(ARGV[1], vote, clock())

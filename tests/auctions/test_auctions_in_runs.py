@@ -69,7 +69,7 @@ async def test_the_outcome_comes_back_into_the_run(mesh: Mesh, serve: Serve) -> 
 
 async def test_that_nobody_bids_is_an_error_with_a_type(mesh: Mesh, serve: Serve) -> None:
     await serve(publisher())
-    assert await (await mesh.start("hope")).result(10) == "nobody took it: no_bids"
+    assert await (await mesh.start("hope")).result(10) == "no agent took the work: no_bids"
 
 
 async def test_an_auction_that_is_given_up_is_taken_back(mesh: Mesh, serve: Serve) -> None:

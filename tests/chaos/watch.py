@@ -29,8 +29,8 @@ MUTANTS = {
     # Any agent that settles a running task is believed, whether it is the owner or not.
     "unfenced": (
         "task_settle",
-        r"elseif r\[2\] ~= me or r\[3\] ~= attempt .*then",
-        "elseif not r[1] then",
+        r"elseif task\[2\] ~= agent or task\[3\] ~= attempt[\s\S]*? then",
+        "elseif not task[1] then",
     ),
 }
 

@@ -49,7 +49,7 @@ async def test_garbage_that_was_set_aside_is_told_with_its_cure(mesh: Mesh) -> N
     await run_until_idle(mesh, agent)
     (due,) = await told(mesh, "due.set_aside")
     assert re.match(
-        r"3 members of .* in the last hour; most recently \S+ ago: member .*: what was due is none of ours", due
+        r"3 members of .* in the last hour; most recently \S+ ago: member .*: removed an unknown member", due
     )
     assert due.endswith("find the client that writes to that key")
     (stream,) = await told(mesh, "stream.unusable")

@@ -240,7 +240,7 @@ def stands_still(shard: Shard) -> None:
 MISTAKES = {
     "an agent without more slots wakes nobody": (
         "task_claim",
-        "if next_in_line(queue, gates, false, now) then ring(queue, now) end",
+        "if next_in_line(queue, gates, false, now) then ring_bell(queue, now) end",
         "",
         rest,
     ),
@@ -248,11 +248,16 @@ MISTAKES = {
     "nobody comes back for new tokens": ("lib/next_in_line", "if at < math.huge then", "if false then", stands_still),
     "a free slot is offered once": (
         "lib/limits",
-        "      ring(queue, now)\n",
-        "      return ring(queue, now)\n",
+        "      ring_bell(queue, now)\n",
+        "      return ring_bell(queue, now)\n",
         pass_on,
     ),
-    "one key holds back the others": ("lib/next_in_line", "if not own then return nil end", "do return nil end", skip),
+    "one key holds back the others": (
+        "lib/next_in_line",
+        "if not per_key then return nil end",
+        "do return nil end",
+        skip,
+    ),
 }
 
 

@@ -138,7 +138,7 @@ def test_a_run_that_took_an_agent_along_waits_for_the_end_of_the_next_one(runs: 
     assert runs.claim("carl.3", dead="bob.2") == []
     assert runs.shard.run("run_note_blocking", "bob.2", "r", "app.py:7") == "ok"
     assert runs.claim("carl.3", dead="bob.2", gone=True) == []
-    assert (runs.state(), "bob.2 was lost to it [app.py:7]" in runs.head()["error"]) == ("stuck", True)
+    assert (runs.state(), "bob.2 until it was declared dead [app.py:7]" in runs.head()["error"]) == ("stuck", True)
 
 
 def test_a_run_whose_turn_never_came_is_not_blamed(runs: Runs) -> None:
@@ -482,7 +482,7 @@ def test_a_run_that_wedged_its_agent_is_tried_by_no_other(runs: Runs) -> None:
     runs.shard.crash("ann.1", "runs:w")
     assert runs.claim("bob.2", dead="ann.1") == []
     assert runs.state() == "stuck"
-    assert runs.head()["error"] == "its code did not give way, and ann.1 was lost to it [w.py:3]"
+    assert runs.head()["error"] == "the workflow blocked agent ann.1 until it was declared dead [w.py:3]"
     assert runs.act("resume") == "ok"
     assert "wedged" not in runs.head()
 

@@ -327,7 +327,7 @@ def written(text: str) -> set[str]:
         re.findall(
             r"'(\w+)'",
             "".join(
-                re.findall(r"'state', '\w+'|finish\([^)]*\)|ends\b.*= \{.*|leads = \{.*|record\[2\] = '\w+'", code)
+                re.findall(r"'state', '\w+'|finish\([^)]*\)|(?:final|next)_states = \{.*|record\[2\] = '\w+'", code)
             ),
         )
     )

@@ -72,9 +72,9 @@ def test_no_script_makes_the_name_of_a_command() -> None:
         "core.lua: local function soft(command, key, ...)",
         "core.lua: local got = try(command, key, ...)",
         "look.lua: replies[#replies + 1] = redis.pcall(unpack(ARGV, i + 1, i + count))",
-        "look.lua: row[#row + 1] = redis.pcall(unpack(asked))",
+        "look.lua: row[#row + 1] = redis.pcall(unpack(command))",
         "newest_entries.lua: local got = try(command, key, ...)",
-        "run_commit.lua: local got = try(unpack(ARGV, place + 1, place + words))",
+        "run_commit.lua: local reply = try(unpack(ARGV, place + 1, place + argc))",
         "test_clock.lua: function redis.call(command, ...)",
     ]
 

@@ -76,9 +76,9 @@ async def test_an_id_of_another_shard_is_a_dead_letter_and_runs_once_where_it_be
         assert {one.reason for one in letters} == {"other_shard"}
         assert len(letters) == 2 * len(ids) + 2
         for one in letters:
-            named = next(id for id in [*ids, "run-1"] if f"its id {id} belongs" in one.error)
+            named = next(id for id in [*ids, "run-1"] if f"ID {id} belongs" in one.error)
             home = mesh.keys.shard_of(named)
-            assert f"belongs to shard {home}, and it was added to {mesh.keys.prefix(one.shard)}" in one.error
+            assert f"belongs to shard {home}, but the entry was added to {mesh.keys.prefix(one.shard)}" in one.error
             assert home != one.shard == mesh.keys.shard_of(one.id)
         # Replayed it is a task of its own, with an id of its own shard.
         letter = next(one for one in letters if one.capability == "read")
@@ -97,5 +97,5 @@ async def test_an_inbox_of_the_dead_hands_on_no_id_of_another_shard(url: str, na
         assert await sweep.drain(1, "gone.1", ["read"]) == (0, 1)
         (letter,) = [one async for one in DeadLetters(mesh.store, mesh.keys).letters()]
         assert letter.reason == "other_shard"
-        assert f"its id {id} belongs to shard 0" in letter.error
+        assert f"ID {id} belongs to shard 0" in letter.error
         assert await ended(mesh, id) is None

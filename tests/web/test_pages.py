@@ -151,7 +151,7 @@ async def test_an_operators_morning(mesh: Mesh, serve: Serve, browser: Browser) 
     assert "ask.answered run r-1 question r-1/ask.0 by ada" in acts
     assert "signal run r-1 name shipped by ada via web" in acts
     assert "limit.changed limit till by ada via web concurrency 9" in acts
-    assert "limit.changed limit till by ada via web as in the code" in acts
+    assert "limit.changed limit till by ada via web reset to the declared values" in acts
     assert "by ada" not in (await browser.get("/events?kind=acts&word=olga")).words
     assert "limit.changed limit till by ada via web" in (await browser.get("/events?word=ada")).words
 

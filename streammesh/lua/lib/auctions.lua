@@ -1,128 +1,130 @@
--- The life of an auction: open -> deciding -> awarded -> working -> done | failed | cancelled; from the first three
--- also expired, cancelled, and, where nobody takes the work, queued (in the capability's stream) or no_bids,
--- all_refused.
+-- The auction lifecycle: open -> deciding -> awarded -> working -> done | failed | cancelled. The first three states
+-- can also lead to expired or cancelled. If no bidder takes the work, the state becomes queued (the task goes to the
+-- capability's stream), no_bids or all_refused.
 -- Uses streams, tasks, auction_endings, runaway_limits, enqueue
 
--- One line of what happened in an auction.
+-- Appends to the auction's audit log.
 local function audit_auction(id, kind, now, ...)
   soft('XADD', TAG .. 'auction-audit:' .. id, 'MAXLEN', '~', 1000, '*', 'type', kind, 'at', iso(now), ...)
 end
 
--- Sees to it that somebody looks at the auction at `due`, or when its work would expire.
-local function look_at(id, a, due)
-  local at = math.min(due, tonumber(a.deadline) or due)
+-- Schedules a check of the auction at `due`, or at its deadline if that is earlier.
+local function schedule_check(id, auction, due)
+  local at = math.min(due, tonumber(auction.deadline) or due)
   redis.call('HSET', TAG .. 'auction:' .. id, 'due', text(due))
   soft('ZADD', TAG .. 'due', text(at), 'auction ' .. id)
 end
 
--- Words of a text as a list.
-local function split_words(said)
+local function split_words(value)
   local list = {}
-  for word in string.gmatch(said or '', '%S+') do list[#list + 1] = word end
+  for word in string.gmatch(value or '', '%S+') do list[#list + 1] = word end
   return list
 end
 
--- The number called `name` in a bid or in weights, or nothing.
+-- Extracts the number `name` from the JSON of a bid or of the weights, or returns nil.
 local function number_in(json, name) return tonumber(string.match(json, '"' .. name .. '":([^,}"]+)') or '') end
 
--- A number for this bidder in this auction that nobody can foresee or prefer: the same for whoever computes it.
--- Squaring modulo a prime below 2^26 stays exact in a double, and ids that differ in one digit part at once.
+-- Returns a deterministic pseudo-random tie-breaker for a bidder. Squaring modulo a prime below 2^26 is exact in a
+-- double, and quickly separates IDs that differ in one character.
 local function draw_order(id, bidder)
   local h = 12345
-  for _, said in ipairs({bidder, id, 'lot'}) do
-    for i = 1, #said do h = (h * h + 257 * string.byte(said, i) + 54321) % 67108859 end
+  for _, value in ipairs({bidder, id, 'lot'}) do
+    for i = 1, #value do h = (h * h + 257 * string.byte(value, i) + 54321) % 67108859 end
   end
   return h
 end
 
--- Asks every bidder. The auction is open, with the bidders `list`.
-local function call_for_bids(id, a, list, now)
-  local closes = now + tonumber(a.window)
+-- Opens a bidding round and invites the bidders in `list`.
+local function call_for_bids(id, auction, list, now)
+  local closes = now + tonumber(auction.window)
   local key = TAG .. 'auction:' .. id
-  redis.call('HSET', key, 'state', 'open', 'bidders', table.concat(list, ' '), 'closes', text(closes), 'round', a.round)
-  a.state, a.bidders, a.closes = 'open', table.concat(list, ' '), text(closes)
-  look_at(id, a, closes)
-  local payload = '{"auction":"' .. id .. '","round":' .. a.round .. ',"capability":"' .. a.capability ..
-    '","payload":' .. a.payload ..
-    ',"closes":' .. text(closes) .. ',"deadline":' .. (a.deadline or 'null') .. '}'
+  redis.call('HSET', key, 'state', 'open', 'bidders', table.concat(list, ' '), 'closes', text(closes), 'round',
+    auction.round)
+  auction.state, auction.bidders, auction.closes = 'open', table.concat(list, ' '), text(closes)
+  schedule_check(id, auction, closes)
+  local payload = '{"auction":"' .. id .. '","round":' .. auction.round .. ',"capability":"' .. auction.capability ..
+    '","payload":' .. auction.payload ..
+    ',"closes":' .. text(closes) .. ',"deadline":' .. (auction.deadline or 'null') .. '}'
   for _, bidder in ipairs(list) do
-    post_mail(bidder, 'auction.call', id .. ':call:' .. a.round, payload, now, 'correlation', a.correlation,
-      'causation',
-      id, 'traceparent', a.traceparent or trace_of(a.correlation))
+    post_mail(bidder, 'auction.call', id .. ':call:' .. auction.round, payload, now, 'correlation', auction.correlation,
+      'causation', id, 'traceparent', auction.traceparent or trace_of(auction.correlation))
   end
-  audit_auction(id, 'open', now, 'round', a.round, 'bidders', a.bidders)
+  audit_auction(id, 'open', now, 'round', auction.round, 'bidders', auction.bidders)
 end
 
--- Nobody takes the work by bidding: to the capability's queue with it, or the typed end. Work that had begun is never
--- dropped.
-local function conclude(id, a, reason, now)
+-- Handles an auction without a winner: queues the work for its capability, or ends the auction. Work that has already
+-- started is always queued.
+local function fall_back(id, auction, reason, now)
   local key = TAG .. 'auction:' .. id
   local work = id .. '/work'
-  local r = fields(soft('HGETALL', TAG .. 'task:' .. work) or {})
-  if a.fallback ~= 'queue' and not r.state then
-    return end_auction(id, reason == 'all_refused' and reason or 'no_bids', 'nobody took it: ' .. reason, now, reason)
+  local task = fields(soft('HGETALL', TAG .. 'task:' .. work) or {})
+  if auction.fallback ~= 'queue' and not task.state then
+    return end_auction(id, reason == 'all_refused' and reason or 'no_bids',
+      'no agent took the work: ' .. reason, now, reason)
   end
-  reject(id, '', reason, now)
+  notify_losers(id, '', reason, now)
   redis.call('HSET', key, 'state', 'queued', 'reason', reason, 'winner', '')
   soft('ZREM', TAG .. 'due', 'auction ' .. id)
   audit_auction(id, 'queued', now, 'reason', reason)
-  event('auction.queued', 'auction', id, 'capability', a.capability, 'msg', reason, 'correlation', a.correlation, 'at',
-    iso(now))
-  if r.state == 'delayed' then
+  event('auction.queued', 'auction', id, 'capability', auction.capability, 'msg', reason, 'correlation',
+    auction.correlation, 'at', iso(now))
+  if task.state == 'delayed' then
     soft('ZREM', TAG .. 'due', 'task:' .. work)
     redis.call('HDEL', TAG .. 'task:' .. work, 'due', 'delay')
-    requeue_task(work, r, now)
-  elseif not r.state then
-    local stream = TAG .. 'tasks:' .. a.capability
+    requeue_task(work, task, now)
+  elseif not task.state then
+    local stream = TAG .. 'tasks:' .. auction.capability
     local kind = stream_kind(stream)
-    if not kind then return end_auction(id, 'failed', 'the key of its stream holds another type', now, reason) end
-    local extra = {'waiters', 'auction', 'correlation', a.correlation, 'causation', id,
-      'traceparent', a.traceparent or trace_of(a.correlation)}
-    if a.deadline then extra[#extra + 1], extra[#extra + 2] = 'deadline', a.deadline end
-    local word = enqueue(stream, kind, a.capability, work, a.payload, '', extra, now, iso(now))
-    if word ~= 'ok' then return end_auction(id, 'failed', 'its work could not be enqueued: ' .. word, now, reason) end
+    if not kind then return end_auction(id, 'failed', "the task's stream key has the wrong type", now, reason) end
+    local extra = {'waiters', 'auction', 'correlation', auction.correlation, 'causation', id,
+      'traceparent', auction.traceparent or trace_of(auction.correlation)}
+    if auction.deadline then extra[#extra + 1], extra[#extra + 2] = 'deadline', auction.deadline end
+    local status = enqueue(stream, kind, auction.capability, work, auction.payload, '', extra, now, iso(now))
+    if status ~= 'ok' then
+      return end_auction(id, 'failed', 'the task could not be enqueued: ' .. status, now, reason)
+    end
   end
 end
 
--- The next best gets it; behind the last one the bidders are asked once more, those that were silent or died excepted.
-local function award_next(id, a, now)
+-- Awards the work to the next best bidder. After the last one, opens a second round without the silent and dead
+-- bidders.
+local function award_next(id, auction, now)
   local key = TAG .. 'auction:' .. id
-  local ranking, next = split_words(a.ranking), tonumber(a.next) or 0
-  local out = ' ' .. (a.out or '') .. ' '
-  repeat next = next + 1 until not ranking[next] or not string.find(out, ' ' .. ranking[next] .. ' ', 1, true)
-  local winner = ranking[next]
+  local ranking, rank = split_words(auction.ranking), tonumber(auction.next) or 0
+  local excluded = ' ' .. (auction.out or '') .. ' '
+  repeat rank = rank + 1 until not ranking[rank] or not string.find(excluded, ' ' .. ranking[rank] .. ' ', 1, true)
+  local winner = ranking[rank]
   if winner then
     local award = redis.call('HINCRBY', key, 'award', 1)
-    redis.call('HSET', key, 'state', 'awarded', 'winner', winner, 'next', next)
-    look_at(id, a, now + tonumber(a.confirm))
+    redis.call('HSET', key, 'state', 'awarded', 'winner', winner, 'next', rank)
+    schedule_check(id, auction, now + tonumber(auction.confirm))
     post_mail(winner, 'auction.award', id .. ':award:' .. award, '{"auction":"' .. id .. '","award":' .. award ..
-      ',"confirm":' .. a.confirm ..
-      '}', now, 'correlation', a.correlation, 'causation', id, 'traceparent', a.traceparent or trace_of(a.correlation))
+      ',"confirm":' .. auction.confirm .. '}', now, 'correlation', auction.correlation, 'causation', id, 'traceparent',
+      auction.traceparent or trace_of(auction.correlation))
     audit_auction(id, 'awarded', now, 'bidder', winner, 'award', award)
-    event('auction.awarded', 'auction', id, 'capability', a.capability, 'agent', winner, 'correlation', a.correlation,
-      'causation', id,
-      'at', iso(now))
+    event('auction.awarded', 'auction', id, 'capability', auction.capability, 'agent', winner, 'correlation',
+      auction.correlation, 'causation', id, 'at', iso(now))
     return
   end
-  local left = {}
-  for _, bidder in ipairs(split_words(a.bidders)) do
-    if not string.find(out, ' ' .. bidder .. ' ', 1, true) then left[#left + 1] = bidder end
+  local remaining = {}
+  for _, bidder in ipairs(split_words(auction.bidders)) do
+    if not string.find(excluded, ' ' .. bidder .. ' ', 1, true) then remaining[#remaining + 1] = bidder end
   end
-  if a.round ~= '1' or #left == 0 then return conclude(id, a, 'nobody_confirmed', now) end
+  if auction.round ~= '1' or #remaining == 0 then return fall_back(id, auction, 'nobody_confirmed', now) end
   redis.call('DEL', TAG .. 'bids:' .. id)
   redis.call('HDEL', key, 'ranking', 'next', 'winner', 'scores')
-  a.round = '2'
-  call_for_bids(id, a, left, now)
+  auction.round = '2'
+  call_for_bids(id, auction, remaining, now)
 end
 
--- Ranks `list` ({bidder, score, free} each), best first: score, then free slots, then the lot; and awards.
-local function award_work(id, a, list, now)
-  local floor = tonumber(a.min_score)
+-- Ranks the bids in `list` by score, then free slots, then the tie-breaker, and awards the work.
+local function award_work(id, auction, list, now)
+  local min_score = tonumber(auction.min_score)
   local kept, scores = {}, {}
-  for _, one in ipairs(list) do
-    one.lot = draw_order(id, one.bidder)
-    scores[#scores + 1] = '"' .. one.bidder .. '":' .. string.format('%.6f', one.score)
-    if not floor or one.score >= floor then kept[#kept + 1] = one end
+  for _, bid in ipairs(list) do
+    bid.lot = draw_order(id, bid.bidder)
+    scores[#scores + 1] = '"' .. bid.bidder .. '":' .. string.format('%.6f', bid.score)
+    if not min_score or bid.score >= min_score then kept[#kept + 1] = bid end
   end
   table.sort(kept, function(x, y)
     if x.score ~= y.score then return x.score > y.score end
@@ -131,14 +133,15 @@ local function award_work(id, a, list, now)
     return x.bidder < y.bidder
   end)
   local names = {}
-  for i, one in ipairs(kept) do names[i] = one.bidder end
-  a.ranking, a.next = table.concat(names, ' '), nil
-  redis.call('HSET', TAG .. 'auction:' .. id, 'ranking', a.ranking, 'scores', '{' .. table.concat(scores, ',') .. '}')
-  if #kept == 0 then return conclude(id, a, 'no_acceptable_bid', now) end
-  award_next(id, a, now)
+  for i, bid in ipairs(kept) do names[i] = bid.bidder end
+  auction.ranking, auction.next = table.concat(names, ' '), nil
+  redis.call('HSET', TAG .. 'auction:' .. id, 'ranking', auction.ranking,
+    'scores', '{' .. table.concat(scores, ',') .. '}')
+  if #kept == 0 then return fall_back(id, auction, 'no_acceptable_bid', now) end
+  award_next(id, auction, now)
 end
 
--- The bids proper as a list of {bidder, json, free}, and how many answered in another way that is no silence: refused.
+-- Returns the bids as a list of {bidder, json, free}, the number of refusals and the number of dead bidders.
 local function bids_of(id)
   local flat = redis.call('HGETALL', TAG .. 'bids:' .. id)
   local list, refused, dead = {}, 0, 0
@@ -157,64 +160,64 @@ end
 
 local TERMS = {eta = -1, cost = -1, quality = 1, free = 1}
 
--- The default score: weighted terms, each brought to 0 (worst, or not said) .. 1 (best) among the bids, and 0 where all
--- are equal; less the weight of `history` times the share of works that went wrong.
-local function score(a, list, now)
-  for _, one in ipairs(list) do one.score = 0 end
+-- Computes the default score, a weighted sum of terms. Each term is scaled from 0 (worst or omitted) to 1 (best) across
+-- the bids, and is 0 if all bids are equal. The failure rate times the `history` weight is subtracted.
+local function score(auction, list, now)
+  for _, bid in ipairs(list) do bid.score = 0 end
   for term, sign in pairs(TERMS) do
-    local weight = number_in(a.weights, term)
+    local weight = number_in(auction.weights, term)
     local low, high
-    for _, one in ipairs(list) do
-      local x = number_in(one.json, term)
-      if x then
-        low = math.min(low or x, x)
-        high = math.max(high or x, x)
+    for _, bid in ipairs(list) do
+      local value = number_in(bid.json, term)
+      if value then
+        low = math.min(low or value, value)
+        high = math.max(high or value, value)
       end
     end
     if weight and low and high > low then
-      for _, one in ipairs(list) do
-        local x = number_in(one.json, term)
-        if x then one.score = one.score + weight * (sign > 0 and x - low or high - x) / (high - low) end
+      for _, bid in ipairs(list) do
+        local value = number_in(bid.json, term)
+        if value then bid.score = bid.score + weight * (sign > 0 and value - low or high - value) / (high - low) end
       end
     end
   end
-  local weight = number_in(a.weights, 'history')
-  for _, one in ipairs(list) do
+  local weight = number_in(auction.weights, 'history')
+  for _, bid in ipairs(list) do
     if not weight then break end
-    local good, all = history(a.capability, (string.gsub(one.bidder, '%.%d+$', '')), now)
-    -- Laplace's rule with one success given: who never failed loses nothing, and a winner does not lock out a newcomer.
-    one.score = one.score - weight * (1 - (good + 1) / (all + 1))
+    local successes, total = history(auction.capability, (string.gsub(bid.bidder, '%.%d+$', '')), now)
+    -- Add one assumed success, so that a bidder without failures loses nothing and newcomers can compete.
+    bid.score = bid.score - weight * (1 - (successes + 1) / (total + 1))
   end
 end
 
--- Bidding is over. Where the initiator wants to score, it is asked, and gets the time of a confirmation to answer.
-local function decide(id, a, now)
+-- Closes the bidding. If the initiator scores the bids, it gets one confirmation timeout to do so.
+local function decide(id, auction, now)
   local list, refused, dead = bids_of(id)
   if #list == 0 then
-    local count = #split_words(a.bidders)
-    return conclude(id, a, refused > 0 and refused + dead == count and 'all_refused' or 'no_bids', now)
+    local count = #split_words(auction.bidders)
+    return fall_back(id, auction, refused > 0 and refused + dead == count and 'all_refused' or 'no_bids', now)
   end
-  if a.scorer and a.state == 'open' then
+  if auction.scorer and auction.state == 'open' then
     redis.call('HSET', TAG .. 'auction:' .. id, 'state', 'deciding')
-    look_at(id, a, now + tonumber(a.confirm))
+    schedule_check(id, auction, now + tonumber(auction.confirm))
     audit_auction(id, 'deciding', now, 'bids', #list)
-    tell_client(a.scorer, 'auction ' .. id, 'nudge deciding')
+    tell_client(auction.scorer, 'auction ' .. id, 'nudge deciding')
     return
   end
   audit_auction(id, 'deciding', now, 'bids', #list)
-  score(a, list, now)
-  award_work(id, a, list, now)
+  score(auction, list, now)
+  award_work(id, auction, list, now)
 end
 
--- Opens the auction `id` on `terms` for `list` of agents. Returns 'ok' | 'duplicate <state>' | 'conflict <state>'.
+-- Opens an auction for the agents in `list`. Returns 'ok' | 'duplicate <state>' | 'conflict <state>'.
 local function open_auction(id, terms, list, now)
   local key = TAG .. 'auction:' .. id
-  local known = soft('HMGET', key, 'state', 'capability', 'payload', 'digest')
-  if not known or not soft('HLEN', TAG .. 'bids:' .. id) then return 'conflict unusable' end
-  if known[1] then
+  local existing = soft('HMGET', key, 'state', 'capability', 'payload', 'digest')
+  if not existing or not soft('HLEN', TAG .. 'bids:' .. id) then return 'conflict unusable' end
+  if existing[1] then
     -- The digest is the same for keys in any order.
-    local same = known[3] == terms.payload or known[4] == terms.digest
-    return (known[2] == terms.capability and same and 'duplicate ' or 'conflict ') .. known[1]
+    local same = existing[3] == terms.payload or existing[4] == terms.digest
+    return (existing[2] == terms.capability and same and 'duplicate ' or 'conflict ') .. existing[1]
   end
   local work = redis.pcall('HGET', TAG .. 'task:' .. id .. '/work', 'state')
   if work then return 'conflict task' end
@@ -233,74 +236,75 @@ local function open_auction(id, terms, list, now)
   return 'ok'
 end
 
--- Takes the auction one step on if its time has come, or if those in `dead` were what it waited for.
--- Returns ms until it should be looked at again, or '' when its work is on its way or over.
+-- Advances an auction if it is due, or if it waits for an agent in `dead`. Returns the ms until the next check, or ''
+-- if the work has started or the auction has ended.
 local function tend_auction(id, dead, now)
   local key = TAG .. 'auction:' .. id
-  local a = fields(redis.call('HGETALL', key))
-  if a.state ~= 'open' and a.state ~= 'deciding' and a.state ~= 'awarded' then
+  local auction = fields(redis.call('HGETALL', key))
+  if auction.state ~= 'open' and auction.state ~= 'deciding' and auction.state ~= 'awarded' then
     soft('ZREM', TAG .. 'due', 'auction ' .. id)
-    if not a.state or AUCTION_ENDS[a.state] then soft('ZREM', TAG .. 'auctions', id) end
+    if not auction.state or AUCTION_ENDS[auction.state] then soft('ZREM', TAG .. 'auctions', id) end
     return ''
   end
-  -- Before anything is written: what is beneath the auction is what it should be.
+  -- Fail before the first write if the bids key has the wrong type.
   redis.call('HLEN', TAG .. 'bids:' .. id)
-  local due = tonumber(a.due)
-  local late = tonumber(a.deadline) and now >= tonumber(a.deadline)
-  for _, bidder in ipairs(split_words(a.bidders)) do
-    if dead[bidder] and not string.find(' ' .. (a.out or '') .. ' ', ' ' .. bidder .. ' ', 1, true) then
-      a.out = (a.out and a.out .. ' ' or '') .. bidder
-      redis.call('HSET', key, 'out', a.out)
+  local due = tonumber(auction.due)
+  local late = tonumber(auction.deadline) and now >= tonumber(auction.deadline)
+  for _, bidder in ipairs(split_words(auction.bidders)) do
+    if dead[bidder] and not string.find(' ' .. (auction.out or '') .. ' ', ' ' .. bidder .. ' ', 1, true) then
+      auction.out = (auction.out and auction.out .. ' ' or '') .. bidder
+      redis.call('HSET', key, 'out', auction.out)
       redis.call('HSET', TAG .. 'bids:' .. id, bidder, '{"kind":"dead"}')
       audit_auction(id, 'dead', now, 'bidder', bidder)
     end
   end
   if late then
-    end_auction(id, 'expired', 'its deadline passed before anybody began', now, 'deadline')
-  elseif a.state == 'open' then
-    if now >= due or redis.call('HLEN', TAG .. 'bids:' .. id) >= #split_words(a.bidders) then decide(id, a, now) end
-  elseif a.state == 'deciding' then
-    if now >= due then decide(id, a, now) end
-  elseif dead[a.winner] then
-    award_next(id, a, now)
+    end_auction(id, 'expired', 'its deadline passed before an agent started the work', now, 'deadline')
+  elseif auction.state == 'open' then
+    if now >= due or redis.call('HLEN', TAG .. 'bids:' .. id) >= #split_words(auction.bidders) then
+      decide(id, auction, now)
+    end
+  elseif auction.state == 'deciding' then
+    if now >= due then decide(id, auction, now) end
+  elseif dead[auction.winner] then
+    award_next(id, auction, now)
   elseif now >= due then
-    audit_auction(id, 'silent', now, 'bidder', a.winner)
-    remember_work(a.capability, a.winner, false, now)
-    a.out = (a.out and a.out .. ' ' or '') .. a.winner
-    redis.call('HSET', key, 'out', a.out)
-    award_next(id, a, now)
+    audit_auction(id, 'silent', now, 'bidder', auction.winner)
+    remember_work(auction.capability, auction.winner, false, now)
+    auction.out = (auction.out and auction.out .. ' ' or '') .. auction.winner
+    redis.call('HSET', key, 'out', auction.out)
+    award_next(id, auction, now)
   end
-  local next = redis.call('HMGET', key, 'state', 'due')
-  if next[1] ~= 'open' and next[1] ~= 'deciding' and next[1] ~= 'awarded' then return '' end
-  look_at(id, a, tonumber(next[2]))
-  return text(math.max(0, math.min(tonumber(next[2]), tonumber(a.deadline) or tonumber(next[2])) - now))
+  local updated = redis.call('HMGET', key, 'state', 'due')
+  if updated[1] ~= 'open' and updated[1] ~= 'deciding' and updated[1] ~= 'awarded' then return '' end
+  schedule_check(id, auction, tonumber(updated[2]))
+  return text(math.max(0, math.min(tonumber(updated[2]), tonumber(auction.deadline) or tonumber(updated[2])) - now))
 end
 
--- The work of an auction lost its agent: it is put off, and offered to the next best. False when it is not the
--- auction's to move.
-local function move_work(work, r, agent, now)
+-- Delays the task of a dead winner and offers it to the next best bidder. Returns false if the auction does not own it.
+local function move_work(work, task, agent, now)
   local id = string.match(work, '^(.+)/work$')
-  local a = id and fields(soft('HGETALL', TAG .. 'auction:' .. id) or {}) or {}
-  if a.state ~= 'working' or a.winner ~= agent then return false end
+  local auction = id and fields(soft('HGETALL', TAG .. 'auction:' .. id) or {}) or {}
+  if auction.state ~= 'working' or auction.winner ~= agent then return false end
   local key = TAG .. 'task:' .. work
-  local deaths, doomed
-  if r.state == 'running' then
-    deaths, doomed = count_death(work, 3, silence(TAG .. 'inbox:' .. agent, r.entry), now)
+  local deaths, poisoned
+  if task.state == 'running' then
+    deaths, poisoned = count_death(work, 3, idle_time(TAG .. 'inbox:' .. agent, task.entry), now)
   end
-  if doomed then
-    bury_task(work, r, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
+  if poisoned then
+    bury_task(work, task, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
     return true
   end
-  remember_work(a.capability, agent, false, now)
-  a.out = (a.out and a.out .. ' ' or '') .. agent
-  redis.call('HSET', TAG .. 'auction:' .. id, 'out', a.out)
-  -- Were nobody to drive the auction, the work goes to the capability's queue by itself.
-  local patience = tonumber(a.window) + tonumber(a.confirm) * (#split_words(a.bidders) + 2) + 10000
-  local backstop = now + patience
+  remember_work(auction.capability, agent, false, now)
+  auction.out = (auction.out and auction.out .. ' ' or '') .. agent
+  redis.call('HSET', TAG .. 'auction:' .. id, 'out', auction.out)
+  -- If no agent advances the auction, the task falls back to the capability's queue.
+  local backstop_ms = tonumber(auction.window) + tonumber(auction.confirm) * (#split_words(auction.bidders) + 2) + 10000
+  local backstop = now + backstop_ms
   redis.call('HDEL', key, 'to')
-  redis.call('HSET', key, 'state', 'delayed', 'due', text(backstop), 'delay', text(patience))
+  redis.call('HSET', key, 'state', 'delayed', 'due', text(backstop), 'delay', text(backstop_ms))
   soft('ZADD', TAG .. 'due', text(backstop), 'task:' .. work)
   audit_auction(id, 'moved', now, 'bidder', agent)
-  award_next(id, a, now)
+  award_next(id, auction, now)
   return true
 end

@@ -26,8 +26,9 @@ end
 local function save_bucket(bucket, now)
   local state = BUCKETS[bucket]
   local lines = {string.format('%.0f %.17g %.0f %.0f', state.paused, state.gap, state.counted, state.round)}
-  for queue, one in pairs(state.tickets) do
-    lines[#lines + 1] = string.format('%s %.0f %.12g %.0f %s', queue, one.turn, one.cost, one.held, one.task)
+  for queue, ticket in pairs(state.tickets) do
+    lines[#lines + 1] = string.format('%s %.0f %.12g %.0f %s', queue, ticket.turn, ticket.cost,
+      ticket.held, ticket.task)
   end
   local needed = math.max(now, state.paused, (state.gap > 0 or lines[2]) and FULL_AT[bucket] or 0) - now
   if lines[2] then needed = needed + TICKET_TTL end
@@ -38,73 +39,75 @@ local function save_bucket(bucket, now)
   end
 end
 
-local function set_full_at(l, bucket, full, now)
+local function set_full_at(limit, bucket, full, now)
   local state = bucket_state(bucket)
   -- A pause ends with one token, so that no burst follows it. This also pauses agents of earlier releases.
-  if state.paused > now then full = math.max(full, state.paused + (l.burst - 1) * l.gap) end
+  if state.paused > now then full = math.max(full, state.paused + (limit.burst - 1) * limit.gap) end
   FULL_AT[bucket] = full
   if full > now then
     redis.call('SET', TAG .. 'rate:' .. bucket, string.format('%.3f', full), 'PX', text(full - now + 1000))
   else
     redis.call('DEL', TAG .. 'rate:' .. bucket)
   end
-  if l.each then
-    state.gap, state.counted = l.gap, now
+  if limit.each then
+    state.gap, state.counted = limit.gap, now
     save_bucket(bucket, now)
   end
 end
 
--- If the rate of `l` is faster than `old_gap`, refills the tokens that were missing at the time `since` at that rate.
-local function speed_up(l, bucket, old_gap, since, now)
-  if old_gap <= l.gap then return end
+-- If the limit's rate is faster than `old_gap`, refills the tokens that were missing at the time `since` at that rate.
+local function speed_up(limit, bucket, old_gap, since, now)
+  if old_gap <= limit.gap then return end
   local full = finite(redis.call('GET', TAG .. 'rate:' .. bucket)) or 0
-  set_full_at(l, bucket, since + math.max(0, full - since) * l.gap / old_gap, now)
+  set_full_at(limit, bucket, since + math.max(0, full - since) * limit.gap / old_gap, now)
 end
 
-local function full_at(l, bucket, now)
+local function full_at(limit, bucket, now)
   -- The buckets of a per-key limit cannot be listed when its rate changes, so each is converted at its next use.
-  if l.each and not FULL_AT[bucket] then
+  if limit.each and not FULL_AT[bucket] then
     local state = bucket_state(bucket)
-    speed_up(l, bucket, state.gap, state.counted, now)
+    speed_up(limit, bucket, state.gap, state.counted, now)
   end
   FULL_AT[bucket] = FULL_AT[bucket] or finite(redis.call('GET', TAG .. 'rate:' .. bucket)) or 0
   return FULL_AT[bucket]
 end
 
 -- Takes `count` tokens. A negative count refunds them.
-local function take_tokens(l, bucket, count, now)
-  if l.gap > 0 then set_full_at(l, bucket, math.max(now, full_at(l, bucket, now)) + count * l.gap, now) end
+local function take_tokens(limit, bucket, count, now)
+  if limit.gap > 0 then
+    set_full_at(limit, bucket, math.max(now, full_at(limit, bucket, now)) + count * limit.gap, now)
+  end
 end
 
 -- Lets no task start before the time `till`.
-local function pause_bucket(l, bucket, till, now)
-  local full, state = full_at(l, bucket, now), bucket_state(bucket)
+local function pause_bucket(limit, bucket, till, now)
+  local full, state = full_at(limit, bucket, now), bucket_state(bucket)
   state.paused = math.max(state.paused, till)
-  set_full_at(l, bucket, full, now)
+  set_full_at(limit, bucket, full, now)
   save_bucket(bucket, now)
 end
 
-local function used(bucket)
+local function slots_used(bucket)
   USED[bucket] = USED[bucket] or redis.call('SCARD', TAG .. 'slots:' .. bucket)
   return USED[bucket]
 end
 
 local function has_slot(bucket, id) return redis.call('SISMEMBER', TAG .. 'slots:' .. bucket, id) == 1 end
 
-local function cost_of(r) return math.max(0, finite(r.cost) or 1) end
+local function cost_of(task) return math.max(0, finite(task.cost) or 1) end
 
 -- When `bucket` has room for the task `id`: 0 for now, `inf` if time alone does not make room. `slots` and `tokens`
 -- are reserved for other tasks.
-local function room_at(l, bucket, id, cost, now, slots, tokens)
-  while l.concurrency and used(bucket) + slots >= l.concurrency and not has_slot(bucket, id) do
+local function room_at(limit, bucket, id, cost, now, slots, tokens)
+  while limit.concurrency and slots_used(bucket) + slots >= limit.concurrency and not has_slot(bucket, id) do
     -- A record that was deleted by hand leaves its slot behind. Each call checks one holder.
-    local one = redis.call('SRANDMEMBER', TAG .. 'slots:' .. bucket)
-    if not one or redis.call('EXISTS', TAG .. 'task:' .. one) == 1 then return math.huge end
-    drop_slot(bucket, one)
+    local holder = redis.call('SRANDMEMBER', TAG .. 'slots:' .. bucket)
+    if not holder or redis.call('EXISTS', TAG .. 'task:' .. holder) == 1 then return math.huge end
+    drop_slot(bucket, holder)
   end
   -- A task that costs more than the burst starts when the bucket is full.
-  local spare = l.burst - tokens - math.min(cost, l.burst)
-  if spare < 0 and l.gap > 0 then return math.huge end
-  local at = math.max(full_at(l, bucket, now) - spare * l.gap, bucket_state(bucket).paused)
+  local spare = limit.burst - tokens - math.min(cost, limit.burst)
+  if spare < 0 and limit.gap > 0 then return math.huge end
+  local at = math.max(full_at(limit, bucket, now) - spare * limit.gap, bucket_state(bucket).paused)
   return at > now + 0.001 and at or 0
 end

@@ -1,43 +1,44 @@
--- Chunks, which tasks and runs give out while they are at work, and their readers. A run goes by 'run <id>' here.
+-- Chunks that running tasks and runs stream to their readers. The ID of a run is 'run <id>' here.
 
--- How long, in ms, chunks are kept after the last one: of a task, of a run.
-local CHUNKS_OF_TASK, CHUNKS_OF_RUN = 3600000, 86400000
+-- How long chunks are kept after the last write.
+local TASK_CHUNKS_TTL_MS, RUN_CHUNKS_TTL_MS = 3600000, 86400000
 
--- Adds an entry with the fields `...` to the stream of `id`, and notes in `told` (client -> ids) who reads it.
-local function add_chunks(id, waiters, told, ...)
+-- Appends an entry with the fields `...` to the chunk stream of `id`, and adds its readers to `readers` (client ->
+-- IDs).
+local function add_chunks(id, waiters, readers, ...)
   local stream = TAG .. 'chunks:' .. id
   if not soft('XADD', stream, 'MAXLEN', '~', 10000, '*', ...) then return end
-  redis.call('PEXPIRE', stream, string.sub(id, 1, 4) == 'run ' and CHUNKS_OF_RUN or CHUNKS_OF_TASK)
+  redis.call('PEXPIRE', stream, string.sub(id, 1, 4) == 'run ' and RUN_CHUNKS_TTL_MS or TASK_CHUNKS_TTL_MS)
   for client in string.gmatch(waiters or '', '%S+') do
     if client ~= 'auction' and client ~= 'watched' and not string.find(client, '=', 1, true) then
-      told[client] = told[client] or {}
-      told[client][id] = true
+      readers[client] = readers[client] or {}
+      readers[client][id] = true
     end
   end
 end
 
--- The same for a step of `run`, whose stream has the chunks of its tasks where the workflow has asked for it.
-local function add_chunks_of_step(run, step, told, ...)
+-- Appends a step's chunks to the stream of its run, for a workflow that asked to forward them.
+local function add_chunks_of_step(run, step, readers, ...)
   local waiters = redis.pcall('HGET', TAG .. 'run:' .. run, 'waiters')
-  add_chunks('run ' .. run, type(waiters) == 'string' and waiters, told, 'step', step, ...)
+  add_chunks('run ' .. run, type(waiters) == 'string' and waiters, readers, 'step', step, ...)
 end
 
--- Tells each client once of all streams that have more.
-local function tell_readers(told)
-  for client, ids in pairs(told) do
+-- Sends each reader one notification that lists its streams with new chunks.
+local function tell_readers(readers)
+  for client, ids in pairs(readers) do
     local names = {}
     for id in pairs(ids) do names[#names + 1] = id end
     tell_client(client, 'chunks', 'nudge chunks', 'value', table.concat(names, ','))
   end
 end
 
--- Another attempt of the task `id` begins: readers learn that the chunks of the one before are void.
+-- Marks the start of a new attempt, so that readers discard the previous attempt's chunks.
 local function restart_chunks(id, attempt, waiters, run, step)
-  local told = {}
+  local readers = {}
   if run and redis.call('HGET', TAG .. 'task:' .. id, 'emit_to') then
-    add_chunks_of_step(run, step, told, 'attempt', attempt, 'mark', 'restart')
+    add_chunks_of_step(run, step, readers, 'attempt', attempt, 'mark', 'restart')
   elseif redis.call('EXISTS', TAG .. 'chunks:' .. id) == 1 then
-    add_chunks(id, waiters, told, 'attempt', attempt, 'mark', 'restart')
+    add_chunks(id, waiters, readers, 'attempt', attempt, 'mark', 'restart')
   end
-  tell_readers(told)
+  tell_readers(readers)
 end

@@ -1,22 +1,21 @@
--- Put before every script: the keys of the shard, time, text, events and replies.
--- KEYS[1] is always a shard's prefix, such as `{mesh}:`; every key that a script makes from it is in the same slot.
--- Numbers that go out as text are written by `text`, because the interpreters of the servers differ in how they print
--- large ones.
+-- Linked before every script: the shard prefix, time, number formatting, events and client notifications.
+-- KEYS[1] is always a shard prefix, such as `{mesh}:`, so every key derived from it is in the same hash slot.
+-- Format numbers with `text`, because servers differ in how they print large numbers.
 
 local TAG = KEYS[1]
 
--- Where a script calls with pcall it expects a key of another type, or a stream that is gone. A right that the user
--- lacks is neither: the call is made again, so that its error ends the script.
+-- Scripts use pcall to tolerate a wrong key type or a missing stream, but a permission error must abort the script.
+-- `redis.pcall` is therefore wrapped below, and `try` is the raw version.
 local try = redis.pcall
 local redis = {call = redis.call, error_reply = redis.error_reply, status_reply = redis.status_reply,
-  -- The interpreter of fakeredis has none; in a mesh in memory any number of the text will do.
-  sha1hex = redis.sha1hex or function(said)
+  -- fakeredis has no SHA-1. Any hash will do for an in-memory mesh.
+  sha1hex = redis.sha1hex or function(value)
     local sum = 0
-    for i = 1, #said do sum = (sum * 31 + string.byte(said, i)) % 4294967296 end
+    for i = 1, #value do sum = (sum * 31 + string.byte(value, i)) % 4294967296 end
     return string.rep(string.format('%08x', sum), 5)
   end}
 
--- Returns the error that the call with these arguments brought; ends the script with it where the user lacks a right.
+-- Returns the error reply `got`. For a permission error, repeats the call unprotected, which aborts the script.
 local function check_permissions(got, ...)
   local err = tostring(got.err)
   return (string.find(err, 'NOPERM', 1, true) or string.find(err, 'user executing the script', 1, true)
@@ -30,17 +29,17 @@ end
 
 local function text(number) return string.format('%.0f', number) end
 
--- The server's clock in ms: the only clock of the mesh.
+-- Returns the Redis time in ms, which is the mesh's only clock.
 local function clock()
   local t = redis.call('TIME')
   return t[1] * 1000 + math.floor(t[2] / 1000)
 end
 
--- The last time that was made text, and that text: most calls ask for one time again and again.
+-- Caches the last result of `iso`, because most scripts format the same time repeatedly.
 local iso_ms, iso_text
 
--- ms since 1970 as ISO-8601 UTC. Days to civil date after Howard Hinnant, "chrono-compatible low-level date
--- algorithms".
+-- Formats epoch ms as ISO 8601 in UTC. The days-to-date conversion follows Howard Hinnant, "chrono-compatible low-level
+-- date algorithms".
 local function iso(ms)
   if ms == iso_ms then return iso_text end
   local s = math.floor(ms / 1000)
@@ -59,26 +58,26 @@ local function iso(ms)
   return iso_text
 end
 
--- A number that somebody wrote, or nothing: neither text, nor `inf`, `nan`, or what no clock or counter comes to.
-local function finite(said)
-  local number = tonumber(said)
+-- Parses a stored number. Returns nil for non-numbers, `inf`, `nan` and values too large for a clock or counter.
+local function finite(value)
+  local number = tonumber(value)
   return number and number > -1e15 and number < 1e15 and number or nil
 end
 
--- A flat list of fields and values as a table.
+-- Converts a flat list of fields and values to a table.
 local function fields(flat)
   local t = {}
   for i = 1, #flat, 2 do t[flat[i]] = flat[i + 1] end
   return t
 end
 
--- One line of the audit tail. It cannot fail: what happened has happened, also where the tail cannot take it.
+-- Appends to the event stream. Write errors are ignored, because the state change has already happened.
 local function event(kind, ...)
   redis.pcall('XADD', TAG .. 'events', 'MAXLEN', '~', '10000', '*', 'type', kind, ...)
 end
 
--- A write that must not undo what the script has done, or hold up what comes behind it. Where the key is not what it
--- should be (another type, a stream whose ids are used up), the events say which, and nothing is returned.
+-- Runs a command whose failure must not abort the script. If the key has the wrong type, or a stream has run out of
+-- IDs, emits a `key.unusable` event and returns nil.
 local function soft(command, key, ...)
   local got = try(command, key, ...)
   if type(got) ~= 'table' or not got.err then return got end
@@ -87,19 +86,19 @@ local function soft(command, key, ...)
   return nil
 end
 
--- The client whose replies this call has last given a new time to live.
-local kept_for
+-- The client whose reply stream last had its TTL renewed in this call.
+local last_notified
 
--- Adds to the replies of `client` that `id` is in `state`; further arguments are fields and values. It is a hint, which
--- lives for ten minutes.
+-- Notifies `client` that `id` is in `state`. Further arguments are fields and values. The notification is only a hint,
+-- and expires after ten minutes.
 local function tell_client(client, id, state, ...)
   local stream = TAG .. 'replies:' .. client
   soft('XADD', stream, 'MAXLEN', '~', '10000', '*', 'id', id, 'state', state, ...)
-  if client ~= kept_for then redis.call('PEXPIRE', stream, '600000') end
-  kept_for = client
+  if client ~= last_notified then redis.call('PEXPIRE', stream, '600000') end
+  last_notified = client
 end
 
--- The refusal, where one of these keys holds another type than it should: word and type of each.
+-- Takes pairs of key suffix and expected type. Returns an error reply for the first mismatch, otherwise nil.
 local function check_types(...)
   local list = {...}
   for i = 1, #list, 2 do

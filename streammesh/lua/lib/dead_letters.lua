@@ -1,20 +1,20 @@
 -- Dead letters.
 
--- {id, capability, attempts, reason, why} of each letter of this call, for the log of the agent that made it.
+-- {id, capability, attempts, reason, why} for each dead letter that this call wrote. The calling agent logs them.
 local LETTERS = {}
 
--- Writes a dead letter; returns its entry id, or '' where the key of the letters holds another type.
+-- Writes a dead letter. Returns its entry ID, or '' if the key has the wrong type.
 local function write_dead_letter(capability, id, payload, reason, why, attempts, agent, at)
   LETTERS[#LETTERS + 1] = {id, capability, attempts or '0', reason, why}
   soft('SADD', TAG .. 'caps', capability)
   local stream = TAG .. 'dead:' .. capability
-  local place = redis.pcall('XADD', stream, '*', 'id', id, 'payload', payload or '{}', 'reason', reason,
+  local entry = redis.pcall('XADD', stream, '*', 'id', id, 'payload', payload or '{}', 'reason', reason,
     'error', why, 'attempts', attempts or '0', 'agent', agent or '', 'at', at)
-  if type(place) ~= 'table' then
-    soft('ZADD', TAG .. 'letters', string.match(place, '%d+'), capability)
-    return place
+  if type(entry) ~= 'table' then
+    soft('ZADD', TAG .. 'letters', string.match(entry, '%d+'), capability)
+    return entry
   end
-  -- Not a stream: one letter that cannot be kept must not hold up all outcomes that travel with it. The record tells.
-  event('stream.unusable', 'stream', stream, 'task', id, 'msg', place.err, 'at', at)
+  -- One unwritable dead letter must not block the rest of the batch. The task record still has the error.
+  event('stream.unusable', 'stream', stream, 'task', id, 'msg', entry.err, 'at', at)
   return ''
 end

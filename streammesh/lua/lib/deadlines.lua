@@ -1,20 +1,20 @@
--- Tasks end at their deadline, whether or not an agent is there.
+-- Task deadlines, which are tracked in `due`.
 
--- Sees to it that the task `id` ends at its deadline, whether or not anybody is there to take it.
+-- Schedules the task's expiry, so that it ends even if no agent claims it.
 local function watch_deadline(id, deadline)
   local at = deadline and finite(deadline)
   if at then soft('ZADD', TAG .. 'due', text(at), 'deadline ' .. id) end
 end
 
--- For how many ms nothing is due, as text; '' where nothing ever will be. A score below all times is due at once: then
--- `due_fire` sets its member aside.
+-- Returns the ms until the next due item as a string, or '' if there is none. A score of -inf is due immediately, so
+-- that `due_fire` removes its member.
 local function until_due(now)
   local head = redis.pcall('ZRANGE', TAG .. 'due', 0, 0, 'WITHSCORES')
   local first = tonumber(head[2])
   return first and first < 1e15 and text(math.max(0, first - now)) or ''
 end
 
--- The task has ended: nothing looks at its deadline any more.
+-- Cancels the expiry of a finished task.
 local function unwatch_deadline(id, deadline)
   if deadline then soft('ZREM', TAG .. 'due', 'deadline ' .. id) end
 end

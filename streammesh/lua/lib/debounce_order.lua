@@ -17,9 +17,9 @@ end
 -- Adds the task `id` to the list of the debounce key `name`.
 local function join_debounce(name, id)
   local key = TAG .. 'task:' .. id
-  local r = redis.call('HMGET', key, 'debounce', 'waiters')
-  if r[1] then return end
-  redis.call('HSET', key, 'debounce', name, 'waiters', (r[2] and r[2] .. ' ' or '') .. DEBOUNCE_WAITER)
+  local task = redis.call('HMGET', key, 'debounce', 'waiters')
+  if task[1] then return end
+  redis.call('HSET', key, 'debounce', name, 'waiters', (task[2] and task[2] .. ' ' or '') .. DEBOUNCE_WAITER)
 end
 
 -- Makes `id` the newest task of the debounce key `name`, behind the task `previous` if that is unfinished.
@@ -36,9 +36,9 @@ end
 -- The task `id` has ended. The next one waits for the task before `id` instead, or starts when it is due.
 local function leave_debounce(id, now)
   local key = TAG .. 'task:' .. id
-  local r = redis.call('HMGET', key, 'debounce', 'debounce_after', 'debounce_next')
+  local task = redis.call('HMGET', key, 'debounce', 'debounce_after', 'debounce_next')
   redis.call('HDEL', key, 'debounce_after', 'debounce_next')
-  local previous, following = is_unfinished(r[2]) and r[2], is_unfinished(r[3]) and r[3]
+  local previous, following = is_unfinished(task[2]) and task[2], is_unfinished(task[3]) and task[3]
   if previous and following then
     redis.call('HSET', TAG .. 'task:' .. previous, 'debounce_next', following)
     redis.call('HSET', TAG .. 'task:' .. following, 'debounce_after', previous)
@@ -47,7 +47,7 @@ local function leave_debounce(id, now)
     local due = finite(redis.call('HGET', TAG .. 'task:' .. following, 'due'))
     if due then soft('ZADD', TAG .. 'due', 'XX', text(due), 'task:' .. following) end
   end
-  local name = TAG .. 'debounce:' .. (r[1] or '')
+  local name = TAG .. 'debounce:' .. (task[1] or '')
   if string.match(soft('GET', name) or '', '^%S+') ~= id then return end
   if previous then
     redis.call('SET', name, previous .. ' ' .. text(now), 'PX', text(DEBOUNCE_TTL))

@@ -20,7 +20,7 @@ local function reopen_page(now)
       if key then set_turn(queue, gates, key, 0) end
       from, left = key and key .. '!', left - 1
     end
-    ring(queue, now)
+    ring_bell(queue, now)
     if from then
       redis.call('HSET', TAG .. 'reopening', queue, from)
       return 'more'
@@ -33,14 +33,14 @@ end
 -- Call this after writing the limit `name`, with the result of `limit_of` from before the write.
 local function limit_written(name, before, now)
   LIMITS[name] = nil
-  local l = limit_of(name)
-  if l.concurrency == before.concurrency and l.gap == before.gap and l.burst == before.burst
-    and l.each == before.each then
+  local limit = limit_of(name)
+  if limit.concurrency == before.concurrency and limit.gap == before.gap and limit.burst == before.burst
+    and limit.each == before.each then
     return
   end
-  if not l.each then speed_up(l, name, before.gap, now, now) end
+  if not limit.each then speed_up(limit, name, before.gap, now, now) end
   for _, queue in ipairs(queues_of(name)) do
     -- Only a per-key limit sets keys aside.
-    if before.each then reopen_later(queue) else ring(queue, now) end
+    if before.each then reopen_later(queue) else ring_bell(queue, now) end
   end
 end

@@ -1,10 +1,10 @@
--- The registry of agents, and its feed.
+-- The agent registry and its members feed.
 
--- The fields of a card that travel in the feed, so that whoever follows it need not read the card.
-local TOLD = {name = true, epoch = true, capabilities = true, types = true, state = true, slots = true, lease = true,
-  skills = true}
+-- The card fields that are copied to the feed, so that its readers need not fetch the card.
+local FEED_FIELDS = {name = true, epoch = true, capabilities = true, types = true, state = true, slots = true,
+  lease = true, skills = true}
 
--- The agent `id` offers these capabilities (a list) from now on.
+-- Registers the list of capabilities that an agent offers.
 local function offer(id, capabilities)
   for _, capability in ipairs(capabilities) do
     soft('SADD', TAG .. 'cap:' .. capability .. ':agents', id)
@@ -13,35 +13,36 @@ local function offer(id, capabilities)
   soft('HSET', TAG .. 'offers', id, table.concat(capabilities, ' '))
 end
 
--- The agent `id` offers nothing any more; returns what it did offer, as words.
-local function withdrawn(id)
-  local had = soft('HGET', TAG .. 'offers', id) or ''
-  for capability in string.gmatch(had, '%S+') do soft('SREM', TAG .. 'cap:' .. capability .. ':agents', id) end
+-- Unregisters all capabilities of an agent, and returns them as a space-separated string.
+local function withdraw_offers(id)
+  local offered = soft('HGET', TAG .. 'offers', id) or ''
+  for capability in string.gmatch(offered, '%S+') do soft('SREM', TAG .. 'cap:' .. capability .. ':agents', id) end
   soft('HDEL', TAG .. 'offers', id)
-  return had
+  return offered
 end
 
--- Takes the agent `id`, which is known to be gone, out of the registry: its work may move at once.
-local function take_out(id, reason, now)
+-- Removes an agent that is known to be gone, so that its work can be reassigned immediately.
+local function remove_agent(id, reason, now)
   local card, at = TAG .. 'agent:' .. id, iso(now)
-  local left = math.max(0, redis.call('PTTL', card))
+  local lease_left_ms = math.max(0, redis.call('PTTL', card))
   redis.call('ZREM', TAG .. 'agents', id)
-  local had = withdrawn(id)
+  local offered = withdraw_offers(id)
   redis.call('DEL', card)
-  -- Until its lease would have ended: then its entries are idle for long enough. For a minute at least: the agent that
-  -- found it gone may die before it has taken over, and for a lease the next one takes from nobody else.
-  soft('ZADD', TAG .. 'vanished', text(now + math.max(left, 60000)), id)
+  -- Keep the mark until the lease would have expired, when the entries are idle long enough anyway. Keep it for at
+  -- least a minute: the caller may die before taking over, and during the grace period only marked agents lose their
+  -- work.
+  soft('ZADD', TAG .. 'vanished', text(now + math.max(lease_left_ms, 60000)), id)
   soft('PEXPIRE', TAG .. 'vanished', 86400000)
   soft('XADD', TAG .. 'control', 'MAXLEN', '~', 1000, '*', 'type', 'vanished', 'agent', id, 'at', at)
   soft('XADD', TAG .. 'members', 'MAXLEN', '~', 10000, '*', 'type', 'died', 'agent', id, 'reason', reason,
-    'capabilities', had, 'at', at)
+    'capabilities', offered, 'at', at)
 end
 
--- One entry of the feed: `kind` is what happened to the agent `id`, `card` a flat list of what it says of itself.
+-- Appends an entry of type `kind` to the members feed. `card` is a flat list of the agent's fields.
 local function note_member(kind, id, card, ...)
   local args = {'type', kind, 'agent', id, ...}
   for i = 1, #card, 2 do
-    if TOLD[card[i]] then
+    if FEED_FIELDS[card[i]] then
       args[#args + 1] = card[i]
       args[#args + 1] = card[i + 1]
     end

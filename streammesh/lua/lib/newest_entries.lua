@@ -1,21 +1,21 @@
--- Lists for people who look: the newest of many streams and lists, of which as few are read as it takes.
+-- Helpers for listings, which merge the newest items of many streams and lists with as few reads as possible.
 
--- Keys that hold another type than they should.
-local odd = {}
+-- The keys that were found to have the wrong type.
+local wrong_type_keys = {}
 
--- A read; nothing where its key has another type, or is not there.
+-- Runs a read command. Returns nil if the key has the wrong type or the command fails.
 local function see(command, key, ...)
   local got = try(command, key, ...)
   if type(got) ~= 'table' or not got.err then return got end
   got = check_permissions(got, command, key, ...)
   if string.find(tostring(got.err), 'wrong kind of value', 1, true) then
-    odd[command == 'XINFO' and (...) or key] = true
+    wrong_type_keys[command == 'XINFO' and (...) or key] = true
   end
   return nil
 end
 
--- Gives `take` the items of many sources, the newest first, until it returns true. A source is a function that returns
--- its next item and the time of it, and nothing where it has none left.
+-- Merges `sources`, newest first, and passes each item to `take` until it returns true. A source is a function that
+-- returns its next item and that item's time, or nil when it is exhausted.
 local function newest_first(sources, take)
   local heap, size = {}, 0
   local function sink(n)
@@ -47,9 +47,9 @@ local function newest_first(sources, take)
   end
 end
 
--- The ids of a list, from its end.
+-- Iterates over a list from its end.
 local function ids_of_list(key)
-  -- Few at first: of most lists none but the newest is wanted.
+  -- Start with a small page, because most lists contribute only their newest item.
   local page, at, to, count = {}, 0, -1, 1
   return function()
     if at == 0 then
@@ -63,9 +63,9 @@ local function ids_of_list(key)
   end
 end
 
--- The entries of a stream after `last`, from its end.
+-- Iterates over the stream entries after `last`, newest first.
 local function entries_of_stream(key, last)
-  -- Few at first: of most streams none but the newest is wanted.
+  -- Start with a small page, because most streams contribute only their newest entry.
   local page, at, to, count = {}, 0, '+', 2
   return function()
     if at == #page then
@@ -79,32 +79,32 @@ local function entries_of_stream(key, last)
   end
 end
 
--- The first word of the ids of entries that somebody added to `stream` by hand; as names.raw_tag says.
+-- Returns the ID prefix for entries added to `stream` by a plain XADD. Must match names.raw_tag.
 local function raw_word(stream)
   local shard = string.match(TAG, '/(%d+)%a*}')
   return 'r' .. string.sub(redis.sha1hex(stream), 1, 4) .. (shard and '.' .. shard or '')
 end
 
--- The members of a set, at most `most` of them; and how many there are.
+-- Returns up to `most` members of a set, and the set's size.
 local function some_members(key, most)
   local size = see('SCARD', key) or 0
   return size <= most and see('SMEMBERS', key) or see('SRANDMEMBER', key, most) or {}, size
 end
 
--- A source of records. `next_id` returns the next id, and for one that may have none yet what is known of it; `names`
--- are the fields that are read, of which the first has to be there, and the second is the time. `left` counts down over
--- all sources of a list. One that finds nothing again and again has come to what is not kept any more.
-local function records_of(next_id, prefix, names, had, left)
+-- Returns a source of records. `next_id` returns the next ID, and fallback fields if the record may not exist yet.
+-- `names` are the fields to read, starting with the state and the time. All sources of a listing share `budget`. Many
+-- missing records in a row mean that the remaining ones have expired.
+local function records_of(next_id, prefix, names, seen, budget)
   return function()
     local missing = 0
-    while left[1] > 0 and missing < 50 do
-      local id, made = next_id()
+    while budget[1] > 0 and missing < 50 do
+      local id, fallback = next_id()
       if not id then return nil end
-      if not had[id] then
-        had[id], left[1] = true, left[1] - 1
-        local r = see('HMGET', prefix .. id, unpack(names)) or {}
-        if not r[1] then r = made or {} end
-        if r[1] then return {id, r}, r[2] or '' end
+      if not seen[id] then
+        seen[id], budget[1] = true, budget[1] - 1
+        local record = see('HMGET', prefix .. id, unpack(names)) or {}
+        if not record[1] then record = fallback or {} end
+        if record[1] then return {id, record}, record[2] or '' end
         missing = missing + 1
       end
     end
@@ -112,16 +112,16 @@ local function records_of(next_id, prefix, names, had, left)
   end
 end
 
--- Whether the record `r`, read with the names in `a.headers` after the four first fields, has all these headers.
-local function has_headers(a, r)
-  for n = 1, #a.headers, 2 do
-    if r[4 + (n + 1) / 2] ~= a.headers[n + 1] then return false end
+-- Returns whether `record` has all of `query.headers`. Its header values follow its first four fields.
+local function has_headers(query, record)
+  for n = 1, #query.headers, 2 do
+    if record[4 + (n + 1) / 2] ~= query.headers[n + 1] then return false end
   end
   return true
 end
 
--- The id and the `names` of an item of records_of; of one that has no record yet, what is known.
+-- Returns the ID and the fields `names` of an item from `records_of`, or its fallback fields if it has no record.
 local function read_row(prefix, item, names)
-  local r = #names > 4 and see('HMGET', prefix .. item[1], unpack(names)) or {}
-  return {item[1], unpack(r[1] and r or item[2], 1, #names)}
+  local record = #names > 4 and see('HMGET', prefix .. item[1], unpack(names)) or {}
+  return {item[1], unpack(record[1] and record or item[2], 1, #names)}
 end

@@ -1,7 +1,7 @@
--- Who is told of a task before it has ended: the clients on its list of waiters, where one of them watches it.
+-- Notifications about unfinished tasks.
 
--- Tells them of a new state or progress. The words 'auction', 'watched', and those with a '=' on that
--- list are no clients.
+-- Notifies the waiting clients of a new state or progress, if any of them watches the task. The waiters 'auction' and
+-- 'watched', and those that contain '=', are not clients.
 local function tell_watchers(id, waiters, what)
   if not waiters or not string.find(waiters, 'watched', 1, true) then return end
   for client in string.gmatch(waiters, '%S+') do

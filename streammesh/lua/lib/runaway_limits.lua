@@ -1,71 +1,73 @@
--- Everything that one message or task has caused is a flow; it has limits and a story.
+-- Limits and traces of flows. A flow is everything that one message or task has caused.
 
--- A deadline in ms, of words that are ms since 1970 or '+ms' from now: the earliest of them, 0 for what was before
--- 1970.
-local function earliest(words, now)
+-- Returns the earliest of the space-separated `deadlines`, in epoch ms. Each is epoch ms or '+ms' from now. A time
+-- before 1970 counts as 0.
+local function earliest(deadlines, now)
   local best
-  for sign, digits in string.gmatch(words, '([+-]?)(%d+)') do
+  for sign, digits in string.gmatch(deadlines, '([+-]?)(%d+)') do
     local ms = sign == '-' and 0 or tonumber(digits) + (sign == '+' and now or 0)
     if not best or ms < best then best = ms end
   end
-  return best and text(best) or words
+  return best and text(best) or deadlines
 end
 
--- The traceparent of a flow that brought none along, as record.trace_of makes it: four polynomial hashes of its id,
--- because not every interpreter that runs this has SHA-1.
+-- Derives a traceparent from a flow ID, and must match record.trace_of. It uses four polynomial hashes, because not
+-- every interpreter has SHA-1.
 local function trace_of(flow)
-  local words = {}
+  local hashes = {}
   for i, m in ipairs({31, 131, 1313, 65599}) do
     local h = m
     for j = 1, #flow do h = (h * m + string.byte(flow, j)) % 4294967291 end
-    words[i] = string.format('%08x', h)
+    hashes[i] = string.format('%08x', h)
   end
-  return '00-' .. table.concat(words) .. '-' .. words[4] .. words[1] .. '-01'
+  return '00-' .. table.concat(hashes) .. '-' .. hashes[4] .. hashes[1] .. '-01'
 end
 
--- One line in the story of the flow `correlation`: what was sent in it, and what became of that. Kept for an hour. It
--- is left by every message, so it says nothing twice: without an id it is of what began the flow, and what was heard
--- without a state was replied to.
-local function record_in_flow(correlation, line)
+-- Appends an item to a flow's trace, which is kept for an hour. Every message writes one, so defaults are omitted: no
+-- `id` means the flow's first message, and no `state` means 'replied'.
+local function record_in_flow(correlation, item)
   local key = TAG .. 'flow:' .. correlation
-  if line.id == correlation then line.id = nil end
-  if line.state == 'replied' then line.state = nil end
-  if (soft('RPUSH', key, cjson.encode(line)) or 0) > 20000 then
+  if item.id == correlation then item.id = nil end
+  if item.state == 'replied' then item.state = nil end
+  if (soft('RPUSH', key, cjson.encode(item)) or 0) > 20000 then
     redis.call('RPOP', key)
     soft('HINCRBY', TAG .. 'corr:' .. correlation, 'untold', 1)
   end
   redis.call('PEXPIRE', key, 3600000)
 end
 
--- Refuses `what` for having come to a boundary: counted each time, told in the events once for each flow and guard.
-local function refuse_publish(guard, limit, f, what, now)
+-- Rejects `what` for exceeding a limit. Counts every rejection, but emits only one event per flow and guard.
+local function refuse_publish(guard, limit, values, what, now)
   soft('HINCRBY', TAG .. 'refused', guard, 1)
-  local key = TAG .. 'corr:' .. f.correlation
+  local key = TAG .. 'corr:' .. values.correlation
   if soft('HSETNX', key, 'reached ' .. guard, '1') == 1 then
     redis.call('PEXPIRE', key, 3600000)
-    event('boundary.reached', 'guard', guard, 'limit', limit, 'correlation', f.correlation, 'causation', f.causation
-      or '',
-      'what', what, 'source', f.source or f.by or '', 'path', f.via or '', 'at', iso(now))
+    event('boundary.reached', 'guard', guard, 'limit', limit, 'correlation', values.correlation,
+      'causation', values.causation or '', 'what', what, 'source', values.source or values.by or '',
+      'path', values.via or '', 'at', iso(now))
   end
   return 'refused ' .. guard .. ' ' .. limit
 end
 
--- Whether `what` ('message <type>' | 'task <capability>') with the fields `f` would go beyond a boundary of its flow.
--- `f.bounds` says 'hops count fan_out' (a fan-out of 0 is none). The message that begins a flow is not counted: most
--- are alone in theirs.
--- Returns nothing, or 'refused <guard> <limit>'.
-local function check_flow(f, what, now)
-  local hops, count, fan = string.match(f.bounds or '', '^(%d+) (%d+) (%d+)$')
-  if not hops or not f.correlation then return end
-  if (finite(f.hops) or 0) > tonumber(hops) then return refuse_publish('hops', hops, f, what, now) end
-  if f.deadline and (tonumber(f.deadline) or now + 1) <= now then return refuse_publish('deadline', f.deadline, f, what,
-    now) end
-  if f.id == f.correlation and count ~= '0' then return end
-  local key = TAG .. 'corr:' .. f.correlation
+-- Counts `what` ('message <type>' | 'task <capability>') against the limits of its flow. `values.bounds` is 'hops count
+-- fan_out', where a fan-out of 0 is unlimited. A flow's first message is not counted, because most flows have no other.
+-- Returns nil, or 'refused <guard> <limit>'.
+local function check_flow(values, what, now)
+  local hops, count, fan_out = string.match(values.bounds or '', '^(%d+) (%d+) (%d+)$')
+  if not hops or not values.correlation then return end
+  if (finite(values.hops) or 0) > tonumber(hops) then return refuse_publish('hops', hops, values, what, now) end
+  if values.deadline and (tonumber(values.deadline) or now + 1) <= now then
+    return refuse_publish('deadline', values.deadline, values, what, now)
+  end
+  if values.id == values.correlation and count ~= '0' then return end
+  local key = TAG .. 'corr:' .. values.correlation
   local kind = string.match(what, '^%a+') .. 's'
-  if (soft('HINCRBY', key, kind, 1) or 0) > tonumber(count) then return refuse_publish(kind, count, f, what, now) end
-  if fan ~= '0' and f.causation and (soft('HINCRBY', key, 'fan ' .. f.causation, 1) or 0) > tonumber(fan) then
-    return refuse_publish('fan_out', fan, f, what, now)
+  if (soft('HINCRBY', key, kind, 1) or 0) > tonumber(count) then
+    return refuse_publish(kind, count, values, what, now)
+  end
+  if fan_out ~= '0' and values.causation
+    and (soft('HINCRBY', key, 'fan ' .. values.causation, 1) or 0) > tonumber(fan_out) then
+    return refuse_publish('fan_out', fan_out, values, what, now)
   end
   redis.call('PEXPIRE', key, 3600000)
 end

@@ -5,17 +5,17 @@
 -- `firsts` are the IDs at the head of the key's queues.
 local function room_of_key(key, waiting, firsts, limits, now)
   local room = waiting
-  for name, l in pairs(limits) do
+  for name, limit in pairs(limits) do
     local bucket = name .. ':' .. key
-    if finite(l.concurrency) then
-      local free = finite(l.concurrency) - (see('SCARD', TAG .. 'slots:' .. bucket) or 0)
+    if finite(limit.concurrency) then
+      local free = finite(limit.concurrency) - (see('SCARD', TAG .. 'slots:' .. bucket) or 0)
       -- In strict order a task keeps its slot while it waits for its next attempt.
       for _, id in ipairs(firsts) do free = free + (see('SISMEMBER', TAG .. 'slots:' .. bucket, id) or 0) end
       room = math.min(room, free)
     end
     local taken = math.max(0, (finite(see('GET', TAG .. 'rate:' .. bucket)) or 0) - now)
-    if finite(l.rate) and finite(l.per) then
-      room = math.min(room, math.floor((finite(l.burst) or 1) - taken * l.rate / l.per / 1000))
+    if finite(limit.rate) and finite(limit.per) then
+      room = math.min(room, math.floor((finite(limit.burst) or 1) - taken * limit.rate / limit.per / 1000))
     elseif taken > 0 then
       -- Without a rate, only `Throttled` sets that time.
       room = 0
@@ -28,9 +28,9 @@ end
 -- each priority level. Each further key that is not held back counts as one task.
 local function room_by_key(name, most, now)
   local limits, room, waiting, firsts = {}, 0, {}, {}
-  for limit in string.gmatch(string.sub(see('HGET', TAG .. 'gated', name) or '', 6), '%S+') do
-    local l = fields(see('HGETALL', TAG .. 'limit:' .. limit) or {})
-    if l.each == 'key' then limits[limit] = l end
+  for limit_name in string.gmatch(string.sub(see('HGET', TAG .. 'gated', name) or '', 6), '%S+') do
+    local limit = fields(see('HGETALL', TAG .. 'limit:' .. limit_name) or {})
+    if limit.each == 'key' then limits[limit_name] = limit end
   end
   for _, lane in ipairs({'', ':high', ':low'}) do
     local stream, turns, line = TAG .. 'tasks:' .. name .. lane, TAG .. 'turns:' .. name .. lane,

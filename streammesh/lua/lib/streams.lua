@@ -1,9 +1,9 @@
--- Streams of entries: how they are made, added to and cleared, and entries that somebody added by hand.
+-- Stream helpers: create, append and clear, and handle entries that were added by a plain XADD.
 
--- Streams that this call has added to: they are there.
+-- Streams that this call has appended to, and which therefore exist.
 local FILLED = {}
 
--- Whether `stream` can be added to: 'stream' when it is there, 'none' when it can be made, else nothing.
+-- Returns 'stream' if the stream exists, 'none' if it can be created, and false if the key has the wrong type.
 local function stream_kind(stream)
   if FILLED[stream] then return 'stream' end
   local kind = redis.call('TYPE', stream)
@@ -11,8 +11,8 @@ local function stream_kind(stream)
   return (kind == 'stream' or kind == 'none') and kind
 end
 
--- Makes `stream` with its group, from its first entry, and lists it: inbox or mail of `agent`, or a lane of
--- `capability`.
+-- Creates a stream and its consumer group, and registers it: as the inbox or mailbox of `agent` if that is given,
+-- otherwise as a queue of `capability`.
 local function create_stream(stream, capability, agent, now)
   redis.call('XGROUP', 'CREATE', stream, 'agents', '0', 'MKSTREAM')
   if agent then
@@ -22,8 +22,8 @@ local function create_stream(stream, capability, agent, now)
   end
 end
 
--- The one door by which a task comes into a stream: adds `entry`, a flat list, where `kind` is what `stream_kind` said.
--- Returns its id; nothing where the stream takes none any more.
+-- Appends a task's `entry` (a flat list). Every task enters a stream here. `kind` is the result of `stream_kind`.
+-- Returns the entry ID, or nil if the stream cannot be written.
 local function add_entry(stream, kind, capability, agent, entry, now)
   if kind == 'none' then create_stream(stream, capability, agent, now) end
   local id = kind and soft('XADD', stream, '*', unpack(entry))
@@ -31,8 +31,8 @@ local function add_entry(stream, kind, capability, agent, entry, now)
   return id
 end
 
--- Acknowledges and deletes entries, as many in one call as Lua can pass. Neither command can run out of memory, so what
--- fails here is a stream that became something else, and that must not undo what was settled.
+-- Acknowledges and deletes entries, in batches that Lua can unpack. These commands fail only if the key has the wrong
+-- type, and that must not abort a settle.
 local function ack_and_delete(stream, entries)
   for from = 1, #entries, 1000 do
     local to = math.min(from + 999, #entries)
@@ -41,42 +41,42 @@ local function ack_and_delete(stream, entries)
   end
 end
 
--- The optional fields of an entry, in their order on the wire; anything else a record carries as `header.<name>`.
+-- The optional entry fields, in wire order. The record stores any other field as `header.<name>`.
 local WIRE = {'capability', 'deadline', 'run', 'step', 'correlation', 'causation', 'hops', 'via', 'traceparent', 'by',
   'refused', 'first_attempt_at', 'key', 'cost'}
 
--- The most words of an entry that somebody added by hand: fields and values.
+-- Maximum number of fields plus values in an entry added by a plain XADD.
 local WIDEST = 2000
--- About so many bytes travel in one reply; an entry that has more never does, and becomes a dead letter.
+-- Approximate maximum size of a reply. A larger entry becomes a dead letter.
 local BUDGET = 8388608
 
--- The id of the entry with the fields `f`: what it says, or one made of `word` and its place. `~` and `/` are in ids
--- that the mesh made: somebody who adds an entry by hand may not give one (see `unmade`).
-local function identity(f, entry, word)
-  local id = f.id
+-- Returns the entry's `id` field if it is valid, otherwise an ID made from `raw_prefix` and the entry ID.
+local function identity(values, entry, raw_prefix)
+  local id = values.id
   if id and #id <= 128 and string.find(id, '^[%w_.:~/%-]+$') then return id end
-  return word .. '~' .. entry
+  return raw_prefix .. '~' .. entry
 end
 
--- The id under which the record of the entry is made: one that only the mesh makes has its record, or is nobody's.
-local function unmade(id, entry, word)
-  return string.find(id, '[~/]') and word .. '~' .. entry or id
+-- Returns the ID for an entry that has no record. `~` and `/` are reserved for generated IDs, which always have a
+-- record, so an ID that contains them is replaced.
+local function id_for_new_record(id, entry, raw_prefix)
+  return string.find(id, '[~/]') and raw_prefix .. '~' .. entry or id
 end
 
--- `a` xor `b`, below 2^32. A server has it; the interpreter of fakeredis has not.
+-- 32-bit XOR. Redis has the `bit` library, but fakeredis does not.
 local function xor(a, b)
   if bit then return bit.bxor(a, b) % 4294967296 end
-  local sum, place = 0, 1
+  local sum, bit_value = 0, 1
   while a > 0 or b > 0 do
-    if a % 2 ~= b % 2 then sum = sum + place end
-    a, b, place = math.floor(a / 2), math.floor(b / 2), 2 * place
+    if a % 2 ~= b % 2 then sum = sum + bit_value end
+    a, b, bit_value = math.floor(a / 2), math.floor(b / 2), 2 * bit_value
   end
   return sum
 end
 
--- The shard of this mesh of `shards` to which an id belongs that an entry added by hand names, where that is another
--- one than this one; as keys.Keys.shard_of says: the CRC-32 of all before the first colon.
-local function elsewhere(id, shards)
+-- Returns the shard that owns `id`, or nil if it is this shard. Must match keys.Keys.shard_of, which uses the CRC-32 of
+-- the part before the first colon.
+local function foreign_shard(id, shards)
   if shards < 2 or string.find(id, '[~/]') then return nil end
   local crc = 4294967295
   for i = 1, #(string.match(id, '^[^:]*')) do
@@ -91,40 +91,38 @@ local function elsewhere(id, shards)
   return home ~= tonumber(string.match(TAG, '/(%d+)%a*}') or 0) and home or nil
 end
 
--- The error of an entry that names such an id; it becomes a dead letter with an id of its own place, so that it can
--- be replayed.
-local function misplaced(id, home, own)
-  return 'its id ' .. id .. ' belongs to shard ' .. text(home) .. ', and it was added to ' .. TAG ..
-    ': add it there, or enqueue it by a ' ..
-    'client; replayed from here it has the id ' .. own
+-- Builds the error for an entry that was added to the wrong shard. Its dead letter gets `new_id`, which belongs to this
+-- shard, so that it can be replayed.
+local function wrong_shard_error(id, home, new_id)
+  return 'the ID ' .. id .. ' belongs to shard ' .. text(home) .. ', but the entry was added to ' .. TAG ..
+    '; add it to that shard, or enqueue it with a client. A replay from here uses the ID ' .. new_id
 end
 
--- Makes the record of an entry that came by a bare XADD; its unknown fields become headers. It cannot be a step of a
--- run: that is made by its run.
-local function adopt(id, f, capability, entry, now)
-  f.run, f.step = nil, nil
+-- Creates the record for an entry added by a plain XADD. Unknown fields become headers. Only a run can create a step,
+-- so `run` and `step` are ignored.
+local function adopt(id, values, capability, entry, now)
+  values.run, values.step = nil, nil
   local key = TAG .. 'task:' .. id
-  redis.call('HSET', key, 'state', 'queued', 'capability', capability, 'payload', f.payload or '{}', 'enqueued_at',
-    f.at or iso(now),
-    'entry', entry)
+  redis.call('HSET', key, 'state', 'queued', 'capability', capability, 'payload', values.payload or '{}', 'enqueued_at',
+    values.at or iso(now), 'entry', entry)
   local known = {id = true, payload = true, attempt = true, at = true, capability = true, type = true, reply_to = true}
   for _, name in ipairs(WIRE) do
-    if f[name] and not known[name] then redis.call('HSET', key, name, f[name]) end
+    if values[name] and not known[name] then redis.call('HSET', key, name, values[name]) end
     known[name] = true
   end
-  for name, value in pairs(f) do
+  for name, value in pairs(values) do
     if not known[name] then redis.call('HSET', key, 'header.' .. name, value) end
   end
 end
 
--- For how many ms nothing was heard of the entry from its agent.
-local function silence(stream, entry)
-  local p = redis.pcall('XPENDING', stream, 'agents', entry, entry, 1)
-  return not p.err and p[1] and p[1][3] or 0
+-- Returns the idle time of a pending entry, in ms.
+local function idle_time(stream, entry)
+  local delivery = redis.pcall('XPENDING', stream, 'agents', entry, entry, 1)
+  return not delivery.err and delivery[1] and delivery[1][3] or 0
 end
 
--- Puts a message into the mail of `agent` in this shard; further arguments are fields and values of the entry. The mail
--- of an agent that is gone is drained by the next sweep.
+-- Appends a message to the mailbox of `agent` in this shard. Further arguments are entry fields and values. If the
+-- agent is gone, the next sweep drains the mailbox.
 local function post_mail(agent, kind, id, payload, now, ...)
   local stream = TAG .. 'mail:' .. agent
   if redis.call('EXISTS', stream) == 0 then create_stream(stream, nil, agent, now) end

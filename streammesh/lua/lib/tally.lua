@@ -6,123 +6,125 @@ local function numbers(words)
   return list
 end
 
--- Puts the ballots in order: heads and weights that are cast or outstanding, who is silent, dead or invalid.
-local function count_ballots(v, ballots)
-  local t = {heads = 0, weight = 0, cast = 0, cast_weight = 0, out = 0, out_weight = 0, lists = {}, vetoed = {},
-    vetoes = 0,
-    silent = {}, dead = {}, invalid = {}, answers = {}}
-  for agent, word in string.gmatch(v.electorate, '(%S+) (%d+)') do
-    local weight, ballot = tonumber(word), ballots[agent]
-    t.heads = t.heads + 1
-    t.weight = t.weight + weight
+-- Classifies the ballots. Counts the voters and weights that are cast or outstanding (`out`), and lists the silent,
+-- dead and invalid voters.
+local function count_ballots(vote, ballots)
+  local counts = {heads = 0, weight = 0, cast = 0, cast_weight = 0, out = 0, out_weight = 0, lists = {}, vetoed = {},
+    vetoes = 0, silent = {}, dead = {}, invalid = {}, answers = {}}
+  for agent, weight_text in string.gmatch(vote.electorate, '(%S+) (%d+)') do
+    local weight, ballot = tonumber(weight_text), ballots[agent]
+    counts.heads = counts.heads + 1
+    counts.weight = counts.weight + weight
     if not ballot then
-      t.out = t.out + 1
-      t.out_weight = t.out_weight + weight
-      t.silent[#t.silent + 1] = cjson.encode(agent)
+      counts.out = counts.out + 1
+      counts.out_weight = counts.out_weight + weight
+      counts.silent[#counts.silent + 1] = cjson.encode(agent)
     elseif ballot == 'dead' then
-      t.dead[#t.dead + 1] = cjson.encode(agent)
+      counts.dead[#counts.dead + 1] = cjson.encode(agent)
     elseif string.sub(ballot, 1, 8) == 'invalid ' then
-      t.invalid[#t.invalid + 1] = '[' .. cjson.encode(agent) .. ',' .. cjson.encode(string.sub(ballot, 9)) .. ']'
+      counts.invalid[#counts.invalid + 1] = '[' .. cjson.encode(agent) .. ',' ..
+        cjson.encode(string.sub(ballot, 9)) .. ']'
     else
-      t.cast = t.cast + 1
+      counts.cast = counts.cast + 1
       if string.sub(ballot, 1, 7) == 'answer ' then
-        t.answers[#t.answers + 1] = '[' .. cjson.encode(agent) .. ',' .. string.sub(ballot, 8) .. ']'
+        counts.answers[#counts.answers + 1] = '[' .. cjson.encode(agent) .. ',' .. string.sub(ballot, 8) .. ']'
       elseif ballot ~= 'abstain' then
         local veto = string.match(ballot, '^veto (%d+)$')
-        t.cast_weight = t.cast_weight + weight
+        counts.cast_weight = counts.cast_weight + weight
         if veto then
-          t.vetoed[tonumber(veto)] = true
-          t.vetoes = t.vetoes + 1
+          counts.vetoed[tonumber(veto)] = true
+          counts.vetoes = counts.vetoes + 1
         else
-          t.lists[#t.lists + 1] = {weight, numbers(ballot)}
+          counts.lists[#counts.lists + 1] = {weight, numbers(ballot)}
         end
       end
     end
   end
-  return t
+  return counts
 end
 
--- Support of each option that is left, and the sum of it; the first one that is left counts, with `all` each.
-local function support(t, left, all)
-  local s, total = {}, 0
-  for k in pairs(left) do s[k] = 0 end
-  for _, one in ipairs(t.lists) do
-    for _, k in ipairs(one[2]) do
+-- Returns the support for each option in `left`, and the total. A ballot supports its first remaining option or, if
+-- `all` is set, each of its options.
+local function support(counts, left, all)
+  local by_option, total = {}, 0
+  for k in pairs(left) do by_option[k] = 0 end
+  for _, ballot in ipairs(counts.lists) do
+    for _, k in ipairs(ballot[2]) do
       if left[k] then
-        s[k] = s[k] + one[1]
-        total = total + one[1]
+        by_option[k] = by_option[k] + ballot[1]
+        total = total + ballot[1]
         if not all then break end
       end
     end
   end
-  return s, total
+  return by_option, total
 end
 
--- Who leads: best and second best support, the leaders in the order of the options.
-local function leading(s, options)
+-- Returns the best and second best support, and the leaders in option order.
+local function leading(by_option, options)
   local best, second, leaders = 0, 0, {}
   for k = 1, options do
-    local x = s[k]
-    if x and x > best then best, second, leaders = x, best, {k}
-    elseif x and x > 0 and x == best then second, leaders[#leaders + 1] = x, k
-    elseif x and x > second then second = x end
+    local weight = by_option[k]
+    if weight and weight > best then best, second, leaders = weight, best, {k}
+    elseif weight and weight > 0 and weight == best then second, leaders[#leaders + 1] = weight, k
+    elseif weight and weight > second then second = weight end
   end
   return best, second, leaders
 end
 
--- Adds up. A ranked vote drops the last option, of equal ones that whose lot comes last, until one has more than half
--- or two are left.
-local function add_up(v, t)
-  local options, left, places = tonumber(v.options), {}, 0
-  for _, k in ipairs(numbers(v.eligible)) do
-    if not t.vetoed[k] then
+-- Tallies the vote. A ranked vote eliminates the weakest option until one has a majority or two remain. Of equally weak
+-- options, the one that is last in `lots` is eliminated.
+local function add_up(vote, counts)
+  local options, left, places = tonumber(vote.options), {}, 0
+  for _, k in ipairs(numbers(vote.eligible)) do
+    if not counts.vetoed[k] then
       left[k] = true
       places = places + 1
     end
   end
-  local a = {rounds = 1, left = left}
+  local totals = {rounds = 1, left = left}
   while true do
-    a.s, a.total = support(t, left, v.method == 'approval')
-    a.best, a.second, a.leaders = leading(a.s, options)
-    if v.method ~= 'ranked' or places <= 2 or a.best * 2 > a.total then break end
+    totals.s, totals.total = support(counts, left, vote.method == 'approval')
+    totals.best, totals.second, totals.leaders = leading(totals.s, options)
+    if vote.method ~= 'ranked' or places <= 2 or totals.best * 2 > totals.total then break end
     local last
-    for _, k in ipairs(numbers(v.lots)) do
-      if left[k] and (not last or a.s[k] <= a.s[last]) then last = k end
+    for _, k in ipairs(numbers(vote.lots)) do
+      if left[k] and (not last or totals.s[k] <= totals.s[last]) then last = k end
     end
     left[last] = nil
     places = places - 1
-    a.rounds = a.rounds + 1
+    totals.rounds = totals.rounds + 1
   end
-  a.basis = v.basis == 'electorate' and t.weight or v.method == 'ranked' and a.total or t.cast_weight
-  return a
+  totals.basis = vote.basis == 'electorate' and counts.weight or vote.method == 'ranked' and totals.total
+    or counts.cast_weight
+  return totals
 end
 
--- Whether so much support reaches the threshold of `basis`; second: whether it is exactly what a strict one asks to
--- pass.
-local function reaches(v, x, basis)
-  local have, need = x * tonumber(v.of), tonumber(v.need) * basis
-  if v.strict == '1' then return have > need, have == need end
+-- Returns whether `weight` reaches the threshold share of `basis`, and whether it exactly equals a strict threshold.
+local function reaches(vote, weight, basis)
+  local have, need = weight * tonumber(vote.of), tonumber(vote.need) * basis
+  if vote.strict == '1' then return have > need, have == need end
   return have >= need, false
 end
 
-local function break_tie(v, t, a, ballots)
-  local place = {}
-  for _, k in ipairs(a.leaders) do place[k] = true end
-  if v.tie == 'priority' then return a.leaders[1] end
-  if v.tie == 'status_quo' then
-    local k = tonumber(v.status_quo)
-    return not t.vetoed[k] and k
+local function break_tie(vote, counts, totals, ballots)
+  local is_leader = {}
+  for _, k in ipairs(totals.leaders) do is_leader[k] = true end
+  if vote.tie == 'priority' then return totals.leaders[1] end
+  if vote.tie == 'status_quo' then
+    local k = tonumber(vote.status_quo)
+    return not counts.vetoed[k] and k
   end
-  if v.tie == 'hash' then
-    for _, k in ipairs(numbers(v.lots)) do if place[k] then return k end end
+  if vote.tie == 'hash' then
+    for _, k in ipairs(numbers(vote.lots)) do if is_leader[k] then return k end end
   end
-  if v.tie == 'chair' then
-    local said = ballots[v.chair] or ''
-    if not string.match(said, '^[%d ]+$') then return nil end
+  if vote.tie == 'chair' then
+    local chair_ballot = ballots[vote.chair] or ''
+    if not string.match(chair_ballot, '^[%d ]+$') then return nil end
     local found
-    for _, k in ipairs(numbers(said)) do
-      if place[k] then
-        if v.method ~= 'approval' then return k end
+    for _, k in ipairs(numbers(chair_ballot)) do
+      if is_leader[k] then
+        if vote.method ~= 'approval' then return k end
         if found then return nil end
         found = k
       end
@@ -131,55 +133,56 @@ local function break_tie(v, t, a, ballots)
   end
 end
 
--- The verdict on a vote: outcome, winner, reason; nothing while it is open. `final`: nobody is waited for any longer.
-local function judge_vote(v, t, a, ballots, final)
-  local quorum = tonumber(v.quorum)
-  if v.cancel then return 'cancelled', nil, 'cancelled by ' .. v.cancel end
-  if t.cast + t.out < quorum then return 'no_quorum', nil, 'unreachable' end
-  final = final or t.out == 0
-  if t.cast < quorum then
+-- Returns a vote's outcome, winner and reason, or nil while it is open. `final` means that no more ballots are awaited.
+local function judge_vote(vote, counts, totals, ballots, final)
+  local quorum = tonumber(vote.quorum)
+  if vote.cancel then return 'cancelled', nil, 'cancelled by ' .. vote.cancel end
+  if counts.cast + counts.out < quorum then return 'no_quorum', nil, 'unreachable' end
+  final = final or counts.out == 0
+  if counts.cast < quorum then
     if final then return 'no_quorum', nil, 'deadline' end
     return
   end
   if final then
-    local how = t.out == 0 and 'all' or 'deadline'
-    if a.best == 0 then return 'no_majority', nil, t.vetoes > 0 and 'vetoed' or 'no support' end
-    local enough, half = reaches(v, a.best, a.basis)
-    if #a.leaders == 1 and enough then return 'decided', a.leaders[1], how end
-    if #a.leaders == 1 or not (enough or half) then return 'no_majority', nil, 'threshold' end
-    if v.tie == 'runoff' and v.round == '1' then return 'runoff' end
-    local winner = break_tie(v, t, a, ballots)
-    if winner then return 'decided', winner, 'tie ' .. v.tie end
-    return 'tie', nil, how
+    local reason = counts.out == 0 and 'all' or 'deadline'
+    if totals.best == 0 then return 'no_majority', nil, counts.vetoes > 0 and 'vetoed' or 'no support' end
+    local enough, half = reaches(vote, totals.best, totals.basis)
+    if #totals.leaders == 1 and enough then return 'decided', totals.leaders[1], reason end
+    if #totals.leaders == 1 or not (enough or half) then return 'no_majority', nil, 'threshold' end
+    if vote.tie == 'runoff' and vote.round == '1' then return 'runoff' end
+    local winner = break_tie(vote, counts, totals, ballots)
+    if winner then return 'decided', winner, 'tie ' .. vote.tie end
+    return 'tie', nil, reason
   end
-  -- A ballot that may still be changed decides nothing before its time.
-  if v.change == 'last' then return end
-  local most = v.basis == 'electorate' and t.weight or t.cast_weight + t.out_weight
-  if #a.leaders == 1 and v.veto ~= '1' then
+  -- Ballots can still change, so the vote cannot be decided early.
+  if vote.change == 'last' then return end
+  local max_basis = vote.basis == 'electorate' and counts.weight or counts.cast_weight + counts.out_weight
+  if #totals.leaders == 1 and vote.veto ~= '1' then
     local sure
-    if v.method == 'ranked' then
-      sure = a.rounds == 1 and a.best * 2 > t.cast_weight + t.out_weight
+    if vote.method == 'ranked' then
+      sure = totals.rounds == 1 and totals.best * 2 > counts.cast_weight + counts.out_weight
     else
-      sure = a.best - a.second > t.out_weight
+      sure = totals.best - totals.second > counts.out_weight
     end
-    if sure and reaches(v, a.best, most) then return 'decided', a.leaders[1], 'early' end
+    if sure and reaches(vote, totals.best, max_basis) then return 'decided', totals.leaders[1], 'early' end
   end
-  if v.method ~= 'ranked' then
-    local enough, half = reaches(v, a.best + t.out_weight, most)
+  if vote.method ~= 'ranked' then
+    local enough, half = reaches(vote, totals.best + counts.out_weight, max_basis)
     if not enough and not half then return 'no_majority', nil, 'impossible' end
   end
 end
 
--- The same of a collection of answers; second: ms at which it is to be looked at again.
-local function gathered(v, t, final, now)
-  local least, stall, ends = tonumber(v.quorum), tonumber(v.stall), tonumber(v.deadline)
-  if v.cancel then return 'cancelled', 'cancelled by ' .. v.cancel end
-  if t.cast + t.out < least then return 'no_quorum', 'unreachable' end
-  if t.cast >= tonumber(v.expected) then return 'decided', t.out == 0 and 'all' or 'expected' end
-  if t.out == 0 then return 'decided', 'all' end
-  if final then return t.cast >= least and 'decided' or 'no_quorum', 'deadline' end
-  if stall and t.cast >= least then
-    local at = tonumber(v.last or v.began) + stall
+-- Returns the outcome and reason of a collection of answers. While it is open, returns nil and the time of the next
+-- check.
+local function judge_collection(vote, counts, final, now)
+  local least, stall, ends = tonumber(vote.quorum), tonumber(vote.stall), tonumber(vote.deadline)
+  if vote.cancel then return 'cancelled', 'cancelled by ' .. vote.cancel end
+  if counts.cast + counts.out < least then return 'no_quorum', 'unreachable' end
+  if counts.cast >= tonumber(vote.expected) then return 'decided', counts.out == 0 and 'all' or 'expected' end
+  if counts.out == 0 then return 'decided', 'all' end
+  if final then return counts.cast >= least and 'decided' or 'no_quorum', 'deadline' end
+  if stall and counts.cast >= least then
+    local at = tonumber(vote.last or vote.began) + stall
     if now >= at then return 'decided', 'stall' end
     ends = math.min(ends, at)
   end

@@ -1,4 +1,4 @@
--- Put after core where a mesh is under test, and its clock may be moved; never anywhere else.
+-- Adds the test clock's offset to TIME. Linked after core, and only for a mesh under test.
 
 local call = redis.call
 function redis.call(command, ...)

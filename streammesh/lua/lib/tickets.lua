@@ -50,11 +50,11 @@ local function use_turn(bucket, queue, now)
   if ticket and ticket.held > 0 then wake_bucket(bucket, now) end
 end
 
--- Whether a limit other than `bucket` blocks the task `id` with the record `r`.
-local function blocked_elsewhere(bucket, id, r, now)
-  for name in names_of(gates_of(r.capability) or '') do
-    local other = bucket_of(name, r)
-    if other ~= bucket and room_at(limit_of(name), other, id, cost_of(r), now, 0, 0) > 0 then return true end
+-- Whether a limit other than `bucket` blocks the task.
+local function blocked_elsewhere(bucket, id, task, now)
+  for name in names_of(gates_of(task.capability) or '') do
+    local other = bucket_of(name, task)
+    if other ~= bucket and room_at(limit_of(name), other, id, cost_of(task), now, 0, 0) > 0 then return true end
   end
   return false
 end
@@ -63,11 +63,11 @@ end
 local function hold_time(bucket, ticket, now)
   local key = TAG .. 'task:' .. ticket.task
   local got = soft('HMGET', key, 'state', 'entry', 'missed_turns', 'capability', 'key', 'cost') or {}
-  local missed, r = finite(got[3] or '') or 0, {capability = got[4], key = got[5], cost = got[6]}
-  if got[1] == 'queued' and got[2] == '' and not soft('HGET', TAG .. 'cap:' .. r.capability, 'paused') then
+  local missed, task = finite(got[3] or '') or 0, {capability = got[4], key = got[5], cost = got[6]}
+  if got[1] == 'queued' and got[2] == '' and not soft('HGET', TAG .. 'cap:' .. task.capability, 'paused') then
     local expired = ticket.held > 0 and ticket.held <= now
     -- Capacity is not left idle for a blocked task until that task has missed a turn.
-    if not expired and (missed > 0 or not blocked_elsewhere(bucket, ticket.task, r, now)) then
+    if not expired and (missed > 0 or not blocked_elsewhere(bucket, ticket.task, task, now)) then
       return math.min(SHORTEST_HOLD * 2 ^ missed, LONGEST_HOLD)
     end
     redis.call('HSET', key, 'missed_turns', text(missed + 1))
@@ -77,8 +77,8 @@ local function hold_time(bucket, ticket, now)
 end
 
 -- As `room_at`, but earlier tickets are served first.
-local function turn_at(l, bucket, queue, id, cost, now)
-  local at, state = room_at(l, bucket, id, cost, now, 0, 0), bucket_state(bucket)
+local function turn_at(limit, bucket, queue, id, cost, now)
+  local at, state = room_at(limit, bucket, id, cost, now, 0, 0), bucket_state(bucket)
   -- A task in strict order keeps its slot between attempts, so all tickets wait for that task.
   if at > 0 or not next(state.tickets) or has_slot(bucket, id) then return at end
   local mine, earlier = {queue = queue, turn = turn_of(state, queue)}, {}
@@ -90,15 +90,15 @@ local function turn_at(l, bucket, queue, id, cost, now)
   for _, ticket in ipairs(earlier) do
     local hold = hold_time(bucket, ticket, now)
     if hold then
-      at = room_at(l, bucket, ticket.task, ticket.cost, now, slots, tokens)
+      at = room_at(limit, bucket, ticket.task, ticket.cost, now, slots, tokens)
       if at > 0 then return math.min(at, released) end
       if ticket.held == 0 then
         ticket.held = now + hold
         save_bucket(bucket, now)
         wake_bucket(bucket, now)
       end
-      slots, tokens, released = slots + 1, tokens + math.min(ticket.cost, l.burst), math.min(released, ticket.held)
+      slots, tokens, released = slots + 1, tokens + math.min(ticket.cost, limit.burst), math.min(released, ticket.held)
     end
   end
-  return math.min(room_at(l, bucket, id, cost, now, slots, tokens), released)
+  return math.min(room_at(limit, bucket, id, cost, now, slots, tokens), released)
 end

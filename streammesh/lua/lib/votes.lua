@@ -1,16 +1,16 @@
--- The life of a vote, and of a collection of answers, which is a vote without a tally (method `collect`).
--- A ballot is kept in words: numbers of options in the voter's order, 'abstain', 'veto <option>', 'invalid <why>',
--- 'dead', and in a collection 'answer <json>'. Weights are whole numbers, so that nothing depends on rounding.
+-- The vote lifecycle. A collection of answers is a vote with the method `collect` and no tally.
+-- A stored ballot is a list of option numbers in order of preference, 'abstain', 'veto <option>', 'invalid <why>',
+-- 'dead' or, in a collection, 'answer <json>'. Weights are integers, so results never depend on rounding.
 -- Uses streams, journal, replies, runaway_limits, tally
 
-local VOTE_KEPT = 86400000
+local VOTE_RETENTION_MS = 86400000
 
 local function vote_key(id) return TAG .. 'vote:' .. id end
 
 local function ballots_key(id) return TAG .. 'ballots:' .. id end
 
-local function votes_in(v, agent)
-  for one in string.gmatch(v.electorate, '(%S+) %d+') do if one == agent then return true end end
+local function is_voter(vote, agent)
+  for voter in string.gmatch(vote.electorate, '(%S+) %d+') do if voter == agent then return true end end
   return false
 end
 
@@ -18,210 +18,211 @@ local function audit_vote(id, kind, now, ...)
   soft('XADD', TAG .. 'vote-audit:' .. id, '*', 'type', kind, 'at', iso(now), ...)
 end
 
-local function vote_event(kind, id, v, now, ...)
-  event(kind, 'vote', id, 'correlation', v.correlation or id, 'causation', v.causation or '', 'at', iso(now), ...)
+local function vote_event(kind, id, vote, now, ...)
+  event(kind, 'vote', id, 'correlation', vote.correlation or id, 'causation', vote.causation or '', 'at', iso(now), ...)
 end
 
--- The options of this round that `agent` may choose: all but those that `barred` ('agent option agent option …') names
--- for it.
-local function open_to(v, agent)
-  local list, out = {}, {}
-  for one, n in string.gmatch(v.barred or '', '(%S+) (%d+)') do if one == agent then out[tonumber(n)] = true end end
-  for _, k in ipairs(numbers(v.eligible)) do if not out[k] then list[#list + 1] = k end end
+-- Returns the options that `agent` may choose in this round. `barred` is 'agent option agent option …'.
+local function options_for(vote, agent)
+  local list, barred = {}, {}
+  for voter, n in string.gmatch(vote.barred or '', '(%S+) (%d+)') do
+    if voter == agent then barred[tonumber(n)] = true end
+  end
+  for _, k in ipairs(numbers(vote.eligible)) do if not barred[k] then list[#list + 1] = k end end
   return list
 end
 
--- Asks every voter who has not been heard, and is not known to be dead.
-local function ask(id, v, ballots, now)
-  for agent in string.gmatch(v.electorate, '(%S+) %d+') do
+-- Asks every voter that has not answered and is not known to be dead.
+local function ask_voters(id, vote, ballots, now)
+  for agent in string.gmatch(vote.electorate, '(%S+) %d+') do
     if not ballots[agent] then
-      post_mail(agent, v.method == 'collect' and 'collect.ask' or 'vote.open', 'vote.' .. id .. '.' .. v.round, v.paper,
-        now, 'vote', id,
-        'topic', v.topic, 'round', v.round, 'eligible', table.concat(open_to(v, agent), ' '), 'deadline', v.deadline,
-          'correlation', v.correlation or id, 'causation',
-        v.causation or '', 'source', v.source or '', 'traceparent', v.traceparent or trace_of(v.correlation or id))
+      post_mail(agent, vote.method == 'collect' and 'collect.ask' or 'vote.open', 'vote.' .. id .. '.' .. vote.round,
+        vote.paper, now, 'vote', id, 'topic', vote.topic, 'round', vote.round,
+        'eligible', table.concat(options_for(vote, agent), ' '), 'deadline', vote.deadline,
+        'correlation', vote.correlation or id, 'causation', vote.causation or '', 'source', vote.source or '',
+        'traceparent', vote.traceparent or trace_of(vote.correlation or id))
     end
   end
 end
 
--- Writes the outcome, once, and tells the run and the clients that wait for it.
-local function close_vote(id, v, t, a, word, winner, reason, by, now)
+-- Records the outcome, and notifies the waiting run and clients.
+local function close_vote(id, vote, counts, totals, verdict, winner, reason, by, now)
   local key, at = vote_key(id), iso(now)
-  local lists = '"electorate":' .. text(t.weight) .. ',"voters":' .. text(t.heads) .. ',"ballots":' .. text(t.cast) ..
-    ',"silent":[' .. table.concat(t.silent, ',') .. '],"dead":[' .. table.concat(t.dead, ',') .. '],"invalid":[' ..
-    table.concat(t.invalid, ',') .. '],"closed_by":' .. cjson.encode(by) .. ',"reason":' .. cjson.encode(reason) ..
-    ',"round":' .. v.round .. ',"at":"' .. at .. '"}'
-  local result = '{"id":"' .. id .. '","outcome":"' .. word .. '",'
-  if v.method == 'collect' then
-    result = result .. '"answers":[' .. table.concat(t.answers, ',') .. '],' .. lists
+  local lists = '"electorate":' .. text(counts.weight) .. ',"voters":' .. text(counts.heads) .. ',"ballots":' ..
+    text(counts.cast) .. ',"silent":[' .. table.concat(counts.silent, ',') .. '],"dead":[' ..
+    table.concat(counts.dead, ',') .. '],"invalid":[' .. table.concat(counts.invalid, ',') .. '],"closed_by":' ..
+    cjson.encode(by) .. ',"reason":' .. cjson.encode(reason) .. ',"round":' .. vote.round .. ',"at":"' .. at .. '"}'
+  local result = '{"id":"' .. id .. '","outcome":"' .. verdict .. '",'
+  if vote.method == 'collect' then
+    result = result .. '"answers":[' .. table.concat(counts.answers, ',') .. '],' .. lists
   else
     local tally = {}
-    for k = 1, tonumber(v.options) do tally[k] = a.s[k] and text(a.s[k]) or 'null' end
-    local mine = winner and (a.s[winner] or 0) or a.best
+    for k = 1, tonumber(vote.options) do tally[k] = totals.s[k] and text(totals.s[k]) or 'null' end
+    local top = winner and (totals.s[winner] or 0) or totals.best
     local others = 0
-    for k, x in pairs(a.s) do
-      if k ~= (winner or a.leaders[1]) then others = math.max(others, x) end
+    for k, weight in pairs(totals.s) do
+      if k ~= (winner or totals.leaders[1]) then others = math.max(others, weight) end
     end
-    result = result .. '"winner":' .. (winner and cjson.encode(v['option.' .. winner]) or 'null') .. ',"support":' ..
-      text(mine) ..
-      ',"basis":' .. text(a.basis) .. ',"cast":' .. text(t.cast_weight) .. ',"margin":' .. text(mine - others) ..
-        ',"tally":[' ..
-      table.concat(tally, ',') .. '],' .. lists
+    result = result .. '"winner":' .. (winner and cjson.encode(vote['option.' .. winner]) or 'null') .. ',"support":' ..
+      text(top) .. ',"basis":' .. text(totals.basis) .. ',"cast":' .. text(counts.cast_weight) .. ',"margin":' ..
+      text(top - others) .. ',"tally":[' .. table.concat(tally, ',') .. '],' .. lists
   end
-  redis.call('HSET', key, 'state', word, 'result', result, 'closed_at', at, 'closed_by', by)
+  redis.call('HSET', key, 'state', verdict, 'result', result, 'closed_at', at, 'closed_by', by)
   soft('ZREM', TAG .. 'due', 'vote ' .. id)
-  soft('ZADD', TAG .. 'votes', text(now + VOTE_KEPT), id)
-  audit_vote(id, 'close', now, 'outcome', word, 'by', by, 'reason', reason)
-  for _, kind in ipairs({'vote:', 'ballots:', 'vote-audit:'}) do redis.call('PEXPIRE', TAG .. kind .. id, VOTE_KEPT) end
-  if v.run then tell_run(v.run, v.step, outcome(v.step, 'succeeded', result, at), now, 'vote ' .. id) end
-  notify_waiters('vote ' .. id, {waiters = v.waiters}, word, result, now)
-  vote_event('vote.closed', id, v, now, 'outcome', word, 'by', by, 'reason', reason)
+  soft('ZADD', TAG .. 'votes', text(now + VOTE_RETENTION_MS), id)
+  audit_vote(id, 'close', now, 'outcome', verdict, 'by', by, 'reason', reason)
+  for _, kind in ipairs({'vote:', 'ballots:', 'vote-audit:'}) do
+    redis.call('PEXPIRE', TAG .. kind .. id, VOTE_RETENTION_MS)
+  end
+  if vote.run then tell_run(vote.run, vote.step, outcome(vote.step, 'succeeded', result, at), now, 'vote ' .. id) end
+  notify_waiters('vote ' .. id, {waiters = vote.waiters}, verdict, result, now)
+  vote_event('vote.closed', id, vote, now, 'outcome', verdict, 'by', by, 'reason', reason)
 end
 
--- Looks at an open vote, and closes it if it has come to something; between equal leaders a second round may be opened.
--- Returns its state, and ms until it has to be looked at again.
-local function judge(id, v, final, by, now)
+-- Closes an open vote if it has an outcome, or opens a runoff between tied leaders. Returns the vote's state and the ms
+-- until the next check.
+local function evaluate_vote(id, vote, final, by, now)
   local ballots = fields(redis.call('HGETALL', ballots_key(id)))
-  local t = count_ballots(v, ballots)
-  local ends = tonumber(v.deadline)
+  local counts = count_ballots(vote, ballots)
+  local ends = tonumber(vote.deadline)
   final = final or now >= ends
-  if v.method == 'collect' then
-    local word, reason = gathered(v, t, final, now)
-    if word then
-      close_vote(id, v, t, nil, word, nil, reason, by, now)
-      return word, 0
+  if vote.method == 'collect' then
+    local verdict, reason = judge_collection(vote, counts, final, now)
+    if verdict then
+      close_vote(id, vote, counts, nil, verdict, nil, reason, by, now)
+      return verdict, 0
     end
     ends = reason
   else
-    local a = add_up(v, t)
-    local word, winner, reason = judge_vote(v, t, a, ballots, final)
-    if word and word ~= 'runoff' then
-      close_vote(id, v, t, a, word, winner, reason, by, now)
-      return word, 0
+    local totals = add_up(vote, counts)
+    local verdict, winner, reason = judge_vote(vote, counts, totals, ballots, final)
+    if verdict and verdict ~= 'runoff' then
+      close_vote(id, vote, counts, totals, verdict, winner, reason, by, now)
+      return verdict, 0
     end
-    if word then
+    if verdict then
       local key = vote_key(id)
-      v.round, v.eligible, ends = '2', table.concat(a.leaders, ' '), now + tonumber(v.lasts)
-      v.deadline = text(ends)
-      redis.call('HSET', key, 'round', '2', 'eligible', v.eligible, 'deadline', v.deadline)
+      vote.round, vote.eligible, ends = '2', table.concat(totals.leaders, ' '), now + tonumber(vote.lasts)
+      vote.deadline = text(ends)
+      redis.call('HSET', key, 'round', '2', 'eligible', vote.eligible, 'deadline', vote.deadline)
       for agent, ballot in pairs(ballots) do
         if ballot ~= 'dead' then
           redis.call('HDEL', ballots_key(id), agent)
           ballots[agent] = nil
         end
       end
-      audit_vote(id, 'runoff', now, 'eligible', v.eligible)
-      vote_event('vote.runoff', id, v, now)
-      ask(id, v, ballots, now)
+      audit_vote(id, 'runoff', now, 'eligible', vote.eligible)
+      vote_event('vote.runoff', id, vote, now)
+      ask_voters(id, vote, ballots, now)
     end
   end
   soft('ZADD', TAG .. 'due', text(ends), 'vote ' .. id)
   return 'open', ends - now
 end
 
--- Opens a vote with these fields (a table) and asks its voters. Returns 'ok' | 'known' | 'conflict' (that id is another
--- vote's), its state and its result.
-local function open_vote(id, v, now)
+-- Opens a vote and asks its voters. Returns {status, state, result}, as described in vote_open.
+local function open_vote(id, vote, now)
   local key = vote_key(id)
-  local known = soft('HMGET', key, 'state', 'spec', 'result', 'waiters')
-  if not known or not soft('HLEN', ballots_key(id)) then return {'conflict', 'unusable', ''} end
-  if known[1] then
-    if known[2] ~= v.spec then return {'conflict', known[1], ''} end
-    if known[1] == 'open' and v.waiters and not string.find(' ' .. (known[4] or '') .. ' ', ' ' .. v.waiters .. ' ', 1,
-      true) then
-      redis.call('HSET', key, 'waiters', known[4] and known[4] .. ' ' .. v.waiters or v.waiters)
+  local existing = soft('HMGET', key, 'state', 'spec', 'result', 'waiters')
+  if not existing or not soft('HLEN', ballots_key(id)) then return {'conflict', 'unusable', ''} end
+  if existing[1] then
+    if existing[2] ~= vote.spec then return {'conflict', existing[1], ''} end
+    if existing[1] == 'open' and vote.waiters
+      and not string.find(' ' .. (existing[4] or '') .. ' ', ' ' .. vote.waiters .. ' ', 1, true) then
+      redis.call('HSET', key, 'waiters', existing[4] and existing[4] .. ' ' .. vote.waiters or vote.waiters)
     end
-    return {'known', known[1], known[3] or ''}
+    return {'known', existing[1], existing[3] or ''}
   end
-  v.state, v.round, v.opened_at, v.began = 'open', '1', iso(now), text(now)
-  v.deadline = text(now + tonumber(v.lasts))
+  vote.state, vote.round, vote.opened_at, vote.began = 'open', '1', iso(now), text(now)
+  vote.deadline = text(now + tonumber(vote.lasts))
   local flat = {}
-  for name, value in pairs(v) do
+  for name, value in pairs(vote) do
     flat[#flat + 1] = name
     flat[#flat + 1] = value
   end
   redis.call('HSET', key, unpack(flat))
   soft('ZREMRANGEBYSCORE', TAG .. 'votes', '-inf', text(now))
-  soft('ZADD', TAG .. 'votes', text(tonumber(v.deadline) + VOTE_KEPT), id)
-  audit_vote(id, 'open', now, 'electorate', v.electorate, 'method', v.method, 'deadline', v.deadline)
-  vote_event('vote.opened', id, v, now, 'question', v.question)
-  ask(id, v, {}, now)
-  local state = judge(id, v, false, v.source or '', now)
+  soft('ZADD', TAG .. 'votes', text(tonumber(vote.deadline) + VOTE_RETENTION_MS), id)
+  audit_vote(id, 'open', now, 'electorate', vote.electorate, 'method', vote.method, 'deadline', vote.deadline)
+  vote_event('vote.opened', id, vote, now, 'question', vote.question)
+  ask_voters(id, vote, {}, now)
+  local state = evaluate_vote(id, vote, false, vote.source or '', now)
   return {'ok', state, state ~= 'open' and redis.call('HGET', key, 'result') or ''}
 end
 
--- Whether the words are a ballot that this vote takes from `agent`; else what is wrong with them.
-local function flaw_of(v, agent, ballot)
+-- Returns why the ballot of `agent` is invalid, or nil.
+local function ballot_error(vote, agent, ballot)
   if string.sub(ballot, 1, 8) == 'invalid ' then return nil end
-  if v.method == 'collect' then
-    -- It goes into JSON as it is: what is more than one value would be somebody else's answer.
+  if vote.method == 'collect' then
+    -- The answer is embedded in JSON verbatim, so anything but a single value could forge another voter's answer.
     return not (string.sub(ballot, 1, 7) == 'answer ' and pcall(cjson.decode, string.sub(ballot, 8)))
       and 'not an answer' or nil
   end
   if ballot == 'abstain' then return nil end
   local places = {}
-  for _, k in ipairs(open_to(v, agent)) do places[k] = true end
+  for _, k in ipairs(options_for(vote, agent)) do places[k] = true end
   local veto = string.match(ballot, '^veto (%d+)$')
   if veto then
-    if v.veto ~= '1' then return 'this vote has no veto' end
+    if vote.veto ~= '1' then return 'this vote has no veto' end
     return not places[tonumber(veto)] and 'no such option' or nil
   end
   local list = string.match(ballot, '^[%d ]+$') and numbers(ballot) or {}
   if #list == 0 then return 'no option' end
-  if #list > 1 and v.method ~= 'approval' and v.method ~= 'ranked' then return 'more than one option' end
+  if #list > 1 and vote.method ~= 'approval' and vote.method ~= 'ranked' then return 'more than one option' end
   for _, k in ipairs(list) do
     if not places[k] then return 'no such option' end
     places[k] = nil
   end
 end
 
--- A ballot of `agent` in the given round ('' for whatever round it is). Returns {word, state, ms until the vote is
--- looked at again}: 'ok' | 'invalid' (kept, and does not count) | 'duplicate' | 'foreign' | 'closed' | 'missing'.
-local function cast(id, agent, round, ballot, said, now)
+-- Records a ballot for `round` ('' for the current one). Returns {status, state, ms}, as described in vote_cast.
+local function cast(id, agent, round, ballot, reply, now)
   local key = vote_key(id)
-  local v = fields(redis.call('HGETALL', key))
-  if not v.state then return {'missing', '', 0} end
+  local vote = fields(redis.call('HGETALL', key))
+  if not vote.state then return {'missing', '', 0} end
   redis.call('HLEN', ballots_key(id))
-  local word
-  if v.state == 'open' and (v.cancel or now >= tonumber(v.deadline)) then v.state = judge(id, v, true, agent, now) end
-  local known = redis.call('HGET', ballots_key(id), agent)
-  if not votes_in(v, agent) then
-    word = 'foreign'
-  elseif v.state ~= 'open' then
-    word = known == ballot and 'ok' or 'closed'
-  elseif round ~= '' and round ~= v.round then
-    word = 'closed'
+  local status
+  if vote.state == 'open' and (vote.cancel or now >= tonumber(vote.deadline)) then
+    vote.state = evaluate_vote(id, vote, true, agent, now)
+  end
+  local previous = redis.call('HGET', ballots_key(id), agent)
+  if not is_voter(vote, agent) then
+    status = 'foreign'
+  elseif vote.state ~= 'open' then
+    status = previous == ballot and 'ok' or 'closed'
+  elseif round ~= '' and round ~= vote.round then
+    status = 'closed'
   else
-    local why = flaw_of(v, agent, ballot)
+    local why = ballot_error(vote, agent, ballot)
     if why then ballot = 'invalid ' .. why end
-    if known == ballot then
-      word = why and 'invalid' or 'ok'
-    elseif known and known ~= 'dead' and string.sub(known, 1, 8) ~= 'invalid ' and v.change ~= 'last' then
-      word = 'duplicate'
+    if previous == ballot then
+      status = why and 'invalid' or 'ok'
+    elseif previous and previous ~= 'dead' and string.sub(previous, 1, 8) ~= 'invalid ' and vote.change ~= 'last' then
+      status = 'duplicate'
     else
       redis.call('HSET', ballots_key(id), agent, ballot)
       redis.call('HSET', key, 'last', text(now))
-      v.last = text(now)
-      audit_vote(id, 'ballot', now, 'agent', agent, 'round', v.round, 'ballot', ballot, 'said', said)
-      local state, left = judge(id, v, false, agent, now)
+      vote.last = text(now)
+      audit_vote(id, 'ballot', now, 'agent', agent, 'round', vote.round, 'ballot', ballot, 'said', reply)
+      local state, left = evaluate_vote(id, vote, false, agent, now)
       return {string.sub(ballot, 1, 8) == 'invalid ' and 'invalid' or 'ok', state, left}
     end
   end
-  if word == 'ok' or word == 'invalid' then return {word, v.state, 0} end
-  -- Refused ballots are on record as well, up to a bound: anybody may send them.
+  if status == 'ok' or status == 'invalid' then return {status, vote.state, 0} end
+  -- Audit rejected ballots too, but only up to a limit, because any agent can send them.
   if redis.call('HINCRBY', key, 'refused', 1) <= 1000 then
-    audit_vote(id, 'refused', now, 'agent', agent, 'round', round, 'ballot', ballot, 'why', word)
+    audit_vote(id, 'refused', now, 'agent', agent, 'round', round, 'ballot', ballot, 'why', status)
   end
-  return {word, v.state, 0}
+  return {status, vote.state, 0}
 end
 
--- The voter `agent` is gone. It is not waited for any longer; the quorum stays what it is.
+-- Stops waiting for a dead voter. The quorum does not change.
 local function voter_died(id, agent, now)
   local key = vote_key(id)
-  local v = fields(soft('HGETALL', key) or {})
-  if v.state ~= 'open' or soft('HEXISTS', ballots_key(id), agent) ~= 0 then return end
-  if not votes_in(v, agent) then return end
+  local vote = fields(soft('HGETALL', key) or {})
+  if vote.state ~= 'open' or soft('HEXISTS', ballots_key(id), agent) ~= 0 then return end
+  if not is_voter(vote, agent) then return end
   redis.call('HSET', ballots_key(id), agent, 'dead')
   audit_vote(id, 'dead', now, 'agent', agent)
-  judge(id, v, false, 'sweep', now)
+  evaluate_vote(id, vote, false, 'sweep', now)
 end
