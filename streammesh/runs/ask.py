@@ -86,6 +86,7 @@ def _check_wording(commands: Commands, path: str, name: str, digest: str | None)
 
 def _checked(question: Any, options: Sequence[str] | None, schema: Any, to: str) -> tuple[dict[str, Any], Shape | None]:
     """Validate a question, and return its stored form and the answer's decoder."""
+    # Workflows can catch these errors in a replay, so their texts must not change.
     if not isinstance(question, str) or not question.strip():
         raise InvalidPayload(f"question {question!r:.80} is not usable: expected a text, such as 'Refund 480 EUR?'")
     body: dict[str, Any] = {"question": question, "to": check_text(to, "to")}

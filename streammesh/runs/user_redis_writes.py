@@ -1,6 +1,7 @@
 """Implements `Run.redis`: validates the writes that a workflow commits together with its journal.
 
 The allowed commands must match the list in ``lua/run_commit.lua``, which also has each command's key type.
+Workflows can catch the errors raised here in a replay, so their texts must not change.
 """
 
 from __future__ import annotations

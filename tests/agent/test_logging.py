@@ -377,6 +377,6 @@ async def test_a_step_that_swallows_its_cancellation_is_named(
     await begun.wait()
     await run.cancel()
     try:
-        await eventually(lambda: "a step was cancelled, and goes on" in caplog.text)
+        await eventually(lambda: "a cancelled step is still running, and" in caplog.text)
     finally:
         over.set()

@@ -85,7 +85,7 @@ async def test_a_step_that_goes_on_after_it_was_given_up_takes_no_place(
             assert await threads.call("other", lambda: "done") == "done"
     finally:
         over.set()
-    assert caplog.text.count("its thread is left behind") == 3
+    assert caplog.text.count("its thread is abandoned") == 3
 
 
 @pytest.mark.parametrize(

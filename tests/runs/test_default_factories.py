@@ -157,7 +157,7 @@ def test_a_value_that_came_whole_needs_no_record() -> None:
 )
 def test_the_log_names_what_cannot_be_kept(kind: Any, given: Any, name: str, caplog: pytest.LogCaptureFixture) -> None:
     read(kind, given, [START])
-    assert f"{name} is another one each time" in caplog.text
+    assert f"{name} gets a different value on every replay" in caplog.text
 
 
 @dataclass

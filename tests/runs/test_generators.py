@@ -192,7 +192,7 @@ def test_a_run_ends_though_a_finally_waits_for_a_task_that_was_cancelled() -> No
     world = World(Shape("joins", joins))
     world.report = lambda text, *_: said.append(text)
     assert world.run() == ("succeeded", 1)
-    assert "waits for what nothing can bring" in said[0]
+    assert "waits for something that cannot happen" in said[0]
 
 
 @pytest.mark.parametrize("by", ["new tasks", "a task from before"])

@@ -26,7 +26,7 @@ from django.utils.datastructures import MultiValueDict
 from streammesh import Agent, Mesh, Run, injected
 from streammesh.errors import RunFailed
 from streammesh.runs.engine.cpython.event_loop import MAX_UNWIND_ATTEMPTS
-from streammesh.runs.step_arguments.argument_copies import LARGE, Tables, copied, snapshot
+from streammesh.runs.step_arguments.argument_copies import LARGE_ITEMS, Tables, copied, snapshot
 from streammesh.testing import run_until_idle
 from tests.support.eventually import eventually
 from tests.support.library import reaches
@@ -83,7 +83,7 @@ async def test_a_step_gets_copies_of_arrays_and_elements(mesh: Mesh) -> None:
 
 
 def test_steps_share_the_copy_of_a_large_array_until_it_changes() -> None:
-    numbers, tables = np.zeros(LARGE), Tables()
+    numbers, tables = np.zeros(LARGE_ITEMS), Tables()
 
     def copy() -> Any:
         return copied(change, ({"of": numbers},), {}, tables=tables)[1][0]["of"]
@@ -225,7 +225,7 @@ async def test_a_task_that_swallows_its_end_never_runs_again(mesh: Mesh, caplog:
         await (await mesh.start("order")).result(20)
     gc.collect()
     assert next(turns) < 2 * MAX_UNWIND_ATTEMPTS
-    said = "a task swallows its end in a loop, and is dropped; write `except Exception`, not a bare `except:`"
+    said = "a task keeps catching GeneratorExit and was abandoned; write `except Exception`, not a bare `except:`"
     assert f"{said} [{__file__}" in caplog.text
 
 
@@ -241,7 +241,7 @@ async def test_the_log_says_where_continue_as_new_was_caught(mesh: Mesh, caplog:
 
     async with serving(mesh, agent):
         await (await mesh.start("poll")).result(20)
-    (said,) = (one for one in caplog.records if "does not go on as new" in one.getMessage())
+    (said,) = (one for one in caplog.records if "without continuing as new" in one.getMessage())
     assert (said.levelname, f"[{__file__}:" in said.getMessage()) == ("ERROR", True)
 
 

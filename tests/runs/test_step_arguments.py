@@ -17,7 +17,7 @@ from pydantic import BaseModel
 
 from streammesh import Agent, Mesh, Reject, Run
 from streammesh.errors import ConfigError, RunFailed, StepFailed
-from streammesh.runs.step_arguments.argument_copies import LARGE, Tables, copied
+from streammesh.runs.step_arguments.argument_copies import LARGE_ITEMS, Tables, copied
 from tests.support.serving import Serve
 
 pytestmark = pytest.mark.sharded
@@ -93,7 +93,7 @@ def given(tables: Tables, *args: Any) -> tuple[Any, ...]:
 
 @pytest.mark.parametrize("make", [lambda n: {"row": n}, lambda n: [n], lambda n: Order("pen", [n])])
 def test_steps_share_the_copy_of_a_table_until_somebody_changes_it(make: Any) -> None:
-    tables, rows = Tables(), [make(n) for n in range(LARGE)]
+    tables, rows = Tables(), [make(n) for n in range(LARGE_ITEMS)]
     (first,) = given(tables, rows)
     assert first is not rows
     assert first[0] is not rows[0]
@@ -108,7 +108,7 @@ def test_steps_share_the_copy_of_a_table_until_somebody_changes_it(make: Any) ->
 
 
 def test_a_row_is_the_same_object_in_its_table() -> None:
-    tables, rows = Tables(), [{"row": n} for n in range(LARGE)]
+    tables, rows = Tables(), [{"row": n} for n in range(LARGE_ITEMS)]
     for _ in range(2):
         row, table = given(tables, rows[3], rows)
         assert table[3] is row
@@ -117,7 +117,7 @@ def test_a_row_is_the_same_object_in_its_table() -> None:
 
 
 def test_each_step_has_a_copy_of_its_own_of_what_is_small() -> None:
-    tables, rows = Tables(), [{"row": n} for n in range(LARGE // 2)]
+    tables, rows = Tables(), [{"row": n} for n in range(LARGE_ITEMS // 2)]
     assert given(tables, rows)[0] is not given(tables, rows)[0]
 
 

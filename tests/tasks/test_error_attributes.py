@@ -315,7 +315,7 @@ async def test_a_timeout_says_why_a_run_is_stuck(mesh: Mesh, serve: Serve) -> No
     run = await mesh.start("spins")
     await eventually(lambda: _is_stuck(run))
     with pytest.raises(
-        ResultTimeout, match=r"it is stuck and needs an operator: it went on for \d+ turns.*run explain \S+`"
+        ResultTimeout, match=r"it is stuck and needs an operator: the workflow ran for \d+ turns.*run explain \S+`"
     ):
         await run.result(0.05)
 

@@ -39,7 +39,7 @@ SUSPECTED_S = 3600.0
 #: The same limit as in lua/lib/replies.lua.
 MAX_TRACEBACK_CHARS = 1000
 
-_STILL_RUNNING = "agent=%s run=%s a step was cancelled, and goes on: nobody waits for it any more"
+_STILL_RUNNING = "agent=%s run=%s a cancelled step is still running, and its result will be discarded"
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -51,7 +51,7 @@ class Threads:
         # Abandoned threads must not use up the pool.
         threads = max(slots, THREADS)
         self._pool = ThreadPoolExecutor(threads + MAX_ABANDONED_THREADS, thread_name_prefix=f"{me}-step")
-        self._gate, self._free = _Turns(slots), _Turns(threads, one_each=True)
+        self._gate, self._free = _FairSemaphore(slots), _FairSemaphore(threads, one_each=True)
 
     async def call(
         self,
@@ -61,22 +61,24 @@ class Threads:
         begins: Callable[[], object] = lambda: None,
     ) -> Any:
         """Call ``work`` in a thread, calling ``begins`` first. ``finish`` is as in `call_function`. Raises Raised."""
-        gate: _Turns | None = self._gate
+        gate: _FairSemaphore | None = self._gate
         try:
             async with asyncio.timeout(SLOT_WAIT_S):
-                await self._gate.take(run)
+                await self._gate.acquire(run)
         except TimeoutError:
             gate = None
         try:
-            await self._free.take(run)
+            await self._free.acquire(run)
             try:
                 begins()
-                return await call_function(work, threads=self._pool, left=partial(self._leave, run), finish=finish)
+                return await call_function(
+                    work, threads=self._pool, left=partial(self._warn_abandoned, run), finish=finish
+                )
             finally:
-                self._free.give(run)
+                self._free.release(run)
         finally:
             if gate is not None:
-                gate.give(run)
+                gate.release(run)
 
     def open_all(self) -> None:
         """Remove the limits on concurrent steps."""
@@ -84,8 +86,8 @@ class Threads:
         self._free.widen(MAX_ABANDONED_THREADS)
 
     @staticmethod
-    def _leave(run: str) -> bool:
-        _log.warning("run=%s a step goes on though nobody waits for it any more: its thread is left behind", run)
+    def _warn_abandoned(run: str) -> bool:
+        _log.warning("run=%s a cancelled step is still running; its thread is abandoned", run)
         return False
 
     def close(self) -> None:
@@ -93,7 +95,7 @@ class Threads:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
 
-class _Turns:
+class _FairSemaphore:
     """A semaphore that serves runs round-robin.
 
     With ``one_each``, a run that holds no permit gets one beyond ``count``, because another run may hold all permits
@@ -101,14 +103,14 @@ class _Turns:
     """
 
     def __init__(self, count: int, *, one_each: bool = False) -> None:
-        self._left = count
+        self._available = count
         self._one_each = one_each
         self._held = Counter[str]()
-        #: Run -> its waiting steps; the next run is the first one.
+        #: The waiting steps of each run. The first run is served next.
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
 
-    async def take(self, run: str) -> None:
-        if self._left > 0 or self._is_owed(run):
+    async def acquire(self, run: str) -> None:
+        if self._available > 0 or self._is_owed(run):
             self._count(run, 1)
             return
         turn = asyncio.get_running_loop().create_future()
@@ -117,26 +119,26 @@ class _Turns:
             await turn
         except asyncio.CancelledError:
             if not turn.cancelled():
-                # Its turn came in the same moment.
-                self.give(run)
+                # The permit was granted just before the cancellation.
+                self.release(run)
             raise
 
-    def give(self, run: str) -> None:
+    def release(self, run: str) -> None:
         self._count(run, -1)
         while run in self._waiting and self._is_owed(run):
             self._serve(run)
         self.widen(0)
 
     def widen(self, more: int) -> None:
-        self._left += more
-        while self._waiting and self._left > 0:
+        self._available += more
+        while self._waiting and self._available > 0:
             self._serve(next(iter(self._waiting)))
 
     def _is_owed(self, run: str) -> bool:
         return self._one_each and run not in self._held
 
     def _count(self, run: str, taken: int) -> None:
-        self._left -= taken
+        self._available -= taken
         self._held[run] += taken
         if not self._held[run]:
             del self._held[run]
@@ -180,7 +182,7 @@ class LocalSteps:
         self._moved = moved
         self._torn = torn
         self._around = around
-        #: Gives a function what lifespans yield, see `injected`.
+        #: Injects the values that lifespans yield into a function.
         self._filled = filled
         self._tables = Tables()
         #: The running steps that the workflow awaits, by path.
@@ -188,22 +190,22 @@ class LocalSteps:
         #: The steps that wait for a thread.
         self._queued: dict[str, StepStart] = {}
         #: The paths of all steps that this agent has started.
-        self._begun: list[str] = []
+        self._started_paths: list[str] = []
         #: The paths of the steps that may have crashed an earlier agent.
         self._suspected: set[str] = set()
         self._suspected_until = 0.0
 
     @cached_property
-    def _flow(self) -> Lineage:
+    def _lineage(self) -> Lineage:
         hops, _, trace = self._held.flow.partition(" ")
         return Lineage.of({"correlation": self._id, "hops": hops, "traceparent": trace}, self._id, self._me)
 
     @property
-    def at_work(self) -> bool:
+    def busy(self) -> bool:
         """Whether the workflow waits for a step that this agent has started."""
-        return any(path in self._pending for path in self._begun)
+        return any(path in self._pending for path in self._started_paths)
 
-    def suspect_open_ones(self) -> None:
+    def suspect_unfinished(self) -> None:
         """Suspect the oldest unfinished steps of having crashed the run's previous agent."""
         starts = self._outbox.starts
         self._suspected = {start.path for start in starts if start.after == starts[0].after}
@@ -237,7 +239,7 @@ class LocalSteps:
         if outbox.given_up:
             self.drop()
         starts = outbox.take_starts()
-        self._begun += [start.path for start in starts]
+        self._started_paths += [start.path for start in starts]
         if outbox.effects and any(effect.verb == "child" and "detached" in effect.args for effect in outbox.effects):
             return starts
         await self._begin([start for start in starts if not start.once])
@@ -276,10 +278,10 @@ class LocalSteps:
         self._queued.pop(start.path, None)
         if self.tasks.get(start.path) is step:
             del self.tasks[start.path]
-            # Other code cancelled it before it had an outcome; or an unexpected error ended it.
-            fault = _unasked() if step.cancelled() else step.exception()
+            # Other code cancelled the task before it recorded an outcome, or an unexpected error ended it.
+            fault = _unexpected_cancellation() if step.cancelled() else step.exception()
             if fault is not None and not self._torn():
-                # Every end of a step is an outcome for the run as well.
+                # Record a failure, or the run would wait forever.
                 details = self._me, self._id, start.path, error_text(fault)
                 _log.error("agent=%s run=%s step %s failed: %s", *details, exc_info=exc_info(fault))
                 self._outbox.step_done(start, error=error_text(fault), at=self._now())
@@ -288,10 +290,10 @@ class LocalSteps:
     async def _step(self, start: StepStart) -> None:
         attempt, me = 0, asyncio.current_task()
         assert me is not None
-        # Messages and tasks that it sends belong to the run's flow, and this step is their cause.
+        # Messages and tasks that the step sends belong to the run's lineage.
         run = self._id
         start.enter()
-        lineage.set(self._flow.caused_by(f"{run}:{start.path}"))
+        lineage.set(self._lineage.caused_by(f"{run}:{start.path}"))
         while True:
             try:
                 if attempt:
@@ -312,7 +314,7 @@ class LocalSteps:
                     # The code cancelled its own task, which still has to record the outcome.
                     while me.cancelling():
                         me.uncancel()
-                    error = _unasked()
+                    error = _unexpected_cancellation()
                 attempt += 1
                 last = attempt > start.retries or isinstance(error, PayloadError | Reject)
                 _log.log(
@@ -321,7 +323,7 @@ class LocalSteps:
                     self._me,
                     run,
                     start.path,
-                    "" if last else ", it is tried again",
+                    "" if last else " and will be retried",
                     error_text(error),
                     exc_info=exc_info(error),
                 )
@@ -343,10 +345,10 @@ class LocalSteps:
                 work = partial(call_with_hooks, self._around.thread_hooks, step, work)
             self._queued[start.path] = start
             begins = partial(self._queued.pop, start.path, None)
-            return await self._threads.call(self._id, work, partial(_replayed, start), begins)
+            return await self._threads.call(self._id, work, partial(_as_replayed, start), begins)
 
         async def answer() -> Any:
-            return _replayed(start, await function(*args, **kwargs))
+            return _as_replayed(start, await function(*args, **kwargs))
 
         return await on_loop(answer)
 
@@ -359,10 +361,10 @@ def blocking_step(frame: FrameType | None) -> tuple[str, str] | None:
     return (frame.f_locals["run"], place) if frame is not None and place else None
 
 
-def _replayed(start: StepStart, result: Any) -> Any:
-    """The result as a replay reads it from the journal. Raises PayloadError, and what the user's objects raise."""
+def _as_replayed(start: StepStart, result: Any) -> Any:
+    """Return the result as a replay would read it. Raises PayloadError, or an error from the user's serializers."""
     return codec.decode_own(written(start.function, result, "result of the step", strict=True, shape=start.shape))
 
 
-def _unasked() -> BaseException:
+def _unexpected_cancellation() -> BaseException:
     return Raised(asyncio.CancelledError()).error

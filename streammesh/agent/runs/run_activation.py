@@ -156,7 +156,7 @@ class RunActivation:
         )
         self._execution.cursor.read, self._execution.cursor.rested = held.read, RestingPlace.read(held.rested)
         # Handing over the run would restart its running steps, which an invalid value must not cause.
-        self._execution.commands.defers_invalid_values = lambda: not held.final and not self._steps.at_work
+        self._execution.commands.defers_invalid_values = lambda: not held.final and not self._steps.busy
         self._wakeup = TimedEvent()
         #: For each announced record: the journal's length, and the record itself if it is short.
         self._nudges: deque[tuple[int, str | None]] = deque()
@@ -225,7 +225,7 @@ class RunActivation:
             raise (UnreadInvalidValue if found.unread else NonDeterminism)(found.why)
         self._services.turns.limit(self._held)
         if self._held.deaths:
-            self._steps.suspect_open_ones()
+            self._steps.suspect_unfinished()
         await self._check_updates()
         # Record the doubt last, because the crashed agent may have received further notifications.
         for path, doubted in self._execution.commands.doubts.items():

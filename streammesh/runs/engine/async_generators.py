@@ -17,7 +17,7 @@ async def aclose(generator: Generator) -> None:
 
 
 class AsyncGenerators:
-    """The generators of generator loop. No result depends on garbage collection timing, which differs in a replay."""
+    """The async generators of a loop. No result depends on garbage collection timing, which differs in a replay."""
 
     def __init__(self) -> None:
         self._held: MutableMapping[Generator, None] = {}
@@ -44,7 +44,7 @@ class AsyncGenerators:
         self._found.append(generator)
 
     def close(self, generator: Generator) -> None:
-        """Close it as asyncio does, in a task."""
+        """Close a generator in a task, as asyncio does."""
         self._held.pop(generator, None)
         if generator in self._found:
             self._found.remove(generator)
@@ -56,7 +56,7 @@ class AsyncGenerators:
         """Let the run end without the closing tasks, which wait for something that cannot happen."""
         while self.closing:
             message = (
-                "the `finally` of an async generator waits for what nothing can bring, and the run ends without it; "
+                "the `finally` of an async generator waits for something that cannot happen, so the run ends without it; "
                 "close the generator while the workflow's tasks still run: `async with contextlib.aclosing(...)`"
             )
             self.closing.pop().get_loop().call_exception_handler({"message": message})
@@ -85,6 +85,6 @@ class AsyncGenerators:
         return [*self._held]
 
     def clear(self) -> None:
-        """Forget them all."""
+        """Forget all generators."""
         self._held.clear()
         self._found, self.closing = [], set()

@@ -13,20 +13,20 @@ from typing import Any
 from streammesh.wire.error_text import traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
-_OURS, _PYTHONS = str(Path(__file__).parents[2]) + "/", str(Path(asyncio.__file__).parents[1]) + "/"
-_MAKERS = (asyncio.tasks.__file__, str(Path(__file__).with_name("cpython") / "stdlib_patches.py"))
+_PACKAGE_DIR, _STDLIB_DIR = str(Path(__file__).parents[2]) + "/", str(Path(asyncio.__file__).parents[1]) + "/"
+_TASK_CREATOR_FILES = (asyncio.tasks.__file__, str(Path(__file__).with_name("cpython") / "stdlib_patches.py"))
 
 
 def is_ours(code: CodeType) -> bool:
     """Return whether the code belongs to streammesh."""
-    return code.co_filename.startswith(_OURS)
+    return code.co_filename.startswith(_PACKAGE_DIR)
 
 
 def _own(code: CodeType) -> bool:
     """Return whether the code belongs to neither streammesh nor the standard library."""
     name = code.co_filename
     # site-packages is a subdirectory of the standard library.
-    return not name.startswith((_OURS, "<")) and (not name.startswith(_PYTHONS) or "/site-packages/" in name)
+    return not name.startswith((_PACKAGE_DIR, "<")) and (not name.startswith(_STDLIB_DIR) or "/site-packages/" in name)
 
 
 def _line(code: CodeType, number: int | None) -> str:
@@ -73,23 +73,27 @@ def raised_at(error: BaseException) -> str:
     return found
 
 
-def end_of_traceback(error: BaseException, most: int) -> str:
-    """Return the last ``most`` characters of a traceback, always including the last application frame."""
-    text = traceback_text(error, most // 2)
-    if len(text) <= most:
+def end_of_traceback(error: BaseException, max_chars: int) -> str:
+    """Return the last ``max_chars`` characters of a traceback, always including the last application frame."""
+    text = traceback_text(error, max_chars // 2)
+    if len(text) <= max_chars:
         return text
     frames = [(frame.f_code, line) for frame, line in walk_tb(error.__traceback__) if _own(frame.f_code)]
-    own = [one for one in frames if "-packages/" not in one[0].co_filename][-1:] or frames[:1]
+    own = [entry for entry in frames if "-packages/" not in entry[0].co_filename][-1:] or frames[:1]
     first = "".join(f'  File "{code.co_filename}", line {line}, in {code.co_name}\n' for code, line in own)
-    first = "" if first in text[-most:].partition("\n")[2] or len(first) > most // 2 else f"{utf8_safe(first)}  ...\n"
-    return first + text[len(first) - most :].partition("\n")[2]
+    first = (
+        ""
+        if first in text[-max_chars:].partition("\n")[2] or len(first) > max_chars // 2
+        else f"{utf8_safe(first)}  ...\n"
+    )
+    return first + text[len(first) - max_chars :].partition("\n")[2]
 
 
 def maker() -> tuple[str, Any]:
     """Identify a task's creator: ('as_completed', awaitables), ('wait_for', None) or ('', None)."""
     frame: FrameType | None = sys._getframe(2)
     for _ in range(5):
-        if frame is None or frame.f_code.co_filename not in _MAKERS:
+        if frame is None or frame.f_code.co_filename not in _TASK_CREATOR_FILES:
             break
         name = frame.f_code.co_name
         if name in ("wait_for", "waited_for"):

@@ -17,7 +17,7 @@ from streammesh.runs.engine.outbox import Effect, Outbox, Status, StepStart
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.step_arguments.argument_copies import Tables, detached
-from streammesh.runs.step_arguments.shared_objects import Owners
+from streammesh.runs.step_arguments.shared_objects import OwnerSearch
 from streammesh.serialization.value_builders import Shape
 from streammesh.wire.error_text import error_text
 
@@ -140,7 +140,7 @@ class Commands:
         elif known is not None:
             self.mismatch(f"at path {path!r} the journal has {named(known)}, but the code issues step {name!r}")
         # A replay does not run the step, so the workflow must not see changes to the arguments now either.
-        owners = partial(Owners, self.lifecycle.root, self.loop, function)
+        owners = partial(OwnerSearch, self.lifecycle.root, self.loop, function)
         seed = f"{cursor.start.seed} {cursor.start.generation} {path}"
         call = detached(function, args, kwargs, owners, seed, tables=self._tables)
         self.outbox.starts.append(StepStart(path, name, *call, cursor.consumed, retries, once, fields, shape))

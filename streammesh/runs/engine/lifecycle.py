@@ -19,8 +19,8 @@ from streammesh.wire.error_text import error_text, leaves_of
 from streammesh.wire.text_checks import truncated
 
 _CAUGHT_CONTINUE_AS_NEW = (
-    "has ended, and does not go on as new: its code has caught run.continue_as_new(…); call it in the workflow itself, "
-    "outside of a bare `except:` and of gather(return_exceptions=True)"
+    "ended without continuing as new, because its code caught run.continue_as_new(…); call it in the workflow itself, "
+    "outside a bare `except:` and gather(return_exceptions=True)"
 )
 
 

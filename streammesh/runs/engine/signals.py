@@ -134,7 +134,7 @@ class Signals:
             self._released.append(future := self._loop.create_future())
             await future
 
-    # -- for the head of the run
+    # -- for the run's record
 
     def wanted(self) -> list[str]:
         """Return the names that readers are waiting for."""

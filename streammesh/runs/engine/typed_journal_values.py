@@ -120,7 +120,7 @@ def _with_known(build: Callable[[Any], Any], value: Any, kept: list[Any], *, onl
 @lru_cache(256)
 def _warn(place: str) -> None:
     _log.warning(
-        "%s is another one each time that a workflow reads it, so also after a crash or a wait, and the journal cannot "
-        "keep it; give it to the run, or take it from run.uuid(), run.now() or a step",
+        "%s gets a different value on every replay and cannot be journaled; pass it as the run's input, or use "
+        "run.uuid(), run.now() or a step",
         place,
     )

@@ -26,8 +26,6 @@ from typing import Any
 
 from streammesh.runs.step_arguments.argument_copies import content_of, is_record
 
-__all__ = ["CACHE", "FIXED", "MAX_ITEMS", "attributes_of", "is_others", "named_objects"]
-
 MAX_OBJECTS = 2_000
 #: A step treats a larger collection as data, and does not search it for clients.
 MAX_ITEMS = 1_000
@@ -38,7 +36,7 @@ CACHE = type(lru_cache(len))
 _COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
 
 Names = frozenset[str]
-#: An object, the names that lead on from it, and how many calls are left.
+#: An object, the names to follow from it, and the number of getter calls left.
 _Place = tuple[Any, Names, int]
 
 
@@ -51,60 +49,60 @@ def named_objects(
     getters, their cached results, and the named keys of dicts with up to ``max_items`` items.
     """
     codes = [*codes]
-    # The run may have put an object of its own into an attribute that it sets.
+    # Ignore the attributes that the workflow assigns, because they may hold objects of the run.
     names = Names().union(*(_names_in(code) for code, _ in codes)).difference(*(_set_in(code) for code, _ in codes))
-    variables = [one for code, space in codes for one in _named(space, _names_in(code))]
-    ahead: deque[_Place] = deque((one, names, calls) for one in (*variables, *starts))
+    variables = [obj for code, space in codes for obj in _named(space, _names_in(code))]
+    queue: deque[_Place] = deque((obj, names, calls) for obj in (*variables, *starts))
     # Keep the objects alive, so that their IDs are not reused.
     seen: dict[tuple[int, Names], object] = {}
-    while ahead and len(seen) < MAX_OBJECTS:
-        value, names, calls = ahead.popleft()
+    while queue and len(seen) < MAX_OBJECTS:
+        value, names, calls = queue.popleft()
         if type(value) not in FIXED and (id(value), names) not in seen:
             seen[id(value), names] = value
-            ahead += _next_to(value, names, calls, max_items)
-    return {key for key, _ in seen}, not ahead
+            queue += _neighbors(value, names, calls, max_items)
+    return {key for key, _ in seen}, not queue
 
 
-def _next_to(value: Any, names: Names, calls: int, max_items: float) -> Iterator[_Place]:
+def _neighbors(value: Any, names: Names, calls: int, max_items: float) -> Iterator[_Place]:
     kind = type(value)
     if kind is FunctionType:
         if calls and _is_getter(value):
             own = _names_in(value.__code__)
-            for one in (*_named(value.__globals__, own), *map(content_of, value.__closure__ or ())):
-                yield one, names | own, calls - 1
+            for obj in (*_named(value.__globals__, own), *map(content_of, value.__closure__ or ())):
+                yield obj, names | own, calls - 1
     elif kind is CACHE:
         if calls:
-            yield from ((one, names, calls) for one in _results_in(value))
+            yield from ((obj, names, calls) for obj in _results_in(value))
     elif kind is dict:
         if calls and len(value) <= max_items:
-            # A container of services has their classes for keys.
-            items = (one for key, one in [*value.items()] if _name_of(key) in names)
-            # A run may have put data of its own there.
+            # A dependency container uses classes as keys.
+            items = (obj for key, obj in [*value.items()] if _name_of(key) in names)
+            # Skip data, which a run may have stored there.
             yield from (
-                (one, names, calls) for one in items if type(one) not in (list, set) and not is_record(type(one))
+                (obj, names, calls) for obj in items if type(obj) not in (list, set) and not is_record(type(obj))
             )
-    elif kind is SimpleNamespace or is_others(_home_of(value, kind)):
+    elif kind is SimpleNamespace or is_others(_module_of(value, kind)):
         yield from _attributes_by(value, kind, names, calls)
 
 
 def _attributes_by(value: Any, kind: type, names: Names, calls: int) -> Iterator[_Place]:
     """Yield the attributes with these names, and those that the properties and getters with these names read."""
     lineage = value.__mro__ if issubclass(kind, type) else kind.__mro__
-    homes = [vars(one) for one in lineage[:-1] if is_others(one.__module__)]
-    for member in [one for home in homes for one in _named(home, names)]:
+    namespaces = [vars(obj) for obj in lineage[:-1] if is_others(obj.__module__)]
+    for member in [obj for home in namespaces for obj in _named(home, names)]:
         function = member.fget if type(member) is property else member if calls else None
         if type(function) is FunctionType and _is_getter(function):
             names |= _names_in(function.__code__)
     spaces = [{} if issubclass(kind, type) else attributes_of(value)]
-    if any("__getattr__" in home for home in homes):
-        # As the state of a Starlette application.
-        spaces += [one for one in [*spaces[0].values()] if type(one) is dict]
-    for one in (one for space in (*spaces, *homes) for one in _named(space, names)):
-        if type(one) is MemberDescriptorType:
+    if any("__getattr__" in home for home in namespaces):
+        # For example, the state of a Starlette application.
+        spaces += [obj for obj in [*spaces[0].values()] if type(obj) is dict]
+    for obj in (obj for space in (*spaces, *namespaces) for obj in _named(space, names)):
+        if type(obj) is MemberDescriptorType:
             with suppress(AttributeError, TypeError):
-                yield one.__get__(value), names, calls
+                yield obj.__get__(value), names, calls
         else:
-            yield one, names, calls
+            yield obj, names, calls
 
 
 def attributes_of(value: object) -> Mapping[str, Any]:
@@ -124,8 +122,8 @@ def _results_in(cached: Any) -> list[Any]:
     if type(function) is not FunctionType or function.__code__.co_argcount or function.__code__.co_kwonlyargcount:
         return [function]
     parts = gc.get_referents(cached)
-    parts += [one for part in parts if type(part) is dict and len(part) <= MAX_ITEMS for one in [*part.values()]]
-    return [one for one in parts if type(one) is FunctionType or is_others(type(one).__module__)]
+    parts += [obj for part in parts if type(part) is dict and len(part) <= MAX_ITEMS for obj in [*part.values()]]
+    return [obj for obj in parts if type(obj) is FunctionType or is_others(type(obj).__module__)]
 
 
 def _named(space: Mapping[str, Any], names: Names) -> list[Any]:
@@ -136,7 +134,7 @@ def _name_of(key: Any) -> str | None:
     return key if type(key) is str else key.__name__ if issubclass(type(key), type) else None
 
 
-def _home_of(value: Any, kind: type) -> Any:
+def _module_of(value: Any, kind: type) -> Any:
     return value.__name__ if kind is ModuleType else value.__module__ if issubclass(kind, type) else kind.__module__
 
 
@@ -147,14 +145,14 @@ def _is_getter(function: FunctionType) -> bool:
 @lru_cache(4096)
 def _names_in(code: CodeType) -> Names:
     """Return the names and strings in a function and its comprehensions, but not in its inner functions."""
-    inner = (one for one in code.co_consts if type(one) is CodeType and one.co_name in _COMPREHENSIONS)
-    return Names(code.co_names).union((one for one in code.co_consts if type(one) is str), *map(_names_in, inner))
+    inner = (obj for obj in code.co_consts if type(obj) is CodeType and obj.co_name in _COMPREHENSIONS)
+    return Names(code.co_names).union((obj for obj in code.co_consts if type(obj) is str), *map(_names_in, inner))
 
 
 @lru_cache(4096)
 def _set_in(code: CodeType) -> Names:
     """Return the attributes that a function assigns."""
-    return Names(one.argval for one in get_instructions(code) if one.opname == "STORE_ATTR")
+    return Names(obj.argval for obj in get_instructions(code) if obj.opname == "STORE_ATTR")
 
 
 @cache

@@ -49,13 +49,13 @@ _HOLDERS = (
 )
 #: The collections in which a module may keep clients, such as one for each customer.
 _COLLECTIONS = frozenset((dict, list, tuple, set, deque, OrderedDict, defaultdict, CACHE))
-_WORK = {CoroutineType: "cr", GeneratorType: "gi", AsyncGeneratorType: "ag"}
+_FRAME_ATTRIBUTE_PREFIXES = {CoroutineType: "cr", GeneratorType: "gi", AsyncGeneratorType: "ag"}
 
 
 #: By module: its namespaces, their total size, and the variables that hold objects.
-_places: WeakKeyDictionary[ModuleType, tuple[list[Mapping[str, Any]], int, list[tuple[Mapping[str, Any], str]]]] = (
-    WeakKeyDictionary()
-)
+_module_variables: WeakKeyDictionary[
+    ModuleType, tuple[list[Mapping[str, Any]], int, list[tuple[Mapping[str, Any], str]]]
+] = WeakKeyDictionary()
 
 
 class Lifetime(IntEnum):
@@ -72,10 +72,10 @@ def lifetime_of(values: list[Any], root: RunTask | None, loop: RunLoop, function
 
     Unlike the search that each step makes, this one has no size limit: a wrong answer would repeat a compensation.
     """
-    values = values and [*filterfalse(Owners(root, loop, function).outlives, values)]
+    values = values and [*filterfalse(OwnerSearch(root, loop, function).outlives, values)]
     if not values:
         return Lifetime.PROCESS
-    owners = Owners(root, loop, function, max_items=math.inf)
+    owners = OwnerSearch(root, loop, function, max_items=math.inf)
     shared = all(owners.outlives(value) or (owners.inconclusive and not _is_container(value)) for value in values)
     return Lifetime.LARGE_COLLECTION if shared else Lifetime.RUN
 
@@ -84,7 +84,7 @@ def _is_container(value: object) -> bool:
     return type(value).__module__ == "builtins" or is_record(type(value))
 
 
-class Owners:
+class OwnerSearch:
     """Finds the owners of objects at the point where the workflow task ``root`` starts a step with ``function``."""
 
     def __init__(self, root: RunTask | None, loop: RunLoop, function: Any, max_items: float = MAX_ITEMS) -> None:
@@ -97,38 +97,38 @@ class Owners:
         #: The long-lived collections and caches, whose items are read on demand.
         self._collections: list[Any] = []
         self._modules: set[Any] = set()
-        #: The workflow's code with the variables of its modules, and the other objects from which its names lead on.
+        #: The workflow's code objects with their globals, and the other objects from which its names are followed.
         self._codes = [(frame.f_code, frame.f_globals) for frame in self._frames]
         self._starts: list[Any] = []
         self._named: dict[int, set[int]] = {}
         self._method_of = id(getattr(function.func if type(function) is partial else function, "__self__", None))
         if type(function) is FunctionType:
             self._lasting.update(map(id, getattr(function, LASTING, ())))
-        self._look_around(root and root.get_coro(), function)
+        self._add_workflow_roots(root and root.get_coro(), function)
         #: The objects that the run is known to reach, and the next ones to visit.
         self._found: dict[int, object] = {}
         self._next = [
-            *(one for frame in self._frames for one in _variables_of(frame).values()),
+            *(obj for frame in self._frames for obj in _variables_of(frame).values()),
             root and root.get_coro(),
         ]
         self._rest = [loop]
 
-    def _look_around(self, root: Any, function: Any) -> None:
-        begun = []
+    def _add_workflow_roots(self, root: Any, function: Any) -> None:
+        root_functions = []
         if isinstance(root, CoroutineType) and root.cr_frame is not None:
-            # Python tells the function of a coroutine in no other way.
-            begun = [one for one in gc.get_referents(root) if getattr(one, "__code__", None) is root.cr_code]
-            # The run, or the object that has the method.
+            # This is the only way to get from a coroutine to its function.
+            root_functions = [obj for obj in gc.get_referents(root) if getattr(obj, "__code__", None) is root.cr_code]
+            # The first argument is the run, or the object whose method the workflow is.
             first = _variables_of(root.cr_frame).get(root.cr_code.co_varnames[0])
             self._starts += first if type(first) is tuple else (first,)
-            self._starts += [known for one in begun for known in getattr(one, LASTING, ())]
-            self._add([*begun, *self._starts])
+            self._starts += [known for obj in root_functions for known in getattr(obj, LASTING, ())]
+            self._add([*root_functions, *self._starts])
             self._codes.append((root.cr_code, root.cr_frame.f_globals))
         elif root is not None:
             # The workflow has returned, and another task's compensation is running.
             self._add([function])
-        for one in (function, *begun):
-            self._add_module(getattr(one, "__module__", None))
+        for obj in (function, *root_functions):
+            self._add_module(getattr(obj, "__module__", None))
         for frame in self._frames:
             self._add_module(frame.f_globals.get("__name__"))
 
@@ -140,19 +140,19 @@ class Owners:
     def _add(self, values: list[Any]) -> None:
         """Mark objects as long-lived, with their attributes or, for functions, their closure variables."""
         self._lasting.update(map(id, values))
-        for one in values:
-            if type(one) is FunctionType:
-                cells = [cell for cell in one.__closure__ or () if id(cell) not in self._lasting]
+        for obj in values:
+            if type(obj) is FunctionType:
+                cells = [cell for cell in obj.__closure__ or () if id(cell) not in self._lasting]
                 self._lasting.update(map(id, cells))
                 self._add(around := [*map(content_of, cells)])
                 self._starts += around
-            elif type(one) in _COLLECTIONS:
-                if type(one) is CACHE or len(one) <= self._max_items:
-                    self._collections.append(one)
-            elif type(one).__dictoffset__:
+            elif type(obj) in _COLLECTIONS:
+                if type(obj) is CACHE or len(obj) <= self._max_items:
+                    self._collections.append(obj)
+            elif type(obj).__dictoffset__:
                 with suppress(Exception):
                     # A proxy may raise while its target is unavailable.
-                    self._lasting.update(map(id, [*vars(one).values()]))
+                    self._lasting.update(map(id, [*vars(obj).values()]))
 
     def outlives(self, value: object) -> bool:
         """Return whether other runs can reach ``value`` too.
@@ -165,7 +165,7 @@ class Owners:
         kind = type(value)
         if kind.__module__ != "builtins":
             self._add_module(kind.__module__)
-            if any(one is value for home in kind.__mro__[:-1] for one in [*vars(home).values()]):
+            if any(obj is value for namespace in kind.__mro__[:-1] for obj in [*vars(namespace).values()]):
                 return True
         if id(value) in self._lasting or _is_container(value):
             return id(value) in self._lasting or self._is_named(
@@ -176,8 +176,8 @@ class Owners:
             self._lasting.update(map(id, items))
             if type(holder) is CACHE:
                 # An unbounded cache keeps its results in a dict.
-                self._collections += [one for one in items if type(one) is dict and len(one) <= self._max_items]
-        return id(value) in self._lasting or id(value) in self._of_neighbours or self._is_named(value, MAX_GETTERS)
+                self._collections += [obj for obj in items if type(obj) is dict and len(obj) <= self._max_items]
+        return id(value) in self._lasting or id(value) in self._imported_variables or self._is_named(value, MAX_GETTERS)
 
     def _is_named(self, value: object, calls: int) -> bool:
         if calls not in self._named:
@@ -186,21 +186,21 @@ class Owners:
         return id(value) in self._named[calls]
 
     @cached_property
-    def _of_neighbours(self) -> set[int]:
+    def _imported_variables(self) -> set[int]:
         """The IDs of the variables of imported modules, in which a getter may cache a client."""
         names = {name for frame in self._frames for name in _imported_by(frame.f_globals)}
-        return {id(one) for name in names for one in [*getattr(sys.modules.get(name), "__dict__", {}).values()]}
+        return {id(obj) for name in names for obj in [*getattr(sys.modules.get(name), "__dict__", {}).values()]}
 
     def share(self, value: object) -> bool:
         """Return whether the run can reach ``value`` other than through the step and through long-lived objects."""
         found = self._found
         while id(value) not in found and len(found) < MAX_OBJECTS and (self._next or self._rest):
             if not self._next:
-                # There may be a thousand tasks, and most things are the workflow's own.
+                # Search other tasks last. There may be thousands, and the current task holds most objects.
                 self._next = self._rest.pop().in_hand()
-            fresh = {id(one): one for one in self._next if type(one) not in _FIXED and id(one) not in found}
+            fresh = {id(obj): obj for obj in self._next if type(obj) not in _FIXED and id(obj) not in found}
             found.update(fresh)
-            leading = [one for key, one in fresh.items() if _leads(one) and key not in self._lasting]
+            leading = [obj for key, obj in fresh.items() if _is_traversable(obj) and key not in self._lasting]
             self._next = gc.get_referents(*leading)
         return id(value) in found
 
@@ -208,8 +208,8 @@ class Owners:
 def _imported_by(space: dict[str, Any]) -> set[str]:
     """Return the names of the application and third-party modules that a module imports from."""
     values = [*space.values()]
-    names = {one.__module__ for one in values if type(one) is FunctionType}
-    return set(filter(is_others, names | {one.__name__ for one in values if type(one) is ModuleType}))
+    names = {obj.__module__ for obj in values if type(obj) is FunctionType}
+    return set(filter(is_others, names | {obj.__name__ for obj in values if type(obj) is ModuleType}))
 
 
 def _variables_of(frame: FrameType) -> dict[str, Any]:
@@ -225,16 +225,21 @@ def _variables(module: Any) -> list[Any]:
     """Return the objects in the variables of a module and of its classes."""
     if not issubclass(type(module), ModuleType):
         return []
-    homes, size, places = _places.get(module, ([], -1, []))
-    if size != sum(map(len, homes)):
+    namespaces, size, places = _module_variables.get(module, ([], -1, []))
+    if size != sum(map(len, namespaces)):
         space = vars(module)
-        homes = [space, *(vars(one) for one in [*space.values()] if issubclass(type(one), type))]
-        places = [(home, name) for home in homes for name, one in [*home.items()] if _is_thing(name, one)]
-        _places[module] = homes, sum(map(len, homes)), places
-    return [home.get(name) for home, name in places]
+        namespaces = [space, *(vars(obj) for obj in [*space.values()] if issubclass(type(obj), type))]
+        places = [
+            (namespace, name)
+            for namespace in namespaces
+            for name, obj in [*namespace.items()]
+            if _may_hold_object(name, obj)
+        ]
+        _module_variables[module] = namespaces, sum(map(len, namespaces)), places
+    return [namespace.get(name) for namespace, name in places]
 
 
-def _is_thing(name: str, value: Any) -> bool:
+def _may_hold_object(name: str, value: Any) -> bool:
     """Return whether a variable holds, or may later hold, an object that is neither code nor a constant.
 
     Only the type is inspected, because `isinstance` would run the code of proxies.
@@ -249,15 +254,17 @@ def _is_thing(name: str, value: Any) -> bool:
     return value is None or not (kind in _FIXED or hasattr(kind, "__get__"))
 
 
-def _leads(value: Any) -> bool:
+def _is_traversable(value: Any) -> bool:
     """Return whether code that has ``value`` can reach the objects that it refers to."""
     kind = type(value)
     if kind is dict:
         # Not the variables of a module, to which each function refers.
         return "__builtins__" not in value and "__build_class__" not in value
-    if kind in _WORK:
+    if kind in _FRAME_ATTRIBUTE_PREFIXES:
         # A running coroutine is on the stack of this step.
-        return not getattr(value, f"{_WORK[kind]}_running") and not is_ours(getattr(value, f"{_WORK[kind]}_code"))
+        return not getattr(value, f"{_FRAME_ATTRIBUTE_PREFIXES[kind]}_running") and not is_ours(
+            getattr(value, f"{_FRAME_ATTRIBUTE_PREFIXES[kind]}_code")
+        )
     if issubclass(kind, asyncio.Future):
         return cast(bool, value.done())
     return not issubclass(kind, type) and (issubclass(kind, _HOLDERS) or is_others(kind.__module__))

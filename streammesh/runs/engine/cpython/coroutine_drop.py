@@ -19,10 +19,6 @@ from operator import attrgetter, or_
 from types import AsyncGeneratorType, CellType, CoroutineType, GeneratorType, MethodType
 from typing import Any
 
-__all__ = [
-    "drop",
-]
-
 
 async def _items() -> AsyncGenerator[None]:
     yield
@@ -38,15 +34,15 @@ def _kinds() -> set[type]:
     step = generator.asend(None)
     steps: list[Any] = [step, generator.athrow(GeneratorExit()), anext(generator, None)]
     steps.append(_waits(step).__await__())
-    for one in steps:
-        one.close()
+    for obj in steps:
+        obj.close()
     return {*map(type, steps)}
 
 
 #: Objects that run code of their own when they are freed.
 _FRAMES = frozenset((CoroutineType, GeneratorType, AsyncGeneratorType))
-#: Objects that lead to such an object: blocks of `with`, and the things that are awaited in them.
-_WAYS = _FRAMES | {
+#: Objects that may lead to such an object: context managers, containers and awaitables.
+_TRAVERSED_TYPES = _FRAMES | {
     MethodType,
     asyncio.Timeout,
     asyncio.TaskGroup,
@@ -57,7 +53,7 @@ _WAYS = _FRAMES | {
     *_kinds(),
 }
 #: Context managers that change the whole process. They are exited, or the change would be permanent.
-_FOR_ALL = frozenset((contextlib.redirect_stdout, contextlib.redirect_stderr, warnings.catch_warnings))
+_PROCESS_WIDE_MANAGERS = frozenset((contextlib.redirect_stdout, contextlib.redirect_stderr, warnings.catch_warnings))
 _COLLECTIONS = frozenset((tuple, list, deque))
 #: Context managers that hold generators. Libraries such as OpenTelemetry subclass them.
 _MANAGERS = (contextlib._GeneratorContextManagerBase, contextlib._BaseExitStack)
@@ -71,35 +67,34 @@ def drop(tasks: Iterable[asyncio.Task[Any]], generators: Iterable[Any]) -> bool:
     """Prevent these tasks and async generators from running code when they are freed. Return False if unsupported."""
     if not _works():
         return False
-    ways: list[Any] = list(generators)
+    pending: list[Any] = list(generators)
     for task in tasks:
         task._log_destroy_pending = False  # type: ignore[attr-defined]
-        ways.append(task.get_coro())
+        pending.append(task.get_coro())
         for future in (task, task._fut_waiter):  # type: ignore[attr-defined]
             if future is None:
                 continue
-            # Otherwise the task, its frames and the future it waits for would hold each other until the collector
-            # comes.
+            # Break the cycle between the task, its frames and its future, so that they are freed immediately.
             for callback, _ in future._callbacks or ():
                 future.remove_done_callback(callback)
-            # From Python 3.14 on a future knows who awaits it.
+            # From Python 3.14, a future refers to the tasks that await it.
             for waiter in getattr(future, "_asyncio_awaited_by", None) or ():
                 asyncio.future_discard_from_awaited_by(future, waiter)  # type: ignore[attr-defined]
     blocks: list[Any] = []
-    _mark(_frames(ways, blocks))
+    _mark(_frames(pending, blocks))
     for block in reversed(blocks):
         block.__exit__(None, None, None)
     return True
 
 
-def _frames(ways: list[Any], blocks: list[Any]) -> list[Any]:
-    """Return the coroutines and generators reachable from ``ways``, and break their cycles with tasks.
+def _frames(pending: list[Any], blocks: list[Any]) -> list[Any]:
+    """Return the coroutines and generators reachable from ``pending``, and break their cycles with tasks.
 
-    Empties ``ways``. Adds the open ``with`` blocks that affect the whole process to ``blocks``, outermost first.
+    Empties ``pending``. Adds the open ``with`` blocks that affect the whole process to ``blocks``, outermost first.
     """
-    frames, seen, most = [], {*map(id, ways)}, _MAX_OBJECTS_PER_TASK * len(ways)
-    while ways:
-        way = ways.pop()
+    frames, seen, most = [], {*map(id, pending)}, _MAX_OBJECTS_PER_TASK * len(pending)
+    while pending:
+        way = pending.pop()
         kind = type(way)
         if kind in _FRAMES:
             frames.append(way)
@@ -114,25 +109,25 @@ def _frames(ways: list[Any], blocks: list[Any]) -> list[Any]:
         found = gc.get_referents(way)
         if kind is CellType and found and isinstance(found[0], asyncio.Task):
             del way.cell_contents
-        elif kind not in _WAYS:
+        elif kind not in _TRAVERSED_TYPES:
             found = [*way.__dict__.values()]
-        for one in found:
-            made = type(one)
-            if made is MethodType and type(one.__self__) in _FOR_ALL:
-                blocks.append(one.__self__)
-            elif made in _FOR_ALL and kind in _FRAMES and _is_open(one, found):
-                blocks.append(one)
-            if (made in _WAYS or issubclass(made, _MANAGERS)) and id(one) not in seen:
-                seen.add(id(one))
+        for obj in found:
+            made = type(obj)
+            if made is MethodType and type(obj.__self__) in _PROCESS_WIDE_MANAGERS:
+                blocks.append(obj.__self__)
+            elif made in _PROCESS_WIDE_MANAGERS and kind in _FRAMES and _is_open(obj, found):
+                blocks.append(obj)
+            if (made in _TRAVERSED_TYPES or issubclass(made, _MANAGERS)) and id(obj) not in seen:
+                seen.add(id(obj))
                 if len(seen) < most:
-                    ways.append(one)
+                    pending.append(obj)
     return frames
 
 
 def _is_open(block: Any, found: list[Any]) -> bool:
     """Return whether a frame with the referents ``found`` is inside ``block``, on Python 3.14 and later."""
     leave = type(block).__exit__
-    return any(one is leave for one in found)
+    return any(obj is leave for obj in found)
 
 
 def _mark(frames: list[Any]) -> None:
@@ -156,15 +151,15 @@ def _works() -> bool:
 
     if not hasattr(gc, "is_finalized") or _free_threaded():
         return False
-    one = tried()
-    one.send(None)
-    before = gc.is_finalized(one)
+    obj = tried()
+    obj.send(None)
+    before = gc.is_finalized(obj)
     try:
-        _mark(_frames([one], []))
+        _mark(_frames([obj], []))
     except (ImportError, ValueError):
         return False
-    after = gc.is_finalized(one)
-    del one
+    after = gc.is_finalized(obj)
+    del obj
     return (before, after, ran) == (False, True, [])
 
 

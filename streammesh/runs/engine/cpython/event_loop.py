@@ -175,8 +175,8 @@ class RunLoop(asyncio.AbstractEventLoop):
                 task = _task_of(handle)
                 at = place(cast(Any, task.get_coro()), False) if task is not None else "?"
                 raise WorkflowRunaway(
-                    f"it went on for {MAX_TURNS} turns without waiting for a step, a timer or a signal; a loop with "
-                    f"asyncio.sleep(0) does [{at}]"
+                    f"the workflow ran for {MAX_TURNS} turns without waiting for a step, a timer or a signal; look for "
+                    f"a loop around asyncio.sleep(0) [{at}]"
                 )
             if not handle.cancelled():
                 try:
@@ -498,13 +498,13 @@ class RunLoop(asyncio.AbstractEventLoop):
             drop((), [coroutine])
             at = place(cast(Any, coroutine), False)
             message = (
-                "a task swallows its end in a loop, and is dropped; write `except Exception`, not a bare `except:`"
+                "a task keeps catching GeneratorExit and was abandoned; write `except Exception`, not a bare `except:`"
             )
             self.call_exception_handler({"message": f"{message} [{at}]"})
         except (GeneratorExit, StopIteration, asyncio.CancelledError):
             return
         except BaseException as error:
-            self.call_exception_handler({"message": "What an ended run left behind failed", "exception": error})
+            self.call_exception_handler({"message": "a task failed during the run's cleanup", "exception": error})
         finally:
             _swap_task(self, None)
 
