@@ -33,7 +33,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.auctions.bid import Bid, BidderAnswer, CallForBids, Refusal
     from streammesh.auctions.record import AuctionRecord
     from streammesh.client.mesh import Mesh
-    from streammesh.declarations.remote_functions import remote_capability, remote_workflow
+    from streammesh.declarations.declared import remote_capability, remote_workflow
     from streammesh.declarations.signature import injected
     from streammesh.errors import MeshError
     from streammesh.handlers.around import Work
@@ -162,8 +162,8 @@ _HOMES = {
     "Work": "handlers.around",
     "injected": "declarations.signature",
     "new_flow": "wire.lineage",
-    "remote_capability": "declarations.remote_functions",
-    "remote_workflow": "declarations.remote_functions",
+    "remote_capability": "declarations.declared",
+    "remote_workflow": "declarations.declared",
     "solve": "runs.brainstorming",
 }
 

@@ -21,7 +21,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Literal, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast
 
-from streammesh.declarations.declaration_checks import signature_of
+from streammesh.declarations.declaration_checks import check_function, signature_of
 from streammesh.declarations.signature import Arguments, for_callers
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, UnknownAgent
 from streammesh.serialization import codec
@@ -30,10 +30,11 @@ from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.names import check_name
-from streammesh.wire.option_checks import Close, OnConflict, Priority, known_only, several
+from streammesh.wire.option_checks import Close, OnConflict, Priority, known_only, several, whole
 
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])
+R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
 
@@ -334,3 +335,33 @@ def _declared(kind: str, callee: Any) -> Declaration:
         names = " and ".join(sorted({declaration.name for declaration in found}))
         raise ConfigError(f"the function was declared as {names}; give the name that is meant")
     return cast(Declaration, found[-1])
+
+
+class RemoteDecorator(Protocol):
+    """The decorator that `remote_capability` and `remote_workflow` return."""
+
+    def __call__(self, function: Callable[P, R], /) -> RemoteFunction[P, R]: ...
+
+
+def remote_capability(name: str) -> RemoteDecorator:
+    """Declare the parameter and result types of a capability that is implemented elsewhere.
+
+    Pass the decorated function to a client or workflow call in place of the name. Its body is never run. Raises
+    `ConfigError` if its signature is not supported. `streammesh stubs` generates such declarations.
+    """
+    return _remote("capability", check_name(name, "capability"), 1)
+
+
+def remote_workflow(name: str, *, version: int = 1) -> RemoteDecorator:
+    """Declare the types of one ``version`` of a workflow, like `remote_capability`. Omit the `Run` parameter."""
+    return _remote("workflow", check_name(name, "workflow"), whole(version, "version", least=1))
+
+
+def _remote(kind: str, name: str, version: int) -> RemoteDecorator:
+    def declared(function: Callable[P, R]) -> RemoteFunction[P, R]:
+        where = f"remote {kind} {name!r}"
+        check_function(where, function)
+        declaration = Declaration(kind, name, version, function, Arguments.of(where, function))
+        return cast("RemoteFunction[P, R]", declare(function, declaration))
+
+    return declared

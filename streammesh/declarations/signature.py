@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.errors import ConfigError, InvalidPayload, PayloadError
 from streammesh.serialization import codec
-from streammesh.serialization.annotations import name_of, resolved, with_self, with_types
+from streammesh.serialization.annotations import name_of, resolved, variables_of, with_self, with_types
 from streammesh.serialization.numpy_values import without_numpy
 from streammesh.serialization.pydantic_builder import has_serializer, serialized
 from streammesh.serialization.pydantic_models import as_shown, describe_mismatch, fields_of, holds_classes
@@ -533,3 +533,40 @@ def _warn_unresolved(where: str, name: str, annotation: str) -> None:
         annotation,
         name,
     )
+
+
+def returned_by_call(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Shape | None:
+    """Like `returned`, with type variables bound by this call's arguments. Raises Unbuildable.
+
+    Examples are ``def ask(schema: type[M]) -> M`` and a method of ``Repo[Invoice]``.
+    """
+    return returned(function, lambda: _call_variables(function, args, kwargs))
+
+
+def _call_variables(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[Any, Any]:
+    given = _owner_variables(function)
+    signature = signature_of(function)
+    with suppress(TypeError):
+        # If the arguments do not match, the call itself raises the TypeError.
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        for name, value in bound.arguments.items():
+            wanted = annotation_of(function, signature.parameters[name].annotation)
+            if typing.get_origin(wanted) is type and not isinstance(value, tuple | dict | str):
+                given[typing.get_args(wanted)[0]] = value
+    return given
+
+
+def _owner_variables(method: Any) -> dict[Any, Any]:
+    """Map the type variables of the class that defines ``method`` to the types of its instance."""
+    owner, function = getattr(method, "__self__", None), getattr(method, "__func__", None)
+    if function is None:
+        return {}
+    kind = owner if isinstance(owner, type) else type(owner)
+    args = typing.get_args(getattr(owner, "__dict__", {}).get("__orig_class__"))
+
+    def defines_method(base: Any) -> bool:
+        found = getattr(base, function.__name__, None)
+        return getattr(found, "__func__", found) is function
+
+    return variables_of(kind, args, defines_method)

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from streammesh.errors import ConfigError
 from streammesh.wire import option_checks
-from streammesh.wire.duration_checks import shown
 from streammesh.wire.names import check_name
+from streammesh.wire.text_checks import shown
 
 #: Limits per capability. Each one is checked every time a task starts.
 MAX_LIMITS = 4

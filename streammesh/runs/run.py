@@ -25,8 +25,7 @@ from typing import Any, Literal, NamedTuple, NoReturn, ParamSpec, TypeVar, Unpac
 from streammesh.auctions.bid import LONGEST_ID, OPTIONS, terms_of
 from streammesh.declarations.declaration_checks import check_options, check_uncalled
 from streammesh.declarations.declared import Callee, auctioned_payload, given, given_many
-from streammesh.declarations.generic_results import returned_by_call
-from streammesh.declarations.signature import Arguments, asked_shape
+from streammesh.declarations.signature import Arguments, asked_shape, returned_by_call
 from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidVote, StepFailed
 from streammesh.runs.ask import ask
 from streammesh.runs.child_ids import MAX_ID_CHARS, child_id, named_child

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from streammesh.errors import ConfigError, reduce_without_init
-from streammesh.wire import duration_checks
+from streammesh.errors import reduce_without_init
+from streammesh.wire import option_checks
 
 
 class Retry(Exception):
@@ -18,7 +18,7 @@ class Retry(Exception):
     __reduce__ = reduce_without_init
 
     def __init__(self, after: float | timedelta = 0.0, reason: str = "") -> None:
-        self.after = duration_checks.seconds(after, "after", error=ConfigError)
+        self.after = option_checks.seconds(after, "after")
         super().__init__(reason or f"again after {self.after:g} s")
 
 
@@ -44,9 +44,7 @@ class Refuse(Exception):
     def __init__(self, reason: str = "", retry_after: float | timedelta | None = None) -> None:
         super().__init__(reason or "refused")
         self.reason = reason or "refused"
-        self.retry_after = (
-            None if retry_after is None else duration_checks.seconds(retry_after, "retry_after", error=ConfigError)
-        )
+        self.retry_after = None if retry_after is None else option_checks.seconds(retry_after, "retry_after")
 
 
 class Defer(Exception):
@@ -58,7 +56,7 @@ class Defer(Exception):
     __reduce__ = reduce_without_init
 
     def __init__(self, seconds: float | timedelta, reason: str = "") -> None:
-        self.seconds = duration_checks.seconds(seconds, "seconds", error=ConfigError)
+        self.seconds = option_checks.seconds(seconds, "seconds")
         super().__init__(reason or f"deferred for {self.seconds:g} s")
 
 
@@ -73,5 +71,5 @@ class Throttled(Exception):
 
     def __init__(self, limit: str, after: float | timedelta, reason: str = "") -> None:
         self.limit = str(limit)
-        self.after = duration_checks.seconds(after, "after", error=ConfigError)
+        self.after = option_checks.seconds(after, "after")
         super().__init__(reason or f"{limit} is closed for {self.after:g} s")

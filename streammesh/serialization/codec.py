@@ -484,11 +484,6 @@ def decode_object(
     return value
 
 
-def pretty(value: Any) -> str:
-    """Format ``value`` as indented JSON for display."""
-    return orjson.dumps(value, option=orjson.OPT_INDENT_2).decode()
-
-
 def _kind(value: Any) -> str:
     names = {list: "array", str: "string", bool: "boolean", int: "number", float: "number", type(None): "null"}
     return names.get(type(value), "value")

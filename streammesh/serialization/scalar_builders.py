@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
 from enum import Enum
@@ -25,14 +26,10 @@ KINDS = {
 }
 
 
-def _got(value: Any) -> str:
-    return KINDS.get(type(value), type(value).__name__)
-
-
 def expected(what: str, value: Any) -> ValueMismatch:
     """Return the error for a ``value`` that is not the expected ``what``."""
     # Name only the type, because error messages are logged.
-    return ValueMismatch(f"expected {what}, got {_got(value)}")
+    return ValueMismatch(f"expected {what}, got {KINDS.get(type(value), type(value).__name__)}")
 
 
 def exactly(kinds: tuple[type, ...], what: str, value: Any) -> Any:
@@ -68,18 +65,13 @@ def _decimal(value: Any) -> Decimal:
 
 
 def _timedelta(value: Any) -> timedelta:
-    if isinstance(value, str) and _EXACT_SECONDS.fullmatch(value):
-        # Durations over 272 years are strings, because a float would lose microseconds.
-        try:
+    with suppress(OverflowError):
+        if isinstance(value, str) and _EXACT_SECONDS.fullmatch(value):
+            # Durations over 272 years are strings, because a float would lose microseconds.
             return timedelta(microseconds=int(value.replace(".", "")))
-        except OverflowError:
-            raise expected("seconds for timedelta", value) from None
-    if type(value) not in (int, float):
-        raise expected("seconds for timedelta", value)
-    try:
-        return timedelta(seconds=value)
-    except OverflowError:
-        raise expected("seconds for timedelta", value) from None
+        if type(value) in (int, float):
+            return timedelta(seconds=value)
+    raise expected("seconds for timedelta", value)
 
 
 SIMPLE: Mapping[Any, Callable[[Any], Any]] = {

@@ -8,9 +8,9 @@ from datetime import timedelta
 from typing import Any
 
 from streammesh.errors import ConfigError, InvalidPayload
-from streammesh.wire.duration_checks import shown
 from streammesh.wire.limit_options import TaskKey, check_key
 from streammesh.wire.option_checks import one_of, seconds, switch
+from streammesh.wire.text_checks import shown
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,9 +6,8 @@ import re
 from uuid import UUID
 
 from streammesh.errors import InvalidName
-from streammesh.wire.duration_checks import shown
 from streammesh.wire.option_checks import number
-from streammesh.wire.text_checks import plain
+from streammesh.wire.text_checks import plain, shown
 
 #: A task's key as callers may give it. It is stored as a string.
 TaskKey = str | int | UUID

@@ -8,8 +8,7 @@ import time
 from hashlib import sha1
 
 from streammesh.errors import InvalidName
-from streammesh.wire.duration_checks import shown
-from streammesh.wire.text_checks import plain
+from streammesh.wire.text_checks import plain, shown
 
 #: Maximum characters of a run ID before its first colon.
 LONGEST_RUN = 80
@@ -74,11 +73,6 @@ def raw_tag(stream: str, shard: int) -> str:
     Two streams can generate the same entry ID in the same millisecond, so the entry ID alone is not unique.
     """
     return f"r{sha1(stream.encode()).hexdigest()[:4]}" + (f".{shard}" if shard else "")
-
-
-def raw_id(stream: str, shard: int, entry: str) -> str:
-    """Return the task ID for an ``entry`` that a raw ``XADD`` added to ``stream`` without an ID."""
-    return f"{raw_tag(stream, shard)}~{entry}"
 
 
 def new_id() -> str:

@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 import difflib
+import math
 from collections.abc import Collection, Iterable, Mapping, Sized
+from datetime import timedelta
 from numbers import Real
 from typing import Any, Literal
 
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshError
-from streammesh.wire import duration_checks
-from streammesh.wire.duration_checks import figure, kind, shown
 from streammesh.wire.keys import LANES
 from streammesh.wire.names import check_id
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
-from streammesh.wire.text_checks import is_text, plain
+from streammesh.wire.text_checks import is_text, plain, shown
 
 #: Option values for type checkers. They are also validated at run time.
 Priority = Literal["high", "normal", "low"]
 OnConflict = Literal["attach", "fail", "replace", "again"]
 Close = Literal["cancel", "terminate", "abandon"]
 
-
-LONGEST_SPAN = duration_checks.LONGEST_SPAN
+#: The longest allowed duration in seconds, about 31 years.
+LONGEST_SPAN = 10.0**9
 
 
 def addressee(to: object) -> str:
@@ -45,7 +45,24 @@ def seconds(
     error: type[MeshError] = ConfigError,
 ) -> float:
     """Convert a number or timedelta to seconds. Raises ``error`` for other types, NaN and out-of-range values."""
-    return duration_checks.seconds(value, what, least=least, most=most, error=error)
+    if type(value) is float:
+        # Fast path, because the isinstance check for Real is slow.
+        span = value
+    elif isinstance(value, timedelta):
+        span = value.total_seconds()
+    elif type(value) is not bool and isinstance(value, Real):
+        try:
+            span = float(value)
+        except OverflowError:
+            span = math.inf
+    else:
+        raise error(
+            f"{what}={shown(value)} is not usable: expected seconds, such as 300 or 0.5, or a timedelta(minutes=5); "
+            f"got {kind(value)}"
+        )
+    if not least <= span <= most:
+        raise error(f"{what}={shown(value)} is not usable: expected {figure(least)} to {figure(most)} seconds")
+    return span
 
 
 def seconds_left(value: object, what: str, *, least: float = 0.0, error: type[MeshError] = ConfigError) -> float:
@@ -162,3 +179,17 @@ def header_fields(headers: object) -> dict[str, str]:
     """Return headers as record fields, mapping ``header.<name>`` to the value."""
     sent = sent_headers(headers)
     return dict(zip(sent[::2], sent[1::2], strict=True))
+
+
+def figure(value: float) -> str:
+    """Format a bound for an error message."""
+    return (
+        f"{value:.0f}" if value == math.floor(value) and value < LONGEST_SPAN else f"{value:g}".replace("1e+09", "10^9")
+    )
+
+
+def kind(value: Any) -> str:
+    """Describe the type of a value for an error message."""
+    if isinstance(value, type):
+        return f"the class {value.__name__}"
+    return "a function" if callable(value) else f"a value of type {type(value).__name__}"

@@ -66,3 +66,12 @@ def truncated(text: str, most: int = LONGEST_ERROR) -> str:
 def utf8_safe(text: str) -> str:
     """Escape the characters that cannot be encoded as UTF-8."""
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
+
+
+def shown(value: object) -> str:
+    """Return a repr of at most 80 characters for an error message. Never raises."""
+    try:
+        text = repr(value)
+    except Exception:
+        text = f"a {type(value).__name__}"
+    return text if len(text) <= 80 else text[:77] + "..."

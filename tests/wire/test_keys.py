@@ -13,7 +13,7 @@ from streammesh.errors import InvalidName, MeshMismatch
 from streammesh.runs.child_ids import child_id
 from streammesh.wire import keys
 from streammesh.wire.keys import Keys
-from streammesh.wire.names import check_id, check_name, check_run_id, known_id, raw_id
+from streammesh.wire.names import check_id, check_name, check_run_id, known_id, raw_tag
 
 WORDS = (
     "a",
@@ -56,7 +56,7 @@ def test_no_two_ids_that_are_given_or_made_are_equal() -> None:
     named = [f"{run}/{name}" for run, name in product(runs, ("b", "t1", "x.0"))]
     works = [f"{auction}/work" for auction in (*WORDS, *made)]
     schedules = [f"{name}~20261128T000000Z" for name in ("a", "r1f2e")]
-    raw = [raw_id("{mesh}:tasks:x", 0, "1-0")]
+    raw = [raw_tag("{mesh}:tasks:x", 0) + "~1-0"]
     tasks = [*WORDS, *made, *works, *schedules, *raw]
     assert len(set(tasks)) == len(tasks)
     others = [*WORDS, *made, *schedules, *raw, *named]
@@ -89,7 +89,7 @@ def test_what_a_run_makes_lives_with_it() -> None:
         ):
             assert keys.shard_of(made) == home, made
     for shard in range(7):
-        raw = raw_id("{mesh}:tasks:x", shard, "5-1")
+        raw = raw_tag("{mesh}:tasks:x", shard) + "~5-1"
         assert {keys.shard_of(f"{raw}{end}") for end in ("", "~t1/x.0", "/kid")} == {shard}
 
 
