@@ -1,4 +1,4 @@
-"""The program of an agent, as its worker processes take it over."""
+"""The parts of the agent's program state that its worker processes inherit."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from typing import Any, cast
 
 
 class AgentProgram:
-    """Its main module, arguments and folder as they are when this is made, at the agent's start: a handler may change
-    them for a while, as by `runpy.run_path` or `contextlib.chdir`."""
+    """A snapshot of the main module, arguments and working directory.
+
+    It is taken at startup, because handlers may change them temporarily, for example with `contextlib.chdir`.
+    """
 
     def __init__(self) -> None:
-        # Applications put a Path there.
+        # Applications sometimes put a Path in sys.argv.
         self._fixed = {"main": _main(), "argv": [*map(str, sys.argv)] or [""]}
         self._folder = ""
         with suppress(OSError):
@@ -22,29 +24,29 @@ class AgentProgram:
 
     @property
     def folder(self) -> str | None:
-        """Where a worker begins; None where that folder is gone."""
+        """The working directory for a worker, or None if it no longer exists."""
         return self._folder if os.path.isdir(self._folder) else None
 
     def surroundings(self) -> dict[str, Any]:
-        """The settings that a worker takes over: modules, arguments, the main module, the levels of the log."""
+        """Return the import path, arguments, main module and log levels for a worker."""
         root = logging.getLogger()
-        named = [one for one in [*root.manager.loggerDict.values()] if isinstance(one, logging.Logger) and one.level]
-        # Imports pass over a Path.
-        path = [one for one in cast("list[object]", sys.path) if isinstance(one, str)]
-        return {"path": path, **self._fixed, "level": root.level, "levels": {one.name: one.level for one in named}}
+        named = [log for log in [*root.manager.loggerDict.values()] if isinstance(log, logging.Logger) and log.level]
+        # The import system ignores entries that are not strings.
+        path = [entry for entry in cast("list[object]", sys.path) if isinstance(entry, str)]
+        return {"path": path, **self._fixed, "level": root.level, "levels": {log.name: log.level for log in named}}
 
 
 def _main() -> dict[str, str]:
-    """How another process can load the main module: as a module, or as a file."""
+    """Return the module name or file path from which another process can load the main module."""
     main = sys.modules.get("__main__")
     spec = getattr(main, "__spec__", None)
     path = getattr(main, "__file__", None)
     if spec is not None and spec.name in ("cProfile", "profile"):
-        # They run the program beside their own main module.
+        # Profilers run the program without making it the main module.
         return {"path": os.path.abspath(sys.argv[0])} if os.path.isfile(sys.argv[0]) else {"name": sys.argv[0]}
     if spec is not None and spec.name != "__main__":
         return {"name": str(spec.name)}
     if spec is not None and path and os.path.basename(path) == "__main__.py":
-        # The main module of a folder or an archive.
+        # The program is a directory or a zip archive.
         path = os.path.dirname(path)
     return {"path": os.path.abspath(path)} if path else {}

@@ -1,4 +1,4 @@
-"""Carries an error of a handler from its own process to the agent. As JSON: a pickle would run code of its sender."""
+"""Transfers a handler's exception from a worker process to the agent as JSON. Unpickling could execute code."""
 
 from __future__ import annotations
 
@@ -24,24 +24,21 @@ from streammesh.serialization.value_builders import shape_of
 from streammesh.wire.error_text import MAX_PARTS_SHOWN, error_text, leaves_of, traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
-#: The most bytes of JSON that are sent for an error's attributes.
-LONGEST_ATTRIBUTES = 64 * 1024
-#: So many causes of an error are sent along.
-CAUSES = 3
-#: So many frames of its traceback.
-FRAMES = 8
-#: The types of attributes that are built again.
-_BUILT = (Enum, Decimal, date, time, timedelta, UUID, PurePath, tuple, set, frozenset)
-_ENDS = (StopIteration, StopAsyncIteration)
+MAX_ATTRIBUTE_BYTES = 64 * 1024
+MAX_CAUSES = 3
+MAX_FRAMES = 8
+#: The attribute types that are restored from JSON.
+_RESTORED_TYPES = (Enum, Decimal, date, time, timedelta, UUID, PurePath, tuple, set, frozenset)
+_STOP_EXCEPTIONS = (StopIteration, StopAsyncIteration)
 
 
 class InItsProcess(Exception):
-    """The traceback of an error in another process, as its cause."""
+    """Holds the traceback from a worker process, and is attached as the exception's cause."""
 
 
-def parts_of(error: BaseException, causes: int = CAUSES) -> dict[str, Any]:
-    """The classes of an error, its attributes, and those that Python keeps for its own classes, such as ``errno``; the
-    same of so many ``causes``."""
+def parts_of(error: BaseException, causes: int = MAX_CAUSES) -> dict[str, Any]:
+    """Serialize an exception's classes, attributes and built-in members such as ``errno``, and up to ``causes`` "
+    "causes."""
     try:
         cause = error.__cause__ if causes else None
         inner = leaves_of(error) if isinstance(error, BaseExceptionGroup) else ()
@@ -52,19 +49,19 @@ def parts_of(error: BaseException, causes: int = CAUSES) -> dict[str, Any]:
             "members": _packed(_members_of(error)),
             "args": list(_packed(enumerate(error.args)).values()),
             "frames": _frames_of(error),
-            "inner": [_described(one, 0) for one in islice(inner, MAX_PARTS_SHOWN)],
+            "inner": [_described(leaf, 0) for leaf in islice(inner, MAX_PARTS_SHOWN)],
         }
     except Exception:
-        # A class whose attributes cannot even be read.
+        # Reading the exception's attributes raised.
         return {"kinds": [["builtins", "Exception"]], "attributes": {}, "members": {}, "args": []}
 
 
 def _frames_of(error: BaseException) -> list[list[Any]]:
-    """Module, file, function and line of the last FRAMES in its traceback."""
+    """Return the module, file, function and line of the traceback's last frames."""
     found = []
-    for at, line in deque(traceback.walk_tb(error.__traceback__), FRAMES):
-        names = (at.f_globals.get("__name__"), at.f_code.co_filename, at.f_code.co_name)
-        found.append([*(utf8_safe(str(one)) for one in names), max(1, line or 1)])
+    for frame, line in deque(traceback.walk_tb(error.__traceback__), MAX_FRAMES):
+        names = (frame.f_globals.get("__name__"), frame.f_code.co_filename, frame.f_code.co_name)
+        found.append([*(utf8_safe(str(name)) for name in names), max(1, line or 1)])
     return found
 
 
@@ -73,12 +70,12 @@ def _frame() -> Iterator[None]:
 
 
 def _traceback(frames: Sequence[Sequence[Any]]) -> TracebackType | None:
-    """A traceback with these places: Sentry and others tell errors apart by their frames, and do not read a text."""
-    came = None
+    """Build a real traceback from ``frames``, because tools such as Sentry group errors by their frames."""
+    result = None
     for module, file, name, line in reversed(frames):
         code = _frame.__code__.replace(co_filename=file, co_name=name, co_qualname=name, co_firstlineno=line)
-        came = TracebackType(came, FunctionType(code, {"__name__": module})().gi_frame, -1, line)
-    return came
+        result = TracebackType(result, FunctionType(code, {"__name__": module})().gi_frame, -1, line)
+    return result
 
 
 def _described(cause: BaseException, causes: int) -> dict[str, Any]:
@@ -87,7 +84,7 @@ def _described(cause: BaseException, causes: int) -> dict[str, Any]:
 
 def _members_of(error: BaseException) -> Iterator[tuple[str, Any]]:
     for kind in type(error).__mro__[:-1]:
-        # Of other classes their slots, and no properties.
+        # For user classes, read slots but not properties.
         is_kept = inspect.isdatadescriptor if kind.__module__ == "builtins" else inspect.ismemberdescriptor
         for name, member in vars(kind).items():
             if name[:2] != "__" and name != "args" and is_kept(member):
@@ -96,36 +93,38 @@ def _members_of(error: BaseException) -> Iterator[tuple[str, Any]]:
 
 
 def _packed(values: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
-    """Each value as [JSON], as [JSON, module, class] where that can be built again, or ['', text] for bytes; [] where
-    it does not travel, or is too much."""
+    """Encode values as [JSON], [JSON, module, class] for restorable types, ['', text] for bytes, or [] if dropped.
+
+    A value is dropped if it is not serializable or exceeds the remaining size budget.
+    """
     found: dict[Any, Any] = {}
-    left = LONGEST_ATTRIBUTES
+    budget = MAX_ATTRIBUTE_BYTES
     for name, value in values:
         raw = ["", value.decode("latin-1")] if type(value) is bytes else [value]
-        if issubclass(type(value), _BUILT):
+        if issubclass(type(value), _RESTORED_TYPES):
             raw += (type(value).__module__, type(value).__qualname__)
         try:
-            text = codec.encode(raw, limit=left)
+            text = codec.encode(raw, limit=budget)
         except Exception:
             found[name] = []
             continue
         found[name] = codec.decode(text)
-        left -= len(text)
+        budget -= len(text)
     return found
 
 
-def _unpacked(said: list[Any]) -> Any:
-    if len(said) == 2:
-        return said[1].encode("latin-1")
-    if len(said) == 3:
+def _unpacked(packed: list[Any]) -> Any:
+    if len(packed) == 2:
+        return packed[1].encode("latin-1")
+    if len(packed) == 3:
         with suppress(Exception):
-            if issubclass(kind := _loaded(*said[1:]), _BUILT) and (shape := shape_of(kind)) is not None:
-                return shape.build(said[0])
-    return said[0] if said else None
+            if issubclass(kind := _loaded(*packed[1:]), _RESTORED_TYPES) and (shape := shape_of(kind)) is not None:
+                return shape.build(packed[0])
+    return packed[0] if packed else None
 
 
 def _loaded(module: str, path: str) -> Any:
-    """The object of that name in a module that is loaded; else None."""
+    """Look up an object in an already imported module. Return None if it is missing."""
     found: Any = sys.modules.get("__main__" if module == "__mp_main__" else module)
     for part in path.split("."):
         found = getattr(found, part, None)
@@ -133,56 +132,55 @@ def _loaded(module: str, path: str) -> Any:
 
 
 def rebuilt(head: Mapping[str, Any]) -> BaseException:
-    """An error of another process: of the same name, text and class, as far as its classes are loaded here.
+    """Rebuild a worker's exception with the same name, message and classes, as far as they are imported here.
 
-    Nothing is imported, and no constructor of an error is called: attributes are copied where they are JSON, bytes or
-    of a simple type, and are None else.
+    This imports nothing and calls no exception constructor. Attributes that are JSON, bytes or a simple type are
+    copied, and the others become None.
     """
     kinds: list[type] = []
     for module, path in head["kinds"]:
-        _add(kinds, _loaded(module, path))
-    error = _of_its_class(head, kinds)
-    error = _made(head, kinds) if error is None else error
+        _add_base(kinds, _loaded(module, path))
+    error = _with_original_class(head, kinds)
+    error = _with_synthetic_class(head, kinds) if error is None else error
     while kinds and not _is_usable(error):
-        # A class that cannot be without what its constructor makes: its bases may.
+        # The class needs state from its constructor, so fall back to its bases.
         bases = [base for kind in kinds for base in kind.__bases__]
         kinds = []
         for base in bases:
-            _add(kinds, base)
-        error = _made(head, kinds)
+            _add_base(kinds, base)
+        error = _with_synthetic_class(head, kinds)
     vars(error).pop(JUDGED, None)
     if vars(error).get("exceptions", ()) is None:
-        # Sentry goes through them, and drops the event where it cannot.
-        vars(error)["exceptions"] = tuple(rebuilt({**one, "detail": ""}) for one in head.get("inner", ()))
+        # Sentry iterates over this attribute, and drops the event if it is None.
+        vars(error)["exceptions"] = tuple(rebuilt({**leaf, "detail": ""}) for leaf in head.get("inner", ()))
     if wait := head.get("wait"):
         vars(error)[JUDGED] = wait if wait in ("failed", "attempts") else float(wait)
     vars(error)["streammesh_detail"] = detail = head["detail"]
     cause = rebuilt({**head["cause"], "detail": detail}) if head.get("cause") else InItsProcess(f"\n{detail}")
     BaseException.__setattr__(error, "__cause__", cause)
-    # Workers of an earlier release send none.
+    # Workers of older releases send no frames.
     BaseException.with_traceback(error, _traceback(head.get("frames", ())))
     return error
 
 
-def _of_its_class(head: Mapping[str, Any], kinds: list[type]) -> BaseException | None:
-    """An error of the very class; None where that is not loaded, or would say something else than the original."""
+def _with_original_class(head: Mapping[str, Any], kinds: list[type]) -> BaseException | None:
+    """Instantiate the original class. Return None if it is not imported or would produce a different message."""
     with suppress(Exception):
-        if kinds[0] is _loaded(*head["kinds"][0]) and error_text(error := _filled(kinds[0], head)) == head["said"]:
+        if kinds[0] is _loaded(*head["kinds"][0]) and error_text(error := _instantiate(kinds[0], head)) == head["said"]:
             return error
     return None
 
 
-def as_its_class(word: BaseException, parts: Mapping[str, Any] | None) -> BaseException:
-    """A word to the agent, such as a Reject, as the user's subclass of which these are the ``parts``; as it is where
-    that is not loaded."""
+def as_its_class(control: BaseException, parts: Mapping[str, Any] | None) -> BaseException:
+    """Convert a control exception such as Reject to the user's subclass in ``parts``, if that is imported."""
     with suppress(Exception):
-        if parts and issubclass(kind := _loaded(*parts["kinds"][0]), _word_class(word)):
-            own = _filled(kind, parts)
-            BaseException.__setattr__(own, "args", word.args)
-            vars(own).update(vars(word))
-            if all(getattr(own, name) == value for name, value in vars(word).items()):
-                return own if _is_usable(own) else word
-    return word
+        if parts and issubclass(kind := _loaded(*parts["kinds"][0]), _control_class(control)):
+            own = _instantiate(kind, parts)
+            BaseException.__setattr__(own, "args", control.args)
+            vars(own).update(vars(control))
+            if all(getattr(own, name) == value for name, value in vars(control).items()):
+                return own if _is_usable(own) else control
+    return control
 
 
 def _is_usable(error: BaseException) -> bool:
@@ -194,48 +192,51 @@ def _is_usable(error: BaseException) -> bool:
     return True
 
 
-def _word_class(word: BaseException) -> type:
-    return next(kind for kind in type(word).__mro__ if kind.__module__ == Reject.__module__)
+def _control_class(control: BaseException) -> type:
+    return next(kind for kind in type(control).__mro__ if kind.__module__ == Reject.__module__)
 
 
 def detail_of(error: BaseException) -> str:
-    """The traceback for the record of a task. Of an error from another process it is the one from there: a run keeps
-    only its end, and that would be the frames of the agent."""
+    """Return the traceback for the task record.
+
+    For a worker's exception, use the worker's traceback. A run keeps only the tail, which would otherwise show the
+    agent's frames.
+    """
     return vars(error).get("streammesh_detail") or traceback_text(error)
 
 
-def _add(kinds: list[type], kind: Any) -> None:
-    # A coroutine lets no StopIteration go: Python makes a RuntimeError of it.
-    known = isinstance(kind, type) and issubclass(kind, Exception) and not issubclass(kind, _ENDS)
+def _add_base(kinds: list[type], kind: Any) -> None:
+    # A StopIteration raised in a coroutine would turn into a RuntimeError.
+    known = isinstance(kind, type) and issubclass(kind, Exception) and not issubclass(kind, _STOP_EXCEPTIONS)
     if known and not any(issubclass(better, kind) for better in kinds):
         kinds.append(kind)
 
 
-def _made(head: Mapping[str, Any], kinds: list[type]) -> BaseException:
-    """An error of a class that is made here, with these ``kinds`` as its bases, and says what the original said."""
-    name, said = head["name"], head["said"]
-    text = said.removeprefix(name).removeprefix(": ")
+def _with_synthetic_class(head: Mapping[str, Any], kinds: list[type]) -> BaseException:
+    """Instantiate a new class with ``kinds`` as its bases and the original's name and message."""
+    name, message = head["name"], head["said"]
+    text = message.removeprefix(name).removeprefix(": ")
     body = {
         "__str__": lambda _: text,
         "__module__": head["kinds"][0][0],
-        # A frozen dataclass would refuse what Python itself sets, such as its traceback.
+        # A frozen dataclass would reject attributes that Python sets, such as the traceback.
         "__setattr__": BaseException.__setattr__,
-        # Some logs pickle their records, and no module has this class.
+        # Some log handlers pickle records, and this class cannot be imported.
         "__reduce__": lambda _: (rebuilt, (head,)),
     }
     try:
-        return _filled(type(name, tuple(kinds) or (Exception,), body), head)
+        return _instantiate(type(name, tuple(kinds) or (Exception,), body), head)
     except Exception:
-        # An exception group, or a class with rules of its own for its subclasses.
-        return _filled(type(name, (Exception,), body), head)
+        # Exception groups and classes that restrict subclassing end up here.
+        return _instantiate(type(name, (Exception,), body), head)
 
 
-def _filled(kind: Any, head: Mapping[str, Any]) -> BaseException:
+def _instantiate(kind: Any, head: Mapping[str, Any]) -> BaseException:
     error: BaseException = kind.__new__(kind)
     vars(error).update({name: _unpacked(value) for name, value in head["attributes"].items()})
     for name, value in head["members"].items():
         with suppress(Exception):
-            # An OSError shows a file name that was set to None.
+            # Setting an OSError's filename to None would show up in its message.
             if (member := _unpacked(value)) is not None or not hasattr(error, name):
                 BaseException.__setattr__(error, name, member)
     BaseException.__setattr__(error, "args", tuple(map(_unpacked, head["args"])))

@@ -1,4 +1,4 @@
-"""The state of a worker process that a task may change for later tasks; `worker_process` looks at it after each."""
+"""Detects and restores process state that one task could leak into the next."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from concurrent.futures.thread import _threads_queues
 from contextlib import contextmanager, suppress
 
-#: Files that a work-horse needs for its end.
-SPARE = 16
-#: Limits and signals of a process that a handler may change. SIGINT and SIGTERM are set again after each task.
+#: File descriptors that an RQ work-horse needs in order to report its outcome.
+SPARE_FDS = 16
+#: SIGINT and SIGTERM are not listed, because their handlers are reinstalled after each task.
 _LIMITS = {
     name: getattr(resource, name)
     for name in (
@@ -35,13 +35,12 @@ _SIGNALS = {
     f"the handler of {name}": int(getattr(signal, name))
     for name in ("SIGALRM", "SIGCHLD", "SIGHUP", "SIGPIPE", "SIGUSR1", "SIGUSR2")
 }
-#: The names of the values that `standing` returns.
-STANDING = (*_LIMITS, *_SIGNALS, "the mask of signals", "the user", "the group")
+#: The names of the values that `process_settings` returns.
+SETTING_NAMES = (*_LIMITS, *_SIGNALS, "the mask of signals", "the user", "the group")
 
 
-def standing() -> list[object]:
-    """The settings that a task can change for later tasks, if they are cheap to read: some microseconds, before and
-    after each task."""
+def process_settings() -> list[object]:
+    """Return the process settings that a task could change and that take only microseconds to read."""
     return [
         *map(resource.getrlimit, _LIMITS.values()),
         *map(signal.getsignal, _SIGNALS.values()),
@@ -52,13 +51,13 @@ def standing() -> list[object]:
 
 
 def busy_threads() -> set[threading.Thread]:
-    """Threads that keep the process from ending. Not daemons, nor the threads of an executor: they wait for work, or
-    belong to a library."""
-    return {one for one in threading.enumerate() if not one.daemon and one not in _threads_queues}
+    """Return the threads that would block exit. Executor threads are excluded, as they are idle or owned by a "
+    "library."""
+    return {thread for thread in threading.enumerate() if not thread.daemon and thread not in _threads_queues}
 
 
 def many_files_open() -> bool:
-    """Whether half the numbers of files that the process may have are taken: a new file gets the lowest free one."""
+    """Return whether half of the allowed descriptors are in use, judging by the lowest free number."""
     try:
         lowest = os.dup(0)
     except OSError:
@@ -68,7 +67,7 @@ def many_files_open() -> bool:
 
 
 def stop_timers() -> None:
-    """Stop the timers that a task has left: each would end the process. That of SIGALRM has other users as well."""
+    """Stop leftover timers that would kill the process. The caller handles SIGALRM, which has other users."""
     for timer in (signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
         signal.setitimer(timer, 0)
     faulthandler.cancel_dump_traceback_later()
@@ -76,9 +75,9 @@ def stop_timers() -> None:
 
 @contextmanager
 def sparing_files() -> Iterator[None]:
-    """The block may open SPARE files fewer: if it leaves all others open, its outcome can still be sent."""
+    """Lower the descriptor limit during the block, so that the outcome can be sent even if the block leaks the rest."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (soft - SPARE if soft > 4 * SPARE else soft, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft - SPARE_FDS if soft > 4 * SPARE_FDS else soft, hard))
     try:
         yield
     finally:
@@ -87,31 +86,29 @@ def sparing_files() -> Iterator[None]:
             resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, now), hard))
 
 
-class Surroundings:
-    """Settings of the interpreter as they are when it is made: the environment, the import path, how deep calls may go,
-    the default timeout of sockets, the collector, the level under which nothing is logged.
+class InterpreterState:
+    """A snapshot of the environment, import path, recursion limit, socket timeout, garbage collector and logging.
 
-    Libraries that a task imports add to the first three, and later tasks need that too: so there only what is missing
-    is put back.
+    Libraries extend the first three on import, and later tasks depend on that. So additions to those are kept.
     """
 
     def __init__(self) -> None:
-        self.variables, self.path, self.depth = dict(os.environ), [*sys.path], sys.getrecursionlimit()
-        self.patience, self.collects, self.silent = (
+        self.variables, self.path, self.recursion_limit = dict(os.environ), [*sys.path], sys.getrecursionlimit()
+        self.socket_timeout, self.gc_enabled, self.disabled_log_level = (
             socket.getdefaulttimeout(),
             gc.isenabled(),
             logging.root.manager.disable,
         )
 
-    def put_back(self) -> None:
-        """Restore what a task has taken away."""
+    def restore(self) -> None:
+        """Undo a task's changes."""
         for name in self.variables.keys() - os.environ.keys():
             os.environ[name] = self.variables[name]
-        if any(one not in sys.path for one in self.path):
-            sys.path[:] = [*self.path, *(one for one in sys.path if one not in self.path)]
-        if sys.getrecursionlimit() < self.depth:
-            sys.setrecursionlimit(self.depth)
-        socket.setdefaulttimeout(self.patience)
-        (gc.enable if self.collects else gc.disable)()
-        if logging.root.manager.disable != self.silent:
-            logging.disable(self.silent)
+        if any(entry not in sys.path for entry in self.path):
+            sys.path[:] = [*self.path, *(entry for entry in sys.path if entry not in self.path)]
+        if sys.getrecursionlimit() < self.recursion_limit:
+            sys.setrecursionlimit(self.recursion_limit)
+        socket.setdefaulttimeout(self.socket_timeout)
+        (gc.enable if self.gc_enabled else gc.disable)()
+        if logging.root.manager.disable != self.disabled_log_level:
+            logging.disable(self.disabled_log_level)

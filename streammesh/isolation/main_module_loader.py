@@ -1,4 +1,4 @@
-"""Loads the agent's script in a worker process, without what stands under ``if __name__ == "__main__":``."""
+"""Loads the agent's script in a worker process without running its ``if __name__ == "__main__":`` block."""
 
 from __future__ import annotations
 
@@ -10,36 +10,37 @@ from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any
 
-#: The name under which multiprocessing loads a script, too.
-NAME = "__mp_main__"
+#: The same name that multiprocessing uses.
+MAIN_ALIAS = "__mp_main__"
 
 
 def load_script(main: Mapping[str, str]) -> ModuleType:
-    """The main module of this process from now on; ``main`` has the script's ``name`` as a module, or its ``path``.
-    Raises what the script raises."""
-    # The import of multiprocessing makes that name an alias of this process's main module: it has to happen before.
+    """Load the script by its module ``name`` or ``path``, and make it the main module. Its errors propagate."""
+    # Importing multiprocessing aliases that name to the current main module, so it must happen first.
     import multiprocessing  # noqa: F401
 
-    if sys.modules[NAME].__name__ == NAME:
-        return sys.modules[NAME]
+    if sys.modules[MAIN_ALIAS].__name__ == MAIN_ALIAS:
+        return sys.modules[MAIN_ALIAS]
     found: list[ModuleType] = []
 
     def no_globals() -> Iterator[Any]:
-        """runpy reads them when it has made the module. It returns only a copy of that, and the script's functions
-        would not see what is set on the copy."""
-        found.append(sys.modules[NAME])
+        """Capture the real module when runpy reads the initial globals.
+
+        Runpy returns only a copy of the globals, and the script's functions would not see changes to the copy.
+        """
+        found.append(sys.modules[MAIN_ALIAS])
         yield from ()
 
     given: Any = no_globals()
     if main.get("name"):
-        runpy.run_module(main["name"], given, NAME, alter_sys=True)
+        runpy.run_module(main["name"], given, MAIN_ALIAS, alter_sys=True)
     else:
-        runpy.run_path(main["path"], given, NAME)
-    module = sys.modules["__main__"] = sys.modules[NAME] = found[0]
-    for one in gc.get_objects():
-        # As in the agent. Else joblib sends only their names to its processes, which never load the script.
-        if issubclass(type(one), (type, FunctionType)):
+        runpy.run_path(main["path"], given, MAIN_ALIAS)
+    module = sys.modules["__main__"] = sys.modules[MAIN_ALIAS] = found[0]
+    for obj in gc.get_objects():
+        # Match the agent. Otherwise joblib pickles these by name, and its processes never load the script.
+        if issubclass(type(obj), (type, FunctionType)):
             with suppress(Exception):
-                if one.__module__ == NAME:
-                    one.__module__ = "__main__"
+                if obj.__module__ == MAIN_ALIAS:
+                    obj.__module__ = "__main__"
     return module

@@ -1,7 +1,7 @@
-"""Kills the worker processes of an agent that was killed, where they cannot end by themselves.
+"""Kills the worker processes that a killed agent leaves behind.
 
-A worker watches its agent from a thread, and code in C that keeps the interpreter gives that thread no turn. So one
-small shell for each agent waits for the end of a pipe, and only then becomes a Python that kills what is left.
+A worker watches its agent from a thread, which cannot run while a C extension holds the GIL. So each agent starts a
+small shell that waits for a pipe to close and then executes Python to kill the remaining workers.
 """
 
 from __future__ import annotations
@@ -13,13 +13,12 @@ from contextlib import suppress
 from streammesh.isolation.process_tree import end_marked
 from streammesh.runtime.user_forks import close_in_forks
 
-#: Signals to all processes of a service are for the agent. Idle workers get two seconds to end in order.
+#: Ignore signals sent to the whole service, and give idle workers two seconds to exit cleanly.
 _SHELL = "trap '' INT TERM HUP; read -r line; sleep 2; exec \"$@\""
 
 
 class OrphanKiller:
-    """Runs ``command`` when this process has ended without `close`. Only on Linux, where processes are found by their
-    mark, and only where there is a shell."""
+    """Runs ``command`` if this process exits without calling `close`. Requires Linux and /bin/sh."""
 
     def __init__(self, command: list[str]) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -37,12 +36,12 @@ class OrphanKiller:
                 close_in_forks(self, self._process.stdin.fileno())
 
     def close(self) -> None:
-        """End the shell: the agent has ended its workers itself."""
+        """Stop the shell, because the agent has stopped its workers itself."""
         if self._process is not None:
             with self._process:
                 self._process.kill()
 
 
 def main() -> None:
-    """Kill the processes whose mark begins with the first argument."""
+    """Kill the processes whose mark starts with the first argument."""
     end_marked(sys.argv[1])

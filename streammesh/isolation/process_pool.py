@@ -1,9 +1,8 @@
-"""Handlers with isolation="process", on the agent's side: its worker processes, their messages, and their end.
+"""The agent's side of isolation="process": a pool of worker processes.
 
-A worker does one task at a time and stays warm for the next. It has a session of its own, so that a signal to the
-agent's group does not reach it. It is connected by a socket, its messages are JSON: nothing is pickled. When a worker
-ends, or a timeout kills it, all processes that it started are killed too, only its own task fails, and a new worker
-replaces it.
+A worker runs one task at a time and is reused. It has its own session, so signals to the agent's process group do not
+reach it. Messages are JSON over a socket. When a worker exits or is killed on timeout, its child processes are killed
+too, only its own task fails, and a new worker replaces it.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from streammesh.isolation.carried_errors import as_its_class, rebuilt
 from streammesh.isolation.orphan_killer import OrphanKiller
 from streammesh.isolation.process_tree import end_marked, end_tree
 from streammesh.isolation.worker_context import described
-from streammesh.isolation.worker_process import FRAME, SIZES, UNHEARD, packed, wanted
+from streammesh.isolation.worker_process import FRAME, SIZES, SOCKET_LOST_EXIT_CODE, packed, wanted
 from streammesh.runtime.call_timeout import CallTimeout
 from streammesh.runtime.guarded_call import EXHAUSTED_RETRY_S
 from streammesh.runtime.host_exit import patched_by_gevent
@@ -45,49 +44,34 @@ from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text
 from streammesh.wire.text_checks import truncated
 
-__all__ = [
-    "LEAVE",
-    "START",
-    "STARTS",
-    "Workers",
-    "command_for",
-    "how_it_ended",
-    "log_of_the_agent",
-    "result_of_parts",
-    "unpacked",
-]
-
-
-#: Seconds that a worker may take to start and to import the handler's module; they are not the task's.
-START = 120.0
-#: How often a worker is started when it ends before it is ready, or before it has received the task.
-STARTS = 3
-#: Seconds after which a worker without work is ended.
-IDLE = 300.0
-#: Seconds after which the log names an import that a task waits for, and a worker that takes no task is killed.
-SLOW = 10.0
-#: Seconds that the workers have to end by themselves when the agent leaves, beyond the time for `atexit`.
-LEAVE = 2.0
-#: In place of an exit code that the kernel tells nobody.
-UNTOLD = 1 << 16
-#: The options of this interpreter, such as -O and -W, as multiprocessing passes them on.
+#: The time for a worker to start and import the handler's module. It does not count toward the task's timeout.
+START_TIMEOUT_S = 120.0
+#: The number of tries when a worker exits before it is ready or before it receives the task.
+MAX_STARTS = 3
+IDLE_TIMEOUT_S = 300.0
+#: After this long, a slow import is logged, and a worker that has not accepted its task is killed.
+SLOW_WORKER_S = 10.0
+#: The time for workers to exit at shutdown, in addition to the grace period for `atexit`.
+EXIT_TIMEOUT_S = 2.0
+#: Stands in for an exit code that the kernel has discarded.
+UNKNOWN_EXIT_CODE = 1 << 16
+#: This interpreter's options, such as -O and -W, as multiprocessing passes them on.
 _flags: Callable[[], list[str]] = vars(subprocess)["_args_from_interpreter_flags"]
-#: Seconds to wait after a worker's end for the end of its socket, and the other way round.
-GAP = 0.5
+#: How long to wait for a worker's socket to close after its exit, or the reverse.
+EXIT_SETTLE_S = 0.5
 
 _log = logging.getLogger("streammesh.agent")
 
-_SENT = frozenset({-signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP})
+_TERMINATION_CODES = frozenset({-signal.SIGTERM, -signal.SIGINT, -signal.SIGHUP})
 _CRASHES = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGABRT, signal.SIGSYS})
 
 
-#: The reason of an Unfit: there may be other code on the disk than when this agent began.
+#: The Unfit reason when a worker cannot load the handler, for example because the code on disk has changed.
 NOT_LOADED = "not_loaded"
 
 
 class Workers:
-    """The worker processes of the agent ``me``: one for each task that runs, and idle ones. At its end each has
-    ``grace`` seconds for its functions of `atexit`."""
+    """The worker processes of the agent ``me``. At exit, each has ``grace`` seconds for its `atexit` functions."""
 
     def __init__(self, me: str, grace: float, recycling: Recycling | None = None) -> None:
         self._me = me
@@ -96,14 +80,13 @@ class Workers:
         self._program = AgentProgram()
         self._idle: list[_Worker] = []
         self._all: set[_Worker] = set()
-        #: The beginning of the marks of all its workers.
+        #: The common prefix of its workers' marks.
         self._mark = f"streammesh-worker-{secrets.token_hex(8)}"
         self._killer: OrphanKiller | None = None
         self._log_blocks = log_of_the_agent() == 2 and sys.platform != "win32" and os.get_blocking(2)
 
     def restore_log(self) -> None:
-        """After a task in any other process: a program that was killed may have left the log non-blocking, where the
-        process could not have one of its own (see `own_pipe`)."""
+        """Make stderr blocking again. A killed child may have left it non-blocking if `own_pipe` was unavailable."""
         if self._log_blocks:
             with contextlib.suppress(OSError):
                 os.set_blocking(2, True)
@@ -119,13 +102,13 @@ class Workers:
         context: TaskContext | None = None,
         scope: Mapping[str, Any] | None = None,
     ) -> bytes:
-        """Run a task in a worker, and return its result as JSON; ``begun`` is called when the handler's function is
-        about to run, and ``begun(seconds)`` where it needs a process anew, for so long at most. ``context`` is for a
-        handler that takes one, or yields: it gets the chunks and the progress.
+        """Run a task in a worker and return its result as JSON.
 
-        Raises the handler's exception (a class of the same name and kind), Unfit, ConfigError when the function cannot
-        be loaded there, WorkerDied. When it is cancelled, it kills the worker and all processes that the worker started
-        before it raises.
+        ``begun()`` is called just before the handler runs. ``begun(seconds)`` extends the timeout while a replacement
+        process starts. ``context``, if given, receives the chunks and progress reports.
+
+        Raises the handler's rebuilt exception, Unfit, ConfigError or WorkerDied. On cancellation, the worker and its
+        child processes are killed first.
         """
         key = f"{handler.capability} {place(handler.function)}"
         order = {"do": "run", "key": key, "task": task, "failures": failures, "elapsed": elapsed}
@@ -133,31 +116,31 @@ class Workers:
             order["scope"] = scope
         if context is not None:
             order["context"] = described(context)
-        fresh = given = False
-        for again in reversed(range(STARTS)):
+        fresh = emitted = False
+        for again in reversed(range(MAX_STARTS)):
             worker = await self._ready(handler, key, fresh=fresh)
             try:
                 await worker.begin(order, payload.encode())
                 begun()
                 head, body = await worker.receive()
                 while context is not None and head["end"] in ("chunk", "progress", "spent"):
-                    given = True
+                    emitted = True
                     if head["end"] == "progress":
                         context.report(context, json.loads(body))
                     elif head["end"] == "spent":
                         context.spend(*json.loads(body))
                     else:
                         context.chunks.give(context, body)
-                        # Meanwhile the handler waits, as soon as the socket is full.
+                        # Backpressure: the handler blocks once the socket buffer is full.
                         await context.drain()
                     head, body = await worker.receive()
-            except _Gone as gone:
-                # A thread that an earlier task has left there may have ended it: the task starts again, once, where
-                # there is none, unless somebody has seen a part of its result.
-                fresh = gone.begun and worker.is_shared(handler) and not fresh and not given
-                self._lost(task, handler, gone, again=bool(again) and (fresh or not gone.begun))
-                # The start of the next process is not its time either.
-                begun(START)
+            except _WorkerGone as gone:
+                # A thread left by an earlier task may have killed the worker. Retry once in a fresh process, unless the
+                # task has already emitted output.
+                fresh = gone.begun and worker.is_shared(handler) and not fresh and not emitted
+                self._on_worker_lost(task, handler, gone, again=bool(again) and (fresh or not gone.begun))
+                # Starting the next process does not count toward the timeout either.
+                begun(START_TIMEOUT_S)
                 continue
             except BaseException:
                 await worker.end()
@@ -173,20 +156,23 @@ class Workers:
         if head["last"]:
             worker.close()
         else:
-            self._rest(worker, head, key if handler.memory or head.get("looping") else "")
+            self._keep_idle(worker, head, key if handler.memory or head.get("looping") else "")
 
-    def _lost(self, task: str, handler: Handler, gone: _Gone, *, again: bool) -> None:
-        """The worker of a task has ended. Raises WorkerDied, unless the task begins ``again``."""
-        said = how_it_ended(gone.code, handler)
+    def _on_worker_lost(self, task: str, handler: Handler, gone: _WorkerGone, *, again: bool) -> None:
+        """Handle the death of a task's worker. Raises WorkerDied unless the task is tried ``again``."""
+        message = how_it_ended(gone.code, handler)
         if not again:
-            raise WorkerDied(said) from None
+            raise WorkerDied(message) from None
         if gone.begun:
             _log.warning(
-                "agent=%s task=%s begins once more, as an earlier one may be to blame: %s", self._me, task, said
+                "agent=%s task=%s is restarting, because an earlier task may have caused this: %s",
+                self._me,
+                task,
+                message,
             )
 
     async def _ready(self, handler: Handler, key: str, *, fresh: bool) -> _Worker:
-        """A worker that has loaded the handler; ``fresh``: one that has done no task."""
+        """Return a worker that has loaded the handler. With ``fresh``, always start a new one."""
         starts = 0
         while True:
             worker = (None if fresh else self._take_idle(key, shares=handler.memory is None)) or self._start()
@@ -195,21 +181,21 @@ class Workers:
             warm = bool(worker.loaded)
             starts += not warm
             try:
-                async with asyncio.timeout(START):
+                async with asyncio.timeout(START_TIMEOUT_S):
                     await worker.load(handler, key)
-            except _Gone as gone:
-                # An earlier task has ended it; or a signal to all processes of a service, before it could ignore it.
-                if warm or (gone.code in _SENT and starts < STARTS):
+            except _WorkerGone as gone:
+                # An earlier task killed it, or a service-wide signal arrived before it could ignore signals.
+                if warm or (gone.code in _TERMINATION_CODES and starts < MAX_STARTS):
                     continue
-                said = how_it_ended(gone.code, handler).replace("did this task", "loaded the handler")
+                message = how_it_ended(gone.code, handler).replace("running this task", "loading the handler")
                 if gone.code == 1 and not worker.started:
-                    said = "its process could not start (the agent's log says why); after an upgrade, restart the agent"
-                raise WorkerDied(said) from None
+                    message = "its process could not start (see the agent's log); after an upgrade, restart the agent"
+                raise WorkerDied(message) from None
             except TimeoutError:
                 await worker.end()
                 where = place(handler.function)
                 raise ConfigError(
-                    f"its process did not load {where} within {START:.0f} s; see what its import waits for"
+                    f"its process did not load {where} within {START_TIMEOUT_S:.0f} s; check what blocks the import"
                 ) from None
             except BaseException:
                 await worker.end()
@@ -217,9 +203,9 @@ class Workers:
             return worker
 
     def _take_idle(self, key: str, *, shares: bool) -> _Worker | None:
-        """The warmest one that is kept for this handler; else, if it ``shares``, the warmest one that is for all."""
+        """Take the most recently used worker reserved for this handler or, if it ``shares``, an unreserved one."""
         for only in (key, "") if shares else (key,):
-            for worker in reversed([one for one in self._idle if one.only == only]):
+            for worker in reversed([idle for idle in self._idle if idle.only == only]):
                 self._idle.remove(worker)
                 if worker.alive:
                     return worker
@@ -227,12 +213,13 @@ class Workers:
         return None
 
     def _start(self) -> _Worker:
-        """A new worker. Raises Refuse where this machine or process has no room for one: others may. Raises
-        ConfigError under gevent."""
+        """Start a worker. Raises Refuse if resources are exhausted, so another agent can try, and ConfigError under
+        gevent.
+        """
         if patched_by_gevent("threading"):
             raise ConfigError(
-                'isolation="process" needs threads, and gevent has patched them; call monkey.patch_all() in the web '
-                "server alone, not in a module that the agent imports"
+                'isolation="process" needs threads, and gevent has patched them; call monkey.patch_all() only in the '
+                "web server, not in a module that the agent imports"
             )
         self._killer = self._killer or OrphanKiller(command_for("streammesh.isolation.orphan_killer", self._mark))
         try:
@@ -245,44 +232,44 @@ class Workers:
         worker.ended.add_done_callback(lambda _: self._all.discard(worker))
         return worker
 
-    def _rest(self, worker: _Worker, head: Mapping[str, Any], only: str) -> None:
-        """Keep it for the next task; ``head`` says what tasks have left there."""
+    def _keep_idle(self, worker: _Worker, head: Mapping[str, Any], only: str) -> None:
+        """Return a worker to the idle list. ``head`` reports the threads and timers that tasks left in it."""
         worker.threads, worker.timers, worker.only = head["threads"], head.get("timers", False), only
         self._idle.append(worker)
-        worker.rests = asyncio.get_running_loop().time()
-        if not worker.looked_after:
-            worker.looked_after = True
-            self._look_after(worker)
+        worker.idle_since = asyncio.get_running_loop().time()
+        if not worker.has_idle_timer:
+            worker.has_idle_timer = True
+            self._expire_if_idle(worker)
 
-    def _look_after(self, worker: _Worker) -> None:
-        """End it when it has been idle for IDLE seconds. One timer for each worker, not for each task."""
+    def _expire_if_idle(self, worker: _Worker) -> None:
+        """Close a worker that has been idle for too long. This uses one timer per worker, not one per task."""
         loop = asyncio.get_running_loop()
-        left = worker.rests + IDLE - loop.time()
-        if worker in self._idle and left <= 0:
+        remaining = worker.idle_since + IDLE_TIMEOUT_S - loop.time()
+        if worker in self._idle and remaining <= 0:
             self._idle.remove(worker)
             worker.close()
         elif worker.alive:
-            loop.call_later(max(left, 1.0), self._look_after, worker)
+            loop.call_later(max(remaining, 1.0), self._expire_if_idle, worker)
 
     async def close(self) -> None:
-        """End the workers and the processes that they started; they get a moment to end by themselves."""
-        # An idle one that has died is not among all any more, and its socket is still open.
+        """Ask all workers to exit, and kill those that take too long, with their child processes."""
+        # An idle worker that died is no longer in `_all`, but its socket is still open.
         workers = list({*self._all, *self._idle})
         self._idle.clear()
         for worker in workers:
             worker.close()
         if workers:
-            _, going = await asyncio.wait([worker.ended for worker in workers], timeout=self._grace + LEAVE)
-            if going:
-                _log.warning("agent=%s %d worker processes did not end in time, and are killed", self._me, len(going))
-            # A process that cannot be killed (it waits for a dead disk, say) does not delay the agent.
-            await asyncio.wait([unlisted(worker.end()) for worker in workers], timeout=LEAVE)
+            _, running = await asyncio.wait([worker.ended for worker in workers], timeout=self._grace + EXIT_TIMEOUT_S)
+            if running:
+                _log.warning("agent=%s killing %d worker processes that did not exit in time", self._me, len(running))
+            # Do not wait indefinitely for a process that cannot be killed, such as one blocked on a dead disk.
+            await asyncio.wait([unlisted(worker.end()) for worker in workers], timeout=EXIT_TIMEOUT_S)
         if self._killer is not None:
             self._killer.close()
 
 
-class _Gone(Exception):
-    """The worker has ended, or its socket; ``code`` as `subprocess.Popen.returncode`, None for the socket alone."""
+class _WorkerGone(Exception):
+    """The worker exited or closed its socket. ``code`` is its `Popen.returncode`, or None if it is still running."""
 
     def __init__(self, code: int | None, *, begun: bool) -> None:
         super().__init__()
@@ -290,19 +277,19 @@ class _Gone(Exception):
 
 
 class _Worker:
-    """One worker process; it and its child programs are found by ``mark``."""
+    """One worker process. ``mark`` identifies it and its child processes."""
 
     def __init__(self, me: str, mark: str, grace: float, program: AgentProgram, recycling: Recycling) -> None:
         self._recycling = recycling
         self._program = program
         self.loaded: set[str] = set()
-        #: Idle since then, by the loop's clock.
-        self.rests = 0.0
-        self.looked_after = self.started = False
-        #: Whether its tasks have left threads, and timers on its loop.
+        #: By the event loop's clock.
+        self.idle_since = 0.0
+        self.has_idle_timer = self.started = False
+        #: Whether earlier tasks left threads, or timers on its event loop.
         self.threads = self.timers = False
-        #: The one handler that it is kept for: what others keep would count for its limit of memory; or it has left
-        #: a loop running, as the sync client of Playwright does, and no other could begin one.
+        #: The handler that this worker is reserved for, if any. Other handlers' data would count toward its memory
+        #: limit, or it has left an event loop running, as Playwright's sync client does.
         self.only = ""
         self._me = me
         self._loop = asyncio.get_running_loop()
@@ -313,12 +300,12 @@ class _Worker:
         self._reader: asyncio.StreamReader | None = None
         self._writer: asyncio.StreamWriter | None = None
         self._begun = False
-        #: Done with the exit code when the worker, and all processes that it started, have ended.
+        #: Resolves to the exit code once the worker and its child processes have exited.
         self.ended: asyncio.Future[int] = self._loop.create_future()
         ours, theirs = socket.socketpair()
         # The application may have called `socket.setdefaulttimeout`.
         theirs.settimeout(None)
-        self._line = ours
+        self._socket = ours
         close_in_forks(self, ours.fileno())
         with theirs:
             self._process = subprocess.Popen(
@@ -330,30 +317,30 @@ class _Worker:
                 start_new_session=True,
                 cwd=program.folder,
             )
-        threading.Thread(target=self._see_off, name=f"{me} worker", daemon=True).start()
+        threading.Thread(target=self._reap, name=f"{me} worker", daemon=True).start()
 
     def is_shared(self, handler: Handler) -> bool:
-        """Whether code of earlier tasks runs beside that of ``handler``; timers do only beside an ``async def``."""
+        """Return whether leftovers of earlier tasks run alongside ``handler``. Timers affect only coroutines."""
         return self.threads or (self.timers and handler.asynchronous)
 
     @property
     def alive(self) -> bool:
-        """Whether it can take a task, as far as the agent knows."""
+        """Whether the worker can take a task, as far as the agent knows."""
         return not self.ended.done() and not (self._reader and self._reader.at_eof())
 
     async def load(self, handler: Handler, key: str) -> None:
-        """Let the worker load the handler; the first time, set the worker up before. Raises ConfigError."""
+        """Initialize the worker if necessary, and have it load the handler. Raises Unfit."""
         if self._reader is None:
-            self._reader, self._writer = await asyncio.open_unix_connection(sock=self._line)
+            self._reader, self._writer = await asyncio.open_unix_connection(sock=self._socket)
             await self.receive()
             self._begun, self.started = False, True
             begin = {"do": "begin", "agent": self._me, "grace": self._grace, **self._program.surroundings()}
             begin["recycling"] = [self._recycling.max_tasks, self._recycling.max_memory_bytes]
             await self.send(begin)
         await self.send({"do": "load", **wanted(handler)})
-        said = "agent=%s a task of %s waits: its process has been importing %s for %.0f s"
+        message = "agent=%s a task of %s is waiting: its process has been importing %s for %.0f s"
         slow = self._loop.call_later(
-            SLOW, _log.warning, said, self._me, handler.capability, place(handler.function), SLOW
+            SLOW_WORKER_S, _log.warning, message, self._me, handler.capability, place(handler.function), SLOW_WORKER_S
         )
         try:
             head, _ = await self.receive()
@@ -365,14 +352,18 @@ class _Worker:
         self.loaded.add(key)
 
     async def begin(self, order: Mapping[str, Any], payload: bytes) -> None:
-        """Give it a task, and wait until it has begun. Raises _Gone; it is killed where it does not answer, as when a
-        thread that an earlier task has left holds the interpreter."""
+        """Send a task and wait until the worker starts it. Raises _WorkerGone.
+
+        A worker that does not respond is killed. A leftover thread may be holding its GIL.
+        """
 
         def kill() -> None:
-            _log.warning("agent=%s a worker process has taken no task for %.0f s, and is killed", self._me, SLOW)
+            _log.warning(
+                "agent=%s killing a worker process that has not accepted its task for %.0f s", self._me, SLOW_WORKER_S
+            )
             self._signal(signal.SIGKILL)
 
-        timer = CallTimeout(self._loop, SLOW + GAP, kill)
+        timer = CallTimeout(self._loop, SLOW_WORKER_S + EXIT_SETTLE_S, kill)
         try:
             await self.send(order, payload)
             await self.receive()
@@ -387,36 +378,36 @@ class _Worker:
             await self._writer.drain()
 
     async def receive(self) -> tuple[dict[str, Any], bytes]:
-        """The next frame. Raises _Gone."""
+        """Read the next frame. Raises _WorkerGone."""
         assert self._reader is not None
         try:
-            word, head, body = SIZES.unpack(await self._reader.readexactly(SIZES.size))
-            if word != FRAME:
+            magic, head, body = SIZES.unpack(await self._reader.readexactly(SIZES.size))
+            if magic != FRAME:
                 await self.end()
-                raise _Gone(UNHEARD, begun=True)
+                raise _WorkerGone(SOCKET_LOST_EXIT_CODE, begun=True)
             text = await self._reader.readexactly(head)
             rest = await self._reader.readexactly(body) if body else b""
         except (OSError, asyncio.IncompleteReadError):
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(asyncio.shield(self.ended), GAP)
+                await asyncio.wait_for(asyncio.shield(self.ended), EXIT_SETTLE_S)
             code = self.ended.result() if self.ended.done() else None
             await self.end()
-            raise _Gone(code, begun=self._begun) from None
+            raise _WorkerGone(code, begun=self._begun) from None
         self._begun = True
         frame: dict[str, Any] = json.loads(text)
         return frame, rest
 
     def close(self) -> None:
-        """Let it end by itself."""
+        """Close the socket, which tells the worker to exit."""
         if self._writer is not None:
             self._writer.close()
         else:
-            self._line.close()
+            self._socket.close()
 
     async def end(self) -> None:
-        """Kill it; returns when the worker, and all processes that it started, have ended."""
+        """Kill the worker, and wait until it and its child processes have exited."""
         if not self.ended.done():
-            # It stands still while its children are found: nothing tells whose they are when it has ended.
+            # Freeze the worker while its children are collected. Once it exits, they cannot be traced to it.
             self._signal(signal.SIGSTOP)
             try:
                 threading.Thread(target=self._kill, name=f"{self._me} worker", daemon=True).start()
@@ -434,34 +425,33 @@ class _Worker:
             if not self._reaped:
                 os.kill(self._process.pid, number)
 
-    def _see_off(self) -> None:
-        """In a thread: wait for its end, then kill the processes that it has left. Until it is reaped, no other group
-        gets its number."""
-        pid, untold = self._process.pid, False
+    def _reap(self) -> None:
+        """Wait in a thread for the worker to exit, and kill its children before reaping frees its process group ID."""
+        pid, reaped_by_kernel = self._process.pid, False
         if hasattr(os, "waitid"):
             try:
                 os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
             except ChildProcessError:
-                # The application ignores SIGCHLD: the kernel has reaped it.
-                untold = True
+                # The application ignores SIGCHLD, so the kernel has already reaped it.
+                reaped_by_kernel = True
             end_tree(pid, self._mark)
         with self._lock:
             code = self._process.wait()
             self._reaped = True
-        code = UNTOLD if untold else code
+        code = UNKNOWN_EXIT_CODE if reaped_by_kernel else code
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._off, code)
+            self._loop.call_soon_threadsafe(self._on_exit, code)
 
-    def _off(self, code: int) -> None:
+    def _on_exit(self, code: int) -> None:
         if not self.ended.done():
             self.ended.set_result(code)
         if self._writer is not None:
-            # A fork of it may keep the socket open; data that it wrote before its end is read first.
-            self._loop.call_later(GAP, self._writer.transport.abort)
+            # A fork of the worker may keep the socket open. Allow time to read what was already written.
+            self._loop.call_later(EXIT_SETTLE_S, self._writer.transport.abort)
 
 
 def unpacked(head: Mapping[str, Any], body: bytes) -> bytes:
-    """The result in a worker's last message about a task. Raises the handler's exception, and Unfit."""
+    """Return the result in a worker's final message about a task. Raises the handler's exception or Unfit."""
     match head["end"]:
         case "done":
             return body
@@ -471,10 +461,10 @@ def unpacked(head: Mapping[str, Any], body: bytes) -> bytes:
             raise Unfit(head["said"], head["reason"]) from (rebuilt(head["cause"]) if head.get("cause") else None)
         case "raised":
             raise rebuilt(head)
-    raise as_its_class(_word(head), head.get("own"))
+    raise as_its_class(_control_exception(head), head.get("own"))
 
 
-def _word(head: Mapping[str, Any]) -> BaseException:
+def _control_exception(head: Mapping[str, Any]) -> BaseException:
     match head["end"]:
         case "reject":
             own: type[Reject] = type(head["name"], (Reject,), {}) if head["name"] else Reject
@@ -489,7 +479,7 @@ def _word(head: Mapping[str, Any]) -> BaseException:
 
 
 def result_of_parts(handler: Handler, parts: bytes) -> bytes:
-    """The result, as JSON, that the handler makes of the parts that its process has yielded. Raises Unfit."""
+    """Combine the chunks that a worker yielded into the serialized result. Raises Unfit."""
     try:
         return codec.encode(made_of(handler, codec.decode(parts, limit=PARTS)), what="result")
     except PayloadError as error:
@@ -497,47 +487,45 @@ def result_of_parts(handler: Handler, parts: bytes) -> bytes:
 
 
 def command_for(module: str, *args: str) -> list[str]:
-    """The command that calls ``main`` of one of our modules in a Python like this one. It imports nothing from the
-    current folder, where a file may have the name of a standard module."""
+    """Return the command that runs a module's ``main`` in this interpreter.
+
+    The working directory is kept off the import path, because its files could shadow standard modules.
+    """
     boot = f"import sys; sys.path.append(sys.argv.pop()); from {module} import main; main()"
     return [sys.executable, *_flags(), "-P", "-c", boot, *args, str(Path(__file__).parents[2])]
 
 
 def how_it_ended(code: int | None, handler: Handler) -> str:
-    """A text that says how the process of a handler ended in the middle of a task, and where to look."""
-    if code is None or code == UNHEARD:
-        return (
-            "its process closed the socket to the agent, or wrote to it, while it did this task; use and close only "
-            "files that you have opened"
-        )
-    if code == UNTOLD:
-        return (
-            "its process ended while it did this task; how is unknown, since the application ignores SIGCHLD: it was "
-            "killed, or something called os._exit"
-        )
+    """Explain how a handler's process exited during a task, and what to check."""
+    if code is None or code == SOCKET_LOST_EXIT_CODE:
+        return "its process closed the socket to the agent, or wrote to it, while running this task; use and close only file descriptors that you opened"
+    if code == UNKNOWN_EXIT_CODE:
+        return "its process ended while running this task; the cause is unknown because the application ignores SIGCHLD: it was killed, or something called os._exit"
     if code >= 0:
-        said = f"its process ended with exit code {code} while it did this task"
+        message = f"its process ended with exit code {code} while running this task"
         if handler.memory is not None:
             return (
-                f"{said}: it may have reached the memory limit of {handler.capability}, {handler.memory} bytes: "
-                "raise memory=; else something called os._exit, or exit in native code"
+                f"{message}: it may have reached the memory limit of {handler.capability}, {handler.memory} bytes: "
+                "raise memory=; otherwise something called os._exit, or exit in native code"
             )
-        return f"{said}: something called os._exit, or exit in native code; raise an error instead"
+        return f"{message}: something called os._exit, or exit in native code; raise an error instead"
     number = -code
     name = signal.Signals(number).name if number in set(signal.Signals) else "a signal"
-    said = f"its process was killed by {name} (signal {number}) while it did this task"
+    message = f"its process was killed by {name} (signal {number}) while running this task"
     if number == signal.SIGKILL:
-        said += "; the kernel does that when memory runs out (see dmesg, or the limit of the container)"
+        message += "; the kernel does that when memory runs out (check dmesg and the container's memory limit)"
     elif number in _CRASHES:
-        said += ", as by a crash in native code; its Python stack is in the agent's log"
+        message += ", probably by a crash in native code; its Python stack is in the agent's log"
     if handler.memory is not None and number in (signal.SIGKILL, *_CRASHES):
-        said += f"; the memory limit of {handler.capability} is {handler.memory} bytes"
-    return said
+        message += f"; the memory limit of {handler.capability} is {handler.memory} bytes"
+    return message
 
 
 def log_of_the_agent() -> int:
-    """The file for a handler's output: the agent's own stderr. In a program that was started without one, a
-    connection may have its number: Python lets no child inherit those."""
+    """Return the descriptor for a worker's output: the agent's stderr, or DEVNULL if it has none.
+
+    Without stderr, a socket may have descriptor 2. Python marks those as not inheritable.
+    """
     try:
         return 2 if os.get_inheritable(2) else subprocess.DEVNULL
     except OSError:

@@ -1,4 +1,4 @@
-"""The TaskContext of a handler in a process of its own: chunks and progress go to the agent, which writes them."""
+"""The TaskContext in a worker process, which sends chunks and progress to the agent."""
 
 from __future__ import annotations
 
@@ -20,33 +20,33 @@ Send = Callable[[socket.socket, Mapping[str, Any], bytes], None]
 
 
 class Outlet:
-    """Takes the chunks and the progress of one task to the agent, until the task has ended."""
+    """Sends one task's chunks, progress and token usage to the agent."""
 
-    def __init__(self, line: socket.socket, send: Send) -> None:
-        self._line = line
+    def __init__(self, connection: socket.socket, send: Send) -> None:
+        self._socket = connection
         self._send = send
-        #: Threads of the handler may give out chunks side by side, and a thread that it has left behind after its end.
+        #: The handler's threads may emit concurrently, even after the task has ended.
         self._lock = threading.Lock()
         self._open = True
 
     def give(self, context: TaskContext, chunk: bytes) -> None:
-        """Send a chunk; it waits where the agent takes no more for now."""
+        """Send a chunk, blocking while the agent applies backpressure."""
         context.emitted += 1
         self._put("chunk", chunk)
 
     async def drain(self, context: TaskContext) -> None:
-        """`give` has waited already."""
+        """Return immediately, because `give` already blocks."""
 
     def spend(self, context: TaskContext, limit: str, tokens: float) -> None:
-        """Send the tokens."""
+        """Send token usage."""
         self._put("spent", codec.encode([limit, tokens]))
 
     def report(self, context: TaskContext, value: Any) -> None:
-        """Send the progress."""
+        """Send a progress report."""
         try:
             body = codec.encode(value, what="progress")
         except BaseException as error:
-            # Also errors of the user's code, which may run while a value is encoded.
+            # Encoding the value can run user code, which may raise anything.
             _log.warning("task=%s progress not written: %s", context.id, error_text(error))
             return
         self._put("progress", body)
@@ -56,31 +56,31 @@ class Outlet:
             if not self._open:
                 return
             try:
-                self._send(self._line, {"end": kind}, body)
+                self._send(self._socket, {"end": kind}, body)
             except OSError:
                 raise ConfigError(
-                    "the agent cannot be reached from here: call ctx.emit and ctx.progress in the process of the "
-                    "handler, not in a fork of it"
+                    "the agent cannot be reached from here: call ctx.emit and ctx.progress in the handler's process, "
+                    "not in a fork of it"
                 ) from None
 
     def close(self) -> None:
-        """The task has ended: nothing more is sent for it."""
+        """Discard anything that is sent after the task has ended."""
         with self._lock:
             self._open = False
 
 
-class _Nowhere:
-    """Stands for the mesh, to which a process of a handler has no connection."""
+class _NoMesh:
+    """Replaces ``ctx.mesh``, because a worker process has no connection to the mesh."""
 
     def __getattr__(self, name: str) -> Any:
         raise ConfigError(
-            f"ctx.mesh.{name}: a handler with isolation='process' has no connection to the mesh; let the agent's "
-            "process do that, or open one with streammesh.sync.Mesh.connect()"
+            f"ctx.mesh.{name}: a handler with isolation='process' has no connection to the mesh; open one with "
+            "streammesh.sync.Mesh.connect(), or make the call in the agent's process"
         )
 
 
 def described(context: TaskContext) -> dict[str, Any]:
-    """The fields of a context that travel to the process."""
+    """Return the context fields that are sent to a worker."""
     return {
         "capability": context.capability,
         "attempt": context.attempt,
@@ -92,22 +92,22 @@ def described(context: TaskContext) -> dict[str, Any]:
     }
 
 
-def rebuilt(said: Mapping[str, Any], id: str, failures: int, agent: str, outlet: Outlet) -> TaskContext:
-    """The context in the process."""
-    line = Lineage(said["correlation"], id, agent=agent)
+def rebuilt(fields: Mapping[str, Any], id: str, failures: int, agent: str, outlet: Outlet) -> TaskContext:
+    """Build the worker's context from the fields that `described` returned."""
+    line = Lineage(fields["correlation"], id, agent=agent)
     return TaskContext(
         id,
-        said["capability"],
-        said["attempt"],
+        fields["capability"],
+        fields["attempt"],
         failures,
-        said["headers"],
-        said["deadline"],
-        said["correlation"],
-        cast(Any, _Nowhere()),
+        fields["headers"],
+        fields["deadline"],
+        fields["correlation"],
+        cast(Any, _NoMesh()),
         cast(Any, AtOnce()),
         outlet.report,
         outlet,
         line,
-        said["key"],
-        said["deaths"],
+        fields["key"],
+        fields["deaths"],
     )

@@ -1,5 +1,7 @@
-"""The event loop of a worker process. It stays from task to task: a client at the top of a module has connections that
-belong to it, a cache has timers there, and an open ``asynccontextmanager`` its generator."""
+"""The event loop of a worker process.
+
+It persists between tasks, because module-level clients, caches and open async context managers are bound to it.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ from weakref import WeakSet
 
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S
 
-#: The async generators that have outlived a task.
+#: Async generators that have already survived a task.
 _kept: WeakSet[Any] = WeakSet()
 
 
@@ -38,15 +40,18 @@ def _close(loop: Any) -> None:
 
 
 class _InUse:
-    """Within it the loop is the current one, and has threads; these have a moment to end afterwards. It is no
-    generator: Python would set the traceback of an error that leaves it, and a frozen dataclass refuses that."""
+    """Makes the loop current and gives it a thread pool, which is shut down on exit.
+
+    This is not a `contextmanager`, which would set the traceback of a propagating error. Frozen dataclass exceptions
+    reject that.
+    """
 
     def __init__(self, loop: Any) -> None:
         self._loop = loop
         self._threads = ThreadPoolExecutor(thread_name_prefix="asyncio")
 
     def __enter__(self) -> None:
-        # The module may have left one running, as the sync client of Playwright does.
+        # The module may have left a loop running, as Playwright's sync client does.
         self._other = asyncio._get_running_loop()
         asyncio._set_running_loop(None)
         self._loop.set_default_executor(self._threads)
@@ -59,12 +64,11 @@ class _InUse:
 
 
 def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
-    """As `asyncio.run`, which would also wait for every task and thread that the handler has left behind. They have a
-    moment to end; a thread that goes on after that is found by `busy_threads`."""
+    """Work like `asyncio.run`, but wait only briefly for leftover tasks and threads. `busy_threads` finds the rest."""
     loop = _loop()
     with _InUse(loop):
         try:
-            # Timers that became due between two tasks: the handler finds the state that they leave.
+            # Run timers that became due between tasks before the handler starts.
             loop.run_until_complete(asyncio.sleep(0))
             return loop.run_until_complete(work)
         finally:
@@ -81,34 +85,44 @@ def _clear_or_close(loop: Any) -> None:
 
 
 def is_loop_lost() -> bool:
-    """Whether a handler has left the loop in a state of no use: clients at the top of modules are lost with it."""
+    """Return whether a handler left the loop unusable, which also breaks module-level clients."""
     return bool(_loop.cache_info().currsize and _loop().is_closed())
 
 
 def close_dropped_generators() -> None:
-    """After a task, once its error is gone: close the async generators that only this error or a cycle has held. They
-    may hold a lock or a transaction, and the loop stands still until the next task."""
+    """Close async generators that were kept alive only by the task's exception or by a reference cycle.
+
+    They may hold a lock or a transaction, and the loop does not run again until the next task.
+    """
     if not _loop.cache_info().currsize or (loop := _loop()).is_closed():
         return
-    begun = [one for one in getattr(loop, "_asyncgens", ()) if one.ag_frame is not None and one not in _kept]
-    _kept.update(begun)
-    if begun:
-        del begun
+    suspended = [
+        generator
+        for generator in getattr(loop, "_asyncgens", ())
+        if generator.ag_frame is not None and generator not in _kept
+    ]
+    _kept.update(suspended)
+    if suspended:
+        del suspended
         gc.collect()
-    # Python has asked the loop to close those that were freed.
+    # Garbage collection has scheduled the freed generators for closing.
     if getattr(loop, "_ready", True):
         with _InUse(loop):
             _clear_or_close(loop)
 
 
 def has_timers() -> bool:
-    """Whether tasks have left timers, which fire beside the next one."""
-    return bool(_loop.cache_info().currsize and any(not one.cancelled() for one in getattr(_loop(), "_scheduled", ())))
+    """Return whether earlier tasks left timers that would fire during the next task."""
+    return bool(
+        _loop.cache_info().currsize and any(not timer.cancelled() for timer in getattr(_loop(), "_scheduled", ()))
+    )
 
 
 def allow_own_loop() -> None:
-    """Let `asyncio.get_event_loop()` make a loop for the next plain def, as in a fresh process: Python refuses that
-    once anybody has set one, as `asyncio.run` does. From 3.14 on it makes none."""
+    """Let `asyncio.get_event_loop()` create a loop for the next plain function, as it would in a fresh process.
+
+    Python stops doing so once a loop has been set, for example by `asyncio.run`. Python 3.14 never creates one.
+    """
     if sys.version_info < (3, 14):
         state: Any = getattr(asyncio.get_event_loop_policy(), "_local", None)
         if state is not None and (state._loop is None or state._loop.is_closed()):
@@ -116,25 +130,25 @@ def allow_own_loop() -> None:
 
 
 def _clear(loop: Any) -> bool:
-    """End what a handler has left on the loop; False where the loop is of no use for the next one."""
+    """Clean up what a handler left on the loop. Return False if the loop cannot be reused."""
     loop.set_task_factory(None)
-    # A client whose tasks are cancelled would hang on this loop.
+    # A client whose background tasks were cancelled would hang on this loop.
     if loop.run_until_complete(_end_tasks()) or asyncio.all_tasks(loop):
         return False
     loop.set_exception_handler(None)
     if not hasattr(loop, "_scheduled"):
-        # The application has chosen another loop than asyncio's own, which tells no more.
+        # Third-party loops cannot be inspected further.
         return True
     for timer in loop._scheduled:
-        if not timer.cancelled() and getattr(timer._callback, "func", None) is not _of_an_earlier_task:
-            timer._callback = partial(_of_an_earlier_task, timer._callback)
-    # Such as the socket of a server.
+        if not timer.cancelled() and getattr(timer._callback, "func", None) is not _run_leftover_timer:
+            timer._callback = partial(_run_leftover_timer, timer._callback)
+    # Look for leftover descriptors, such as a server socket.
     watched = set(loop._selector.get_map()) - {loop._ssock.fileno(), *loop._transports}
     return not (watched or loop._signal_handlers or loop._executor_shutdown_called or loop._asyncgens_shutdown_called)
 
 
-def _of_an_earlier_task(callback: Callable[..., object], *args: Any) -> None:
-    """Call the callback of a timer. It may not end the task that is at work now, by an exit or by stopping the loop."""
+def _run_leftover_timer(callback: Callable[..., object], *args: Any) -> None:
+    """Run an earlier task's timer without letting it exit the process or stop the loop."""
     loop: Any = asyncio.get_running_loop()
     stopping = loop._stopping
     try:
@@ -146,15 +160,15 @@ def _of_an_earlier_task(callback: Callable[..., object], *args: Any) -> None:
 
 
 async def _end_tasks() -> bool:
-    """Cancel the tasks that are left; True where there were any. Those that close an async generator may finish."""
+    """Cancel leftover tasks and return whether there were any. Tasks that are closing a generator may finish first."""
     if ending := {task for task in asyncio.all_tasks() if type(task.get_coro()).__name__ == "async_generator_athrow"}:
         await asyncio.wait(ending, timeout=CANCEL_TIMEOUT_S)
-    left = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in left:
+    remaining = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in remaining:
         task.cancel()
-    if left:
-        await asyncio.wait(left, timeout=CANCEL_TIMEOUT_S)
-    return bool(left)
+    if remaining:
+        await asyncio.wait(remaining, timeout=CANCEL_TIMEOUT_S)
+    return bool(remaining)
 
 
 def _end_threads(threads: ThreadPoolExecutor) -> None:

@@ -1,4 +1,4 @@
-"""The log of a worker process or work-horse: it goes to stderr where nothing else would write it."""
+"""Logging in a worker process or RQ work-horse. Records go to stderr unless the application handles them."""
 
 from __future__ import annotations
 
@@ -14,28 +14,30 @@ class _Stderr(logging.StreamHandler):  # type: ignore[type-arg]
 
 
 def log_as(agent: str, task: str) -> None:
-    """Records of the handler's loggers name the task, unless the application has set up logging itself."""
-    form = OneLine(f"%(asctime)s %(levelname)s agent={agent} task={task} %(message)s", datefmt="%H:%M:%S")
+    """Add the agent and task IDs to log records, unless the application has configured logging itself."""
+    formatter = OneLine(f"%(asctime)s %(levelname)s agent={agent} task={task} %(message)s", datefmt="%H:%M:%S")
     root = logging.getLogger()
-    apart = (one for one in [*root.manager.loggerDict.values()] if not getattr(one, "propagate", True))
-    for log in (root, *(one for one in apart if isinstance(one, logging.Logger))):
-        own = next((one for one in log.handlers if isinstance(one, _Stderr)), None)
+    non_propagating = (other for other in [*root.manager.loggerDict.values()] if not getattr(other, "propagate", True))
+    for log in (root, *(other for other in non_propagating if isinstance(other, logging.Logger))):
+        own = next((handler for handler in log.handlers if isinstance(handler, _Stderr)), None)
         unread = next(filter(_is_unread, log.handlers), None) if own is None else None
-        # Some libraries give the root a NullHandler.
-        if unread or (log is root and all(type(one) is logging.NullHandler for one in log.handlers)):
+        # Some libraries add a NullHandler to the root logger.
+        if unread or (log is root and all(type(handler) is logging.NullHandler for handler in log.handlers)):
             own = _Stderr()
             if unread:
                 own.level, own.filters = unread.level, unread.filters
             log.addHandler(own)
         if own is not None:
-            own.setFormatter(form)
+            own.setFormatter(formatter)
 
 
 def take_levels(levels: Mapping[str, int]) -> None:
-    """After an import: give its loggers, and those above them, the levels that they have in the agent. No other one is
-    made: a later import may want a class of its own for it, or switch off all that are there."""
+    """Apply the agent's log levels to the loggers that exist after an import.
+
+    No logger is created, because a later import may install a logger class or disable existing loggers.
+    """
     if "__main__" in levels:
-        # The name of a script in a worker.
+        # The main script has this name in a worker.
         levels = {"__mp_main__": levels["__main__"], **levels}
     for name in levels.keys() & logging.getLogger().manager.loggerDict.keys():
         if not (log := logging.getLogger(name)).level:
@@ -43,7 +45,7 @@ def take_levels(levels: Mapping[str, int]) -> None:
 
 
 def _is_unread(handler: logging.Handler) -> bool:
-    """Whether it is a QueueHandler without a listener here: applications start that in their main process alone."""
+    """Return whether this is a QueueHandler with no listener. Applications start listeners only in the main process."""
     queue = getattr(handler, "queue", None)
     if queue is None or not any(base.__name__ == "QueueHandler" for base in type(handler).__mro__):
         return False

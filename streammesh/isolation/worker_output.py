@@ -1,4 +1,4 @@
-"""The standard output of a worker process, that of Python and that of code in C: it goes to the agent's log."""
+"""Routes a worker's stdout and stderr, including output from C code, to the agent's log."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from typing import Any
 
 
 def own_pipe() -> None:
-    """Open the log anew, where it is a pipe, on Linux. Programs such as Node set it to non-blocking, and that holds for
-    all who have inherited it: their output would be cut off."""
+    """Reopen stderr on Linux if it is a pipe.
+
+    Programs such as Node make the pipe non-blocking for every process that shares it, which truncates their output.
+    """
     with suppress(OSError):
         if stat.S_ISFIFO(os.fstat(2).st_mode):
-            # It would wait for a reader that is gone.
+            # A blocking open would hang if the reader is gone.
             pipe = os.open("/proc/self/fd/2", os.O_WRONLY | os.O_NONBLOCK)
             os.set_blocking(pipe, True)
             for number in (1, 2):
@@ -24,8 +26,10 @@ def own_pipe() -> None:
 
 
 def write_lines() -> None:
-    """Print whole lines at once, so that those of several workers do not mix and a killed one loses none; escape
-    characters that the agent's encoding does not have."""
+    """Enable line buffering, so that workers' output does not interleave and survives a kill.
+
+    Characters that the agent's encoding lacks are escaped.
+    """
     stream: Any
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(line_buffering=True, write_through=False, errors="backslashreplace")
@@ -34,7 +38,7 @@ def write_lines() -> None:
 
 
 def flush_output() -> None:
-    """Write the last line of a task, also where it has no end."""
+    """Flush a task's output, including an unterminated last line."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()

@@ -1,14 +1,14 @@
-"""The process that runs handlers with isolation="process", one task at a time; `process_pool` is the agent's side.
+"""The worker process for isolation="process". See `process_pool` for the agent's side.
 
-It has a socket of its own to the agent, so that stdin, stdout and stderr are the handler's: stdin is empty, and all
-output and logs, of this process and of child programs, go to the agent's stderr. The retry policy is asked here, where
-the handler's error is, and the answer is sent as JSON. When the agent ends, however it does, the socket closes, and
-this process ends with all processes that it started.
+It talks to the agent over a dedicated socket, so the standard streams belong to the handler. Stdin is empty, and all
+output goes to the agent's stderr. The retry policy is evaluated here, where the original exception exists. When the
+agent exits for any reason, the socket closes, and the worker exits together with its child processes.
+
+An agent of an older release may start this module after an upgrade, so message fields may only be added.
 """
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import contextlib
 import contextvars
@@ -43,11 +43,11 @@ from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.handlers.yielded_parts import collect, collect_async, for_the_agent
 from streammesh.isolation.carried_errors import parts_of
 from streammesh.isolation.leaked_state import (
-    STANDING,
-    Surroundings,
+    SETTING_NAMES,
+    InterpreterState,
     busy_threads,
     many_files_open,
-    standing,
+    process_settings,
     stop_timers,
 )
 from streammesh.isolation.main_module_loader import load_script
@@ -64,6 +64,7 @@ from streammesh.isolation.worker_log import log_as, take_levels
 from streammesh.isolation.worker_output import flush_output, own_pipe, write_lines
 from streammesh.runtime.forced_exit import end_now, end_with, flush_files
 from streammesh.runtime.guarded_call import exit_if_forked, isolate_decimal_context, single_error
+from streammesh.runtime.protected_tasks import running_loop
 from streammesh.runtime.recycling import Recycling
 from streammesh.runtime.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
 from streammesh.runtime.trace_context import continue_trace
@@ -73,41 +74,25 @@ from streammesh.wire.error_text import error_text, reason_text, traceback_text
 from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import truncated, utf8_safe
 
-__all__ = [
-    "FRAME",
-    "MARK",
-    "SIZES",
-    "UNHEARD",
-    "error_head",
-    "find",
-    "main",
-    "packed",
-    "perform",
-    "settle_in",
-    "stay_at_signals",
-    "wanted",
-]
-
-
-#: The variable that marks a worker's child programs, so that those that left its process group are found.
+#: The environment variable that identifies a worker's child processes, even after they leave its process group.
 MARK = "STREAMMESH_WORKER"
-#: Before each frame: FRAME, the bytes of its head (JSON) and of its body.
+#: The frame header: FRAME, the size of the JSON head, and the size of the body.
 SIZES = struct.Struct(">8sII")
-#: A word that a handler does not write by mistake.
+#: A magic value that a handler is unlikely to write by accident.
 FRAME = b"\0\rframe\n"
 
-#: The exit code of a worker whose handler has closed its socket.
-UNHEARD = 97
+#: The exit code of a worker whose handler closed its socket.
+SOCKET_LOST_EXIT_CODE = 97
 
-#: The end of the error of an import that fails in a worker, though it has passed in the agent.
-ALONE = "; it imports that module alone, which has to set up what it needs, as by django.setup()"
+#: Appended to the error when an import fails in a worker but succeeded in the agent.
+IMPORT_HINT = "; a worker imports only that module, so the module must do its own setup, such as django.setup()"
 
 _log = logger("streammesh.worker")
 
 Head = Mapping[str, Any]
 
 
-# -- the wire
+# -- framing
 
 
 def send(line: socket.socket, head: Head, body: bytes = b"") -> None:
@@ -116,13 +101,13 @@ def send(line: socket.socket, head: Head, body: bytes = b"") -> None:
 
 
 def packed(head: Head, body: bytes) -> bytes:
-    """A frame as bytes. Paths and arguments may be no UTF-8, and JSON in ASCII carries them all the same."""
+    """Encode a frame. ASCII-only JSON also carries paths and arguments that are not valid UTF-8."""
     text = json.dumps(head).encode()
     return SIZES.pack(FRAME, len(text), len(body)) + text + body
 
 
 def receive(stream: BinaryIO) -> tuple[dict[str, Any], bytes] | None:
-    """Read one frame; None at the end."""
+    """Read one frame, or return None at end of file."""
     sizes = stream.read(SIZES.size)
     if len(sizes) < SIZES.size:
         return None
@@ -134,17 +119,17 @@ def receive(stream: BinaryIO) -> tuple[dict[str, Any], bytes] | None:
 
 
 def wanted(handler: Handler) -> dict[str, Any]:
-    """The words by which another process finds a handler."""
+    """Return the fields with which another process finds a handler."""
     where, shadowed = place(handler.function), is_shadowed(handler.function)
-    said = {"capability": handler.capability, "where": where, "shadowed": shadowed, "memory": handler.memory}
-    return said | {"of": handler.agent, "hooks": [place(hook) for hook in handler.thread_hooks]}
+    fields = {"capability": handler.capability, "where": where, "shadowed": shadowed, "memory": handler.memory}
+    return fields | {"of": handler.agent, "hooks": [place(hook) for hook in handler.thread_hooks]}
 
 
 def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handler, bool]:
-    """The handler that is `wanted` by ``order``, and whether it was declared here, so that its policy is known.
+    """Load the handler that `wanted` described. Also return whether it was declared here, with its retry policy.
 
-    ``declared`` collects the handlers of all modules that are loaded. ``main`` says how to load the agent's script,
-    where that is the module. Raises ConfigError.
+    ``declared`` accumulates the handlers of all imported modules. ``main`` locates the agent's script. Raises
+    ConfigError.
     """
     capability, where = order["capability"], order["where"]
     module, _, name = where.partition(":")
@@ -152,12 +137,12 @@ def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handl
     try:
         found = _import(module, main)
         hooks = tuple(_import_function(hook, main) for hook in order.get("hooks", ()))
-        # Those of its own agent first. Its name may be another one here, as where it has the id of its process.
-        own = [one for one in declared if one.agent == order.get("of")]
+        # Prefer the same agent's handlers. Its name may differ here, for example if it includes the process ID.
+        own = [handler for handler in declared if handler.agent == order.get("of")]
         for handler in reversed([*declared, *own]):
             if handler.capability == capability and _as_main(place(handler.function)) == _as_main(where):
                 return replace(handler, thread_hooks=hooks), True
-        # An agent from before an upgrade of the package does not say it.
+        # Agents of older releases do not send this field.
         if order.get("shadowed"):
             raise ConfigError(SHADOWED)
         for part in name.split("."):
@@ -165,8 +150,8 @@ def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handl
         handler = Handler.make(capability, found, isolation="process", memory=order["memory"])
         return replace(handler, thread_hooks=hooks), False
     except BaseException as error:
-        alone = "" if module in ("__main__", "__mp_main__") else ALONE
-        raise ConfigError(f"its process cannot load {where}: {error_text(error)}{alone}") from error
+        hint = "" if module in ("__main__", "__mp_main__") else IMPORT_HINT
+        raise ConfigError(f"its process cannot load {where}: {error_text(error)}{hint}") from error
     finally:
         declaring.reset(token)
 
@@ -184,7 +169,7 @@ def _as_main(where: str) -> str:
     return where.replace("__mp_main__:", "__main__:")
 
 
-# -- running it
+# -- running a handler
 
 
 def perform(
@@ -195,15 +180,15 @@ def perform(
     context: TaskContext | None = None,
     scope: Head | None = None,
 ) -> tuple[dict[str, Any], bytes]:
-    """Bind the payload, run the handler's function, and return its outcome: a head, and the result as JSON. Of a
-    generator that is the list of its parts.
+    """Run a handler and return its outcome as a message head and a JSON result. Never raises.
 
-    ``elapsed`` is seconds since its first attempt began. ``scope`` may hold the ``trace`` to continue and the fields
-    of the ``work`` for thread hooks. Context variables that the handler sets are lost afterwards. Raises nothing.
+    A generator's result is the list of its chunks. ``elapsed`` is the seconds since the first attempt started.
+    ``scope`` may hold the ``trace`` to continue and the ``work`` fields for thread hooks. Context variables that the
+    handler sets are discarded.
     """
-    here = os.getpid()
+    pid = os.getpid()
     answer = contextvars.copy_context().run(_perform, handler, payload, failures, elapsed, context, scope or {})
-    exit_if_forked(here)
+    exit_if_forked(pid)
     return answer
 
 
@@ -211,7 +196,7 @@ def _perform(
     handler: Handler, payload: str | bytes, failures: int, elapsed: float, context: TaskContext | None, scope: Head
 ) -> tuple[dict[str, Any], bytes]:
     isolate_decimal_context()
-    began, here = time.monotonic(), os.getpid()
+    started, pid = time.monotonic(), os.getpid()
     try:
         if scope.get("trace"):
             continue_trace(scope["trace"])
@@ -229,41 +214,40 @@ def _perform(
         except PayloadError as error:
             return {"end": "unfit", "reason": "invalid_result", "said": forgotten(result) or truncated(str(error))}, b""
     except BaseException as error:
-        exit_if_forked(here, error)
+        exit_if_forked(pid, error)
         cause = error
-    return error_head(cause, handler, failures, elapsed + time.monotonic() - began), b""
+    return error_head(cause, handler, failures, elapsed + time.monotonic() - started), b""
 
 
 def error_head(
     error: BaseException, handler: Handler | None = None, failures: int = 0, elapsed: float = 0.0
 ) -> dict[str, Any]:
-    """The message about an exception, from which `process_pool.unpacked` raises it again; with the delay that the
-    handler's policy wants, if given."""
+    """Serialize an exception for `process_pool.unpacked`, with the retry delay if ``handler`` is given."""
     try:
-        if (said := _said(word := single_error(error))) is None:
+        if (message := _control_message(control := single_error(error))) is None:
             return _raised(handler, error, failures, elapsed)
-        return said if type(word).__module__ == Reject.__module__ else {**said, "own": parts_of(word, 0)}
+        return message if type(control).__module__ == Reject.__module__ else {**message, "own": parts_of(control, 0)}
     except Exception as fault:
-        # Such as a Retry of a subclass that does not call its `__init__`.
+        # For example, a Retry subclass that does not call the base `__init__`.
         return _raised(handler, fault, failures, elapsed)
 
 
-def _said(word: BaseException) -> dict[str, Any] | None:
-    """The head for an exception that is a word to the agent; None for any other."""
-    match word:
+def _control_message(control: BaseException) -> dict[str, Any] | None:
+    """Serialize a control exception such as `Retry`. Return None for any other exception."""
+    match control:
         case Reject():
-            own = "" if type(word) is Reject else type(word).__name__
-            return {"end": "reject", "reason": reason_text(getattr(word, "reason", word)), "name": own}
+            own = "" if type(control) is Reject else type(control).__name__
+            return {"end": "reject", "reason": reason_text(getattr(control, "reason", control)), "name": own}
         case Retry():
-            return {"end": "retry", "reason": reason_text(word.args[0]), "after": str(word.after)}
+            return {"end": "retry", "reason": reason_text(control.args[0]), "after": str(control.after)}
         case Refuse():
-            after = None if word.retry_after is None else str(word.retry_after)
-            return {"end": "refuse", "reason": reason_text(word.reason), "after": after}
+            after = None if control.retry_after is None else str(control.retry_after)
+            return {"end": "refuse", "reason": reason_text(control.reason), "after": after}
         case Defer():
-            return {"end": "defer", "reason": reason_text(word.args[0]), "after": str(word.seconds)}
+            return {"end": "defer", "reason": reason_text(control.args[0]), "after": str(control.seconds)}
         case Throttled():
-            said = {"end": "throttled", "reason": reason_text(word.args[0]), "after": str(word.after)}
-            return {**said, "limit": word.limit}
+            message = {"end": "throttled", "reason": reason_text(control.args[0]), "after": str(control.after)}
+            return {**message, "limit": control.limit}
     return None
 
 
@@ -290,27 +274,27 @@ async def _wait_for(work: Awaitable[Any]) -> Any:
 
 
 def _raised(handler: Handler | None, error: BaseException, failures: int, elapsed: float) -> dict[str, Any]:
-    said = error_text(error)
-    starved = isinstance(error, MemoryError) or "start new thread" in said
+    message = error_text(error)
+    starved = isinstance(error, MemoryError) or "start new thread" in message
     if starved and handler is not None and handler.memory is not None:
-        said += f": the memory limit of {handler.capability} is {handler.memory} bytes"
+        message += f": the memory limit of {handler.capability} is {handler.memory} bytes"
     head: dict[str, Any] = {
         "end": "raised",
         "name": utf8_safe(str(type(error).__name__)),
-        "said": said,
+        "said": message,
         "detail": traceback_text(error),
         **parts_of(error),
     }
     if handler is None:
         return head
-    # If the policy raises here, the agent asks it again, and reports its error.
+    # If the policy raises here, the agent evaluates it again and reports the error.
     with contextlib.suppress(BaseException):
         head["wait"] = str(next_delay(handler.policy, error, failures, elapsed))
     return head
 
 
 def _within_memory(limit: int | None, work: Callable[[], Any]) -> Any:
-    """``work()``, while the address space of the process is limited to ``limit`` bytes, on Linux."""
+    """Call ``work`` with the address space limited to ``limit`` bytes. The limit applies only on Linux."""
     if limit is None or sys.platform != "linux":
         return work()
     before = resource.getrlimit(resource.RLIMIT_AS)
@@ -319,75 +303,75 @@ def _within_memory(limit: int | None, work: Callable[[], Any]) -> Any:
     try:
         return work()
     finally:
-        # This needs no memory. To leave a `with` does, and where there is none, Python tries that for ever.
+        # This call allocates nothing. Leaving a `with` block does, and Python would retry that forever.
         resource.setrlimit(resource.RLIMIT_AS, before)
 
 
 # -- the process
 
 
-def stay(number: int, frame: FrameType | None) -> None:
-    """Ignores a signal to the agent's group: the agent drains, and decides when this process ends."""
+def _ignore_signal(number: int, frame: FrameType | None) -> None:
+    """Ignore a signal, because the agent decides when this process exits."""
 
 
-reset_in_forks(stay)
+reset_in_forks(_ignore_signal)
 
 
 def stay_at_signals() -> None:
-    """Set `stay` for the signals that drain the agent; again after a module or task, which may set its own."""
+    """Ignore the signals that drain the agent. Call this again after user code, which may install its own handlers."""
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, stay)
+        signal.signal(number, _ignore_signal)
 
 
-def _folder() -> str:
+def _cwd() -> str:
     try:
         return os.getcwd()
     except OSError:
-        # The folder was removed.
+        # The directory was removed.
         return "/"
 
 
 def settle_in(head: Head) -> None:
-    """Use the agent's import path and arguments, and its level of logging."""
+    """Adopt the agent's import path, arguments and log level."""
     sys.path[:] = head["path"]
     sys.argv[:] = head["argv"]
     logging.getLogger().setLevel(head["level"])
 
 
-class _Desk:
+class _WorkerState:
     """The state of the worker process."""
 
     def __init__(self, line: socket.socket, mark: str) -> None:
         self.line = line
         self.mark = mark
         self.busy = False
-        #: Whether it is unfit for another task: then its agent starts a new one.
-        self.spoilt = False
-        #: Whether the task left a thread that still runs, and would keep this process from ending.
+        #: Whether the process is unfit for another task and must be replaced.
+        self.must_exit = False
+        #: Whether the task left a running thread that would block exit.
         self.held = False
-        #: Whether the task closed the copies from which its standard streams are restored.
-        self.astray = False
-        self.folder = _folder()
-        self.standing = standing()
-        self.surroundings = Surroundings()
-        #: How many threads belong to the process itself, and to the modules of its handlers.
+        #: Whether the task closed the saved copies of the standard streams.
+        self.streams_lost = False
+        self.folder = _cwd()
+        self.process_settings = process_settings()
+        self.surroundings = InterpreterState()
+        #: The number of threads that belong to the process itself or to imported modules.
         self.threads = 0
         self.mask = os.umask(0)
         os.umask(self.mask)
         self.main: Head = {}
         self.agent = ""
-        #: Seconds that the functions of `atexit` have.
+        #: The seconds allowed for `atexit` functions.
         self.grace = 0.0
         self.recycling = Recycling()
         self.levels: Mapping[str, int] = {}
         self.declared: list[Handler] = []
         self.handlers: dict[str, tuple[Handler, bool]] = {}
         self.streams = (sys.stdin, sys.stdout, sys.stderr)
-        #: For each of the files 0, 1 and 2: a copy of its descriptor, and whether it blocks.
+        #: A duplicate of each of the descriptors 0 to 2, and whether it is blocking.
         self.files = [(os.dup(number), os.get_blocking(number)) for number in range(3)]
 
     def watch(self) -> None:
-        """In a thread of its own: end with the agent, also in the middle of a task."""
+        """Wait in a thread for the agent to exit, and kill this process if it is running a task."""
         poll = select.poll()
         poll.register(self.line, 0)
         poll.poll()
@@ -396,7 +380,7 @@ class _Desk:
 
     def work(self) -> None:
         stream = self.line.makefile("rb")
-        while not self.spoilt and (frame := receive(stream)) is not None:
+        while not self.must_exit and (frame := receive(stream)) is not None:
             head, body = frame
             self.busy = True
             if head["do"] == "begin":
@@ -414,7 +398,7 @@ class _Desk:
         self.recycling = Recycling(*head.get("recycling", ()))
 
     def load(self, order: Head) -> None:
-        # Those that earlier tasks have left do not count.
+        # Do not count threads that earlier tasks left.
         before = threading.active_count() if self.handlers else 0
         try:
             self.handlers[f"{order['capability']} {order['where']}"] = find(order, self.declared, self.main)
@@ -423,8 +407,8 @@ class _Desk:
         else:
             stay_at_signals()
             take_levels(self.levels)
-            self.standing, self.surroundings = standing(), Surroundings()
-            # The module may have wrapped them anew, as for another encoding.
+            self.process_settings, self.surroundings = process_settings(), InterpreterState()
+            # The module may have rewrapped the streams, for example to change the encoding.
             self.streams = (sys.stdin, sys.stdout, sys.stderr)
             self.threads += threading.active_count() - before
             send(self.line, {"end": "loaded"})
@@ -442,72 +426,74 @@ class _Desk:
         if not declared:
             outcome.pop("wait", None)
         try:
-            self.tidy()
+            self.reset()
             closed = any(getattr(stream, "closed", False) for stream in self.streams)
-            self.spoilt = closed or outcome.get("name") == "MemoryError"
-            left = self.left(threads)
+            self.must_exit = closed or outcome.get("name") == "MemoryError"
+            leftovers = self.find_leftovers(threads)
         except Exception as error:
-            # Such as a stream that it has detached. The work is done, and its outcome counts.
-            left = [f"a process that cannot be put in order ({error_text(error)})"]
-        if left:
-            self.spoilt = True
+            # For example, the task detached a stream. Its outcome is still valid.
+            leftovers = [f"a process that cannot be reset ({error_text(error)})"]
+        if leftovers:
+            self.must_exit = True
             with contextlib.suppress(Exception):
                 _log.warning(
-                    "task %s left behind %s; its process ends, the next task gets a fresh one",
+                    "task %s left behind %s; its process exits, and the next task gets a new one",
                     head["task"],
-                    ", ".join(left),
+                    ", ".join(leftovers),
                 )
         if self.recycling.count_task():
-            self.spoilt, outcome["recycled"] = True, self.recycling.reason
-        # Before the agent knows: it may close the socket at once, and then this process is to end in order.
+            self.must_exit, outcome["recycled"] = True, self.recycling.reason
+        # Clear this before replying. The agent may close the socket immediately, and that must not cause a kill.
         self.busy = False
         try:
-            beside = {"threads": threading.active_count() > self.threads, "timers": has_timers()}
-            beside["looping"] = asyncio._get_running_loop() is not None
-            send(self.line, {**outcome, "last": self.spoilt, **beside}, result)
+            state = {"threads": threading.active_count() > self.threads, "timers": has_timers()}
+            state["looping"] = running_loop() is not None
+            send(self.line, {**outcome, "last": self.must_exit, **state}, result)
         except OSError:
-            # The handler has closed the socket. Only the exit code can still say why.
-            os._exit(UNHEARD)
+            # The handler closed the socket, so only the exit code can report the cause.
+            os._exit(SOCKET_LOST_EXIT_CODE)
 
-    def left(self, threads: set[threading.Thread]) -> list[str]:
-        """Changes that the task left behind and that `tidy` does not undo."""
-        going = sorted(utf8_safe(one.name) for one in busy_threads() - threads)
-        self.held = bool(going)
-        before, self.standing = self.standing, standing()
+    def find_leftovers(self, threads: set[threading.Thread]) -> list[str]:
+        """Describe the task's changes that `reset` cannot undo."""
+        running = sorted(utf8_safe(thread.name) for thread in busy_threads() - threads)
+        self.held = bool(running)
+        before, self.process_settings = self.process_settings, process_settings()
         changed = (
             []
-            if before == self.standing
+            if before == self.process_settings
             else [
-                f"{name} changed" for name, old, new in zip(STANDING, before, self.standing, strict=True) if old != new
+                f"{name} changed"
+                for name, old, new in zip(SETTING_NAMES, before, self.process_settings, strict=True)
+                if old != new
             ]
         )
         if is_loop_lost():
             changed.append("a task or a server on its event loop")
-        if self.astray:
+        if self.streams_lost:
             changed.append("stdin, stdout or stderr closed")
         if not changed and many_files_open():
             changed.append("many open files")
-        return [f"the thread {name}" for name in going] + changed
+        return [f"the thread {name}" for name in running] + changed
 
-    def tidy(self) -> None:
-        """Restore the process for the next task, as far as that is cheap."""
+    def reset(self) -> None:
+        """Restore the process state for the next task, as far as that is cheap."""
         signal.setitimer(signal.ITIMER_REAL, 0)
         stop_timers()
         close_dropped_generators()
         with contextlib.suppress(OSError):
             os.chdir(self.folder)
         os.umask(self.mask)
-        self.surroundings.put_back()
+        self.surroundings.restore()
         allow_own_loop()
         flush_output()
         sys.stdin, sys.stdout, sys.stderr = self.streams
         flush_output()
-        self.astray = not all(self.put_back(number) for number in range(3))
+        self.streams_lost = not all(self.put_back(number) for number in range(3))
         stay_at_signals()
 
     def put_back(self, number: int) -> bool:
-        """Restore one of the files 0, 1 and 2, even if the task closed or redirected it; False when its copy is
-        lost."""
+        """Restore a standard descriptor that the task may have closed or redirected. Return False if its copy is "
+        "gone."""
         kept, blocking = self.files[number]
         try:
             os.dup2(kept, number)
@@ -525,24 +511,24 @@ def main() -> None:
     os.environ[MARK] = mark
     faulthandler.enable()
     stay_at_signals()
-    # A handler of the agent may have it ignored: then programs have no exit code.
+    # The agent may ignore SIGCHLD. Inheriting that would discard the exit codes of child processes.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     own_pipe()
     write_lines()
-    # The agent may have been killed; and programs without the mark are found only while they are its children. After
-    # the other functions of `atexit`, which may talk to their programs, as that of a pool does.
+    # Kill children at exit, because the agent may be dead, and unmarked children can be found only through this
+    # process. Register this first so that it runs after `atexit` functions that still use their children.
     atexit.register(end_marked, mark)
     os.register_at_fork(after_in_child=partial(atexit.unregister, end_marked))
-    desk = _Desk(socket.socket(fileno=number), mark)
-    # It must close when the worker ends, even if forks go on.
-    close_in_forks(desk, number)
-    threading.Thread(target=desk.watch, name="agent", daemon=True).start()
-    send(desk.line, {"end": "ready"})
-    desk.work()
-    # Now: a function of `atexit` may take so long that the process ends without it.
+    worker = _WorkerState(socket.socket(fileno=number), mark)
+    # Forks must not keep the socket open after the worker exits.
+    close_in_forks(worker, number)
+    threading.Thread(target=worker.watch, name="agent", daemon=True).start()
+    send(worker.line, {"end": "ready"})
+    worker.work()
+    # Flush now, because a slow `atexit` function may get the process killed.
     flush_output()
     flush_files()
-    if desk.held:
-        # Without a wait for its threads: they go on beside the tasks of others, for the time of `atexit` alone.
+    if worker.held:
+        # Do not wait for leftover threads, which would keep running alongside other tasks.
         end_now(0)
-    end_with(0, desk.grace)
+    end_with(0, worker.grace)

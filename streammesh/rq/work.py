@@ -31,7 +31,7 @@ from rq.job import Job
 from streammesh.errors import ConfigError, RqJobFailed
 from streammesh.handlers.handler import Handler
 from streammesh.isolation.leaked_state import sparing_files, stop_timers
-from streammesh.isolation.process_pool import START
+from streammesh.isolation.process_pool import START_TIMEOUT_S
 from streammesh.isolation.process_tree import end_descendants, end_marked, end_tree, programs_at_work
 from streammesh.isolation.worker_log import log_as, take_levels
 from streammesh.isolation.worker_output import flush_output, own_pipe, write_lines
@@ -119,10 +119,12 @@ class Order(Job):
         """Import the handler under a separate timeout, because the handler's own timeout has not started."""
 
         def on_timeout(*_: object) -> None:
-            raise TimeoutError(f"the import did not finish within {START:.0f} s; check what the module is waiting for")
+            raise TimeoutError(
+                f"the import did not finish within {START_TIMEOUT_S:.0f} s; check what the module is waiting for"
+            )
 
         # RQ's job timeout also uses SIGALRM, so restore it afterwards.
-        previous, limit = signal.signal(signal.SIGALRM, on_timeout), signal.alarm(int(START))
+        previous, limit = signal.signal(signal.SIGALRM, on_timeout), signal.alarm(int(START_TIMEOUT_S))
         try:
             return find(order, [], self.settings["main"])
         finally:

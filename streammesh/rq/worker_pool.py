@@ -24,9 +24,9 @@ from streammesh.errors import RqJobFailed, WorkerDied
 from streammesh.handlers.handler import Handler
 from streammesh.isolation.agent_program import AgentProgram
 from streammesh.isolation.process_pool import (
-    LEAVE,
-    START,
-    STARTS,
+    EXIT_TIMEOUT_S,
+    MAX_STARTS,
+    START_TIMEOUT_S,
     command_for,
     how_it_ended,
     log_of_the_agent,
@@ -114,7 +114,7 @@ class RqWorkers:
             self._ended_before = self._ended
             begun(0.0)
 
-        progress = {"began": began, "returned": lambda: begun(START)}
+        progress = {"began": began, "returned": lambda: begun(START_TIMEOUT_S)}
         try:
             work = unlisted(
                 self._bridge.run(self._mesh, job, payload_args, ends=lambda _: True, callbacks=False, told=progress)
@@ -145,7 +145,7 @@ class RqWorkers:
         unclaimed_polls = 0
         while not work.done():
             self._start_workers()
-            if self._ended - max(ended_before, self._ended_before) >= STARTS * self._limit:
+            if self._ended - max(ended_before, self._ended_before) >= MAX_STARTS * self._limit:
                 raise WorkerDied(
                     f"the RQ workers exit before they start a job, most recently with exit code "
                     f"{self._last_exit_code}; see the agent's log for their errors"
@@ -229,7 +229,7 @@ class RqWorkers:
     def _stop_workers(self) -> None:
         for worker in self._workers:
             worker.terminate()
-        until = time.monotonic() + LEAVE
+        until = time.monotonic() + EXIT_TIMEOUT_S
         for worker in self._workers:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 worker.wait(timeout=max(0.0, until - time.monotonic()))

@@ -219,5 +219,5 @@ async def test_a_can_handle_that_hangs_has_the_time_of_its_capability(mesh: Mesh
 def test_one_can_handle_for_each_capability() -> None:
     agent = Agent("one")
     agent.can_handle("x")(lambda payload, load: True)
-    with pytest.raises(ConfigError, match="already: can_handle of capability 'x'"):
+    with pytest.raises(ConfigError, match="already has a function for can_handle of capability 'x'"):
         agent.can_handle("x")(lambda payload, load: True)

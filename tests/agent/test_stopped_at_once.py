@@ -71,7 +71,7 @@ async def test_its_slot_is_free_again(mesh: Mesh, monkeypatch: pytest.MonkeyPatc
 async def test_a_call_of_a_batch_that_is_given_up_at_once_frees_its_turn(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent, begin, stopped = Agent("shop"), batch._Gatherer._let, list[object]()
+    agent, begin, stopped = Agent("shop"), batch._Gatherer._schedule, list[object]()
 
     def let_and_give_up(gatherer: Any, group: Any) -> None:
         begin(gatherer, group)
@@ -84,6 +84,6 @@ async def test_a_call_of_a_batch_that_is_given_up_at_once_frees_its_turn(
     async def count(rows: list[dict[str, int]]) -> list[int]:
         return [1] * len(rows)
 
-    monkeypatch.setattr(batch._Gatherer, "_let", let_and_give_up)
+    monkeypatch.setattr(batch._Gatherer, "_schedule", let_and_give_up)
     async with working(mesh, agent):
         assert [await mesh.call("count", timeout=10) for _ in range(2)] == [0, 1]

@@ -449,14 +449,14 @@ def is_shy() -> None:
     raise Shy
 
 
-@deed(dead("use and close only files that you have opened"))
+@deed(dead("use and close only file descriptors that you opened"))
 def writes_to_all_files() -> None:
     for number in range(3, 256):
         with contextlib.suppress(OSError):
             os.write(number, b"hello\n")
 
 
-@deed(dead("use and close only files that you have opened"))
+@deed(dead("use and close only file descriptors that you opened"))
 def closes_all_files() -> None:
     os.closerange(3, 256)
 

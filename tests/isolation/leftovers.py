@@ -108,7 +108,7 @@ def leaves_signals_handled() -> str:
     return "ok"
 
 
-@deed("ok", says="left behind the thread asyncio_0; its process ends")
+@deed("ok", says="left behind the thread asyncio_0; its process exits")
 async def leaves_a_thread_of_its_loop() -> str:
     with contextlib.suppress(TimeoutError):
         await asyncio.wait_for(asyncio.to_thread(time.sleep, 3600), 0.01)

@@ -20,7 +20,7 @@ import atexit, logging, sys, threading, time
 from streammesh import Agent, TaskContext
 from streammesh.isolation import process_pool
 agent, buffer, rows = Agent("script", slots=1, grace={grace}), [], open("rows", "a")
-process_pool.SLOW = 0.5
+process_pool.SLOW_WORKER_S = 0.5
 
 def hang(): threading.Thread(target=time.sleep, args=(600,), daemon=False).start()
 

@@ -126,13 +126,13 @@ def test_a_client_stays_open_and_a_cache_expires(agent: AtWork) -> None:
 def test_a_timer_that_is_left_does_not_fail_the_next_task(agent: AtWork, deed: str) -> None:
     agent.mesh.call("timer", deed=deed, timeout=30)
     assert agent.mesh.call("next", timeout=30) == "done"
-    assert ("begins once more" in agent.log) == (deed == "die")
+    assert ("is restarting" in agent.log) == (deed == "die")
 
 
 def test_a_task_that_begins_once_more_has_its_whole_time(agent: AtWork) -> None:
     agent.mesh.call("timer", deed="stop", timeout=30)
     assert agent.mesh.call("next-in-time", timeout=30) == "done"
-    assert "begins once more" in agent.log
+    assert "is restarting" in agent.log
 
 
 def test_a_loop_that_is_kept_running_stays_with_its_handler(agent: AtWork) -> None:

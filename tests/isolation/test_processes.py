@@ -186,7 +186,7 @@ def test_a_script_may_start_its_agent_in_other_ways(url: str, tmp_path: Path, st
 def test_a_script_that_would_start_a_second_agent_gets_a_word(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text("ISOLATION = 'process'" + SCRIPT + "\nagent.run()\n")
     with at_work(url, tmp_path, "library.py") as agent:
-        with pytest.raises(TaskDead, match='write the start under if __name__ == "__main__"'):
+        with pytest.raises(TaskDead, match='start it under if __name__ == "__main__"'):
             agent.mesh.call("order", {"order": {"item": "book"}, "path": str(tmp_path / "x")}, timeout=30)
         assert len(agent.mesh.agents()) == 1
 
@@ -396,9 +396,9 @@ def test_a_function_that_another_process_cannot_find_is_refused(isolation: str, 
 @pytest.mark.parametrize(
     ("memory", "isolation", "says"),
     [
-        ("1G", "process", "expected bytes"),
-        (0, "process", "expected bytes"),
-        (True, "process", "expected bytes"),
+        ("1G", "process", "expected at least 268435456 bytes"),
+        (0, "process", "expected at least 268435456 bytes"),
+        (True, "process", "expected at least 268435456 bytes"),
         (1 << 30, "thread", "add isolation='process'"),
     ],
 )

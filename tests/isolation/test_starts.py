@@ -59,7 +59,7 @@ def test_a_module_that_needs_the_setup_of_another_one_is_told_so(url: str, tmp_p
     )
     with (
         at_work(url, tmp_path, "-m", "streammesh", "agent", "--app", "shop:agent") as agent,
-        pytest.raises(TaskDead, match=r"cannot load rows.count: ImproperlyConfigured.*as by django.setup"),
+        pytest.raises(TaskDead, match=r"cannot load rows.count: ImproperlyConfigured.*such as django.setup"),
     ):
         agent.mesh.call("count", timeout=30)
 
@@ -124,7 +124,7 @@ def test_a_script_gives_more_parts_than_a_result_may_have(url: str, tmp_path: Pa
 
 @pytest.mark.full
 async def test_a_worker_that_takes_no_task_is_replaced(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_pool, "SLOW", 0.2)
+    monkeypatch.setattr(process_pool, "SLOW_WORKER_S", 0.2)
     agent = Agent("shop")
     agent.capability("pid", isolation="process", retries=0)(where)
     async with working(mesh, agent):

@@ -143,5 +143,5 @@ def test_two_functions_of_one_name_cannot_share_a_topic() -> None:
     agent.topic("orders")(agent.capability("invoice")(bill))
     declared = agent.workflow("invoice")(flow)
     agent.topic("returns")(declared)
-    with pytest.raises(ConfigError, match="starts something called 'invoice' already"):
+    with pytest.raises(ConfigError, match="already starts 'invoice'"):
         agent.topic("orders")(declared)
