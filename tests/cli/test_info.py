@@ -206,7 +206,7 @@ def test_work_that_nobody_will_do(cli: Cli, spawn: Spawner) -> None:
     agent.popen.kill()
     eventually_sync(lambda: "orphans" in verdicts(cli)[1])
     verdict, text, cure = verdicts(cli)[1]["orphans"]
-    assert (verdict, "held by shop.1, which is not alive" in text) == ("fault", True)
+    assert (verdict, "held by shop.1, which is not running" in text) == ("fault", True)
     assert cure == "start an agent that offers hold"
 
 
