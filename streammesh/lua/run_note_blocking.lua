@@ -4,7 +4,7 @@
 -- ARGV 1 agent  2 run ID  3 file and line of the blocking code
 -- Returns 'ok' | 'fenced' (this agent does not own the run)
 -- A commit that makes progress clears the mark.
--- Called by agent.liveness.heartbeat.Heartbeat._tell_wedged
+-- Called by agent.liveness.heartbeat.Heartbeat._report_blocking_run
 local key = TAG .. 'run:' .. ARGV[2]
 local run = redis.call('HMGET', key, 'state', 'agent')
 if run[1] ~= 'running' or run[2] ~= ARGV[1] then return 'fenced' end

@@ -19,7 +19,7 @@
 --      run_commit) follow.
 --      Leftovers are (index into KEYS, entry) pairs that were read but did not fit in the reply. They stay pending with
 --      the agent, which claims them next.
--- Called by agent.claiming.claimer.ShardClaimer._ask
+-- Called by agent.claiming.claimer.ShardClaimer._run_claim_script
 local agent, left, lease, retention_ms, poison_deaths =
   ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4], tonumber(ARGV[5])
 local now = clock()
