@@ -510,8 +510,8 @@ class Agent:
         return self._registering(self.listeners, check_type(type), where, check)
 
     def on_join(self, function: _Function) -> _Function:
-        """Declare a callback that receives a `Membership`, in order, for each agent that joins while this agent "
-        "runs."""
+        """Declare a callback that receives a `Membership`, in order, for each agent that joins while this agent
+        runs."""
         check_takes("on_join", function, 1, "one parameter, the Membership, as in async def f(membership)")
         self.watching.append((frozenset({"joined"}), function))
         return function

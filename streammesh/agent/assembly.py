@@ -152,8 +152,8 @@ def assemble(
     obey: Callable[[Mapping[str, str]], Awaitable[None]],
     deliver: Callable[[Beat | None, list[Renewal]], None],
 ) -> Parts:
-    """Build the parts. ``obey`` receives operator commands, and ``deliver`` receives replies on the heartbeat "
-    "thread."""
+    """Build the parts. ``obey`` receives operator commands, and ``deliver`` receives replies on the heartbeat
+    thread."""
     counters, wakeup, beat_now = UpkeepCounters(), MaintenanceWakeup(), threading.Event()
     watchers, threads, counted = Watchers(declared.watching), MessageThreads(id), CountedTasks(clock)
     lanes = TaskStreams(mesh.keys, id, [name for name, handler in declared.handlers.items() if not handler.slots])

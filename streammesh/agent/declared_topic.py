@@ -31,8 +31,8 @@ class DeclaredTopic:
 
     @staticmethod
     def make(function: Any, name: str, others: Iterable[DeclaredTopic]) -> DeclaredTopic:
-        """Validate the subscription. Raises ConfigError if the function is undeclared or duplicates one of "
-        "``others``."""
+        """Validate the subscription. Raises ConfigError if the function is undeclared or duplicates one of
+        ``others``."""
         topic = DeclaredTopic(check_name(name, "topic"), declared_below(function, "topic"))
         if any((other.name, other.target.name) == (topic.name, topic.target.name) for other in others):
             raise ConfigError(

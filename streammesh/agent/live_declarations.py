@@ -70,8 +70,8 @@ class LiveDeclarations:
             self._undeclared.clear()
 
     def _newer(self) -> list[AgentInfo] | None:
-        """Return newer agents that are not draining, newest first. Return None if this agent is draining or "
-        "unlisted."""
+        """Return newer agents that are not draining, newest first. Return None if this agent is draining or
+        unlisted."""
         peers = {peer.id: peer for peer in self._mesh.roster.cached() if peer.state != "draining"}
         if self._me not in peers:
             return None

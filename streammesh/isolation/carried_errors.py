@@ -37,8 +37,8 @@ class InItsProcess(Exception):
 
 
 def parts_of(error: BaseException, causes: int = MAX_CAUSES) -> dict[str, Any]:
-    """Serialize an exception's classes, attributes and built-in members such as ``errno``, and up to ``causes`` "
-    "causes."""
+    """Serialize an exception's classes, attributes and built-in members such as ``errno``, and up to ``causes``
+    causes."""
     try:
         cause = error.__cause__ if causes else None
         inner = leaves_of(error) if isinstance(error, BaseExceptionGroup) else ()

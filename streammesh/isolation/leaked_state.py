@@ -51,8 +51,8 @@ def process_settings() -> list[object]:
 
 
 def busy_threads() -> set[threading.Thread]:
-    """Return the threads that would block exit. Executor threads are excluded, as they are idle or owned by a "
-    "library."""
+    """Return the threads that would block exit. Executor threads are excluded, as they are idle or owned by a
+    library."""
     return {thread for thread in threading.enumerate() if not thread.daemon and thread not in _threads_queues}
 
 

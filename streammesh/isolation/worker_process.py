@@ -492,8 +492,8 @@ class _WorkerState:
         stay_at_signals()
 
     def put_back(self, number: int) -> bool:
-        """Restore a standard descriptor that the task may have closed or redirected. Return False if its copy is "
-        "gone."""
+        """Restore a standard descriptor that the task may have closed or redirected. Return False if its copy is
+        gone."""
         kept, blocking = self.files[number]
         try:
             os.dup2(kept, number)
