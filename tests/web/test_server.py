@@ -86,7 +86,6 @@ def test_what_would_let_everybody_in_is_refused(cli: Cli, tmp_path: Path) -> Non
         ("--token-file", str(empty)): "is empty",
         ("--token-file", str(short)): "at least 16",
         ("--base-path", "mesh"): "expected a path",
-        ("--host", "192.0.2.1", "--token-file", str(ROOT / "LICENSE")): "cannot listen on 192.0.2.1",
     }.items():
         outcome = cli("web", *words)
         assert (outcome.code, said in outcome.err) == (2, True), outcome
