@@ -17,6 +17,7 @@ The packages, lowest layer first. A package imports only from those above it in 
     isolation rq                      the worker process pool; the RQ bridge
     agent                             the worker: claiming/, tasks/, runs/, messages/, liveness/, collaboration/
     web                               the web console
+    integrations                      adapters for other frameworks, built on the public API
     testing cli                       the pytest plugin; the command line
 
 Public names are imported on first use, so that `streammesh --version` does not have to load the Redis client.

@@ -36,7 +36,7 @@ LEVELS: tuple[frozenset[str], ...] = tuple(
         "rq",
         "agent",
         "__init__",  # the front door: what is above it may go through it
-        "web",
+        "web integrations",
         "testing cli",
         "__main__",
     )
@@ -80,6 +80,13 @@ DOORS: dict[str, frozenset[str]] = {
         "rq": "rq",
         "opentelemetry": "client.otel_spans runtime.trace_context",
     }.items()
+}
+
+#: For each adapter in streammesh/integrations: the packages that its extra installs and that it may import.
+ADAPTERS = {
+    "pydantic_ai": {"pydantic_ai", "pydantic"},
+    "openai_agents": {"agents", "openai", "pydantic"},
+    "django": {"django", "django_tasks", "asgiref"},
 }
 
 #: Modules of the standard library of newer Pythons only.
@@ -200,6 +207,8 @@ def other_distributions_come_in_by_their_door(root: Path) -> list[str]:
             package = target.partition(".")[0]
             if package in sys.stdlib_module_names | NEWER or package == "streammesh":
                 continue
+            if module.startswith("integrations.") and package in ADAPTERS.get(module.split(".")[1], ()):
+                continue
             if not within(module, DOORS.get(package, ())):
                 broken.append(f"{name}:{line}: {package} is not imported in {module}")
     return broken
@@ -214,6 +223,27 @@ def workers_use_the_public_interface_only(root: Path) -> list[str]:
             if package in sys.stdlib_module_names or package == "workers" or target in public:
                 continue
             broken.append(f"{name}:{line}: {target} is not public")
+    return broken
+
+
+def adapters_use_only_public_names(root: Path) -> list[str]:
+    """Adapters import only public names of streammesh, and read no private attributes of other objects."""
+    public = {f"streammesh.{name}" for name in exported(root)}
+    broken = []
+    for path, name in sources(root, "streammesh/integrations"):
+        tree = parsed(path.read_text())
+        for line, target in imports(tree):
+            ours = target.partition(".")[0] == "streammesh"
+            in_public_module = target.rpartition(".")[0] in ("streammesh.errors", "streammesh.sync")
+            if ours and not (target in public or in_public_module or target.startswith("streammesh.integrations.")):
+                broken.append(f"{name}:{line}: {target} is not public")
+        broken += [
+            f"{name}:{node.lineno}: {node.attr} is private"
+            for node in nodes(tree)
+            if isinstance(node, ast.Attribute)
+            and re.match(r"_[^_]", node.attr)
+            and ast.unparse(node.value) not in ("self", "cls", "super()")
+        ]
     return broken
 
 
@@ -389,7 +419,10 @@ MAX_FUNCTION, MAX_PARAMETERS, MAX_WIDTH = 60, 10, 120
 #: The part of a line that does not count in its width: words to the checkers.
 PRAGMA = re.compile(r"  # (type: ignore|noqa).*")
 #: The names that users may import, and where: everything else may change.
-PUBLIC_MODULES = ("streammesh", "streammesh.errors", "streammesh.sync", "streammesh.testing", "streammesh.web")
+PUBLIC_MODULES = (
+    *("streammesh", "streammesh.errors", "streammesh.sync", "streammesh.testing", "streammesh.web"),
+    *(f"streammesh.integrations.{name}" for name in ADAPTERS),
+)
 
 
 def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
@@ -502,6 +535,7 @@ RULES = (
     pure_parts_know_no_server,
     other_distributions_come_in_by_their_door,
     workers_use_the_public_interface_only,
+    adapters_use_only_public_names,
     files_are_named_for_what_they_hold,
     nothing_on_the_wire_is_executed,
     the_environment_is_read_in_two_places,

@@ -16,6 +16,8 @@ from tests.house import rules as architecture
 ROOT = Path(__file__).resolve().parents[2]
 # cronsim: every agent fires schedules, so every agent reckons when; it is small and drags nothing in.
 CORE = {"redis", "hiredis", "orjson", "tenacity", "click", "anyio", "cronsim", "tzdata"}
+#: These extras are not part of `all`.
+ADAPTER_EXTRAS = {name.replace("_", "-") for name in architecture.ADAPTERS}
 NOT_IMPORTED = {
     "tzdata": "zones for zoneinfo, where the system has none",
     "dbos": "only ops/bench measures beside it",
@@ -38,7 +40,9 @@ def test_the_core_install_stays_small(project: dict[str, Any]) -> None:
 
 def test_every_distribution_that_is_imported_is_declared_and_the_other_way_round(project: dict[str, Any]) -> None:
     extras = {
-        extra: wanted for extra, wanted in project["optional-dependencies"].items() if extra not in ("all", "dev")
+        extra: wanted
+        for extra, wanted in project["optional-dependencies"].items()
+        if extra not in {"all", "dev", *ADAPTER_EXTRAS}
     }
     declared = names(project["dependencies"]) | {name for wanted in extras.values() for name in names(wanted)}
     declared = {name.removesuffix("-api") for name in declared}  # opentelemetry-api
@@ -50,7 +54,8 @@ def test_every_distribution_that_is_imported_is_declared_and_the_other_way_round
 def test_all_and_dev_leave_nothing_out(project: dict[str, Any]) -> None:
     extras = project["optional-dependencies"]
     [everything] = extras["all"]
-    assert set(re.findall(r"[\w-]+", everything)) == {"streammesh", *extras} - {"all", "dev", "bench"}
+    assert set(re.findall(r"[\w-]+", everything)) == {"streammesh", *extras} - {"all", "dev", "bench"} - ADAPTER_EXTRAS
+    assert {name for wanted in extras["dev"] for name in re.findall(r"[\w-]+", wanted)} >= ADAPTER_EXTRAS
     assert "streammesh[all]" in extras["dev"]
 
 

@@ -34,6 +34,7 @@ SOUND = {
     "streammesh/agent/claiming/claimer.py": "",
     "streammesh/cli/__init__.py": "import os\nimport click\nfrom streammesh.cli import shown\nprint(os.environ)\n",
     "streammesh/cli/shown.py": "from streammesh.tasks import queue\n",
+    "streammesh/integrations/django.py": "import django\nfrom streammesh import MeshError\n",
     "streammesh/lua/lib/core.lua": "local function text() end\n",
     "streammesh/lua/lib/streams.lua": "local function ack() text() end\n",
     "docs/tasks.md": "from streammesh import MeshError\n",
@@ -69,11 +70,16 @@ BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
         ("streammesh/tasks/queue.py", "", "import redis.asyncio\n"),
         ("streammesh/tasks/queue.py", "", "from click import echo\n"),
         ("streammesh/store/store.py", "", "import requests\n"),
+        ("streammesh/integrations/django.py", "", "import pydantic_ai\n"),
     ],
     rules.workers_use_the_public_interface_only: [
         ("workers/echo.py", "", "from streammesh.store.store import Store\n"),
         ("workers/echo.py", "", "from streammesh import Store\n"),
         ("workers/echo.py", "", "import redis\n"),
+    ],
+    rules.adapters_use_only_public_names: [
+        ("streammesh/integrations/django.py", "", "from streammesh.store.store import Store\n"),
+        ("streammesh/integrations/django.py", "", "run._commands.path('step')\n"),
     ],
     rules.files_are_named_for_what_they_hold: [
         ("streammesh/tasks/utils.py", "", ""),
