@@ -47,7 +47,7 @@ class AgentCard:
         self._failure, self._failed_at = "", -math.inf
 
     def claim_failed(self, error: Exception) -> None:
-        """Record that a claim loop keeps failing. The agent is not ready while the card says so."""
+        """Record that a claim loop keeps failing. The agent is not ready while the card shows this."""
         self._failure, self._failed_at = type(error).__name__, time.monotonic()
 
     def now(self, root: str = "", deaf: str = "") -> Card:

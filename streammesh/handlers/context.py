@@ -85,6 +85,7 @@ class TaskContext:
     - ``correlation``: the ID shared by all work that stems from the same original request.
     - ``cancel_requested``: True once the task is cancelled, times out or is interrupted by shutdown. Threads cannot be
       interrupted, so a long-running ``def`` handler should check it regularly and return.
+    - ``spent``: the tokens reported with `spend` in this attempt, by limit name.
     - ``mesh``: the agent's `Mesh` client.
 
     With ``isolation="process"``, everything is available except ``mesh`` and `run`.
@@ -201,7 +202,8 @@ class TaskContext:
     def run(self, work: Coroutine[Any, Any, _Result], timeout: float | None = None) -> _Result:
         """Run a coroutine on the agent's event loop from a ``def`` handler, and return its result.
 
-        For example, ``ctx.run(ctx.mesh.enqueue("send_email", to=address))``. ``timeout`` is in seconds.
+        For example, ``ctx.run(ctx.mesh.enqueue("send_email", to=address))``. After ``timeout`` seconds, the
+        coroutine is cancelled and ``TimeoutError`` is raised.
 
         If the attempt is asked to stop, pending calls raise `concurrent.futures.CancelledError`. Later calls run
         normally, so the handler can clean up.

@@ -176,8 +176,12 @@ WRONG_OPTIONS: list[tuple[str, Any, str]] = [
     ("retry", tenacity.retry, "decorator is not supported"),
     ("retry", tenacity.stop_after_attempt(3), "is not a retry policy"),
     ("retry", tenacity.Retrying(retry=tenacity.retry_if_result(bool)), "a result is final; raise Retry"),
-    ("retry", tenacity.Retrying(before_sleep=print), "before_sleep=…, which nobody calls"),
-    ("retry", tenacity.Retrying(retry_error_callback=print), "retry_error_callback=…, which nobody calls"),
+    ("retry", tenacity.Retrying(before_sleep=print), "before_sleep=…, but tenacity hooks are never called"),
+    (
+        "retry",
+        tenacity.Retrying(retry_error_callback=print),
+        "retry_error_callback=…, but tenacity hooks are never called",
+    ),
     (
         "retry",
         tenacity.Retrying(retry=tenacity.retry_unless_exception_type() | tenacity.retry_if_not_result(bool)),

@@ -103,14 +103,14 @@ class FailureOutcomes:
                 return await self.invalid_payload(reason_text(inner.args[0]), inner.__cause__)
             case Unfit() if inner.reason == NOT_LOADED:
                 message = reason_text(inner.args[0])
-                return await refused.misfit(claim, message, anybody=True) or self.failed(ConfigError(message))
+                return await refused.reassign(claim, message, anybody=True) or self.failed(ConfigError(message))
             case Unfit():
                 return self.dead(reason_text(inner.args[0]), inner.reason)
         return self.failed(error)
 
     async def invalid_payload(self, message: str, cause: BaseException | None) -> Outcome:
         """Forward the task to an agent with a different signature, or make it a dead letter."""
-        return await self.services.refused.misfit(self.claim, message) or self.dead(message, "invalid_payload", cause)
+        return await self.services.refused.reassign(self.claim, message) or self.dead(message, "invalid_payload", cause)
 
     def failed(self, error: BaseException) -> Outcome:
         """Apply the retry policy to ``error``: return another attempt or a dead letter."""

@@ -150,7 +150,7 @@ class RefusedTasks:
             claim, min(MAX_REOFFER_DELAY_S, 2.0 ** min(claim.attempt - 2, 10)) if wait is None else wait, reason
         )
 
-    async def misfit(self, claim: TaskClaim, reason: str, *, anybody: bool = False) -> Outcome | None:
+    async def reassign(self, claim: TaskClaim, reason: str, *, anybody: bool = False) -> Outcome | None:
         """Reassign a task whose payload is invalid here, or whose handler cannot be loaded.
 
         During a rollout, an agent with a different signature may accept it. With ``anybody``, any other agent

@@ -39,7 +39,7 @@ _log = logging.getLogger("streammesh.agent")
 class TaskExecutor:
     """Runs claimed tasks for the agent ``me``.
 
-    ``wakeup`` is told when each retry is due. ``workers`` run the handlers with ``isolation="process"``.
+    ``wakeup`` receives the time of each retry. ``workers`` run the handlers with ``isolation="process"``.
     """
 
     def __init__(
