@@ -213,15 +213,7 @@ class AgentRuntime:
         await mesh.store.check_rights(mesh.keys.prefix())
         await self._check_rq()
         slots = Slots(declared.slots)
-        #: The message types that clients may send. Vote and auction messages come from scripts.
-        types = " ".join(sorted({*BUILTIN, *declared.listeners}))
-        workflows, topics = (" ".join(sorted(names)) for names in (declared.workflows, declared.voters))
-        fields: dict[str, str | int] = {"slots": slots.count, "types": types, "workflows": workflows, "topics": topics}
-        fields["schedules"], fields["shapes"] = (
-            " ".join(sorted(declared.schedules)),
-            shapes(declared.workflows.values()),
-        )
-        card = self.card = AgentCard(declared.name, declared.lease, declared.handlers, slots, fields)
+        card = self.card = self._make_card(slots)
         id, now = await mesh.registry.join(card.now())
         parts = assemble(mesh, id, ServerClock(now), declared, card, self._handle_command, self._on_beat)
         try:
@@ -272,6 +264,18 @@ class AgentRuntime:
                 f"the mesh was closed while agent {id} was running, so other agents take over its work when its lease "
                 "expires; call agent.stop() and wait for serve() to return before closing the mesh"
             )
+
+    def _make_card(self, slots: Slots) -> AgentCard:
+        declared = self._declared
+        #: The message types that clients may send. Vote and auction messages come from scripts.
+        types = " ".join(sorted({*BUILTIN, *declared.listeners}))
+        workflows, topics = (" ".join(sorted(names)) for names in (declared.workflows, declared.voters))
+        fields: dict[str, str | int] = {"slots": slots.count, "types": types, "workflows": workflows, "topics": topics}
+        fields["schedules"], fields["shapes"] = (
+            " ".join(sorted(declared.schedules)),
+            shapes(declared.workflows.values()),
+        )
+        return AgentCard(declared.name, declared.lease, declared.handlers, slots, fields)
 
     async def _check_rq(self) -> None:
         """Check that RQ can use the mesh's server, if this agent needs it."""
