@@ -152,25 +152,13 @@ class Agent:
         """
         check_decorator("capability", name)
         name = check_name(name, "capability")
+        make = partial(Handler.make, name, retries=retries, retry=retry, timeout=timeout, retention=retention)
+        make = partial(make, isolation=isolation, memory=memory, limits=limits, fair=fair)
+        make = partial(make, version=version, metadata=metadata, result=result)
 
         def declared(function: Any) -> Any:
             self._check_new(name)
-            handler = self.handlers[name] = Handler.make(
-                name,
-                function,
-                retries=retries,
-                retry=retry,
-                timeout=timeout,
-                isolation=isolation,
-                retention=retention,
-                memory=memory,
-                version=version,
-                metadata=metadata,
-                result=result,
-                limits=limits,
-                fair=fair,
-                gives=given_by(self.lifespans),
-            ).declared_by(self.name)
+            handler = self.handlers[name] = make(function, gives=given_by(self.lifespans)).declared_by(self.name)
             return declare(function, Declaration("capability", name, version, function, handler.takes, makes=result))
 
         return declared

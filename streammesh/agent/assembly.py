@@ -152,8 +152,7 @@ def assemble(
     obey: Callable[[Mapping[str, str]], Awaitable[None]],
     deliver: Callable[[Beat | None, list[Renewal]], None],
 ) -> Parts:
-    """Build the parts. ``obey`` receives operator commands, and ``deliver`` receives replies on the heartbeat
-    thread."""
+    """Build the parts. ``obey`` receives operator commands. ``deliver`` runs on the heartbeat thread."""
     counters, wakeup, beat_now = UpkeepCounters(), MaintenanceWakeup(), threading.Event()
     watchers, threads, counted = Watchers(declared.watching), MessageThreads(id), CountedTasks(clock)
     lanes = TaskStreams(mesh.keys, id, [name for name, handler in declared.handlers.items() if not handler.slots])
@@ -172,11 +171,9 @@ def assemble(
     voter = Voter(mesh, id, declared.voters, MessageHandlers(mesh, id, listeners, clock, threads), threads, wakeup)
     messages = MessageHandlers(mesh, id, {**bidder.listeners(), **voter.listeners(), **listeners}, clock, threads)
     mail_executor = MessageExecutor(id, messages, threads, mail, clock)
-    start_message, readers = MessageExecutor(id, messages, threads, tasks, clock).start, _readers(mesh, id)
+    on_message, readers = MessageExecutor(id, messages, threads, tasks, clock).start, _readers(mesh, id)
     claiming = mesh.store.links("claim", mesh.keys.owner(id)), declared.lease
-    task_claimer = Claimer(
-        mesh, id, lanes, tasks, readers(), *claiming, task_executor.start, start_message, wakeup.within
-    )
+    task_claimer = Claimer(mesh, id, lanes, tasks, readers(), *claiming, task_executor.start, on_message, wakeup.within)
     mail_claimer = Claimer(mesh, id, MailStreams(mesh.keys, id), mail, readers(), *claiming, mail_executor.start_alone)
     run_executor, run_claimer = _runs(mesh, id, declared, clock, wakeup, readers(), claiming[0], counted)
     batches = _batches(mesh, id, declared, task_executor, wakeup, readers, claiming[0], counted)

@@ -134,9 +134,9 @@ class LiveDeclarations:
             if schedule.name not in self._reported and now - self._undeclared[schedule.name] >= SETTLE:
                 self._reported.add(schedule.name)
                 message = (
-                    f"schedule {schedule.name} still starts the {schedule.kind} {schedule.target}, but no live agent declares it "
-                    f"(agent {schedule.fields['declared']} did); if it was removed from the code, run: "
-                    f"streammesh schedule rm {schedule.name}"
+                    f"schedule {schedule.name} still starts the {schedule.kind} {schedule.target}, but no live "
+                    f"agent declares it (agent {schedule.fields['declared']} did); if it was removed from the code, "
+                    f"run: streammesh schedule rm {schedule.name}"
                 )
                 _log.warning("agent=%s %s", self._me, message)
 

@@ -348,7 +348,10 @@ def is_shadowed(function: Callable[..., Any]) -> bool:
 
 
 #: The error for a shadowed function that is not declared when its module is imported.
-SHADOWED = "that name refers to a different function, for example because a decorator was applied later; define the function with its decorators at the top level of a module, and declare that"
+SHADOWED = (
+    "that name refers to a different function, for example because a decorator was applied later; define the "
+    "function with its decorators at the top level of a module, and declare that"
+)
 
 
 def _is_being_imported(module: str) -> bool:

@@ -498,9 +498,15 @@ def command_for(module: str, *args: str) -> list[str]:
 def how_it_ended(code: int | None, handler: Handler) -> str:
     """Explain how a handler's process exited during a task, and what to check."""
     if code is None or code == SOCKET_LOST_EXIT_CODE:
-        return "its process closed the socket to the agent, or wrote to it, while running this task; use and close only file descriptors that you opened"
+        return (
+            "its process closed the socket to the agent, or wrote to it, while running this task; use and close only "
+            "file descriptors that you opened"
+        )
     if code == UNKNOWN_EXIT_CODE:
-        return "its process ended while running this task; the cause is unknown because the application ignores SIGCHLD: it was killed, or something called os._exit"
+        return (
+            "its process ended while running this task; the cause is unknown because the application ignores SIGCHLD: "
+            "it was killed, or something called os._exit"
+        )
     if code >= 0:
         message = f"its process ended with exit code {code} while running this task"
         if handler.memory is not None:
