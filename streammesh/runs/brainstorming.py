@@ -7,7 +7,7 @@ Agents take part through these declarations:
 
     @agent.on("brainstorm")          {problem} -> an idea (any JSON), or None
     @agent.on("critique")            {problem, ideas: [{id, author, idea}]} -> a critique (any JSON)
-    @agent.votes("solve")            a ballot whose options are idea IDs and whose payload is {problem, ideas, critiques}
+    @agent.votes("solve")            a ballot of idea IDs, with the payload {problem, ideas, critiques}
     @agent.capability("build")       {problem, idea, critiques} -> the result
 
 Each phase is journaled, so after a crash the run resumes after the last completed phase. A phase's input does not

@@ -56,7 +56,7 @@ class AsyncGenerators:
         """Let the run end without the closing tasks, which wait for something that cannot happen."""
         while self.closing:
             message = (
-                "the `finally` of an async generator waits for something that cannot happen, so the run ends without it; "
+                "the `finally` of an async generator waits for something that cannot happen, and is skipped; "
                 "close the generator while the workflow's tasks still run: `async with contextlib.aclosing(...)`"
             )
             self.closing.pop().get_loop().call_exception_handler({"message": message})

@@ -236,8 +236,8 @@ class Commands:
     def check_past(self, path: str, reason: str) -> None:
         """Check whether a validation error, to be recorded at ``path``, is the workflow's to handle.
 
-        Raises NonDeterminism if an earlier execution accepted the value. Aborts the execution with `UnreadInvalidValue` if agents
-        with other code may accept it.
+        Raises NonDeterminism if an earlier execution accepted the value. Aborts the execution with
+        `UnreadInvalidValue` if agents with other code may accept it.
         """
         cursor = self.cursor
         if path in cursor.known or self.lifecycle.over:
