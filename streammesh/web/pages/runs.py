@@ -12,15 +12,17 @@ from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.run_explain import RunCause, RunExplainer
 from streammesh.inspection.run_history import RunHistory, RunSteps
 from streammesh.inspection.run_listing import offered_by
+from streammesh.inspection.run_waits import Wait
+from streammesh.inspection.step_inputs import step_inputs
 from streammesh.runs.record import RunState
 from streammesh.serialization import codec
+from streammesh.store.lenient_replies import whole
 from streammesh.web.console import LOOKED_AT, Console, ms_of, unknown_action
 from streammesh.web.guard import form_of
+from streammesh.web.redaction import redacted
 from streammesh.web.waterfall import waterfall
 
 LIMIT = 50
-#: How many of the newest steps the timeline shows.
-MAX_STEPS = 500
 
 
 async def listing(console: Console, request: Request) -> Response:
@@ -84,9 +86,12 @@ async def show(console: Console, request: Request) -> Response:
 
     run, cause = await console.read(("run", id), read_run)
     await console.overview()
-    steps = run.steps[-MAX_STEPS:]
     ended = run.head.state.final
     began, finished = (ms_of(run.head.fields.get(name)) for name in ("started_at", "finished_at"))
+    until = (finished or run.last or console.now) if ended else console.now
+    unfold, page = (whole(request.query_params.get(name)) for name in ("unfold", "page"))
+    drawn = waterfall(run.steps, began, until, unfold, page)
+    headers = {name[7:]: value for name, value in sorted(run.head.fields.items()) if name.startswith("header.")}
     return await console.page(
         request,
         "run.html",
@@ -94,12 +99,23 @@ async def show(console: Console, request: Request) -> Response:
         run=run,
         cause=cause,
         ended=ended,
-        drawn=waterfall(steps, began, (finished or run.last or console.now) if ended else console.now),
-        hidden=len(run.steps) - len(steps),
+        drawn=drawn,
+        inputs=await step_inputs(mesh.store, mesh.keys, run, drawn.steps),
+        headers=redacted(headers),
+        waits=_grouped_waits(run),
         fork=_fork(run),
         command=["run", "show", id],
         redis=["LRANGE", mesh.keys.journal(id), "0", "-1"],
     )
+
+
+def _grouped_waits(run: RunSteps) -> list[tuple[Wait, int]]:
+    """Return the oldest wait of each kind and name, with the number of such waits."""
+    groups: dict[tuple[str, str], list[Wait]] = {}
+    for wait in run.waits:
+        if not wait.update:
+            groups.setdefault((wait.kind, wait.name), []).append(wait)
+    return [(waits[0], len(waits)) for waits in groups.values()]
 
 
 def _fork(run: RunSteps) -> str:
