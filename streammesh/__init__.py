@@ -39,6 +39,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.errors import MeshError
     from streammesh.handlers.around import Work
     from streammesh.handlers.context import TaskContext
+    from streammesh.inspection.paging import Page
     from streammesh.messaging.message import Message
     from streammesh.messaging.topics import Subscription
     from streammesh.registry.agent_info import AgentInfo
@@ -83,6 +84,7 @@ __all__ = [
     "Mesh",
     "MeshError",
     "Message",
+    "Page",
     "Question",
     "Recount",
     "Refusal",
@@ -137,6 +139,7 @@ _HOMES = {
     "Mesh": "client.mesh",
     "MeshError": "errors",
     "Message": "messaging.message",
+    "Page": "inspection.paging",
     "Question": "runs.inbox",
     "Recount": "voting.record",
     "Refusal": "auctions.bid",

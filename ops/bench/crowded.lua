@@ -33,6 +33,11 @@ for n = tonumber(ARGV[2]), tonumber(ARGV[3]) do
     redis.call('HINCRBY', TAG .. 'tally:' .. name, state, 1)
     redis.call('RPUSH', TAG .. 'started:' .. name, id)
     redis.call('LTRIM', TAG .. 'started:' .. name, -10000, -1)
+    redis.call('ZADD', TAG .. 'started:~' .. (state == 'parked' and 'open' or state) .. ':' .. name, 0, at .. ' ' .. id)
+    redis.call('ZADD', TAG .. 'started:~run:ids', 0, id .. ' ' .. at .. ' ' .. name)
+    redis.call('HSET', TAG .. 'tally:' .. name, 'indexed_starts', redis.call('LLEN', TAG .. 'started:' .. name),
+      'indexed_first', redis.call('LINDEX', TAG .. 'started:' .. name, 0))
+    if state ~= 'parked' then redis.call('HINCRBY', TAG .. 'tally:' .. name, 'indexed_ends', 1) end
   else
     local id = 'd' .. n
     local letter = redis.call('XADD', TAG .. 'dead:' .. name, '*', 'id', id, 'payload', '{"n":1}', 'reason', 'attempts',

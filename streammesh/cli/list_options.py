@@ -1,4 +1,4 @@
-"""The --state, --since and --limit options that the list commands share."""
+"""The filter and paging options that the list commands share."""
 
 from __future__ import annotations
 
@@ -34,6 +34,16 @@ def since_option(help: str = "Only entries within this duration or since this ti
     return click.option("--since", type=UNTIL, metavar="DURATION|TIME", help=help)
 
 
+def search_options(what: str) -> Callable[[F], F]:
+    """Declare ``--until``, ``--prefix`` and ``--cursor``. ``what`` is "runs started" or "tasks enqueued"."""
+    until = click.option(
+        "--until", type=UNTIL, metavar="DURATION|TIME", help=f"Only {what} longer ago than this, or before this time."
+    )
+    prefix = click.option("--prefix", metavar="TEXT", help="Filter by the start of the ID.")
+    cursor = click.option("--cursor", metavar="CURSOR", help="Continue after the page that printed this cursor.")
+    return lambda function: until(prefix(cursor(function)))
+
+
 def limit_option(
     default: int = 50, most: int = 10_000, help: str = "Show only the newest N entries.", envvar: str | None = None
 ) -> Callable[[F], F]:
@@ -51,7 +61,7 @@ def limit_option(
 
 
 async def start_of(mesh: Mesh, since: float | datetime | None) -> datetime | None:
-    """Convert ``--since`` to a timestamp. A duration is subtracted from the Redis server's clock."""
+    """Convert ``--since`` or ``--until`` to a timestamp. A duration is subtracted from the Redis server's clock."""
     if since is None or isinstance(since, datetime):
         return since
     return datetime.fromtimestamp(await mesh.status.now_ms() / 1000, UTC) - timedelta(seconds=since)

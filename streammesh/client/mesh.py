@@ -22,6 +22,7 @@ from streammesh.declarations.declared import (
 from streammesh.deprecated import renamed_argument
 from streammesh.errors import InvalidPayload, MeshError, PayloadConflict
 from streammesh.inspection.list_filters import states_of
+from streammesh.inspection.paging import Page
 from streammesh.runs.handle import RunHandle
 from streammesh.runs.record import RunRecord, RunState
 from streammesh.runs.step_arguments.argument_copies import as_drawn
@@ -305,20 +306,29 @@ class Mesh(Services):
         header: Mapping[str, str] | None = None,
         since: datetime | None = None,
         limit: int = 50,
-    ) -> list[TaskRecord]:
+        *,
+        until: datetime | None = None,
+        prefix: str | None = None,
+        cursor: str | None = None,
+    ) -> Page[TaskRecord]:
         """List up to ``limit`` tasks, newest first. The records omit payloads, results and headers.
 
         - ``state``: One state or several. ``"open"`` matches every unfinished task.
         - ``capability``: A capability name or a declared function.
         - ``header``: Headers that each task must have, such as ``{"user": "ada"}``.
-        - ``since``: A timezone-aware datetime. Tasks enqueued earlier are omitted.
+        - ``since``, ``until``: Timezone-aware datetimes that bound the enqueue time. ``until`` is exclusive.
+        - ``prefix``: The start of the task ID.
+        - ``cursor``: The ``cursor`` of the previous page.
 
-        The search is bounded. It covers only the most recent finished tasks of each capability and state, and a
-        ``header`` filter scans a limited number of retained records.
+        A ``header`` filter uses an index. Without one, the first page comes from the queues and the most recently
+        finished tasks, and anything beyond that scans all task records.
         """
         name = name_of("capability", capability) if capability is not None else None
-        listed = await self.tasklist.tasks(states_of(state, TaskState), name, limit, headers=header, since=since)
-        return list(listed.records)
+        states = states_of(state, TaskState)
+        listed = await self.tasklist.tasks(
+            states, name, limit, headers=header, since=since, until=until, prefix=prefix, cursor=cursor, fill=True
+        )
+        return Page(listed.records, listed.cursor)
 
     # -- runs
 
@@ -455,23 +465,29 @@ class Mesh(Services):
         limit: int = 50,
         header: Mapping[str, str] | None = None,
         *,
+        until: datetime | None = None,
+        prefix: str | None = None,
+        cursor: str | None = None,
         status: str | Collection[str] | None = None,
-    ) -> list[RunRecord]:
+    ) -> Page[RunRecord]:
         """List up to ``limit`` runs, newest first. The records omit results.
 
         - ``state``: One state or several. ``"open"`` matches every unfinished run.
         - ``workflow``: A workflow name, ``"name@2"`` for one version, or a declared function.
-        - ``since``: A timezone-aware datetime. Runs started earlier are omitted.
+        - ``since``, ``until``: Timezone-aware datetimes that bound the start time. ``until`` is exclusive.
         - ``header``: Headers that each run must have, such as ``{"customer": "ada"}``.
+        - ``prefix``: The start of the run ID.
+        - ``cursor``: The ``cursor`` of the previous page.
         - ``status``: A deprecated alias of ``state``.
 
-        The search is bounded. It examines up to 1,000 runs per shard, and only the most recent parked and finished
-        runs of each workflow.
+        The search covers every run that has not expired.
         """
         state = renamed_argument("status", status, "state", state)
         name = workflow if workflow is None or isinstance(workflow, str) else name_of("workflow", workflow)
-        listed = await self.runlist.runs(states_of(state, RunState), name, limit, since, headers=header)
-        return await self.runlist.with_status(listed.runs)
+        listed = await self.runlist.runs(
+            states_of(state, RunState), name, limit, since, headers=header, until=until, prefix=prefix, cursor=cursor
+        )
+        return Page(await self.runlist.with_status(listed.runs), listed.cursor)
 
     # -- schedules
 

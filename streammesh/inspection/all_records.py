@@ -1,4 +1,4 @@
-"""Scans all task or run records for bulk actions, which cannot use a bounded list."""
+"""Scans all task or run records, for the searches that no index serves."""
 
 from __future__ import annotations
 
@@ -11,7 +11,12 @@ from streammesh.wire.keys import Keys
 
 
 async def matching(
-    store: Store, keys: Keys, kind: str, names: Sequence[str], matches: Callable[[Mapping[str, Any]], bool]
+    store: Store,
+    keys: Keys,
+    kind: str,
+    names: Sequence[str],
+    matches: Callable[[Mapping[str, Any]], bool],
+    id_prefix: str = "",
 ) -> AsyncIterator[list[tuple[str, dict[str, str]]]]:
     """Yield the ID and the fields `names` of each matching `task` or `run`, in unordered batches.
 
@@ -20,7 +25,7 @@ async def matching(
     for shard in range(keys.shards):
         prefix, cursor, seen = f"{keys.prefix(shard)}{kind}:", "0", set[str]()
         while True:
-            cursor, found = await store.command("SCAN", cursor, "MATCH", f"{prefix}*", "COUNT", 1000)
+            cursor, found = await store.command("SCAN", cursor, "MATCH", f"{prefix}{id_prefix}*", "COUNT", 1000)
             replies = await store.commands([("HMGET", key, *names) for key in found])
             page = []
             for key, reply in zip(found, replies, strict=True):

@@ -13,7 +13,7 @@ from streammesh.wire.option_checks import several, whole
 from streammesh.wire.times import iso
 
 State = TypeVar("State", TaskState, RunState)
-#: The default number of records that a list reads per shard. Console pages read fewer.
+#: The default number of records that one script call examines for a list.
 LOOKED_AT = 1000
 
 
@@ -31,14 +31,14 @@ def states_of(given: str | Collection[str] | None, kind: type[State]) -> frozens
     return frozenset(state for state in known if state in names or ("open" in names and not state.final))
 
 
-def since_text(since: datetime | None) -> str:
-    """Format `since` like a record timestamp, or return "" for None. Raises `InvalidPayload` if it is naive."""
+def since_text(since: datetime | None, name: str = "since") -> str:
+    """Format the argument `name` like a record timestamp, or return "" for None. Raises `InvalidPayload` if naive."""
     if since is None:
         return ""
     if not isinstance(since, datetime):
-        raise InvalidPayload(f"invalid since={since!r}: expected a datetime with a time zone")
+        raise InvalidPayload(f"invalid {name}={since!r}: expected a datetime with a time zone")
     if since.tzinfo is None:
-        raise InvalidPayload(f"since={since.isoformat()} has no time zone; use datetime.now(UTC) or .astimezone()")
+        raise InvalidPayload(f"{name}={since.isoformat()} has no time zone; use datetime.now(UTC) or .astimezone()")
     return iso(since.timestamp() * 1000)
 
 

@@ -1,28 +1,23 @@
-"""Lists runs and counts them by state, with one bounded, read-only call per shard.
-
-Counts are exact, and every paused, stuck or queued run is found. Runs in other states are searched among the most
-recently started. A list is not a consistent snapshot across shards.
-"""
+"""Lists runs from their indexes, and counts them by state. A list is not a consistent snapshot."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
 
-from streammesh.inspection.all_records import matching
-from streammesh.inspection.list_filters import LOOKED_AT, check_limit, since_text
+from streammesh.errors import Forbidden
+from streammesh.inspection.list_filters import LOOKED_AT, check_limit
+from streammesh.inspection.paging import Query
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.registry import Registry
 from streammesh.runs.record import RunRecord, RunState
 from streammesh.store.lenient_replies import fields_of, list_of, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import GROUP, Keys
-from streammesh.wire.option_checks import sent_headers
-from streammesh.wire.text_checks import plain
 
 #: Every state of a run; the last three are final.
 STATES = tuple(RunState)
@@ -43,18 +38,35 @@ FIELDS = (
     "generation",
     "entry",
 )
-#: The maximum number of workflows that one query covers.
+#: The maximum number of workflows that one count covers.
 MAX_WORKFLOWS = 500
 #: How many full run records are read per round trip.
 PAGE_SIZE = 500
+#: How many runs `RunListing.every` yields at a time.
+BATCH_SIZE = 10_000
 
 
 @dataclass(frozen=True, slots=True)
 class RunsListed:
-    """Run records, newest first. `complete` is false if the query may have missed matching runs."""
+    """A page of run records, newest first. `cursor` leads to the next page, and is None on the last one.
+
+    `complete` is false only while runs of an earlier release await indexing and the Redis user may not scan for them.
+    """
 
     runs: tuple[RunRecord, ...]
     complete: bool
+    cursor: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class WorkflowCounts:
+    """The runs of one workflow version. `open` includes `stuck`. `failed` counts runs that have not expired."""
+
+    workflow: str
+    version: int
+    open: int
+    stuck: int
+    failed: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,30 +131,24 @@ class RunListing:
         since: datetime | None = None,
         *,
         headers: Mapping[str, str] | None = None,
+        until: datetime | None = None,
+        prefix: str | None = None,
+        cursor: str | None = None,
         looked_at: int = LOOKED_AT,
     ) -> RunsListed:
-        """Return up to `limit` runs in one of `states`, newest first.
+        """Return up to `limit` runs in one of `states`, newest first. See `Mesh.runs` for the filters.
 
-        `workflow` may include a version. Runs must have started at or after `since` and have all `headers`. At most
-        `looked_at` runs are read per shard. Raises `InvalidPayload` if `since` has no time zone.
+        One script call examines up to `looked_at` runs. Raises `InvalidPayload`.
         """
-        header_pairs = sent_headers(headers)
-        workflow = plain(workflow or "")
-        arguments = (looked_at, check_limit(limit), MAX_WORKFLOWS, workflow, since_text(since), f" {' '.join(states)} ")
-        shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
-        replies = await asyncio.gather(
-            *(
-                self._store.view("run_list", shard, *arguments, len(header_pairs), *header_pairs, *FIELDS)
-                for shard in shards
-            )
-        )
-        heads = [
-            RunRecord(id, {name: text for name, text in zip(FIELDS, fields, strict=False) if text})
-            for _, rows in replies
-            for id, *fields in rows
-        ]
-        heads.sort(key=lambda head: (head.fields.get("started_at", ""), head.id), reverse=True)
-        return RunsListed(tuple(heads[:limit]), all(complete for complete, _ in replies))
+        query = Query.of("run", FIELDS, states, workflow, headers, prefix, since, until, cursor)
+        count = check_limit(limit) + 1
+        found, complete = await query.search(self._store, self._keys, count, looked_at)
+        if not complete:
+            with suppress(Forbidden):
+                found |= await query.scan(self._store, self._keys, count)
+                complete = True
+        ids, following = query.newest(found, limit)
+        return RunsListed(tuple(RunRecord(id, found[id]) for id in ids), complete, following)
 
     async def every(
         self,
@@ -151,23 +157,30 @@ class RunListing:
         *,
         headers: Mapping[str, str] | None = None,
         since: datetime | None = None,
+        until: datetime | None = None,
+        prefix: str | None = None,
     ) -> AsyncIterator[list[RunRecord]]:
-        """Yield all matching runs in unordered batches, for bulk actions. The filters are the same as for `runs`.
+        """Yield all matching runs in batches, newest first. The filters are the same as for `runs`."""
+        cursor = None
+        while True:
+            page = await self.runs(
+                states, workflow, BATCH_SIZE, since, headers=headers, until=until, prefix=prefix, cursor=cursor
+            )
+            # A run that a raw XADD started has no record to act on until an agent claims it.
+            yield [run for run in page.runs if run.fields["state"] != "queued" or "entry" in run.fields]
+            if (cursor := page.cursor) is None:
+                return
 
-        A run started by a raw `XADD` has no record until an agent claims it. Raises `InvalidPayload`.
-        """
-        header_pairs, earliest = sent_headers(headers), since_text(since)
-
-        def matches(record: Mapping[str, Any]) -> bool:
-            if record.get("state") not in states or (record["started_at"] or "") < earliest:
-                return False
-            name, version = record["capability"], record["version"] or "1"
-            known = (None, name, name if version == "1" else f"{name}@{version}")
-            return workflow in known and [record[name] for name in header_pairs[::2]] == [*header_pairs[1::2]]
-
-        names = ("state", "started_at", "capability", "version", *header_pairs[::2])
-        async for page in matching(self._store, self._keys, "run", names, matches):
-            yield [RunRecord(id, fields) for id, fields in page]
+    async def by_workflow(self) -> list[WorkflowCounts]:
+        """Count the open, stuck and failed runs of each workflow version, sorted by name and version."""
+        shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
+        replies = await asyncio.gather(*(self._store.view("workflow_counts", one) for one in shards))
+        totals: dict[tuple[str, int], list[int]] = {}
+        for name, *counts in (row for rows in replies for row in rows):
+            workflow, _, version = name.partition("@")
+            key = workflow, whole(version) or 1
+            totals[key] = [a + b for a, b in zip(totals.get(key, (0, 0, 0)), counts, strict=True)]
+        return [WorkflowCounts(*key, *totals[key]) for key in sorted(totals)]
 
     async def with_status(self, runs: Iterable[RunRecord]) -> list[RunRecord]:
         """Return the records with the status that `Run.set_status` set."""

@@ -1,22 +1,24 @@
-"""Lists unfinished tasks from the queues, and finished tasks from the recent history of each capability and state.
+"""Lists tasks. A list is not a consistent snapshot.
 
-A list takes one bounded, read-only call per shard. It is not a consistent snapshot across shards.
+Only headers are indexed, so that tasks without headers cost nothing extra. Without a header filter, the first page
+comes from the queues and the most recently finished tasks, in one call per shard. Other pages scan the records.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from base64 import urlsafe_b64encode
+from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
+from hashlib import sha1
 
-from streammesh.inspection.all_records import matching
-from streammesh.inspection.list_filters import LOOKED_AT, check_limit, since_text
+from streammesh.errors import Forbidden
+from streammesh.inspection.list_filters import LOOKED_AT, check_limit
+from streammesh.inspection.paging import Found, Query
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire.keys import Keys
-from streammesh.wire.option_checks import sent_headers
 
 #: The fields that a list reads. Payload and result are omitted because they can be large.
 FIELDS = (
@@ -35,23 +37,29 @@ FIELDS = (
     "error",
     "progress",
 )
-#: The maximum number of capabilities that one query covers.
+#: The maximum number of capabilities that the first page covers.
 MAX_CAPABILITIES = 500
-#: The maximum number of 1,000-record pages that a header search reads.
-MAX_SEARCH_PAGES = 200
-_STATES = frozenset(state.value for state in TaskState)
+_MARK_LENGTH = 6
 
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """Task records, newest first. `complete` is false if the query may have missed matching tasks."""
+    """A page of task records, newest first. `cursor` leads to the next page, and is None on the last one.
+
+    `complete` is false if a needed scan was skipped or denied, so that the page may be shorter than it should be.
+    """
 
     records: tuple[TaskRecord, ...]
     complete: bool
+    cursor: str | None = None
+
+
+def _mark(id: str) -> str:
+    return urlsafe_b64encode(sha1(id.encode(errors="replace")).digest()).decode()[:_MARK_LENGTH]
 
 
 class TaskListing:
-    """Lists the tasks of record mesh."""
+    """Lists the tasks of one mesh."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
@@ -65,48 +73,50 @@ class TaskListing:
         *,
         headers: Mapping[str, str] | None = None,
         since: datetime | None = None,
+        until: datetime | None = None,
+        prefix: str | None = None,
+        cursor: str | None = None,
         looked_at: int = LOOKED_AT,
+        fill: bool = False,
     ) -> Listed:
-        """Return up to `limit` tasks in one of `states`, newest first.
+        """Return up to `limit` tasks in one of `states`, newest first. See `Mesh.tasks` for the filters.
 
-        Tasks must have been enqueued at or after `since` and have all `headers`. At most `looked_at` records are read
-        per shard. Raises `InvalidPayload`.
+        One script call examines up to `looked_at` tasks. With `fill`, a short first page is filled by a scan instead
+        of being marked incomplete. Raises `InvalidPayload`.
         """
-        header_pairs = sent_headers(headers)
-        arguments = (
-            looked_at,
-            check_limit(limit),
-            MAX_CAPABILITIES,
-            capability or "",
-            since_text(since),
-            f" {' '.join(states)} ",
-        )
+        # The first page is not strictly the newest tasks, so its cursor lists the tasks that later pages must skip.
+        position, _, marks = cursor.partition("@") if isinstance(cursor, str) else (cursor, "", "")
+        query = Query.of("task", FIELDS, states, capability, headers, prefix, since, until, position)
+        shown = {marks[at : at + _MARK_LENGTH] for at in range(0, len(marks), _MARK_LENGTH)}
+        count = check_limit(limit) + 1 + len(shown)
+        found: Found = {}
+        complete, first_page = False, not (prefix or until or cursor)
+        if query.headers:
+            found, complete = await query.search(self._store, self._keys, count, looked_at)
+        elif first_page:
+            found, complete, now = await self._recent(query, count, looked_at)
+            if len(found) > limit or not (complete or (fill and len(found) < limit)):
+                ids, _ = query.newest(found, limit)
+                records = tuple(TaskRecord(id, found[id]) for id in ids)
+                return Listed(records, complete, f"{now}_0@{''.join(map(_mark, ids))}")
+        if not complete:
+            try:
+                found |= await query.scan(self._store, self._keys, count)
+                complete = True
+            except Forbidden:
+                if not (query.headers or first_page):
+                    raise
+        ids, following = query.newest({id: found[id] for id in found if _mark(id) not in shown}, limit)
+        records = tuple(TaskRecord(id, found[id]) for id in ids)
+        return Listed(records, complete, f"{following}@{marks}" if following and marks else following)
+
+    async def _recent(self, query: Query, count: int, looked_at: int) -> tuple[Found, bool, str]:
+        """Return up to `count` recent tasks per shard, whether none was out of reach, and the current time."""
+        arguments = (looked_at, count, MAX_CAPABILITIES, query.name, query.since, f" {' '.join(query.states)} ")
         shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
-        replies = await asyncio.gather(
-            *(
-                self._store.view("tasks", shard, *arguments, len(header_pairs), *header_pairs, *FIELDS)
-                for shard in shards
-            )
-        )
-        records = [
-            TaskRecord(id, {name: text for name, text in zip(FIELDS, fields, strict=False) if text})
-            for _, rows in replies
-            for id, *fields in rows
-            if fields[0] in _STATES
-        ]
-        complete = all(complete for complete, _ in replies)
-        if header_pairs and len(records) < limit:
-            # Headers have no index, so finding the remaining matches takes a scan.
-            found, pages = {record.id: record for record in records}, 0
-            async for page in self._pages(states, capability, header_pairs, since):
-                found.update((record.id, record) for record in page)
-                pages += 1
-                if pages == MAX_SEARCH_PAGES:
-                    break
-            complete = pages < MAX_SEARCH_PAGES
-            records = list(found.values())
-        records.sort(key=lambda record: (record.fields.get("enqueued_at", ""), record.id), reverse=True)
-        return Listed(tuple(records[:limit]), complete)
+        replies = await asyncio.gather(*(self._store.view("tasks", shard, *arguments, *FIELDS) for shard in shards))
+        found = query.rows(row for _, rows, _ in replies for row in rows if row[1] in query.states)
+        return found, all(complete for complete, _, _ in replies), max(now for _, _, now in replies)
 
     async def every(
         self,
@@ -121,21 +131,6 @@ class TaskListing:
         The scan is paged so that it does not block Redis. A task created by a raw `XADD` has no record until an agent
         claims it. Raises `InvalidPayload`.
         """
-        async for page in self._pages(states, capability, sent_headers(headers), since):
-            yield [record.id for record in page]
-
-    async def _pages(
-        self, states: Collection[TaskState], capability: str | None, header_pairs: Sequence[str], since: datetime | None
-    ) -> AsyncIterator[list[TaskRecord]]:
-        earliest = since_text(since)
-
-        def matches(record: Mapping[str, Any]) -> bool:
-            return (
-                record.get("state") in states
-                and capability in (None, record["capability"])
-                and (record["enqueued_at"] or "") >= earliest
-                and [record[name] for name in header_pairs[::2]] == [*header_pairs[1::2]]
-            )
-
-        async for page in matching(self._store, self._keys, "task", (*FIELDS, *header_pairs[::2]), matches):
-            yield [TaskRecord(id, fields) for id, fields in page]
+        query = Query.of("task", FIELDS[:3], states, capability, headers, None, since, None, None)
+        async for batch in query.batches(self._store, self._keys):
+            yield list(batch)

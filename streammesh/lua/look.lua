@@ -8,8 +8,10 @@
 --        delayed   max tasks to scan, share index (from 0), number of shares: see count_delayed
 --        runnable  max timers and keys to scan, then the capabilities with per-key limits: see count_runnable
 --        runs      max workflows: see count_runs
---        tasks     most, limit, names, capability, since, states, header count, headers, fields: see list_tasks
---        run_list  most, limit, names, workflow, since, states, header count, headers, fields: see list_runs
+--        workflow_counts  no arguments: see count_by_workflow
+--        tasks     most, limit, names, capability, since, states, fields: see list_tasks
+--        run_search, task_search  most, limit, before, name, prefix, since, states, header count, headers, fields: see
+--          index_search
 --        letters   max dead letters, '1' to include payloads: see newest_letters
 --        each      argument count of a command that lists members, that command, then the commands that read each
 --          member, separated by ';': see read_each
@@ -72,6 +74,11 @@ local function newest_letters(most, payloads)
   return {total, unreadable, rows}
 end
 
+local function parse_search(most, limit, before, name, prefix, since, states, headers, ...)
+  return {most = tonumber(most), limit = tonumber(limit), before = before, name = name, prefix = prefix, since = since,
+    states = states, headers = {unpack({...}, 1, tonumber(headers))}, fields = {unpack({...}, tonumber(headers) + 1)}}
+end
+
 local VIEWS = {
   letters = function(most, payloads) return newest_letters(tonumber(most), payloads == '1') end,
   each = read_each,
@@ -79,14 +86,13 @@ local VIEWS = {
   delayed = function(most, part, parts) return count_delayed(tonumber(most), tonumber(part), tonumber(parts)) end,
   runnable = function(most, ...) return count_runnable(tonumber(most), {...}) end,
   runs = function(most) return count_runs(tonumber(most)) end,
-  tasks = function(most, limit, names, capability, since, states, headers, ...)
+  tasks = function(most, limit, names, capability, since, states, ...)
     return list_tasks({most = tonumber(most), limit = tonumber(limit), names = tonumber(names), capability = capability,
-      since = since, states = states, headers = {unpack({...}, 1, headers)}, fields = {unpack({...}, headers + 1)}})
+      since = since, states = states, fields = {...}})
   end,
-  run_list = function(most, limit, names, workflow, since, states, headers, ...)
-    return list_runs({most = tonumber(most), limit = tonumber(limit), names = tonumber(names), workflow = workflow,
-      since = since, states = states, headers = {unpack({...}, 1, headers)}, fields = {unpack({...}, headers + 1)}})
-  end,
+  workflow_counts = function() return count_by_workflow() end,
+  run_search = function(...) return search_runs(parse_search(...)) end,
+  task_search = function(...) return search_tasks(parse_search(...)) end,
 }
 local replies, i = {}, 1
 while i <= #ARGV do

@@ -224,7 +224,8 @@ local function apply_effect(id, key, effect_at, flow)
     for j, name in ipairs(TRACE_HEADERS) do
       if flow[3 + j] then redis.call('HSETNX', child, name, flow[3 + j]) end
     end
-    if status ~= 'ok' then notify_parent(ARGV[arg], now) end
+    -- A new child is indexed again, now that it has its headers.
+    if status == 'ok' then index_run(ARGV[arg], now) else notify_parent(ARGV[arg], now) end
   elseif effect_type == 'auction' then
     redis.call('HSET', key, 'open ' .. path, 'auction ' .. ARGV[arg])
     local terms = {run = id, step = path, traceparent = flow[3] or nil}

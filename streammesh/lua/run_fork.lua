@@ -31,7 +31,8 @@ append_journal(id, (string.gsub(ARGV[7], '^{"what":"start",', '{"what":"start","
   at .. '"]]}')
 for j = 9, 8 + tonumber(ARGV[8]) do append_journal(id, ARGV[j]) end
 for j = 9 + tonumber(ARGV[8]), #ARGV, 2 do redis.call('HSET', key, ARGV[j], ARGV[j + 1]) end
-note_started(id, runs_of(ARGV[2], ARGV[3]))
+index_run(id, now)
+note_started(id, versioned_name(ARGV[2], ARGV[3]))
 wake(id, ARGV[2], ARGV[3], now)
 event('run.forked', 'run', id, 'workflow', ARGV[2], 'msg', 'of ' .. ARGV[5] .. ' from ' .. ARGV[6], 'at', at)
 return 'ok'

@@ -90,7 +90,8 @@ local function take_run(s, entry, id, values, dead_agent, client, workflow)
     key = TAG .. 'run:' .. id
     redis.call('DEL', TAG .. 'journal:' .. id, TAG .. 'large:' .. id)
     redis.call('HSET', key, 'state', 'queued', 'capability', workflow, 'version', '1', 'started_at', at)
-    note_started(id, KEYS[s])
+    index_run(id, now)
+    note_started(id, versioned_name(workflow))
     append_journal(id, '{"what":"start","life":"' .. life_of(nil, now) .. '","workflow":"' .. workflow ..
       '","version":1,"typed":true,"input":' .. values.payload .. ',"at":"' .. at .. '"}')
   elseif run[2] ~= entry or (run[1] ~= 'queued' and run[1] ~= 'running') then

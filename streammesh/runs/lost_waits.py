@@ -20,7 +20,7 @@ KEYS_PER_CHECK, COMMANDS_PER_CHECK = 500, 2000
 CHECK_INTERVAL_S = 1.0
 #: The limit on the runs and open commands that `LostWaits.lost` checks.
 MAX_CHECKED = 2000
-#: The limit on the runs and workflows that `LostWaits.parked` scans.
+#: The limit on the open runs that `LostWaits.parked` scans.
 MAX_LISTED = 1000
 
 
@@ -45,21 +45,11 @@ class LostWaits:
         """Return the records of up to ``limit`` of the newest parked runs in each shard."""
         ids: list[str] = []
         for shard in range(self._keys.shards):
-            args = (
-                MAX_LISTED,
-                limit,
-                MAX_LISTED,
-                "",
-                "",
-                " parked ",
-                0,
-                "state",
-                "started_at",
-                "capability",
-                "version",
-            )
-            _, rows = await self._store.view("run_list", self._keys.prefix(shard), *args)
-            ids += [str(row[0]) for row in rows]
+            # The search ends early in a large backlog of queued runs.
+            query = (MAX_LISTED, limit, "~", "", "", "", " parked ", 0)
+            fields = ("state", "started_at", "capability", "version", "entry")
+            _, rows, _, unindexed = await self._store.view("run_search", self._keys.prefix(shard), *query, *fields)
+            ids += list(dict.fromkeys(str(row[0]) for row in (*rows, *unindexed)))[:limit]
         heads = await self._store.commands([("HGETALL", self._keys.run(id)) for id in ids])
         return [RunRecord(id, fields_of(flat)) for id, flat in zip(ids, heads, strict=True) if list_of(flat)]
 

@@ -13,6 +13,7 @@ from streammesh.client.mesh import Mesh as AsyncMesh
 from streammesh.declarations.declared import Callee, RemoteFunction
 from streammesh.deprecated import renamed_argument
 from streammesh.errors import ConfigError, MeshError, PayloadConflict
+from streammesh.inspection.paging import Page
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.membership_events import Membership
 from streammesh.runs.record import RunRecord
@@ -256,9 +257,14 @@ class Mesh:
         header: Mapping[str, str] | None = None,
         since: datetime | None = None,
         limit: int = 50,
-    ) -> list[TaskRecord]:
+        *,
+        until: datetime | None = None,
+        prefix: str | None = None,
+        cursor: str | None = None,
+    ) -> Page[TaskRecord]:
         """List up to ``limit`` tasks, newest first. See `streammesh.Mesh.tasks` for the filters."""
-        return self._portal.wait(self._mesh.tasks, state, capability, header, since, limit)
+        tasks = partial(self._mesh.tasks, until=until, prefix=prefix, cursor=cursor)
+        return self._portal.wait(tasks, state, capability, header, since, limit)
 
     # -- runs
 
@@ -316,11 +322,15 @@ class Mesh:
         limit: int = 50,
         header: Mapping[str, str] | None = None,
         *,
+        until: datetime | None = None,
+        prefix: str | None = None,
+        cursor: str | None = None,
         status: str | Collection[str] | None = None,
-    ) -> list[RunRecord]:
+    ) -> Page[RunRecord]:
         """List up to ``limit`` runs, newest first. See `streammesh.Mesh.runs` for the filters."""
         state = renamed_argument("status", status, "state", state)
-        return self._portal.wait(self._mesh.runs, state, workflow, since, limit, header)
+        runs = partial(self._mesh.runs, until=until, prefix=prefix, cursor=cursor)
+        return self._portal.wait(runs, state, workflow, since, limit, header)
 
     # -- schedules
 

@@ -39,6 +39,11 @@ and build the same names.
     {mesh}:asks                    ZSET    <run> <path> of each open question -> ms at which it was asked
     {mesh}:workflows               SET     workflows that were ever started in this shard
     {mesh}:started:<workflow>      LIST    IDs of at least the last 5,000 runs that started
+    {mesh}:started:~<group>:<workflow>  ZSET  `<start time> <id>` of the open, succeeded, failed or cancelled runs
+    {mesh}:started:~<kind>:ids     ZSET    `<id> <time> …` of each run (kind `run`) or task with headers (`task`)
+    {mesh}:started:~<kind>:headers ZSET    `<header digest> <time> <id>` for each header of a run or task
+    {mesh}:started:~<kind>:expiry  ZSET    ID -> ms at which its index entries are next checked for removal
+    {mesh}:tally:~index            HASH    the progress of the sweep that maintains these indexes
     {mesh}:tally:<workflow>        HASH    current counts (parked, paused, stuck) and totals (succeeded …) of runs
     {mesh}:halted-runs             ZSET    paused or stuck run -> ms at which it halted
     {mesh}:failed-runs             LIST    IDs of at least the last 1,000 runs that failed

@@ -158,6 +158,10 @@ def drifted(shard: Shard) -> list[str]:
             wrong += _missing(shard, f"ended:{state}:{name}", id)
         elif word == "run" and state:
             wrong += _missing(shard, f"started:{name}", id)
+            group = state if state in ("succeeded", "failed", "cancelled") else "open"
+            position = f"{shard.redis.hget(key, 'started_at')} {id}"
+            if shard.redis.zscore(shard.key(f"started:~{group}:{name}"), position) is None:
+                wrong.append(f"{id} is not in the {group} index")
             if state in ("parked", "paused", "stuck"):
                 tally[name, state] += 1
             halted |= {id} if state in ("paused", "stuck") else set()

@@ -19,15 +19,19 @@ def tasks(
 ) -> tuple[int, list[str]]:
     """(whether that is all, ids)"""
     sent = [word for name, value in header.items() for word in (f"header.{name}", value)]
-    words = ["tasks", most, limit, 100, capability, "", states, len(sent), *sent, *FIELDS]
-    ((complete_, rows),) = shard.run("look", len(words), *words)
+    if sent:
+        words = ["task_search", most, limit, "~", capability, "", "", states, len(sent), *sent, *FIELDS]
+        ((_, rows, bound, _),) = shard.run("look", len(words), *words)
+        return int(not bound), [row[0] for row in rows]
+    words = ["tasks", most, limit, 100, capability, "", states, *FIELDS]
+    ((complete_, rows, _),) = shard.run("look", len(words), *words)
     return complete_, [row[0] for row in rows]
 
 
 def runs_in(shard: Shard, states: str, workflow: str = "", *, most: int = 100) -> list[str]:
-    words = ["run_list", most, 50, 100, workflow, "", states, 0, *HEAD]
-    ((_, rows),) = shard.run("look", len(words), *words)
-    return [row[0] for row in rows]
+    words = ["run_search", most, 50, "~", workflow, "", "", states, 0, *HEAD, "entry"]
+    ((_, rows, _, others),) = shard.run("look", len(words), *words)
+    return list(dict.fromkeys(row[0] for row in (*rows, *others)))
 
 
 def test_it_reads_and_never_goes_through_all_keys() -> None:
@@ -62,8 +66,8 @@ def test_tasks_are_found_in_every_state(shard: Shard) -> None:
 def test_a_list_has_a_bound_and_says_so(shard: Shard) -> None:
     shard.enqueue(*(New(f"t{n}") for n in range(60)))
     shard.enqueue(New("old", "{}", extra={"header.user": "ada"}), *(New(f"u{n}") for n in range(30)))
-    assert tasks(shard, " queued ", most=10, user="ada") == (0, [])
-    assert tasks(shard, " queued ", user="ada") == (1, ["old"])
+    assert tasks(shard, " queued ", most=10)[0] == 0
+    assert tasks(shard, " queued ", most=10, user="ada") == (1, ["old"])
 
 
 def test_an_ended_task_that_runs_again_is_listed_where_it_is(shard: Shard) -> None:

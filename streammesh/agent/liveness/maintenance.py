@@ -18,13 +18,14 @@ from streammesh.agent.claiming.timing import MaintenanceWakeup
 from streammesh.agent.liveness.sweep import Sweep
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
+from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.registry.peer_suspicion import SelfHealth
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import error_text, exc_info
 
-#: The time between checks for runs that wait for something that no longer exists.
+#: The time between checks for runs that wait for something that no longer exists, and between index sweeps.
 AUDIT_INTERVAL_S = 2.0
 #: How long one shard, whose server may be unavailable, may delay work on the others.
 MAX_SHARD_WAIT_S = 0.25
@@ -96,6 +97,7 @@ class Maintenance:
                 if now >= self._next_audit:
                     self._next_audit = now + AUDIT_INTERVAL_S
                     await self._on_each_shard("check for lost waits", shards, self._audit)
+                    await self._on_each_shard("update the indexes", shards, self._sweep_indexes)
                 if time.monotonic() >= wakeup.due_at:
                     wakeup.due_at = float("inf")
                     await self._on_each_shard("fire due timers", shards, self._fire)
@@ -182,6 +184,9 @@ class Maintenance:
         live = await self._mesh.store.command("ZRANGE", self._mesh.keys.agents, 0, -1)
         for run, job in await self._auditor.mend(shard, live):
             _log.warning("agent=%s run=%s was repaired: %s", self._me, run, job)
+
+    async def _sweep_indexes(self, shard: int) -> None:
+        await sweep_indexes(self._mesh.store, self._mesh.keys, shard)
 
     async def _fire(self, shard: int) -> None:
         """Fire due timers.

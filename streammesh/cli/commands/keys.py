@@ -93,6 +93,10 @@ READ_COMMANDS = {
 #: Keys that share their first segment with a key of another type.
 READ_COMMANDS_BY_SUFFIX = {
     "<capability>:agents": ["SMEMBERS {key}"],
+    "~<group>:<workflow>": ["ZRANGE {key} 0 9 REV"],
+    "~<kind>:ids": ["ZRANGE {key} 0 9"],
+    "~<kind>:headers": ["ZRANGE {key} 0 9"],
+    "~<kind>:expiry": ["ZRANGE {key} 0 9 WITHSCORES"],
     "<topic>:readers": ["ZRANGE {key} 0 -1 WITHSCORES"],
 }
 
@@ -117,6 +121,7 @@ async def keys(mesh: Mesh, out: Output, word: str | None) -> None:
             continue
         key = key.replace("{mesh}", f"{{{mesh.namespace}}}")
         example = key.replace("agent:<id>", "agent:<agent>").replace("run:<id>", "run:<run>")
+        example = example.replace("~<group>", "~open").replace("~<kind>", "~run")
         for name, real in named.items():
             example = example.replace(f"<{name}>", real)
         templates = next(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from streammesh.cli.exit_codes import Ended, Refused, code_of
-from streammesh.cli.list_options import limit_option, since_option, start_of, state_option
+from streammesh.cli.list_options import limit_option, search_options, since_option, start_of, state_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, UNTIL, fields_argument, header_pairs, json_of, payload_of
 from streammesh.cli.session import Noun, command
@@ -153,14 +153,16 @@ async def _warn_if_no_agent(mesh: Mesh, out: Output, workflow: str, version: int
     run_command,
     looks=True,
     name="ls",
-    epilog="Finds all queued, running, paused and stuck runs. Finds other runs only among the last 1,000 started.",
+    epilog="To check whether any open run still uses version 1: streammesh run ls --state open -w NAME@1",
 )
 @state_option(STATES)
 @click.option("--status", multiple=True, type=click.Choice([*STATES, "open"]), hidden=True, deprecated="Use --state.")
 @click.option("--workflow", "-w", metavar="NAME", help="Filter by workflow. Use NAME@2 for one version.")
 @click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable.")
 @since_option("Only runs started within this duration or since this time.")
+@search_options("runs started")
 @limit_option()
+@click.option("--all", "everything", is_flag=True, help="List every match, ignoring --limit.")
 async def ls(
     mesh: Mesh,
     out: Output,
@@ -169,15 +171,28 @@ async def ls(
     workflow: str | None,
     headers: tuple[str, ...],
     since: float | datetime | None,
+    until: float | datetime | None,
+    prefix: str | None,
+    cursor: str | None,
     limit: int,
+    everything: bool,
 ) -> None:
     """List runs, newest first."""
-    from streammesh.inspection.list_filters import LOOKED_AT, states_of
+    from streammesh.inspection.list_filters import states_of
     from streammesh.runs.record import RunState
 
     states += status
     wanted, start = states_of(states or None, RunState), await start_of(mesh, since)
-    listed = await mesh.runlist.runs(wanted, workflow, limit, start, headers=header_pairs(headers))
+    listed = await mesh.runlist.runs(
+        wanted,
+        workflow,
+        2**31 if everything else limit,
+        start,
+        headers=header_pairs(headers),
+        until=await start_of(mesh, until),
+        prefix=prefix,
+        cursor=cursor,
+    )
     if out.json:
         from streammesh.cli.views.run import listed_json
 
@@ -191,11 +206,13 @@ async def ls(
             COLUMNS, [_row(out, head, now) for head in await mesh.runlist.with_waits(listed.runs)], right=["ACTIVATION"]
         )
     else:
-        out.note("no runs" + (" in that state" if states else "; start one: streammesh run start WORKFLOW"))
-    if len(listed.runs) == limit:
-        out.note(f"showing the newest {limit}; use --limit for more")
-    elif not listed.complete:
-        out.note(f"searched only the last {LOOKED_AT:,} runs started; there may be more")
+        filtered = workflow or headers or since or until or prefix or cursor
+        hint = " match" if filtered else " in that state" if states else "; start one: streammesh run start WORKFLOW"
+        out.note(f"no runs{hint}")
+    if listed.cursor:
+        out.note(f"showing the newest {limit}; use --limit or --all for more. Next page: --cursor {listed.cursor}")
+    if not listed.complete:
+        out.warn("runs of an earlier release may be missing until an agent of this release has indexed them")
 
 
 def _row(out: Output, head: RunRecord, now: int) -> tuple[str, ...]:

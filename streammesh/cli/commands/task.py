@@ -8,7 +8,7 @@ import click
 
 from streammesh.cli.bulk_prompt_and_progress import BULK, confirmed, follow_act
 from streammesh.cli.exit_codes import Missing, Refused
-from streammesh.cli.list_options import limit_option, since_option, start_of, state_option
+from streammesh.cli.list_options import limit_option, search_options, since_option, start_of, state_option
 from streammesh.cli.output import Output, milliseconds
 from streammesh.cli.param_types import DURATION, header_pairs
 from streammesh.cli.session import Noun, command
@@ -36,12 +36,13 @@ def task_command() -> None:
     task_command,
     looks=True,
     name="ls",
-    epilog="Finished tasks are found only among the most recent tasks of each capability and state.",
+    epilog="--header uses an index. Without it, searching beyond the most recent tasks scans all task records.",
 )
 @state_option(STATES)
 @click.option("--capability", "-c", metavar="NAME", help="Filter by capability.")
 @click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable.")
 @since_option("Only tasks enqueued within this duration or since this time.")
+@search_options("tasks enqueued")
 @limit_option()
 async def ls(
     mesh: Mesh,
@@ -50,10 +51,13 @@ async def ls(
     capability: str | None,
     headers: tuple[str, ...],
     since: float | datetime | None,
+    until: float | datetime | None,
+    prefix: str | None,
+    cursor: str | None,
     limit: int,
 ) -> None:
     """List tasks, newest first."""
-    from streammesh.inspection.list_filters import LOOKED_AT, states_of
+    from streammesh.inspection.list_filters import states_of
     from streammesh.inspection.task_listing import TaskListing
     from streammesh.tasks.record import TaskState
 
@@ -63,6 +67,10 @@ async def ls(
         limit,
         headers=header_pairs(headers),
         since=await start_of(mesh, since),
+        until=await start_of(mesh, until),
+        prefix=prefix,
+        cursor=cursor,
+        fill=True,
     )
     if out.json:
         out.lines(record_json(record) for record in listed.records)
@@ -74,10 +82,12 @@ async def ls(
         out.table(COLUMNS, [_row(out, record, now) for record in listed.records], right=["ATTEMPT"])
     else:
         out.note("no tasks" + (" in that state" if states else ""))
-    if len(listed.records) == limit:
-        out.note(f"showing the newest {limit}; use --limit for more")
+    if listed.cursor:
+        # The cursor of a long first page is too long to paste.
+        following = f". Next page: --cursor {listed.cursor}" if len(listed.cursor) < 1000 else ""
+        out.note(f"showing the newest {limit}; use --limit for more{following}")
     elif not listed.complete:
-        out.note(f"searched only the newest {LOOKED_AT:,}; there may be more, so narrow the search with --capability")
+        out.warn("older tasks may be missing, because this Redis user may not call SCAN")
 
 
 def _row(out: Output, record: TaskRecord, now: int) -> tuple[str, ...]:

@@ -92,6 +92,7 @@ local function merge_call(first, task, id, payload, extra, due, collect, now)
   if not fits then return nil end
   redis.call('HSET', key, 'payload', payload)
   replace_call(key, task, extra)
+  reindex_task(first, now)
   if collect then redis.call('HSET', key, 'joined', ids) end
   unwatch_deadline(first, task.deadline)
   if deadline then redis.call('HSET', key, 'deadline', deadline) else redis.call('HDEL', key, 'deadline') end

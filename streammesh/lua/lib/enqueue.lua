@@ -32,7 +32,7 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
   local limits = gates_of(capability)
   local inbox = (limits or kind == 'none') and string.match(stream, '^inbox:(.+)$', #TAG + 1)
   if limits and inbox then return 'refused limits', kind end
-  local flow, deadline
+  local flow, deadline, headers
   local due = when ~= '' and (string.sub(when, 1, 1) == '+' and now + tonumber(string.sub(when, 2)) or tonumber(when))
   for j = 1, #extra, 2 do
     if extra[j] == 'deadline' then
@@ -61,7 +61,8 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
     if name == 'to' then name, value = 'capability', capability end
     if name ~= 'waiters' and name ~= 'priority' and name ~= 'bounds' and name ~= 'chosen' and name ~= 'emit_to'
       and name ~= 'place' then
-      entry[#entry + 1] = string.sub(name, 1, 7) == 'header.' and string.sub(name, 8) or name
+      if string.sub(name, 1, 7) == 'header.' then name, headers = string.sub(name, 8), true end
+      entry[#entry + 1] = name
       entry[#entry + 1] = value
     end
   end
@@ -89,6 +90,7 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
     soft('SADD', TAG .. 'caps', capability)
     redis.call('HSET', key, unpack(record))
   end
+  if headers then index_new_task(id, at, header_digests(extra, 1, #extra), now) end
   watch_deadline(id, deadline)
   return 'ok', kind
 end

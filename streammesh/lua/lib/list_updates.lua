@@ -1,5 +1,6 @@
 -- Maintains the indexes and counters behind task and run listings, so that readers never scan keys. The script that
 -- changes a state also updates its index.
+-- Uses record_index
 
 -- Appends IDs to a capped list, which keeps at least the newest `min_length`.
 local function remember_last(key, min_length, ...)
@@ -11,8 +12,25 @@ end
 -- Adds finished tasks to `{mesh}:ended:<suffix>`, where `suffix` is `<state>:<capability>`.
 local function note_ended(suffix, ids) remember_last(TAG .. 'ended:' .. suffix, 200, unpack(ids)) end
 
--- Adds a run to its workflow's list of recent starts. `stream` is the workflow's wake-up stream.
-local function note_started(id, stream) remember_last(TAG .. 'started:' .. string.sub(stream, #TAG + 6), 5000, id) end
+-- Adds an indexed run to its workflow's list of recent starts, which earlier releases read and write as well. See
+-- index_gaps for the tally's fields.
+local function note_started(id, workflow)
+  local list, tally = TAG .. 'started:' .. workflow, TAG .. 'tally:' .. workflow
+  local length = soft('RPUSH', list, id)
+  if not length then return end
+  if length == 1 then
+    soft('SADD', TAG .. 'workflows', workflow)
+    return soft('HSET', tally, 'indexed_starts', '1', 'indexed_first', id)
+  end
+  local indexed = soft('HINCRBY', tally, 'indexed_starts', '1')
+  if indexed and indexed ~= length then redis.call('HINCRBY', tally, 'indexed_starts', '-1') end
+  if length <= 10000 then return end
+  local current = indexed == length and redis.call('HGET', tally, 'indexed_first') == redis.call('LINDEX', list, 0)
+  redis.call('LTRIM', list, -5000, -1)
+  if current then
+    redis.call('HSET', tally, 'indexed_starts', '5000', 'indexed_first', redis.call('LINDEX', list, 0))
+  end
+end
 
 -- Counts a run's state change. `from` is nil if the previous state was not counted. `{mesh}:tally:<workflow>` counts
 -- parked, paused, stuck and finished runs. The wake-up stream gives the queued and running counts.

@@ -1,68 +1,88 @@
 -- Run listings and run counts.
--- Uses streams, newest_entries
+-- Uses streams, newest_entries, index_gaps, index_search
 
--- Iterates over the run IDs in a wake-up stream. A run started by a plain XADD has no head yet.
-local function ids_of_wakeups(key, name)
-  local raw_prefix, next_entry = raw_word(key), entries_of_stream(key, '0-0')
-  return function()
-    local entry = next_entry()
-    if not entry then return nil end
+-- Returns a source for the runs whose ID starts with `prefix`, or nil if there are too many to sort.
+local function prefix_source(prefix)
+  local ids, first, last = index_key('run', 'ids'), '[' .. prefix, '(' .. prefix .. '\127'
+  if (see('ZRANGE', ids, first, last, 'BYLEX', 'LIMIT', 5000, 1) or {})[1] then return nil end
+  local positions = {}
+  for n, entry in ipairs(see('ZRANGE', ids, first, last, 'BYLEX') or {}) do
+    local id, time = string.match(entry, '^(%S*) ?(%S*)')
+    positions[n] = time .. ' ' .. id
+  end
+  return array_source(positions)
+end
+
+-- Passes the runs in a workflow's wake-up stream to `consider`. Unless `all` is set, passes only the newest runs that a
+-- plain XADD started. Such a run has no record until an agent claims it.
+local function consider_wakeups(workflow, all, consider)
+  local key = TAG .. 'runs:' .. workflow
+  for _, entry in ipairs(see('XREVRANGE', key, '+', '-', 'COUNT', all and 2000 or 100) or {}) do
     local values = fields(entry[2])
-    local at = iso(tonumber(string.match(entry[1], '^%d+')))
-    return identity(values, entry[1], raw_prefix),
-      values.payload and {'queued', at, string.match(name, '^[^@]+'), string.match(name, '@(.+)$') or '1'}
+    if values.payload then
+      consider(identity(values, entry[1], raw_word(key)), {'queued', iso(tonumber(string.match(entry[1], '^%d+'))),
+        string.match(workflow, '^[^@]*'), string.match(workflow, '@(.+)$') or '1'})
+    elseif all and values.id then
+      consider(values.id)
+    end
   end
 end
 
--- Scans up to `query.most` runs for up to `query.limit` matches. `states` has the form ' <state> … '. `workflow` (with
--- or without a version) and `since` are ignored if ''. `headers` is a flat list of names and values. Returns {1 if the
--- scan was complete, rows}. Each row has the ID and `query.fields`.
-local function list_runs(query)
-  local known, size = some_members(TAG .. 'workflows', query.names)
-  -- Filter on a few fields first, as list_tasks does.
-  local read, prefix, seen, budget = {unpack(query.fields, 1, 4)}, TAG .. 'run:', {}, {query.most}
-  for n = 1, #query.headers, 2 do read[#read + 1] = query.headers[n] end
-  local function wanted(...)
-    for _, state in ipairs({...}) do
-      if string.find(query.states, ' ' .. state .. ' ', 1, true) then return true end
+-- Searches the runs. index_search describes `query`. Returns {1 unless unindexed runs may be missing, rows, next bound,
+-- the newest matches from outside the indexes}. Each row has the ID and `query.fields`.
+local function search_runs(query)
+  local positions, stand_ins, seen = {}, {}, {}
+  local function consider(id, stand_in)
+    local position = not seen[id] and matching_position('run', query, id, stand_in)
+    if position and not sorts_before(position, query.since) then
+      positions[#positions + 1], stand_ins[id] = position, stand_in
     end
-    return false
+    seen[id] = true
   end
-  local function matches_workflow(name)
-    return query.workflow == '' or query.workflow == name or query.workflow == string.match(name, '^[^@]+')
+  -- The open index mixes five states. While the halted and the active runs are few, reading them all is cheaper.
+  local parked, active = wants_state(query, 'parked'), wants_state(query, 'queued', 'running')
+  local walk_open, wakeups_left, starts_left = parked, 2000, 5000
+  if not parked and wants_state(query, 'paused', 'stuck') then
+    local halted = see('ZRANGE', TAG .. 'halted-runs', 0, 2000) or {}
+    walk_open = #halted > 2000
+    for _, id in ipairs(walk_open and {} or halted) do consider(id) end
   end
-  local sources, complete = {}, size <= query.names
-  local function add(next_id) sources[#sources + 1] = records_of(next_id, prefix, read, seen, budget) end
-  for _, name in ipairs(known) do
-    if matches_workflow(name) then
-      if wanted('queued', 'running') then add(ids_of_wakeups(TAG .. 'runs:' .. name, name)) end
-      if wanted('parked', 'succeeded', 'cancelled') then
-        add(ids_of_list(TAG .. 'started:' .. name))
-        complete = complete and (see('LLEN', TAG .. 'started:' .. name) or 0) < 5000
+  local groups, complete = {}, not see('HGET', TAG .. 'tally:~index', 'rescan')
+  for _, workflow in ipairs(see('SMEMBERS', TAG .. 'workflows') or {}) do
+    if wants_name(query, string.match(workflow, '^[^@]*'), string.match(workflow, '@(.+)$')) then
+      local gap, open = index_gap(workflow), walk_open
+      local unindexed = math.min(gap.length - gap.from, starts_left)
+      complete = complete and not gap.trimmed and unindexed == gap.length - gap.from
+      starts_left = starts_left - unindexed
+      for _, id in ipairs(unindexed > 0 and see('LRANGE', TAG .. 'started:' .. workflow, -unindexed, -1) or {}) do
+        consider(id)
       end
+      local wakeups = active and see('XLEN', TAG .. 'runs:' .. workflow) or 0
+      if wakeups > 0 then
+        open = open or wakeups > wakeups_left
+        if not open then wakeups_left = wakeups_left - wakeups end
+        consider_wakeups(workflow, not open, consider)
+      end
+      for _, state in ipairs({'succeeded', 'failed', 'cancelled'}) do
+        if wants_state(query, state) then
+          groups[#groups + 1] = index_source(index_key(state, workflow), '')
+          -- An agent of an earlier release leaves a finished run in the open index.
+          open = open or gap.ends ~= 0
+        end
+      end
+      if open then groups[#groups + 1] = index_source(index_key('open', workflow), '') end
     end
   end
-  if wanted('paused', 'stuck') then
-    local halted = see('ZRANGE', TAG .. 'halted-runs', -query.most, -1) or {}
-    local at = #halted + 1
-    add(function()
-      at = at - 1
-      return halted[at]
-    end)
+  local rows, bound = search_index('run', query, {union_source(groups), query.prefix ~= '' and
+    prefix_source(query.prefix) or nil})
+  local others, below = {}, array_source(positions)
+  local position = below(query.before)
+  while position and #others < query.limit do
+    local id = string.sub(position, 26)
+    others[#others + 1] = read_row(TAG .. 'run:', {id, stand_ins[id] or {}}, query.fields)
+    position = below(position)
   end
-  if wanted('failed') then add(ids_of_list(TAG .. 'failed-runs')) end
-  local rows = {}
-  newest_first(sources, function(item)
-    local record = item[2]
-    local name = (record[3] or '') .. ((record[4] or '1') ~= '1' and '@' .. record[4] or '')
-    if not wanted(record[1]) or (record[2] or '') < query.since or not matches_workflow(name)
-      or not has_headers(query, record) then
-      return false
-    end
-    rows[#rows + 1] = read_row(prefix, item, query.fields)
-    return #rows == query.limit
-  end)
-  return {complete and budget[1] > 0 and 1 or 0, rows}
+  return {complete and 1 or 0, rows, bound, others}
 end
 
 -- Returns {1 if all workflows are included, workflows that live agents offer, up to `limit` rows}. Each row has the
@@ -81,4 +101,16 @@ local function count_runs(limit)
     rows[#rows + 1] = {name, waiting, held, unpack(tally or {false, false, false, false, false, false})}
   end
   return {size <= limit and 1 or 0, offered, rows}
+end
+
+-- Returns a row for each workflow version, with its name and its open, stuck and retained failed runs.
+local function count_by_workflow()
+  local rows = {}
+  for n, name in ipairs(see('SMEMBERS', TAG .. 'workflows') or {}) do
+    local waiting = see('HMGET', TAG .. 'tally:' .. name, 'parked', 'paused', 'stuck') or {}
+    for k = 1, 3 do waiting[k] = math.max(0, finite(waiting[k]) or 0) end
+    rows[n] = {name, (see('XLEN', TAG .. 'runs:' .. name) or 0) + waiting[1] + waiting[2] + waiting[3], waiting[3],
+      see('ZCARD', index_key('failed', name)) or 0}
+  end
+  return rows
 end

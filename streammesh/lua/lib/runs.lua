@@ -98,7 +98,11 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   local begins = times.begins
   if times.deadline then soft('ZADD', TAG .. 'due', text(times.deadline), 'end ' .. id) end
   if digest and digest ~= '' then redis.call('HSET', key, 'input', digest) end
-  note_started(id, stream)
+  local queue = string.sub(stream, #TAG + 6)
+  if state then remove_from_index('run', id) end
+  index_new_run(id, queue, at,
+    pairs_at > 0 and header_digests(ARGV, pairs_at + 1, pairs_at + 2 * tonumber(ARGV[pairs_at])))
+  note_started(id, queue)
   if begins and begins > now and soft('ZADD', TAG .. 'due', text(begins), 'wake ' .. id) then
     redis.call('HSET', key, 'state', 'parked')
     count_run(id, stream, nil, 'parked', now)
@@ -238,6 +242,7 @@ finish_run = function(id, state, value, retention_ms, now)
   notify_waiters('run ' .. id, {waiters = head.waiters}, state, value, now)
   event('run.' .. state, 'run', id, 'workflow', head.capability, 'at', at)
   retention_ms = finite(head.retention) and head.retention or retention_ms
+  index_finished_run(id, head, state, now + (finite(retention_ms) or 0), now)
   redis.call('PEXPIRE', key, retention_ms)
   redis.call('PEXPIRE', TAG .. 'journal:' .. id, retention_ms)
   redis.call('PEXPIRE', TAG .. 'large:' .. id, retention_ms)

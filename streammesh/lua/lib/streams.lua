@@ -1,4 +1,5 @@
 -- Stream helpers: create, append and clear, and handle entries that were added by a plain XADD.
+-- Uses record_index
 
 -- Streams that this call has appended to, and which therefore exist.
 local FILLED = {}
@@ -110,9 +111,11 @@ local function adopt(id, values, capability, entry, now)
     if values[name] and not known[name] then redis.call('HSET', key, name, values[name]) end
     known[name] = true
   end
+  local headers = false
   for name, value in pairs(values) do
-    if not known[name] then redis.call('HSET', key, 'header.' .. name, value) end
+    if not known[name] then headers = redis.call('HSET', key, 'header.' .. name, value) end
   end
+  if headers then reindex_task(id, now) end
 end
 
 -- Returns the idle time of a pending entry, in ms.

@@ -54,8 +54,8 @@ local function matches(members, pattern)
 end
 
 -- Scans up to `query.most` tasks for up to `query.limit` matches. `states` has the form ' <state> … '. `capability` and
--- `since` are ignored if ''. `headers` is a flat list of names and values. Returns {1 if the scan was complete, rows}.
--- Each row has the ID and `query.fields`.
+-- `since` are ignored if ''. Returns {1 if no task was out of reach, rows, a time after all of them}. Each row has the
+-- ID and `query.fields`.
 local function list_tasks(query)
   local names, complete = {query.capability}, true
   if query.capability == '' then
@@ -63,9 +63,8 @@ local function list_tasks(query)
     names, size = some_members(TAG .. 'caps', query.names)
     complete = size <= query.names
   end
-  -- Filter on the first four fields and the headers. Read the other fields only for matches.
+  -- Filter on the first four fields. Read the other fields only for matches.
   local read, prefix, seen, budget = {unpack(query.fields, 1, 4)}, TAG .. 'task:', {}, {query.most}
-  for n = 1, #query.headers, 2 do read[#read + 1] = query.headers[n] end
   local function wanted(state) return string.find(query.states, ' ' .. state .. ' ', 1, true) end
   local sources = {}
   local function add(next_id, all)
@@ -74,18 +73,27 @@ local function list_tasks(query)
   local function add_stream(key, capability)
     if (see('XLEN', key) or 0) == 0 then return end
     if wanted('queued') then add(ids_of_entries(key, capability, false)) end
-    if wanted('running') then add(ids_of_entries(key, capability, true)) end
+    if wanted('running') then
+      add(ids_of_entries(key, capability, true))
+      complete = complete and (see('XPENDING', key, 'agents') or {0})[1] <= 500
+    end
   end
   local gated = see('HLEN', TAG .. 'gated') ~= 0
   for _, name in ipairs(names) do
     for _, lane in ipairs({'', ':high', ':low'}) do
       add_stream(TAG .. 'tasks:' .. name .. lane, name)
       if gated and wanted('queued') then
-        add(matches(see('ZRANGE', TAG .. 'wait:' .. name .. lane, 0, query.limit - 1) or {}, '(%S+)$'), true)
+        local waiting = see('ZRANGE', TAG .. 'wait:' .. name .. lane, 0, query.limit - 1) or {}
+        add(matches(waiting, '(%S+)$'), true)
+        complete = complete and #waiting < query.limit
       end
     end
     for _, state in ipairs({'succeeded', 'failed', 'cancelled', 'expired', 'dead'}) do
-      if wanted(state) then add(ids_of_list(TAG .. 'ended:' .. state .. ':' .. name)) end
+      local ended = TAG .. 'ended:' .. state .. ':' .. name
+      local length = wanted(state) and see('LLEN', ended) or 0
+      if length > 0 then add(ids_of_list(ended)) end
+      -- A longer list may have been trimmed, or `records_of` may give up on a series of expired records.
+      complete = complete and length < 50
     end
   end
   if wanted('queued') or wanted('running') then
@@ -101,11 +109,11 @@ local function list_tasks(query)
   newest_first(sources, function(item)
     local record = item[2]
     if not wanted(record[1]) or (record[2] or '') < query.since
-      or query.capability ~= '' and record[3] ~= query.capability or not has_headers(query, record) then
+      or query.capability ~= '' and record[3] ~= query.capability then
       return false
     end
     rows[#rows + 1] = read_row(prefix, item, query.fields)
     return #rows == query.limit
   end)
-  return {complete and budget[1] > 0 and 1 or 0, rows}
+  return {complete and budget[1] > 0 and 1 or 0, rows, iso(clock() + 1)}
 end

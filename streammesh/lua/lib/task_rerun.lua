@@ -37,6 +37,7 @@ local function retry_task(id, capability, letter, token, now)
   end
   redis.call('HSET', key, 'capability', task.capability, 'payload', task.payload or '{}', 'enqueued_at', iso(now),
     'retried', token)
+  reindex_task(id, now)
   requeue_task(id, task, now)
   -- Take the unique key again, unless another task now holds it.
   for name in string.gmatch(task.waiters or '', 'unique=(%S+:%S+)') do

@@ -1,0 +1,144 @@
+"""Pages of run and task lists: their order, their cursors, and the index search that fills them."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, TypeVar
+
+from streammesh.errors import InvalidPayload
+from streammesh.inspection.all_records import matching
+from streammesh.inspection.list_filters import since_text
+from streammesh.store.store import Store
+from streammesh.wire.keys import Keys
+from streammesh.wire.option_checks import sent_headers
+from streammesh.wire.text_checks import plain
+
+R = TypeVar("R")
+#: Record fields by ID.
+Found = dict[str, dict[str, str]]
+
+_TIME = re.compile(r"\d{4}-[\d:.T-]{18}Z", re.ASCII)
+_CURSOR = re.compile(rf"({_TIME.pattern})_(\S+)", re.ASCII)
+_PREFIX = re.compile(r"[A-Za-z0-9_.:~/-]{0,400}")
+#: Sorts after every position.
+_END = "~"
+
+
+class Page(list[R]):
+    """A list of records. Pass ``cursor`` to the same query to get the next page. It is None on the last page."""
+
+    def __init__(self, records: Iterable[R] = (), cursor: str | None = None) -> None:
+        super().__init__(records)
+        self.cursor = cursor
+
+
+def is_id_prefix(text: object) -> bool:
+    return isinstance(text, str) and _PREFIX.fullmatch(text) is not None
+
+
+@dataclass(frozen=True, slots=True)
+class Query:
+    """A validated search for records of one `kind`. lua/lib/index_search.lua describes the fields."""
+
+    kind: str
+    fields: Sequence[str]
+    states: Collection[str]
+    name: str
+    headers: Sequence[str]
+    prefix: str
+    since: str
+    before: str
+
+    @classmethod
+    def of(
+        cls,
+        kind: str,
+        fields: Sequence[str],
+        states: Collection[str],
+        name: str | None,
+        headers: Mapping[str, str] | None,
+        prefix: str | None,
+        since: datetime | None,
+        until: datetime | None,
+        cursor: str | None,
+    ) -> Query:
+        """Validate the filters. Raises `InvalidPayload`."""
+        if prefix is not None and not is_id_prefix(prefix):
+            raise InvalidPayload(f"invalid ID prefix {prefix!r:.80}: IDs contain only A-Z a-z 0-9 _ . : ~ / -")
+        before = since_text(until, "until") or _END
+        if cursor is not None:
+            parts = _CURSOR.fullmatch(cursor) if isinstance(cursor, str) else None
+            if parts is None:
+                raise InvalidPayload(f"invalid cursor {cursor!r:.80}: pass the cursor of the previous page unchanged")
+            before = min(before, f"{parts[1]} {parts[2]}")
+        pairs = sent_headers(headers)
+        return cls(kind, fields, states, plain(name or ""), pairs, plain(prefix or ""), since_text(since), before)
+
+    def position(self, id: str, record: Mapping[str, Any]) -> str:
+        """Return the sort key of a record. It must agree with `index_time` in lua/lib/record_index.lua."""
+        time = record.get(self.fields[1]) or ""
+        return f"{time if _TIME.fullmatch(time) else '0000-00-00T00:00:00.000Z'} {id}"
+
+    def newest(self, found: Found, limit: int) -> tuple[list[str], str | None]:
+        """Return the IDs on the page, and the cursor of the next page."""
+        ids = sorted(found, key=lambda id: self.position(id, found[id]), reverse=True)
+        if len(ids) <= limit:
+            return ids, None
+        last = ids[limit - 1]
+        return ids[:limit], self.position(last, found[last]).replace(" ", "_", 1)
+
+    def rows(self, rows: Iterable[Sequence[Any]]) -> Found:
+        """Parse a script's rows, which have the ID and then `fields`."""
+        return {id: {k: text for k, text in zip(self.fields, values, strict=False) if text} for id, *values in rows}
+
+    async def search(self, store: Store, keys: Keys, count: int, budget: int) -> tuple[Found, bool]:
+        """Read the indexes. Return at least the newest `count` matches, and whether the indexes are up to date.
+
+        One script call examines at most `budget` index entries, so a rare match can take several calls.
+        """
+        found: Found = {}
+        filters = (self.name, self.prefix, self.since, f" {' '.join(self.states)} ", len(self.headers), *self.headers)
+
+        async def search_shard(shard: int) -> bool:
+            bound, missing, complete = self.before, count, True
+            while bound and missing > 0:
+                current, rows, bound, unindexed = await store.view(
+                    f"{self.kind}_search", keys.prefix(shard), budget, missing, bound, *filters, *self.fields
+                )
+                found.update(self.rows([*rows, *unindexed]))
+                missing -= len(rows)
+                complete = complete and bool(current)
+            return complete
+
+        return found, all(await asyncio.gather(*map(search_shard, range(keys.shards))))
+
+    async def scan(self, store: Store, keys: Keys, count: int) -> Found:
+        """Return the newest `count` matches by reading every record. Raises `Forbidden` if the user may not scan."""
+        found: Found = {}
+        async for batch in self.batches(store, keys):
+            found |= batch
+            if len(found) > 2 * count:
+                found = {id: found[id] for id in self.newest(found, count)[0]}
+        return found
+
+    async def batches(self, store: Store, keys: Keys) -> AsyncIterator[Found]:
+        """Yield all matches in unordered batches, by reading every record."""
+        names = (*self.fields, *self.headers[::2])
+        async for batch in matching(store, keys, self.kind, names, self._matches, self.prefix):
+            yield {
+                id: {name: record[name] for name in self.fields if name in record}
+                for id, record in batch
+                if self.since <= self.position(id, record) < self.before
+            }
+
+    def _matches(self, record: Mapping[str, Any]) -> bool:
+        if record.get("state") not in self.states:
+            return False
+        name = record["capability"]
+        if self.name not in ("", name, f"{name}@{record.get('version') or 1}"):
+            return False
+        return [record[field] for field in self.headers[::2]] == [*self.headers[1::2]]

@@ -1,0 +1,131 @@
+-- Searches the indexes of record_index, newest first.
+-- Uses record_index, newest_entries
+--
+-- A source is a function that returns its greatest position below a bound, or nil. Successive bounds never increase.
+-- A query has these fields:
+--   before, since  positions must be below `before` and not below `since`
+--   states         ' <state> … '
+--   name, prefix   the capability or workflow, and the start of the ID. Both are ignored if ''.
+--   headers        a flat list of record fields and values
+--   fields         the fields to return. The first four are the state, the time, the name and a run's version.
+--   limit, most    the maximum number of rows, and of positions to examine
+
+-- Compares like a sorted set. Lua's `<` follows the locale of the Redis process.
+local function sorts_before(a, b)
+  if 'Z' < 'a' then return a < b end
+  for n = 1, math.min(#a, #b) do
+    local x, y = string.byte(a, n), string.byte(b, n)
+    if x ~= y then return x < y end
+  end
+  return #a < #b
+end
+
+-- A source for the members of `key` that consist of `lead` and a position.
+local function index_source(key, lead)
+  -- Start with a small page, because most sources contribute few positions.
+  local page, at, count, exhausted = {}, 1, 1, false
+  return function(bound)
+    local member = lead .. bound
+    if not page[at] or not sorts_before(page[#page], member) then
+      if exhausted then return nil end
+      -- Read more only if the last page was used up, not skipped.
+      count = at >= #page and math.min(4 * count, 256) or 4
+      page, at = see('ZRANGE', key, '(' .. member, '[' .. lead .. '0', 'BYLEX', 'REV', 'LIMIT', 0, count) or {}, 1
+      exhausted = #page < count
+    end
+    while page[at] and not sorts_before(page[at], member) do at = at + 1 end
+    return page[at] and string.sub(page[at], #lead + 1)
+  end
+end
+
+local function array_source(positions)
+  table.sort(positions, sorts_before)
+  local at = #positions
+  return function(bound)
+    while at > 0 and not sorts_before(positions[at], bound) do at = at - 1 end
+    return positions[at]
+  end
+end
+
+local function union_source(sources)
+  -- {position, source} pairs, in ascending order.
+  local heads = {}
+  local function advance(source, bound)
+    local position, low, high = source(bound), 1, #heads + 1
+    if not position then return end
+    while low < high do
+      local middle = math.floor((low + high) / 2)
+      if sorts_before(heads[middle][1], position) then low = middle + 1 else high = middle end
+    end
+    table.insert(heads, low, {position, source})
+  end
+  return function(bound)
+    for _, source in ipairs(sources) do advance(source, bound) end
+    sources = {}
+    while heads[1] and not sorts_before(heads[#heads][1], bound) do advance(table.remove(heads)[2], bound) end
+    return heads[1] and heads[#heads][1]
+  end
+end
+
+local function wants_state(query, ...)
+  for _, state in ipairs({...}) do
+    if string.find(query.states, ' ' .. state .. ' ', 1, true) then return true end
+  end
+  return false
+end
+
+-- A run matches its workflow's name, and `<name>@<version>`.
+local function wants_name(query, name, version)
+  return query.name == '' or query.name == name or query.name == (name or '') .. '@' .. (version or '1')
+end
+
+-- Returns the position of the record `id` if it matches `query`. `stand_in` has the first four fields of a run that has
+-- no record yet.
+local function matching_position(kind, query, id, stand_in)
+  if string.sub(id, 1, #query.prefix) ~= query.prefix then return nil end
+  if not query.filtered then
+    query.filtered = {unpack(query.fields, 1, 4)}
+    for n = 1, #query.headers, 2 do table.insert(query.filtered, query.headers[n]) end
+  end
+  local record = see('HMGET', TAG .. kind .. ':' .. id, unpack(query.filtered)) or {}
+  if not record[1] then record = stand_in or {} end
+  local matched = record[1] and wants_state(query, record[1]) and has_headers(query, record)
+    and wants_name(query, record[3], kind == 'run' and record[4])
+  return matched and index_time(record[2]) .. ' ' .. id or nil
+end
+
+-- Intersects `sources` with the header indexes. Each source skips ahead to the position of the others, so the cost
+-- follows the most selective filter. Returns the rows, and the bound from which to continue, or '' at the end.
+local function search_index(kind, query, sources)
+  for n = 1, #query.headers, 2 do
+    local digest = header_digest(query.headers[n], query.headers[n + 1])
+    sources[#sources + 1] = index_source(index_key(kind, 'headers'), digest .. ' ')
+  end
+  local rows, bound = {}, query.before
+  for _ = 1, query.most do
+    local position = sources[1](bound)
+    if not position or sorts_before(position, query.since) then return rows, '' end
+    bound = position
+    for n = 2, #sources do
+      -- No ID contains a space, so this bound admits `position` and nothing above it.
+      local other = sources[n](position .. ' ')
+      if not other then return rows, '' end
+      if other ~= position then
+        bound = other .. ' '
+        break
+      end
+    end
+    local id = string.sub(position, 26)
+    if bound == position and matching_position(kind, query, id) == position then
+      rows[#rows + 1] = read_row(TAG .. kind .. ':', {id, {}}, query.fields)
+      if #rows == query.limit then break end
+    end
+  end
+  return rows, bound
+end
+
+-- Searches the tasks by header. Returns {1 if tasks of earlier releases are indexed, rows, next bound, {}}.
+local function search_tasks(query)
+  local rows, bound = search_index('task', query, {})
+  return {see('HGET', TAG .. 'tally:~index', 'scanned') and 1 or 0, rows, bound, {}}
+end
