@@ -293,9 +293,12 @@ def _raised(handler: Handler | None, error: BaseException, failures: int, elapse
     return head
 
 
+_CAN_LIMIT_MEMORY = sys.platform == "linux"
+
+
 def _within_memory(limit: int | None, work: Callable[[], Any]) -> Any:
     """Call ``work`` with the address space limited to ``limit`` bytes. The limit applies only on Linux."""
-    if limit is None or sys.platform != "linux":
+    if limit is None or not _CAN_LIMIT_MEMORY:
         return work()
     before = resource.getrlimit(resource.RLIMIT_AS)
     hard = before[1]
