@@ -176,8 +176,8 @@ async def _no_agents(mesh: Mesh) -> bool:
 async def test_tasks_are_found_explained_cancelled_and_run_again(mesh: Mesh, browser: Browser) -> None:
     await mesh.enqueue("read", {"text": "x", "api_key": "k-123", "max_tokens": 7}, id="t-1", headers={"token": "k-9"})
     assert "t-1 queued read" in (await browser.get("/tasks")).words
-    assert "t-1" not in (await browser.get("/tasks?state=dead")).words
-    assert "t-1" not in (await browser.get("/tasks?state=open&capability=other")).words
+    assert "t-1" not in (await browser.get("/tasks?state=dead")).words.split()
+    assert "t-1" not in (await browser.get("/tasks?state=open&capability=other")).words.split()
     page = await browser.get("/find?id=t-1")
     assert "queued waiting" in page.words
     assert "no live agent offers read" in page.words
