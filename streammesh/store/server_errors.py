@@ -115,14 +115,18 @@ def translate_error(error: BaseException, where: str) -> MeshError:
             "as time.sleep or requests.get in an async def cause this; use a plain def instead"
         )
     if isinstance(error, RedisConnectionError | RedisTimeoutError | OSError | TimeoutError):
-        # A TLS port resets a plain connection, and a plain port never answers a TLS handshake.
-        other = "rediss://" if "reset by peer" in message and where.startswith("redis:") else ""
-        other = "redis://" if isinstance(error, TimeoutError) and where.startswith("rediss:") else other
-        hint = f" Or does that port expect {other}?" if other else ""
-        return StoreUnavailable(
-            f"no answer from the server at {where}: {message.rstrip('.') or type(error).__name__}; is it running?{hint}"
-        )
+        return _no_answer(error, where, message)
     return MeshError(f"the server at {where} answered: {message}")
+
+
+def _no_answer(error: BaseException, where: str, message: str) -> StoreUnavailable:
+    # A TLS port resets a plain connection, and a plain port never answers a TLS handshake.
+    other = "rediss://" if "reset by peer" in message and where.startswith("redis:") else ""
+    other = "redis://" if isinstance(error, TimeoutError) and where.startswith("rediss:") else other
+    hint = f" Or does that port expect {other}?" if other else ""
+    return StoreUnavailable(
+        f"no answer from the server at {where}: {message.rstrip('.') or type(error).__name__}; is it running?{hint}"
+    )
 
 
 def _out_of_descriptors(error: BaseException | None) -> bool:

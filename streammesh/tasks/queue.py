@@ -182,9 +182,8 @@ class Tasks:
             id = self._id_in_key_shard(dedup.key, id, explicit_id)
         body = codec.encode(codec.fields_of(payload))
         no_options = not (wait or to) and deadline is None and headers is None and key is None and cost is None
-        if no_options and priority == "normal" and lineage.get() is None:
-            extra: tuple[Any, ...] = ()
-        else:
+        extra: tuple[Any, ...] = ()
+        if not no_options or priority != "normal" or lineage.get() is not None:
             extra = self._extra(deadline, priority, to, headers, wait, key, cost)
         if dedup is not None:
             extra = (*dedup.pair, *extra)
@@ -205,9 +204,8 @@ class Tasks:
         finally:
             self._replies.under_way.discard(id)
         compared = await self._recheck_conflict(id, body, verdict)
-        task = (self._handle_or_raise if dedup is None else self._deduplicated_handle)(
-            id, compared, explicit_id, pushed
-        )
+        make_handle = self._handle_or_raise if dedup is None else self._deduplicated_handle
+        task = make_handle(id, compared, explicit_id, pushed)
         task.confirmed = (level or self._store.confirmations.own).name
         if isinstance(verdict, Unsure):
             task.confirmed = "primary"

@@ -89,8 +89,8 @@ def test_a_signal_that_the_application_uses_is_left_to_it() -> None:
         "stop()\n"
         "signal.signal(forced_exit.GIL_WATCHDOG_SIGNAL, signal.SIG_IGN)\n"
         "forced_exit.watch_gil(5)()\n"
-        "print(signal.getitimer(signal.ITIMER_VIRTUAL), signal.getsignal(forced_exit.GIL_WATCHDOG_SIGNAL) is signal.SIG_IGN, "
-        "flush=True)\n"
+        "print(signal.getitimer(signal.ITIMER_VIRTUAL), "
+        "signal.getsignal(forced_exit.GIL_WATCHDOG_SIGNAL) is signal.SIG_IGN, flush=True)\n"
     )
     out, said = begin(code).communicate(timeout=30)
     assert (out, said) == ("(0.0, 0.0) True\n", "")
