@@ -31,10 +31,14 @@ from streammesh.errors import (
     UnknownAgent,
     VoteNotFound,
 )
+from streammesh.inspection.paging import is_id_prefix
+from streammesh.runs.record import RunState
+from streammesh.tasks.record import TaskState
 from streammesh.web.access import Access, Identify
 from streammesh.web.confirmation import confirmation
 from streammesh.web.console import Console
 from streammesh.web.guard import ANSWERS, Guard, base_of
+from streammesh.web.list_filter import ListFilter
 from streammesh.web.pages import (
     agents,
     bulk_acts,
@@ -164,7 +168,7 @@ async def _fault(console: Console, request: Request, error: Exception) -> Respon
 
 
 async def _find(console: Console, request: Request) -> Response:
-    """Redirect to the item with the given ID or name."""
+    """Redirect to the item with the given ID or name, or to the list for an ID prefix or `header=value`."""
     id = request.query_params.get("id", "").strip()
     mesh, base = console.mesh, base_of(request)
     url_part = console.templates.filters["part"]
@@ -185,4 +189,10 @@ async def _find(console: Console, request: Request) -> Response:
         except MeshError:
             continue
         return RedirectResponse(f"{base}/{section}/{url_part(id)}", 303)
-    raise TaskNotFound(f"nothing in this mesh has the id or name {id!r:.80}", id=id)
+    if "=" in id or (id and is_id_prefix(id)):
+        filters = ListFilter({"state": "all", "header" if "=" in id else "prefix": id})
+        if (await mesh.runlist.runs(set(RunState), limit=1, **filters.arguments())).runs:
+            return RedirectResponse(f"{base}/runs?{filters.link()}", 303)
+        if (await mesh.tasklist.tasks(set(TaskState), limit=1, **filters.arguments())).records:
+            return RedirectResponse(f"{base}/tasks?{filters.link()}", 303)
+    raise TaskNotFound(f"nothing in this mesh has the ID, ID prefix, name or header {id!r:.80}", id=id)

@@ -167,7 +167,7 @@ async def test_tasks_are_found_by_header(mesh: Mesh) -> None:
     assert await all_pages(mesh.tasks, header={"user": "a"}, limit=3) == [f"t{n:02}" for n in range(18, -1, -2)]
     await tasks[0].cancel()
     assert await all_pages(mesh.tasks, state="cancelled", header={"user": "a"}) == ["t00"]
-    await mesh.queue.retry("t00")
+    await mesh.queue.retry(["t00"])
     assert "t00" in await all_pages(mesh.tasks, header={"user": "a"}, prefix="t0")
     for user in "cd":
         await mesh.enqueue("digest", headers={"user": user}, debounce=Debounce(60))

@@ -194,7 +194,7 @@ async def test_tasks_are_found_explained_cancelled_and_run_again(mesh: Mesh, bro
     assert (await browser.get("/tasks/none")).status == 404
     nothing = await browser.get("/find?id=none")
     assert (nothing.status, '<nav aria-label="Pages"' in nothing.text) == (404, True)
-    assert "Not found nothing in this mesh has the id or name 'none'" in nothing.words
+    assert "Not found nothing in this mesh has the ID, ID prefix, name or header 'none'" in nothing.words
     await mesh.enqueue_many("read", [{}] * 51)
     assert "Showing the newest 50. Show 300" in (await browser.get("/tasks")).words
     assert (await browser.get("/tasks?state=open&capability=&limit=300")).text.count('<td class="id">') == 52

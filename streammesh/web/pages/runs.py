@@ -19,6 +19,7 @@ from streammesh.serialization import codec
 from streammesh.store.lenient_replies import whole
 from streammesh.web.console import LOOKED_AT, Console, ms_of, unknown_action
 from streammesh.web.guard import form_of
+from streammesh.web.list_filter import ListFilter
 from streammesh.web.redaction import redacted
 from streammesh.web.waterfall import waterfall
 
@@ -29,10 +30,12 @@ async def listing(console: Console, request: Request) -> Response:
     state = request.query_params.get("state", "all")
     workflow = request.query_params.get("workflow", "").strip()
     states = states_of(None if state == "all" else state, RunState)
+    filters = ListFilter.of(request.query_params, "state", "workflow")
+    search = filters.arguments()
     listed, known = await asyncio.gather(
         console.read(
-            ("runs", state, workflow),
-            lambda: console.mesh.runlist.runs(states, workflow or None, LIMIT, looked_at=LOOKED_AT),
+            ("runs", *filters.values.items()),
+            lambda: console.mesh.runlist.runs(states, workflow or None, LIMIT, looked_at=LOOKED_AT, **search),
         ),
         known_workflows(console),
     )
@@ -42,12 +45,18 @@ async def listing(console: Console, request: Request) -> Response:
         title="Runs",
         listed=listed,
         limit=LIMIT,
-        looked_at=LOOKED_AT,
+        filters=filters,
         state=state,
         states=["all", "open", *RunState],
         workflow=workflow,
         known=sorted(known),
-        command=["run", "ls", *(["--state", state] if state != "all" else []), *(["-w", workflow] * bool(workflow))],
+        command=[
+            "run",
+            "ls",
+            *(["--state", state] if state != "all" else []),
+            *(["-w", workflow] * bool(workflow)),
+            *filters.options(),
+        ],
         redis=["SMEMBERS", console.mesh.keys.workflows()],
     )
 

@@ -8,10 +8,10 @@ from starlette.responses import Response
 from streammesh.errors import TaskNotFound
 from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.task_explain import TaskExplainer
-from streammesh.inspection.task_listing import TaskListing
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.web.console import LOOKED_AT, Console, unknown_action
 from streammesh.web.guard import form_of
+from streammesh.web.list_filter import ListFilter
 from streammesh.web.redaction import redacted
 
 #: The default and maximum length of the list.
@@ -52,12 +52,14 @@ async def listing(console: Console, request: Request) -> Response:
     capability = request.query_params.get("capability", "").strip()
     states = states_of(None if state == "all" else state, TaskState)
     limit = MAX_LIMIT if request.query_params.get("limit") == str(MAX_LIMIT) else LIMIT
+    filters = ListFilter.of(request.query_params, "state", "capability", "limit")
+    search = filters.arguments()
+    # Without a header, these filters scan all records, so the result is kept for longer.
+    scans = not search["headers"] and any(search[name] for name in ("prefix", "until", "cursor"))
     listed = await console.read(
-        ("tasks", state, capability, limit),
-        lambda: TaskListing(console.mesh.store, console.mesh.keys).tasks(
-            states, capability or None, limit, looked_at=LOOKED_AT
-        ),
-        1.5,
+        ("tasks", *filters.values.items()),
+        lambda: console.mesh.tasklist.tasks(states, capability or None, limit, looked_at=LOOKED_AT, **search),
+        60.0 if scans else 1.5,
     )
     known = [status.capability for status in (await console.overview()).capabilities]
     return await console.page(
@@ -67,7 +69,7 @@ async def listing(console: Console, request: Request) -> Response:
         listed=listed,
         limit=limit,
         most=MAX_LIMIT,
-        looked_at=LOOKED_AT,
+        filters=filters,
         state=state,
         states=["open", *TaskState, "all"],
         capability=capability,
@@ -78,6 +80,7 @@ async def listing(console: Console, request: Request) -> Response:
             *(["--state", state] if state != "all" else []),
             *(["-c", capability] * bool(capability)),
             *(["--limit", str(limit)] if limit != LIMIT else []),
+            *filters.options(),
         ],
         redis=["XRANGE", console.mesh.keys.tasks(capability or (known or ["summarize"])[0]), "-", "+", "COUNT", "10"],
     )
