@@ -87,7 +87,8 @@ def _described(name: str, thing: Any) -> Iterator[str]:
     if inspect.isclass(thing):
         if dataclasses.is_dataclass(thing) and name not in MADE:
             fields = [f"`{one.name}: {one.type}`" for one in dataclasses.fields(thing) if one.name not in INNER]
-            yield f"Fields: {', '.join(fields)}.\n"
+            if fields:
+                yield f"Fields: {', '.join(fields)}.\n"
         for word, member in _members(thing):
             yield from _member(word, member)
 

@@ -127,7 +127,12 @@ async def show(mesh: Mesh, out: Output, name: str) -> None:
 @click.argument("name")
 @click.option("--concurrency", type=click.IntRange(0), metavar="N", help="Maximum concurrent tasks. 0 blocks all.")
 @click.option("--rate", type=_Rate(), metavar="N/TIME", help="Maximum start rate, such as 500/min, 10/s or 100/10s.")
-@click.option("--burst", type=click.IntRange(1), metavar="N", help="Burst size (default: a tenth of the rate's N).")
+@click.option(
+    "--burst",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Tasks that can start together. With --rate, the default is 5% of the per-second rate, and at least 1.",
+)
 @click.option("--by", default="cli", metavar="WHO", help="Name shown by `limits ls`.")
 async def set_(
     mesh: Mesh,

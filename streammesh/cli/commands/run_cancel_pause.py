@@ -60,7 +60,9 @@ def _action_command(action: RunAction) -> Callable[[Callable[..., Any]], click.C
         click.option("--workflow", "-w", metavar="NAME", help="Filter by workflow. Use NAME@2 for one version."),
         click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable."),
         since_option("Only runs started within this duration or since this time."),
-        click.option("--all", "everything", is_flag=True, help=f"Select all {', '.join(action.states)} runs."),
+        click.option(
+            "--all", "everything", is_flag=True, help=f"Select all runs in these states: {', '.join(action.states)}."
+        ),
         click.option("--dry-run", is_flag=True, help="List the matching runs without changing them."),
         click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
         click.option("--by", default="cli", metavar="WHO", help="Name shown by `run explain` and `run history`."),
