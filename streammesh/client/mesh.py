@@ -499,10 +499,10 @@ class Mesh(Services):
 
         Options:
 
-        - ``workflow`` or ``task``: What to start. ``input`` is passed to each occurrence.
+        - ``workflow`` or ``task``: The work to start. ``input`` is passed to each occurrence.
         - ``cron``: A cron expression, evaluated in the time zone ``tz`` (default UTC).
         - ``every``: An interval in seconds, counted from ``start`` or from now.
-        - ``overlap``: What to do if the previous occurrence is still running: ``"skip"``, ``"allow"``, or
+        - ``overlap``: The action if the previous occurrence is still running: ``"skip"``, ``"allow"``, or
           ``"replace"``, which ends the previous occurrence.
         - ``missed``: Which missed occurrences to start: ``"latest"``, ``"skip"`` (none) or ``"all"`` (the last 100).
           An occurrence is missed if no agent starts it within a minute, or before the next one is due.
@@ -529,7 +529,7 @@ class Mesh(Services):
         - ``confirm``: Seconds for the winner to confirm. The default is 1.
         - ``score``: Weights for ``eta``, ``cost``, ``quality``, ``free`` and ``history``, or a function that scores
           the bids. A bid below ``min_score`` cannot win.
-        - ``fallback``: What happens if no bid wins. ``"queue"`` (the default) enqueues the task normally. With
+        - ``fallback``: The outcome if no bid wins. ``"queue"`` (the default) enqueues the task normally. With
           ``"none"``, waiting for the result raises `NoBids`.
         - ``id``: An idempotency key.
         - ``deadline``: Seconds until the work expires.
