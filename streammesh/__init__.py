@@ -48,7 +48,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.runs.handle import RunHandle
     from streammesh.runs.inbox import Question
     from streammesh.runs.record import RunRecord, RunState
-    from streammesh.runs.run import Run
+    from streammesh.runs.run import Run, current_run
     from streammesh.runtime.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
     from streammesh.scheduling.record import ScheduleRecord
     from streammesh.scheduling.schedules import Schedule
@@ -108,6 +108,7 @@ __all__ = [
     "Veto",
     "VoteRecord",
     "Work",
+    "current_run",
     "errors",
     "injected",
     "new_flow",
@@ -164,6 +165,7 @@ _HOMES = {
     "Veto": "voting.ballot",
     "VoteRecord": "voting.record",
     "Work": "handlers.around",
+    "current_run": "runs.run",
     "injected": "declarations.signature",
     "new_flow": "wire.lineage",
     "remote_capability": "declarations.declared",

@@ -256,15 +256,23 @@ class StepFailed(RunError):
     """A step's task failed, or a local step's function raised. The message is the original error.
 
     ``path`` identifies the step. ``attempts`` is how many times it was started, or 0 if unknown. ``detail`` is the end
-    of its traceback.
+    of its traceback. ``data`` is the JSON value that `Run.library_step` recorded with the error, or None.
     """
 
     def __init__(
-        self, message: str, *, path: str = "", error_type: str = "", attempts: int = 0, detail: str = ""
+        self,
+        message: str,
+        *,
+        path: str = "",
+        error_type: str = "",
+        attempts: int = 0,
+        detail: str = "",
+        data: object = None,
     ) -> None:
         super().__init__(message, error_type=error_type, detail=detail)
         self.attempts = attempts
         self.path = path
+        self.data: Any = data
 
 
 class StepInDoubt(RunError):

@@ -170,7 +170,7 @@ async def close(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
         for claimer in parts.claimers:
             await claimer.close()
         if parts.run_executor:
-            parts.run_executor.close()
+            await parts.run_executor.close()
         await parts.task_executor.close()
         parts.message_executor.close()
         parts.message_threads.close()

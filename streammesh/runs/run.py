@@ -18,7 +18,7 @@ import asyncio
 import random
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
@@ -30,16 +30,19 @@ from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidV
 from streammesh.runs.ask import ask
 from streammesh.runs.child_ids import MAX_ID_CHARS, child_id, named_child
 from streammesh.runs.engine import input_digest
+from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.journal_records import MAX_COMMANDS, with_type
 from streammesh.runs.engine.lifecycle import ContinueAsNew
-from streammesh.runs.engine.outbox import Effect
+from streammesh.runs.engine.outbox import Effect, LibraryStep, step_emitter
+from streammesh.runs.engine.sections import open_section
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runs.saga import Saga, open_saga
 from streammesh.runs.step_arguments.argument_copies import as_drawn
 from streammesh.runs.updates import answered_by
 from streammesh.runs.user_redis_writes import write
+from streammesh.runtime.protected_tasks import running_loop
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.voting.decision import Decision
@@ -92,6 +95,7 @@ class Run:
         self._emitted = -1
         self.id = execution.id
         self._shard = keys.shard_of(execution.id)
+        execution.loop.api = self
 
     # -- steps on any agent
 
@@ -136,7 +140,7 @@ class Run:
         commands = self._commands
         lookup_path = commands.path(f"{capability}.to") if to is not None else ""
         known = commands.cursor.known
-        if to is not None and lookup_path not in known and commands.loop.scope.peek_path(capability) in known:
+        if to is not None and lookup_path not in known and commands.loop.path_scope.peek_path(capability) in known:
             # In layout 1 journals, no step looks up the agent before the call.
             options += ("to", to)
         elif to is not None:
@@ -317,6 +321,48 @@ class Run:
 
         return result if shape is None else fitted(commands, shape.build, result, invalid_result)
 
+    # -- support for libraries
+
+    async def library_step(
+        self,
+        name: str,
+        function: Callable[[], Awaitable[Any]],
+        *,
+        fingerprint: Any = None,
+        error_data: Callable[[BaseException], Any] | None = None,
+        inherit_context: bool = True,
+    ) -> Any:
+        """Await ``function()`` as a local step called ``name``, and return its journaled result as plain JSON.
+
+        This is `step` for framework adapters. Nothing is copied, so the function must not change objects that the
+        workflow reads: a replay would not repeat the change. The step is not retried.
+
+        - ``fingerprint``: a JSON value that identifies the call. A replay compares only the name and this value.
+        - ``error_data``: converts the function's exception to a JSON value, which becomes ``StepFailed.data``.
+        - ``inherit_context``: if False, the function sees none of the workflow's context variables except its span.
+
+        Raises StepFailed if the function raises or its result is not JSON.
+        """
+        check_uncalled("run.library_step", function)
+        name = check_text(name, "the name of a step")
+        codec.encode(fingerprint, what="fingerprint")
+        options = LibraryStep(error_data, option_checks.switch(inherit_context, "inherit_context"))
+        path = self._commands.path(name[:64])
+        self._commands.library_step(path, name, function, {} if fingerprint is None else digested(fingerprint), options)
+        return await self._commands.outcome(path)
+
+    def section(self, name: str, *, inline_threads: bool = False) -> AbstractContextManager[None]:
+        """Number the commands of a block independently of asyncio tasks: ``with run.section("support")``.
+
+        Commands in the block, and in tasks created in it, get paths such as ``support:lookup.0``. They are counted per
+        section name over the whole run, so open runs still replay after a framework adds or removes a task.
+
+        With ``inline_threads``, ``run_in_executor`` and ``asyncio.to_thread`` call their function immediately instead
+        of raising. The function is then workflow code and must be deterministic. Raises ConfigError for a bad name.
+        """
+        self._commands.check_inside()
+        return open_section(name, option_checks.switch(inline_threads, "inline_threads"))
+
     # -- time, randomness and waiting
 
     async def sleep(self, seconds: float | timedelta) -> None:
@@ -375,7 +421,7 @@ class Run:
             while True:
                 commands.check_inside()
                 payload = await commands.signals.next(name)
-                commands.loop.scope.next_path(name[:64], "signal/")
+                commands.loop.next_path(name[:64], "signal/")
                 try:
                     return payload if shape is None else fitted(commands, shape.build, payload, InvalidPayload)
                 except InvalidPayload as error:
@@ -592,8 +638,14 @@ class Run:
         self._commands.effect("status", "status", (self._commands.status.set(fields),))
 
     def emit(self, chunk: Any) -> None:
-        """Emit a chunk to the run's stream (`RunHandle.stream`). A replay does not emit it again."""
+        """Emit a chunk to the run's stream (`RunHandle.stream`). A replay does not emit it again.
+
+        A local step can call this too. Readers get its chunks while it runs, and `Restarted` if it starts again.
+        """
         commands = self._commands
+        if (step := step_emitter.get()) is not None and step[0] == self.id and running_loop() is not commands.loop:
+            step[1](codec.encode(chunk, what="chunk", limit=codec.CHUNK_BYTES))
+            return
         commands.check_inside()
         body = codec.encode(chunk, what="chunk", limit=codec.CHUNK_BYTES)
         # Restart the numbering at each event, so that changed code neither loses nor repeats later chunks.
@@ -626,6 +678,12 @@ class Run:
         return child_id(
             self.id, path, self._commands.cursor.start.life, self._commands.cursor.start.generation, longest
         )
+
+
+def current_run() -> Run | None:
+    """Return the `Run` of the workflow code that is running, or None anywhere else, including in a step."""
+    loop = running_loop()
+    return cast("Run | None", loop.api) if isinstance(loop, RunLoop) else None
 
 
 class TaskCall(NamedTuple):

@@ -259,7 +259,7 @@ class Saga:
         commands = self._commands
         assert compensation.step is not None
         name, digest = compensation.step
-        record = commands.cursor.known.get(commands.loop.scope.peek_path(name))
+        record = commands.cursor.known.get(commands.loop.path_scope.peek_path(name))
         if not commands.cursor.recorded_mark(_METHOD_AS_STEP):
             return False
         rivals = [later for later in self._compensations if later.lifetime > compensation.lifetime and later.step]

@@ -81,6 +81,9 @@ class EmittedChunks(NamedTuple):
     attempt: int
     first: int
     chunks: Sequence[bytes]
+    #: For a local step of the run ``id``: its path, and the time at which the run issued it.
+    step: str = ""
+    issued_at: float = 0.0
 
 
 class Chunks:
@@ -96,7 +99,10 @@ class Chunks:
         self._pages: Batch[tuple[str, str], _Page | Exception] = Batch(self._fetch, limit=200)
 
     async def add(self, agent: str, emitted: Sequence[EmittedChunks]) -> list[bool]:
-        """Write chunks in one call per shard. Returns False for each attempt that no longer owns its task."""
+        """Write chunks in one call per shard. Returns False for each attempt that no longer owns its task or run.
+
+        The items must be all from tasks, or all from local steps.
+        """
         shards: dict[int, list[int]] = {}
         for index, item in enumerate(emitted):
             shards.setdefault(self._keys.shard_of(item.id), []).append(index)
@@ -104,9 +110,11 @@ class Chunks:
         for shard, indexes in shards.items():
             args: list[Any] = [agent, len(indexes)]
             for index in indexes:
-                id, attempt, first, chunks = emitted[index]
+                id, attempt, first, chunks, step, issued_at = emitted[index]
                 args += (id, attempt, first, b"[" + b",".join(chunks) + b"]")
-            replies = await self._store.run("task_emit", [self._keys.prefix(shard)], args)
+                args += (step, int(issued_at * 1000)) if step else ()
+            script = "run_emit" if emitted[indexes[0]].step else "task_emit"
+            replies = await self._store.run(script, [self._keys.prefix(shard)], args)
             for index, reply in zip(indexes, replies, strict=True):
                 written[index] = reply == "ok"
         return written

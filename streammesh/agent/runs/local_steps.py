@@ -14,13 +14,15 @@ from types import FrameType
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import RunClaim
+from streammesh.agent.runs.step_stream import StepStream
+from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.declarations.signature import written
 from streammesh.errors import PayloadError
 from streammesh.handlers.around import Around, Work
 from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.outbox import StepStart
+from streammesh.runs.engine.outbox import StepStart, step_emitter
 from streammesh.runs.step_arguments.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_function, on_loop
@@ -38,6 +40,7 @@ MAX_RETRY_DELAY_S = 60.0
 SUSPECTED_S = 3600.0
 #: The same limit as in lua/lib/replies.lua.
 MAX_TRACEBACK_CHARS = 1000
+MAX_ERROR_DATA_BYTES = 256 * 1024
 
 _STILL_RUNNING = "agent=%s run=%s a cancelled step is still running, and its result will be discarded"
 
@@ -171,7 +174,9 @@ class LocalSteps:
         torn: Callable[[], bool],
         around: Around,
         filled: Callable[[Callable[..., Any]], Callable[..., Any]],
+        chunks: ChunkWriter,
     ) -> None:
+        self._chunks = chunks
         self._me = me
         self._outbox = execution.outbox
         self._pending = execution.commands.pending
@@ -194,6 +199,8 @@ class LocalSteps:
         #: The paths of the steps that may have crashed an earlier agent.
         self._suspected: set[str] = set()
         self._suspected_until = 0.0
+        #: The paths of the library steps that a crashed agent may have started.
+        self._interrupted: set[str] = set()
 
     @cached_property
     def _lineage(self) -> Lineage:
@@ -209,6 +216,7 @@ class LocalSteps:
         """Suspect the oldest unfinished steps of having crashed the run's previous agent."""
         starts = self._outbox.starts
         self._suspected = {start.path for start in starts if start.after == starts[0].after}
+        self._interrupted = {start.path for start in starts if start.library}
         self._suspected_until = time.monotonic() + SUSPECTED_S
 
     def suspected(self, records: list[dict[str, Any]]) -> bool:
@@ -288,6 +296,16 @@ class LocalSteps:
                 self._moved()
 
     async def _step(self, start: StepStart) -> None:
+        stream = StepStream(self._chunks, self._id, self._held.attempt, start)
+        step_emitter.set((self._id, stream.emit))
+        try:
+            if start.path in self._interrupted:
+                await stream.restart()
+            await self._attempts(start, stream)
+        finally:
+            stream.close()
+
+    async def _attempts(self, start: StepStart, stream: StepStream) -> None:
         attempt, me = 0, asyncio.current_task()
         assert me is not None
         # Messages and tasks that the step sends belong to the run's lineage.
@@ -303,6 +321,8 @@ class LocalSteps:
                     result = await self._around.call(work, partial(self._call, start, attempt + 1))
                 else:
                     result = await self._call(start, attempt + 1)
+                if stream.used:
+                    await stream.flush()
                 self._outbox.step_done(start, result=result, at=self._now())
                 break
             except (Exception, asyncio.CancelledError) as caught:
@@ -327,14 +347,31 @@ class LocalSteps:
                     error_text(error),
                     exc_info=exc_info(error),
                 )
+                if stream.used:
+                    # An adapter retries a library step under a new path, so its failure voids its chunks too.
+                    await (stream.flush() if last and not start.library else stream.restart())
                 if last:
-                    detail = end_of_traceback(error, MAX_TRACEBACK_CHARS)
-                    self._outbox.step_done(start, None, error_text(error), self._now(), attempts=attempt, detail=detail)
+                    details = {"detail": end_of_traceback(error, MAX_TRACEBACK_CHARS), **self._error_data(start, error)}
+                    self._outbox.step_done(start, None, error_text(error), self._now(), attempts=attempt, **details)
                     break
         self._moved()
 
+    def _error_data(self, start: StepStart, error: BaseException) -> dict[str, Any]:
+        """Return the record field for a library step's ``error_data``. The failure is recorded even if that raises."""
+        if start.library is None or start.library.error_data is None:
+            return {}
+        try:
+            body = codec.encode(start.library.error_data(error), what="error data", limit=MAX_ERROR_DATA_BYTES)
+        except Exception as fault:
+            details = self._me, self._id, start.path, error_text(fault)
+            _log.warning("agent=%s run=%s step %s is recorded without its error data: %s", *details)
+            return {}
+        return {} if body == b"null" else {"data": codec.decode_own(body)}
+
     async def _call(self, start: StepStart, attempt: int) -> Any:
         function, args, kwargs = start.function, start.args, start.kwargs
+        if start.library:
+            return await on_loop(partial(_as_json, function))
         if start.retries:
             function, args, kwargs = copied(function, args, kwargs, start.kept, self._tables)
         function = self._filled(function)
@@ -356,9 +393,14 @@ class LocalSteps:
 def blocking_step(frame: FrameType | None) -> tuple[str, str] | None:
     """Return the run and its line if ``frame`` is inside an ``async def`` step."""
     place = inside(frame)
-    while frame is not None and frame.f_code is not LocalSteps._step.__code__:
+    while frame is not None and frame.f_code is not LocalSteps._attempts.__code__:
         frame = frame.f_back
     return (frame.f_locals["run"], place) if frame is not None and place else None
+
+
+async def _as_json(function: Callable[[], Any]) -> Any:
+    """Await a library step's function, and return its result as a replay would read it."""
+    return codec.decode_own(codec.encode(await function(), what="result of the step"))
 
 
 def _as_replayed(start: StepStart, result: Any) -> Any:

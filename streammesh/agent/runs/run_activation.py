@@ -26,6 +26,7 @@ from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import LocalSteps, Threads
 from streammesh.agent.runs.mismatched_runs import Mismatch, MismatchedRuns
 from streammesh.agent.runs.run_committer import RunCommitter, check_weight, known_by, notes_for_head, waits_of
+from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.client.mesh import Mesh
 from streammesh.errors import (
     HistoryFull,
@@ -84,6 +85,7 @@ class ActivationServices:
     room: JournalMemory
     turns: Suspects
     committer: RunCommitter
+    chunks: ChunkWriter
     pieces: Pieces = field(default_factory=Pieces)
     mismatches: MismatchedRuns = field(default_factory=MismatchedRuns)
     #: The latest errors that were logged.
@@ -170,6 +172,7 @@ class RunActivation:
             torn=shared.slots.torn,
             around=shared.around,
             filled=shared.filled,
+            chunks=shared.chunks,
         )
         # Start at a random number: after data loss, another execution may have the same attempt number.
         self._number = random.getrandbits(40)

@@ -18,6 +18,7 @@ from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import Threads
 from streammesh.agent.runs.run_activation import ActivationServices, RunActivation
 from streammesh.agent.runs.run_committer import RunCommitter
+from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.client.mesh import Mesh
 from streammesh.errors import (
     MeshError,
@@ -76,6 +77,7 @@ class RunExecutor:
             JournalMemory(JOURNAL_BUDGET_BYTES),
             Suspects(partial(mesh.journal.try_alone, me)),
             RunCommitter(mesh.journal, me),
+            ChunkWriter(mesh, me),
         )
         self._held: dict[str, RunClaim] = {}
         self._active: dict[RunClaim, RunActivation] = {}
@@ -168,6 +170,7 @@ class RunExecutor:
             _log.warning("agent=%s run=%s could not be released: %s", self._me, run, other)
         self._settler.settle(held, Release())
 
-    def close(self) -> None:
-        """Shut down the step threads."""
+    async def close(self) -> None:
+        """Shut down the step threads and the chunk writer."""
         self.shared.threads.close()
+        await self.shared.chunks.close()

@@ -26,6 +26,22 @@ BACKPRESSURE_BYTES = 256 * 1024
 _log = logger("streammesh.agent")
 
 
+@dataclass(slots=True, eq=False)
+class StepEmitter:
+    """One attempt of the local step at the path ``step``. ``id`` and ``attempt`` are those of its run."""
+
+    id: str
+    attempt: int
+    step: str
+    issued_at: float
+    #: As in `TaskContext`.
+    emitted: int = 0
+    stride: int = 0
+
+
+Emitter = TaskContext | StepEmitter
+
+
 @dataclass(slots=True)
 class _Unsent:
     """An attempt's buffered chunks, each with its sequence number."""
@@ -39,14 +55,14 @@ class _Unsent:
 
 
 class ChunkWriter:
-    """The chunk buffers of all handlers of the agent ``me``."""
+    """The chunk buffers of all handlers, or of all local steps, of the agent ``me``."""
 
     def __init__(self, mesh: Mesh, me: str) -> None:
         self._mesh = mesh
         self._me = me
         self._loop, self._process = asyncio.get_running_loop(), os.getpid()
         #: Attempts are added on their first chunk and removed when they end.
-        self._unsent: dict[TaskContext, _Unsent] = {}
+        self._unsent: dict[Emitter, _Unsent] = {}
         self._writer: asyncio.Task[None] | None = None
         #: Set when a finished attempt is waiting for its last chunks.
         self._flush_now = asyncio.Event()
@@ -54,7 +70,7 @@ class ChunkWriter:
         self._written = asyncio.Event()
         self._closed = False
 
-    def give(self, context: TaskContext, chunk: bytes) -> None:
+    def give(self, context: Emitter, chunk: bytes) -> None:
         """Buffer a chunk. Safe to call from any thread.
 
         If the buffer is full, a thread blocks. The event loop cannot block, so it drops the chunk, and readers notice
@@ -63,7 +79,8 @@ class ChunkWriter:
         if running_loop() is self._loop:
             if self._is_full(context):
                 context.emitted += 1
-                self._mark_lost(context, "more than 1 MiB is buffered; await ctx.drain() between chunks")
+                wait = "asyncio.sleep(0.01)" if isinstance(context, StepEmitter) else "ctx.drain()"
+                self._mark_lost(context, f"more than 1 MiB is buffered; await {wait} between chunks")
             else:
                 self._add(context, chunk)
             return
@@ -78,11 +95,11 @@ class ChunkWriter:
             context.stride = 0
             asyncio.run_coroutine_threadsafe(self.drain(context), self._loop).result()
 
-    def _add(self, context: TaskContext, chunk: bytes) -> None:
+    def _add(self, context: Emitter, chunk: bytes) -> None:
         self._put(context, chunk)
         context.emitted += 1
 
-    def _put(self, context: TaskContext, chunk: bytes) -> None:
+    def _put(self, context: Emitter, chunk: bytes) -> None:
         if self._closed:
             return
         unsent = self._unsent.setdefault(context, _Unsent())
@@ -91,19 +108,19 @@ class ChunkWriter:
         if self._writer is None:
             self._writer = unlisted(self._write())
 
-    def _is_full(self, context: TaskContext) -> bool:
+    def _is_full(self, context: Emitter) -> bool:
         return context in self._unsent and self._unsent[context].size > MAX_BUFFERED_BYTES
 
     def spend(self, context: TaskContext, limit: str, tokens: float) -> None:
         """Record tokens, which are charged when the attempt ends."""
         count_spent(context, limit, tokens)
 
-    async def drain(self, context: TaskContext) -> None:
+    async def drain(self, context: Emitter) -> None:
         """Wait until the attempt's buffer has room."""
         while self._is_full(context):
             await self._written.wait()
 
-    async def finish(self, context: TaskContext) -> None:
+    async def finish(self, context: Emitter) -> None:
         """Wait until all of an attempt's chunks are written, so that they precede its outcome."""
         unsent = self._unsent.get(context)
         if unsent is not None and unsent.lost:
@@ -147,7 +164,7 @@ class ChunkWriter:
             return
         self._flush_now.clear()
 
-    async def _write_once(self, contexts: list[TaskContext]) -> bool:
+    async def _write_once(self, contexts: list[Emitter]) -> bool:
         """Write one entry per attempt. Return whether chunks remain."""
         given = [self._take(context) for context in contexts]
         more = any(self._unsent[context].chunks for context in contexts)
@@ -164,7 +181,7 @@ class ChunkWriter:
                 del self._unsent[context]
         return more
 
-    def _take(self, context: TaskContext) -> EmittedChunks:
+    def _take(self, context: Emitter) -> EmittedChunks:
         unsent = self._unsent[context]
         first, size, taken = unsent.chunks[0][0], 0, list[bytes]()
         # An entry holds only consecutive sequence numbers.
@@ -178,10 +195,13 @@ class ChunkWriter:
             size += len(taken[-1])
         unsent.size -= size
         unsent.sent = True
+        if isinstance(context, StepEmitter):
+            return EmittedChunks(context.id, context.attempt, first, taken, context.step, context.issued_at)
         return EmittedChunks(context.id, context.attempt, first, taken)
 
-    def _mark_lost(self, context: TaskContext, reason: str) -> None:
+    def _mark_lost(self, context: Emitter, reason: str) -> None:
         unsent = self._unsent.get(context)
         if unsent is not None and not unsent.lost:
             unsent.lost = True
-            _log.warning("agent=%s task=%s lost chunks, but its result is unaffected: %s", self._me, context.id, reason)
+            who = f"run={context.id} step {context.step}" if isinstance(context, StepEmitter) else f"task={context.id}"
+            _log.warning("agent=%s %s lost chunks, but its result is unaffected: %s", self._me, who, reason)

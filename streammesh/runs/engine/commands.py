@@ -13,7 +13,7 @@ from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.input_digest import sketched
 from streammesh.runs.engine.journal_records import OLD_WAY, UnreadInvalidValue, named
 from streammesh.runs.engine.lifecycle import Lifecycle
-from streammesh.runs.engine.outbox import Effect, Outbox, Status, StepStart
+from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, StepStart
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.step_arguments.argument_copies import Tables, detached
@@ -64,8 +64,8 @@ class Commands:
         assert self.loop.scope
 
     def path(self, name: str) -> str:
-        """Allocate the path of the next command called ``name`` in the current task."""
-        path = self.loop.scope.next_path(name)
+        """Allocate the path of the next command called ``name`` in the current section or task."""
+        path = self.loop.next_path(name)
         if self.signals.kept:
             self.signals.gives(path)
         return path
@@ -143,7 +143,23 @@ class Commands:
         owners = partial(OwnerSearch, self.lifecycle.root, self.loop, function)
         seed = f"{cursor.start.seed} {cursor.start.generation} {path}"
         call = detached(function, args, kwargs, owners, seed, tables=self._tables)
-        self.outbox.starts.append(StepStart(path, name, *call, cursor.consumed, retries, once, fields, shape))
+        start = StepStart(path, name, *call, cursor.consumed, retries, once, fields, shape, self.loop.now)
+        self.outbox.starts.append(start)
+
+    def library_step(
+        self, path: str, name: str, function: Callable[[], Any], fields: dict[str, Any], options: LibraryStep
+    ) -> None:
+        """Start a local step without copying or inspecting ``function``, unless the journal has its outcome."""
+        cursor = self.cursor
+        cursor.issued.add(path)
+        if self.lifecycle.over:
+            return
+        if path in cursor.known:
+            self.issue("step", name, fields, None, path)
+            return
+        start = StepStart(path, name, function, (), {}, frozenset(), cursor.consumed, 0, False, fields, None)
+        start.library, start.issued_at = options, self.loop.now
+        self.outbox.starts.append(start)
 
     def child(self, path: str, id: str) -> str:
         """Return the ID of the child started at ``path``. In a fork, it may be a child of the original run."""

@@ -87,7 +87,7 @@ def error_of_step(record: Mapping[str, Any]) -> BaseException | None:
 
 def _about(record: Mapping[str, Any]) -> dict[str, Any]:
     """Return the optional details of a failure."""
-    return {name: record[name] for name in ("attempts", "detail") if name in record}
+    return {name: record[name] for name in ("attempts", "detail", "data") if name in record}
 
 
 def read_record(text: str) -> dict[str, Any]:

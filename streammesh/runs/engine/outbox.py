@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from streammesh.errors import PayloadTooLarge
 from streammesh.serialization import codec
@@ -14,6 +14,11 @@ from streammesh.serialization.value_builders import Shape
 #: The most arguments of one effect that emits chunks.
 _MAX_EMIT_ARGS = 100
 _STRINGS = (str, bytes)
+#: The name of the context variable that holds OpenTelemetry's current span.
+_OTEL_CONTEXT = "current_context"
+
+#: Inside a local step: the ID of its run, and the function that emits a chunk for it.
+step_emitter: ContextVar[tuple[str, Callable[[bytes], None]] | None] = ContextVar("streammesh_emitter", default=None)
 
 
 @dataclass(slots=True)
@@ -34,6 +39,13 @@ class Effect:
         return size
 
 
+class LibraryStep(NamedTuple):
+    """The options of `Run.library_step`."""
+
+    error_data: Callable[[BaseException], Any] | None
+    inherit_context: bool
+
+
 @dataclass(slots=True)
 class StepStart:
     """A local step that is ready to run."""
@@ -51,12 +63,16 @@ class StepStart:
     #: The fingerprint of the arguments, for the step's record.
     fields: dict[str, Any]
     shape: Shape | None
+    #: The run's time when it issued the step. No attempt of the step is older.
+    issued_at: float = 0.0
+    library: LibraryStep | None = None
     context: Context = field(default_factory=copy_context)
 
     def enter(self) -> None:
         """Copy the workflow's context variables, except those of streammesh, into the current context."""
+        inherits = self.library is None or self.library.inherit_context
         for variable, value in self.context.items():
-            if not variable.name.startswith("streammesh_"):
+            if not variable.name.startswith("streammesh_") and (inherits or variable.name == _OTEL_CONTEXT):
                 variable.set(value)
 
 

@@ -28,6 +28,7 @@ from streammesh.runs.engine.cpython.asyncio_tasks import RunFuture, RunTask, Sco
 from streammesh.runs.engine.cpython.coroutine_drop import drop
 from streammesh.runs.engine.cpython.refused_calls import forbid_methods, refuse, refuse_outside
 from streammesh.runs.engine.cpython.thread_interrupt import UNINTERRUPTIBLE, Overdue, raise_overdue, take_back
+from streammesh.runs.engine.sections import current_section
 from streammesh.runtime.protected_tasks import unlist
 
 #: The most callbacks that may run between two events.
@@ -113,6 +114,10 @@ class RunLoop(asyncio.AbstractEventLoop):
         self._failure: BaseException | None = None
         #: The scope of callbacks that run outside any task.
         self.loose = Scope("c")
+        #: The scopes of sections, by name.
+        self._sections: dict[str, Scope] = {}
+        #: The workflow's `Run`, for `current_run`.
+        self.api: Any = None
         #: The scopes of tasks that were created directly with asyncio.Task(…).
         self._others: MutableMapping[asyncio.Task[Any], Scope] = {}
         #: Tasks created in list order, for coroutines that `as_completed` will pass in set order.
@@ -374,6 +379,28 @@ class RunLoop(asyncio.AbstractEventLoop):
             return current.scope
         return self.loose if current is None else self._scope_of(current)
 
+    @property
+    def path_scope(self) -> Scope:
+        """The scope that numbers the running code's commands: that of its section, or else that of its task."""
+        scope, section = self.scope, current_section.get()
+        return scope if section is None else self._sections.setdefault(section.name, Scope(section.name))
+
+    def next_path(self, name: str, kind: str = "") -> str:
+        """Allocate a path in `path_scope`, and note it as the current task's last path."""
+        if current_section.get() is None:
+            return self.scope.next_path(name, kind)
+        path = self.scope.last = self.path_scope.next_path(name, kind)
+        return path
+
+    def adopt(self, tasks: list[asyncio.Task[Any]]) -> list[asyncio.Task[Any]]:
+        """Track tasks that were created without `create_task`, and return them in an order that a replay repeats.
+
+        Tasks that have issued a command come first, in the order of their first commands. The rest go by name.
+        """
+        for task in sorted(tasks, key=lambda task: (len(task.get_name()), task.get_name())):
+            self._scope_of(task)
+        return sorted(tasks, key=lambda task: int(self._others[task].path[1:]))
+
     def _scope_of(self, task: asyncio.Task[Any]) -> Scope:
         if isinstance(task, RunTask):
             return task.scope
@@ -422,6 +449,7 @@ class RunLoop(asyncio.AbstractEventLoop):
         """Drop the callbacks into the execution. Futures that are freed later send their errors to ``report``."""
         self._report = report
         self.on_timer_set = self.on_timer_cancelled = _ignore
+        self.api = None
 
     def let_go(self) -> None:
         """Close the loop of a parked run, and free its coroutines without running them if possible."""
@@ -523,6 +551,20 @@ class RunLoop(asyncio.AbstractEventLoop):
         return None
 
     # -- calls that a workflow may not make
+
+    def run_in_executor(  # type: ignore[override]
+        self, executor: object, function: Callable[..., Any], *args: Any
+    ) -> asyncio.Future[Any]:
+        """In a section with ``inline_threads``, call the function now. Otherwise raise RuntimeError."""
+        section = current_section.get()
+        if section is None or not section.inline_threads:
+            refuse("use threads or executors")
+        future = self.create_future()
+        try:
+            future.set_result(function(*args))
+        except Exception as error:
+            future.set_exception(error)
+        return future
 
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Any = None

@@ -14,7 +14,6 @@ from typing import Any, NoReturn
 
 #: Forbidden operations, and the event loop methods that perform them.
 METHODS = {
-    "use threads or executors": ("run_in_executor",),
     "open a connection or use a socket": (
         "create_connection",
         "create_unix_connection",

@@ -14,13 +14,14 @@ import logging
 import sys
 import threading
 from asyncio import tasks
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import FunctionType
 from typing import Any
 
 from streammesh.runs.engine.cpython.asyncio_tasks import cancel_again
 from streammesh.runs.engine.cpython.event_loop import RunLoop, on_garbage_collection
 from streammesh.runs.engine.cpython.refused_calls import install_audit_hook
+from streammesh.runs.engine.sections import current_section
 
 _GatheringFuture: Any = tasks._GatheringFuture  # type: ignore[attr-defined]
 _WAIT_FOR: Any = tasks.wait_for
@@ -84,12 +85,35 @@ def _numbering_gathers(original: Any) -> Any:
     return lambda children, *, loop: (_NumberedGather if isinstance(loop, RunLoop) else original)(children, loop=loop)
 
 
+class _OrderedSet(set[Any]):
+    """A set that iterates in the order of a list."""
+
+    def __init__(self, members: set[Any], order: list[Any]) -> None:
+        super().__init__(members)
+        self._order = order
+
+    def __iter__(self) -> Iterator[Any]:
+        known = [member for member in self._order if member in self]
+        return iter([*known, *self.difference(known)])
+
+
+async def _in_order(order: list[Any], wait: Any) -> tuple[set[Any], set[Any]]:
+    done, pending = await wait
+    return _OrderedSet(done, order), _OrderedSet(pending, order)
+
+
 def _checking_hashes(wait: Any) -> Any:
     """Make `asyncio.wait` reject futures that are hashed by address, because the order of their set would vary."""
 
     def checked_wait(futures: set[Any], timeout: float | None, return_when: str, loop: Any) -> Any:
         if isinstance(loop, RunLoop) and len(futures) > 1:
             by_address: Any = object.__hash__
+            # Libraries create eager tasks without the loop, so the loop cannot give them a hash.
+            eager = [task for task in futures if type(task) is asyncio.Task] if current_section.get() else []
+            numbered = futures.difference(eager)
+            if eager and all(type(future).__hash__ is not by_address for future in numbered):
+                order = [*sorted(numbered, key=hash), *loop.adopt(eager)]
+                return _in_order(order, wait(futures, timeout, return_when, loop))
             for kind in map(type, futures):
                 if kind.__hash__ is by_address:
                     raise TypeError(
