@@ -186,7 +186,14 @@ class Saga:
 
         return compensate
 
-    async def compensate(self, cancelled: bool) -> list[BaseException]:
+    async def back(self) -> list[BaseException]:
+        """Run the registered compensations now, in reverse order, and return the errors of those that failed."""
+        failures = await self._run_all()
+        if failures and not self._commands.cursor.start.typed:
+            raise failures[0]
+        return failures
+
+    async def through(self, cancelled: bool) -> list[BaseException]:
         """Run all compensations, even if the current task is cancelled meanwhile, and return their errors.
 
         Such a cancellation is raised at the task's next ``await``, unless the task was already ``cancelled``.
@@ -342,7 +349,7 @@ async def open_saga(
         if asked_again(cause) is not None or (isinstance(cause, GeneratorExit) and not _closed_early(commands, saga)):
             raise
         saga.undone, saga.cause = True, cause
-        failures = await saga.compensate(isinstance(cause, asyncio.CancelledError))
+        failures = await saga.through(isinstance(cause, asyncio.CancelledError))
         if failures and not commands.cursor.start.typed:
             raise failures[0] from cause
         if failures and isinstance(cause, asyncio.CancelledError | GeneratorExit):

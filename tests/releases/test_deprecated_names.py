@@ -7,6 +7,8 @@ import json
 import re
 import subprocess
 import sys
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -109,3 +111,26 @@ async def test_step_accepts_its_function_by_keyword(mesh: Mesh) -> None:
     handle = await mesh.start("publish")
     await run_until_idle(mesh, agent)
     assert await handle.result(timeout=10) == ["archive Emma", "bind Emma"]
+
+
+@pytest.mark.parametrize("roll_back", [lambda saga: saga.back(), lambda saga: saga.through(cancelled=False)])
+async def test_a_saga_can_be_rolled_back_by_hand(mesh: Mesh, roll_back: Callable[[Any], Any]) -> None:
+    agent, released = Agent("desk"), []
+
+    @agent.capability("release")
+    async def release(seat: str) -> None:
+        released.append(seat)
+        if seat == "4b":
+            raise ValueError("unknown seat")
+
+    @agent.workflow("book")
+    async def book(run: Run) -> list[str]:
+        async with run.saga() as saga:
+            saga.undo("release", seat="4a")
+            saga.undo("release", seat="4b")
+            return [str(error) for error in await roll_back(saga)]
+
+    handle = await mesh.start("book")
+    await run_until_idle(mesh, agent)
+    assert await handle.result(timeout=10) == ["ValueError: unknown seat"]
+    assert released == ["4b", "4a"]

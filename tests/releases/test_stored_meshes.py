@@ -58,3 +58,21 @@ def test_asyncio_wait_keeps_its_order_in_a_layout_1_journal() -> None:
     del world.journal[0]["typed"]
     # As 02012eb2 computes it.
     assert world.run() == ("succeeded", [[2, 3, 4, 1], [4, 1, 2, 3], [1, 2, 3, 4]])
+
+
+def test_saga_back_raises_the_first_failure_in_a_layout_1_journal() -> None:
+    async def refund() -> None:
+        raise ValueError("card expired")
+
+    async def workflow(run: Run) -> str:
+        async with run.saga() as saga:
+            saga.undo(lambda: refund())
+            try:
+                await saga.back()
+            except ValueError as error:
+                return str(error)
+        return "refunded"
+
+    world = World(Shape("back", workflow), ordered=True)
+    del world.journal[0]["typed"]
+    assert world.run() == ("succeeded", "card expired")
