@@ -44,5 +44,7 @@ local function count_run(id, stream, from, to, now)
   elseif halted then
     soft('ZREM', TAG .. 'halted-runs', id)
   end
+  -- A finished run has been reopened.
+  if from and index_group(from) ~= 'open' then index_run(id, now) end
   if to == 'failed' then remember_last(TAG .. 'failed-runs', 1000, id) end
 end
