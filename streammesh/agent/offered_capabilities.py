@@ -8,19 +8,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from threading import Event
 
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.streams import TaskStreams
 from streammesh.client.mesh import Mesh
+from streammesh.declarations.input_schema import input_schema
 from streammesh.errors import ConfigError, ServerFull
 from streammesh.handlers.handler import Handler
 from streammesh.limits.limit import Limit, gates_word
+from streammesh.registry.interfaces import Interface, Kind, publish
+from streammesh.runs.workflow import Workflow
 from streammesh.wire.keys import GROUP
 
 _log = logging.getLogger("streammesh.agent")
+
+
+def _interface(kind: Kind, name: str, declared: Handler | Workflow) -> Interface:
+    function, takes = declared.function, declared.takes
+    return Interface(kind, name, input_schema(function, takes), inspect.getdoc(function) or "", takes.usage())
 
 
 class OfferedCapabilities:
@@ -57,11 +66,14 @@ class OfferedCapabilities:
         self._ended = True
         self._beat.set()
 
-    async def describe(self) -> None:
-        """Write each capability's description to its hash."""
+    async def describe(self, workflows: Iterable[Workflow] = ()) -> None:
+        """Publish the descriptions and input schemas of the capabilities and of ``workflows``."""
+        interfaces = [_interface("capability", name, handler) for name, handler in self._handlers.items()]
+        interfaces += (_interface("workflow", workflow.stream, workflow) for workflow in workflows)
         # Descriptions are informational, so they must not keep an agent from starting on a full server.
         with contextlib.suppress(ServerFull):
             await self._mesh.registry.describe({name: handler.card() for name, handler in self._handlers.items()})
+            await publish(self._mesh.store, self._mesh.keys, interfaces)
 
     async def limit(self, *handlers: Handler) -> None:
         """Store the limits of these capabilities in the mesh. Raises ConfigError."""

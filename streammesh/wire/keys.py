@@ -76,6 +76,7 @@ and build the same names.
     {mesh}:letters                 ZSET    capability -> ms of its last dead letter
     {mesh}:totals:<capability>     HASH    task counts and time histograms; `*` for all capabilities
     {mesh}:hour:<capability>:<hour> HASH   minute -> the totals before it, as JSON; every five minutes; TTL 26 hours
+    {mesh}:hour:<capability>:<hour>:fine HASH  the same every 30 seconds; TTL 65 minutes
     {mesh}:reported:<agent>        STRING  the agent's last report that was added to the totals; TTL an hour
     {mesh}:clock                   STRING  ms by which the test clock is ahead of the server; only in tests
     {mesh}:caps                    SET     capabilities that were ever used in this shard
@@ -93,6 +94,7 @@ and build the same names.
     {mesh}:offers                  HASH    agent ID -> the capabilities that it offers
     {mesh}:cap:<capability>        HASH    paused, retries, timeout, description
     {mesh}:cap:<capability>:agents SET     IDs of the agents that offer the capability
+    {mesh}:cap:<name>:<kind>       HASH    input schema and docstring of a `capability`, or of a `workflow` version
     {mesh}:members                 STREAM  joins, deaths, leaves, in order, bounded
     {mesh}:broadcast               STREAM  messages for all agents, bounded, kept for at most a week
     {mesh}:gossip:<agent>          STREAM  gossip frames for one agent, bounded; TTL
@@ -301,6 +303,20 @@ class Keys:
 
     def cap_agents(self, capability: str) -> str:
         return f"{self.prefix()}cap:{capability}:agents"
+
+    def interface(self, kind: str, name: str) -> str:
+        """The key starts with `cap:` for workflows too, so that existing ACL rules let clients read it."""
+        return f"{self.prefix()}cap:{name}:{kind}"
+
+    def ended(self, state: str, capability: str, shard: int = 0) -> str:
+        return f"{self.prefix(shard)}ended:{state}:{capability}"
+
+    def started(self, workflow: str, shard: int = 0) -> str:
+        return f"{self.prefix(shard)}started:{workflow}"
+
+    def every(self, kind: str, shard: int = 0) -> str:
+        """Return the pattern with which `Store.each` reads `task` or `run` records."""
+        return f"{self.prefix(shard)}{kind}:*"
 
     def flow(self, id: str, shard: int = 0) -> str:
         return f"{self.prefix(shard)}flow:{id}"
