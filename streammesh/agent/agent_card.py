@@ -59,7 +59,8 @@ class AgentCard:
         behind = " ".join(held.id for held in list(self.slots.behind.copy())[:MAX_LISTED_ABANDONED])
         fields: dict[str, str | int | float] = {
             "state": self.state,
-            "busy": self.slots.running,
+            # A claim in flight reserves every free slot, which would make an idle agent look full.
+            "busy": max(0, self.slots.running - self.slots.reserved),
             **self._static_fields,
             "skills": write_skills((handler.capability, handler.skill) for handler in handlers),
             "takes": self._parameter_hashes(handlers),
