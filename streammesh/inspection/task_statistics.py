@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -18,14 +19,15 @@ from streammesh.wire.times import iso
 
 #: The capability name under which the sum of all capabilities is stored.
 ALL = "*"
-#: The length of one chart interval in seconds.
+#: The length of one chart interval in seconds. Fine intervals are kept for the last hour only.
 SLOT = 300
+FINE_SLOT = 30
 INTERVALS_PER_DAY = 288
 
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """Statistics for the five minutes that start at `at` (Unix time in ms).
+    """Statistics for the interval that starts at `at` (Unix time in ms).
 
     `others` counts tasks that ended without succeeding. `waited` and `ran` are means in seconds, or None without tasks.
     """
@@ -55,35 +57,41 @@ class TaskStatistics:
 
     async def day(self, now_ms: float, capability: str = ALL) -> list[Slot]:
         """Return a capability's last 24 hours, oldest interval first."""
-        first = int(now_ms) // (SLOT * 1000) - INTERVALS_PER_DAY + 1
-        hours = [iso(now_ms - 3_600_000 * ago)[:13] for ago in range(24, -1, -1)]
-        deltas: dict[int, Counter[str]] = {first + n: Counter() for n in range(INTERVALS_PER_DAY)}
+        return await self.history(now_ms, capability, SLOT, INTERVALS_PER_DAY)
+
+    async def history(self, now_ms: float, capability: str, interval: int, count: int) -> list[Slot]:
+        """Return the last `count` intervals, oldest first. `interval` is `SLOT` or `FINE_SLOT`."""
+        first = int(now_ms) // (interval * 1000) - count + 1
+        hours = [iso(now_ms - 3_600_000 * ago)[:13] for ago in range(math.ceil(interval * count / 3600), -1, -1)]
+        # Older releases write only the five-minute snapshots, so a fine chart reads those too.
+        hashes = [(hour, suffix) for hour in hours for suffix in (("",) if interval == SLOT else ("", ":fine"))]
+        deltas: dict[int, Counter[str]] = {first + n: Counter() for n in range(count)}
         for shard in range(self._keys.shards):
             *snapshots, totals = await self._store.commands(
                 [
-                    *(("HGETALL", self._keys.hour(capability, hour, shard)) for hour in hours),
+                    *(("HGETALL", self._keys.hour(capability, hour + suffix, shard)) for hour, suffix in hashes),
                     ("HGETALL", self._keys.totals(capability, shard)),
                 ]
             )
             known = [
-                (slot, _counts(value))
-                for hour, reply in zip(hours, snapshots, strict=True)
+                (at // interval, _counts(value))
+                for (hour, _), reply in zip(hashes, snapshots, strict=True)
                 for minute, value in fields_of(reply).items()
-                if (slot := _slot(hour, minute)) is not None
+                if (at := _seconds(hour, minute)) is not None
             ]
             known.sort(key=lambda snapshot: snapshot[0])
-            known.append((0, {name: whole(count) for name, count in fields_of(totals).items()}))
+            known.append((0, {name: whole(total) for name, total in fields_of(totals).items()}))
             for (slot, before), (_, after) in pairwise(known):
                 if slot in deltas:
                     # Counters decrease if Redis loses data.
-                    deltas[slot].update({name: max(0, after.get(name, 0) - count) for name, count in before.items()})
-        return [_summed(slot, counts) for slot, counts in deltas.items()]
+                    deltas[slot].update({name: max(0, after.get(name, 0) - total) for name, total in before.items()})
+        return [_summed(slot * interval * 1000, counts) for slot, counts in deltas.items()]
 
 
-def _slot(hour: str, minute: str) -> int | None:
-    """Return the index of the interval that starts at this time, or None if the time is invalid."""
+def _seconds(hour: str, minute: str) -> int | None:
+    """Return the Unix time of a snapshot, whose field is `MM` or `MM:SS`, or None if it is invalid."""
     try:
-        return int(datetime.fromisoformat(f"{hour}:{minute}:00Z").timestamp()) // SLOT
+        return int(datetime.fromisoformat(f"{hour}:{minute}Z").timestamp())
     except ValueError:
         return None
 
@@ -95,12 +103,12 @@ def _counts(value: str) -> dict[str, int]:
         return {}
 
 
-def _summed(slot: int, counts: Mapping[str, int]) -> Slot:
+def _summed(at: int, counts: Mapping[str, int]) -> Slot:
     ended = sum(counts.get(name, 0) for name in ENDS)
     started, succeeded = counts.get("started", 0), counts.get("succeeded", 0)
     ran = ended + counts.get("retried", 0)
     return Slot(
-        slot * SLOT * 1000,
+        at,
         succeeded,
         ended - succeeded,
         counts.get("wait_ms", 0) / started / 1000 if started else None,

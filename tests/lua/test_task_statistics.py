@@ -33,7 +33,9 @@ def test_the_hash_of_the_hour_has_the_numbers_before_each_five_minutes(shard: Sh
     shard.join("ann", "x")
     for number in (1, 2):
         report(shard, number, "x started 2 wait_ms 7")
-    (key,) = shard.redis.keys(shard.key("hour:x:*"))
+    key, fine = sorted(shard.redis.keys(shard.key("hour:x:*")))
+    assert fine == f"{key}:fine"
+    assert 3_600_000 < shard.redis.pttl(fine) <= 3_900_000
     kept = [json.loads(said) for said in shard.redis.hvals(key)]
     assert kept[0] == dict.fromkeys(kept[0], 0), "nothing was counted before"
     assert {"started", "wait_ms", "run_ms", "dead"} <= set(kept[0])
