@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -238,6 +239,9 @@ class Journal:
         )
         if reply.startswith("conflict"):
             raise RunConflict(f"run {id} already exists ({reply.partition(' ')[2]}); give the fork a different ID")
+        # The link is only informational, and the fork has already started.
+        with suppress(MeshError):
+            await self._store.run("run_note_fork", [self._keys.prefix(self._keys.shard_of(of))], [of, id])
         return reply == "ok"
 
     async def skip(self, id: str, path: str, result: Any = None, *, by: str = "operator") -> str:

@@ -79,3 +79,19 @@ def test_steps_of_similar_length_are_drawn_to_scale() -> None:
 def test_the_number_of_rows_is_bounded() -> None:
     drawn = waterfall([call(f"s{n}.0", name=f"s{n}") for n in range(MAX_ROWS + 5)], 0, 100)
     assert (len(drawn.rows), drawn.hidden, isinstance(drawn.rows[0], Row)) == (MAX_ROWS, 5, True)
+
+
+@pytest.mark.sharded
+async def test_a_run_and_its_fork_link_to_each_other(mesh: Mesh, serve: Serve, browser: Browser) -> None:
+    agent = Agent("docs")
+
+    @agent.workflow("nap")
+    async def nap(run: Run) -> None:
+        await run.sleep(0.001)
+
+    await serve(agent)
+    run = await mesh.start("nap", id="first")
+    await run.result(20)
+    await (await run.fork("timer.0", id="second")).result(20)
+    assert '<dt>Latest fork</dt><dd><a href="/runs/second">' in (await browser.get("/runs/first")).text
+    assert '<dt>Fork of</dt><dd><a href="/runs/first">' in (await browser.get("/runs/second")).text
