@@ -42,6 +42,8 @@ T = TypeVar("T")
 
 #: How many overviews are kept for rates and the throughput sparkline. This covers a few minutes of viewing.
 OVERVIEW_HISTORY = 150
+#: The seconds between the two samples that give the rates on the first page load.
+FIRST_RATE_WINDOW_S = 0.4
 #: How many records per shard a list reads. This is lower than in the CLI, because pages refresh continuously.
 LOOKED_AT = 300
 #: The maximum number of capabilities on a page.
@@ -133,8 +135,23 @@ class Console:
         overview = await self.mesh.status.overview(CAPABILITIES)
         if self.past and overview.now_ms - self.past[-1].now_ms > 60_000:
             self.past.clear()
-        self.past.append(overview)
+        # A cached reply can be older than the sample that `with_rates` took.
+        if not self.past or not 0 <= self.past[-1].now_ms - overview.now_ms < 5000:
+            self.past.append(overview)
         self._clock_offset_ms = overview.now_ms - time.monotonic() * 1000
+        return overview
+
+    async def with_rates(self) -> Overview:
+        """Like `overview`, but take a second sample if `past` has too few for rates."""
+
+        async def sample() -> None:
+            await asyncio.sleep(FIRST_RATE_WINDOW_S)
+            SHARED.set(None)
+            await self._read_overview()
+
+        overview = await self.overview()
+        if len(self.past) < 2:
+            await self.read("second sample", sample)
         return overview
 
     @property

@@ -10,10 +10,10 @@ from starlette.responses import Response
 from streammesh.errors import NoCapableAgent
 from streammesh.serialization import codec
 from streammesh.web.console import CAPABILITIES, Console, unknown_action
-from streammesh.web.day_chart import day_chart
 from streammesh.web.guard import form_of
 from streammesh.web.pages.limits import full_limits
 from streammesh.web.pages.overview import rates
+from streammesh.web.task_chart import task_chart
 
 
 async def listing(console: Console, request: Request) -> Response:
@@ -33,7 +33,7 @@ async def listing(console: Console, request: Request) -> Response:
 
 async def show(console: Console, request: Request) -> Response:
     name = request.path_params["name"]
-    overview = await console.overview()
+    overview = await console.with_rates()
     capability = next((status for status in overview.capabilities if status.capability == name), None)
     if capability is None:
         raise NoCapableAgent(f"this mesh has no capability {name}", reason="missing")
@@ -46,7 +46,7 @@ async def show(console: Console, request: Request) -> Response:
         card=card,
         full=await full_limits(console, name) if capability.waiting else [],
         rate=rates(console.past).get(name),
-        day=await day_chart(console, name),
+        history=await task_chart(console, request, name),
         agents=[agent for agent in overview.agents if name in agent.capabilities],
         command=["task", "ls", "-c", name],
         redis=["HGETALL", console.mesh.keys.cap(name)],

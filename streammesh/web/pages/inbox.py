@@ -9,13 +9,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.errors import PayloadError, QuestionClosed, QuestionNotFound
-from streammesh.runs.inbox import Question, texts_of, typed
+from streammesh.runs.inbox import Question, typed
 from streammesh.web.console import DONE, Console
 from streammesh.web.guard import current_user, form_of, link_of
+from streammesh.web.schema_form import fields_of_schema, value_of_form
 
 LIMIT = 100
-#: JSON Schema types that get a dedicated input. Other types are entered as JSON.
-_FIELDS = ("string", "integer", "number", "boolean")
 
 
 async def listing(console: Console, request: Request) -> Response:
@@ -46,7 +45,7 @@ async def show(console: Console, request: Request, problem: str = "", status: in
         title="Question",
         id=id,
         question=question,
-        fields=_fields(question.schema) if question else None,
+        fields=fields_of_schema(question.schema) if question else None,
         problem=problem,
         given=dict(form_of(request)) if request.method == "POST" else {},
         status=status,
@@ -82,7 +81,7 @@ async def show_linked(
         "linked_question.html",
         status,
         question=question,
-        fields=_fields(question.schema) if question else None,
+        fields=fields_of_schema(question.schema) if question else None,
         problem=problem,
         done=done,
         given=dict(form_of(request)) if request.method == "POST" else {},
@@ -117,51 +116,11 @@ async def _submit(console: Console, request: Request, question: Question, by: st
     await console.mesh.inbox.answer(question.id, _answer(question, form), by=by, note=note, via=via)
 
 
-def _fields(schema: Mapping[str, Any] | None) -> list[dict[str, Any]] | None:
-    """Build the form fields for an object schema. Return None if the answer is a single text or JSON value."""
-    properties = (schema or {}).get("properties")
-    if not isinstance(properties, Mapping):
-        return None
-    required = (schema or {}).get("required", ())
-    found = []
-    for name, declared in properties.items():
-        field = _without_null(declared) if isinstance(declared, Mapping) else {}
-        options = texts_of(field)
-        kind = "string" if options else "number" if field.get("format") == "decimal" else field.get("type")
-        found.append(
-            {
-                "name": str(name),
-                "kind": kind if kind in _FIELDS and ("enum" not in field or options) else "json",
-                "options": options,
-                "required": name in required,
-                "default": field.get("default"),
-                "about": str(field.get("description", "")),
-                "schema": field,
-            }
-        )
-    return found
-
-
-def _without_null(schema: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Unwrap an optional type, so that `str | None` gets the input for a string."""
-    variants = [variant for variant in schema.get("anyOf", ()) if variant.get("type") != "null"]
-    return {**schema, **variants[0]} if len(variants) == 1 else schema
-
-
 def _answer(question: Question, form: Mapping[str, str]) -> Any:
     """Convert the submitted form to an answer. Raises `PayloadError`."""
     if question.options or question.schema is None:
         return form.get("answer", "")
-    fields = _fields(question.schema)
+    fields = fields_of_schema(question.schema)
     if fields is None:
         return typed(form.get("answer", ""), question.schema)
-    value: dict[str, Any] = {}
-    for field in fields:
-        text = form.get(f"field.{field['name']}", "")
-        if field["kind"] == "boolean":
-            # A required boolean is a pair of radio buttons. If neither is selected, validation rejects the answer.
-            if text or not field["required"]:
-                value[field["name"]] = text == "true"
-        elif text != "" or (field["required"] and field["kind"] == "string"):
-            value[field["name"]] = typed(text, field["schema"])
-    return value
+    return value_of_form(fields, form)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
@@ -15,15 +16,18 @@ from streammesh.errors import MeshError
 from streammesh.inspection.doctor import examine_mesh
 from streammesh.inspection.overview import Overview, Rates
 from streammesh.inspection.prometheus_text import CONTENT_TYPE, prometheus_text, read_metrics
+from streammesh.inspection.run_listing import WorkflowCounts, offered_by
 from streammesh.inspection.server_checks import Finding, examine_server
+from streammesh.store.lenient_replies import whole
 from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.web.console import Console
-from streammesh.web.day_chart import day_chart
+from streammesh.web.task_chart import task_chart
 
 RATE_WINDOW_S = 10.0
 #: The size of the throughput sparkline.
 WIDTH, HEIGHT = 240, 36
 CHECK_INTERVAL_S = 15.0
+MAX_WORKFLOWS = 100
 
 
 async def _examine(mesh: Mesh) -> tuple[list[Finding], list[Finding]]:
@@ -36,10 +40,11 @@ async def _examine(mesh: Mesh) -> tuple[list[Finding], list[Finding]]:
 
 
 async def overview(console: Console, request: Request) -> Response:
-    current, runs, day = await asyncio.gather(
-        console.overview(),
+    current, runs, counts, history = await asyncio.gather(
+        console.with_rates(),
         console.looks.soon("run numbers", console.mesh.runlist.numbers, 2.0),
-        day_chart(console),
+        console.looks.soon("workflow counts", console.mesh.runlist.by_workflow, 2.0),
+        task_chart(console, request),
     )
     checked = await console.looks.soon("doctor", lambda: _examine(console.mesh), CHECK_INTERVAL_S)
     server, mesh = checked or ([], [])
@@ -51,7 +56,9 @@ async def overview(console: Console, request: Request) -> Response:
         rates=rates(console.past),
         chart=_chart(console.past),
         runs=runs,
-        day=day,
+        history=history,
+        workflows=_workflows(current, counts or ()),
+        most_workflows=MAX_WORKFLOWS,
         checked=checked is not None,
         server=next((finding.text for finding in server if finding.subject == "server"), console.mesh.store.where),
         # Server notes rarely change, so they appear only on the Checks page.
@@ -59,6 +66,15 @@ async def overview(console: Console, request: Request) -> Response:
         command=["info"],
         redis=["XINFO", "STREAM", console.mesh.keys.tasks(_busiest(current))],
     )
+
+
+def _workflows(current: Overview, counts: Sequence[WorkflowCounts]) -> list[tuple[WorkflowCounts, int]]:
+    """Pair each workflow version with its number of live agents. Versions that are no longer in use are omitted."""
+    offers = (name.partition("@") for agent in current.agents for name in offered_by(agent))
+    agents = Counter((workflow, whole(version, 1)) for workflow, _, version in offers)
+    rows = {key: WorkflowCounts(*key, 0, 0, 0) for key in agents}
+    rows |= {(row.workflow, row.version): row for row in counts if row.open or row.failed}
+    return [(rows[key], agents[key]) for key in sorted(rows)]
 
 
 def _busiest(current: Overview) -> str:
@@ -83,8 +99,10 @@ def _chart(past: Sequence[Overview]) -> dict[str, Any]:
     """Build the sparkline of finished tasks per second while the console has been open."""
     totals = [(snapshot.now_ms, sum(cap.left for cap in snapshot.capabilities)) for snapshot in past]
     speeds = [max(0, after - before) * 1000 / max(1, now - then) for (then, before), (now, after) in pairwise(totals)]
-    if len(speeds) < 2:
+    if not speeds:
         return {}
+    if len(speeds) == 1:
+        speeds *= 2
     top = max(*speeds, 0.1)
     step = WIDTH / (len(speeds) - 1)
     points = " ".join(f"{n * step:.1f},{HEIGHT - 1 - (HEIGHT - 3) * speed / top:.1f}" for n, speed in enumerate(speeds))

@@ -4,7 +4,8 @@
 const REFRESH_INTERVAL_MS = 2000; // from the end of one refresh to the start of the next
 const main = document.getElementById("main");
 const away = document.getElementById("away");
-let editing = false; // refresh stops once the user edits a form
+// Refresh stops once the user edits a form, and on a rejected form, which still holds what they entered.
+let editing = Boolean(main.querySelector("[role=alert] ~ form"));
 let pointerMovedAt = 0;
 
 function morph(old, next) {

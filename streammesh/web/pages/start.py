@@ -1,0 +1,136 @@
+"""The page that starts a run or enqueues a task, with a form built from the published input schema."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from streammesh.errors import InvalidName, InvalidPayload, PayloadConflict, PayloadError, RunConflict
+from streammesh.inspection.run_listing import offered_by
+from streammesh.registry.interfaces import Interface, Kind, read_interface
+from streammesh.serialization import codec
+from streammesh.serialization.json_schema import check_value
+from streammesh.serialization.value_errors import ValueMismatch
+from streammesh.web.console import Console
+from streammesh.web.guard import form_of
+from streammesh.web.schema_form import Field, fields_of_schema, value_of_form
+from streammesh.wire.names import check_name
+
+
+async def show(console: Console, request: Request, problem: str = "", status: int = 200) -> Response:
+    overview = await console.overview()
+    if not any(request.query_params.get(kind, "").strip() for kind in ("workflow", "capability")):
+        return await console.page(
+            request,
+            "start_choice.html",
+            title="Start",
+            workflows=sorted({name.partition("@")[0] for agent in overview.agents for name in offered_by(agent)}),
+            capabilities=[status.capability for status in overview.capabilities if status.agents],
+        )
+    kind, name, version = await _target(console, request)
+    interface = await _interface(console, kind, name, version)
+    fields = _fields(interface)
+    versions = await _live_versions(console, name)
+    offered = any(name in agent.capabilities for agent in overview.agents)
+    return await console.page(
+        request,
+        "start.html",
+        title=f"Start {name}",
+        kind=kind,
+        name=name,
+        chosen=version,
+        versions=versions,
+        offered=version in versions if kind == "workflow" else offered,
+        interface=interface,
+        fields=fields,
+        raw=fields is None or "raw" in request.query_params,
+        given=dict(form_of(request)) if request.method == "POST" else {},
+        problem=problem,
+        status=status,
+        command=["run", "start", name, "--version", str(version)] if kind == "workflow" else ["enqueue", name],
+    )
+
+
+async def submit(console: Console, request: Request) -> Response:
+    mesh, form, by = console.mesh, dict(form_of(request)), console.by(request)
+    kind, name, version = await _target(console, request)
+    id = form.get("id", "").strip() or None
+    try:
+        input = _input(await _interface(console, kind, name, version), form)
+        headers = _headers(form.get("headers", ""))
+        if kind == "workflow":
+            run = await mesh.start(name, input, id=id, version=version, headers=headers)
+            if run.created:
+                await mesh.registry.record_act("start", run=run.id, workflow=name, by=by)
+            return console.done(request, "started" if run.created else "duplicate", f"/runs/{run.id}")
+        task = await mesh.enqueue(name, input, id=id, headers=headers)
+        if task.created:
+            await mesh.registry.record_act("enqueue", task=task.id, capability=name, by=by)
+        return console.done(request, "started" if task.created else "duplicate", f"/tasks/{task.id}")
+    except (PayloadConflict, RunConflict) as error:
+        return await show(console, request, str(error), 409)
+    except (PayloadError, InvalidName) as error:
+        return await show(console, request, str(error), 400)
+
+
+async def _target(console: Console, request: Request) -> tuple[Kind, str, int]:
+    """Return the kind, name and version in the URL. The default version is the newest that a live agent has."""
+    workflow = request.query_params.get("workflow", "").strip()
+    if not workflow:
+        return "capability", check_name(request.query_params.get("capability", "").strip(), "capability"), 1
+    name, at, version = workflow.partition("@")
+    check_name(name, "workflow")
+    if at and not (version.isdecimal() and len(version) < 10 and int(version) > 0):
+        raise InvalidName(f"the version {version!r:.40} is not a positive whole number; write it as in {name}@2")
+    return "workflow", name, int(version) if at else max(await _live_versions(console, name), default=1)
+
+
+async def _live_versions(console: Console, workflow: str) -> list[int]:
+    offers = (offer.partition("@") for agent in (await console.overview()).agents for offer in offered_by(agent))
+    return sorted({int(version) if version.isdecimal() else 1 for name, _, version in offers if name == workflow})
+
+
+async def _interface(console: Console, kind: Kind, name: str, version: int) -> Interface:
+    versioned = name if version == 1 else f"{name}@{version}"
+    return await read_interface(console.mesh.store, console.mesh.keys, kind, versioned)
+
+
+def _fields(interface: Interface) -> list[Field] | None:
+    """Return the form fields, or None if the input can only be entered as JSON."""
+    # Any client may have written the key, so a malformed schema is treated as missing.
+    with suppress(AttributeError, TypeError):
+        fields = fields_of_schema(interface.input, expand=True)
+        if fields or not (interface.input or {}).get("additionalProperties"):
+            return fields
+    return None
+
+
+def _input(interface: Interface, form: Mapping[str, str]) -> dict[str, Any]:
+    """Return the submitted input. Raw JSON is not validated, so that an outdated schema cannot block a start."""
+    if "input" in form:
+        return codec.decode_object(form["input"].strip(), what="input")
+    fields = _fields(interface)
+    if fields is None or interface.input is None:
+        raise InvalidPayload(f"the input schema of {interface.name} is no longer available; enter the input as JSON")
+    value = value_of_form(fields, form)
+    try:
+        check_value(value, interface.input)
+    except ValueMismatch as error:
+        raise InvalidPayload(f"the input is not valid: {error}") from None
+    return value
+
+
+def _headers(text: str) -> dict[str, str] | None:
+    """Parse one `name=value` per line. Raises `InvalidPayload`."""
+    headers = {}
+    for number, line in enumerate(text.splitlines(), 1):
+        name, equals, value = (part.strip() for part in line.partition("="))
+        if name and equals:
+            headers[name] = value
+        elif line.strip():
+            raise InvalidPayload(f"line {number} of the headers must have the form name=value, such as tenant=acme")
+    return headers or None
