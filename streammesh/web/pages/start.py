@@ -30,6 +30,8 @@ async def show(console: Console, request: Request, problem: str = "", status: in
             title="Start",
             workflows=sorted({name.partition("@")[0] for agent in overview.agents for name in offered_by(agent)}),
             capabilities=[status.capability for status in overview.capabilities if status.agents],
+            command=["caps", "ls"],
+            redis=["SMEMBERS", console.mesh.keys.caps()],
         )
     kind, name, version = await _target(console, request)
     interface = await _interface(console, kind, name, version)
@@ -52,6 +54,7 @@ async def show(console: Console, request: Request, problem: str = "", status: in
         problem=problem,
         status=status,
         command=["run", "start", name, "--version", str(version)] if kind == "workflow" else ["enqueue", name],
+        redis=["HGET", console.mesh.keys.interface(kind, interface.name), "input"],
     )
 
 
