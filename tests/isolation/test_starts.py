@@ -87,6 +87,23 @@ async def test_a_task_fails_where_no_worker_of_rq_starts(mesh: Mesh, monkeypatch
             await mesh.call("rq", timeout=30)
 
 
+async def test_workers_start_under_their_former_module_names(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    # An agent that was running during an upgrade uses these names.
+    command_for, started = process_pool.command_for, []
+
+    def former_command(module: str, *args: str) -> list[str]:
+        started.append(module.replace(".isolation.", ".handlers."))
+        return command_for(started[-1], *args)
+
+    monkeypatch.setattr(process_pool, "command_for", former_command)
+    agent = Agent("mailer", slots=1)
+    agent.capability("where", isolation="process")(where)
+    async with working(mesh, agent):
+        assert await mesh.call("where", timeout=30) != os.getpid()
+    assert set(started) == {"streammesh.handlers.worker_process", "streammesh.handlers.orphan_killer"}
+    subprocess.run(command_for("streammesh.handlers.orphan_killer", f"unused-{mesh.namespace}"), check=True)
+
+
 async def test_the_timeout_bounds_the_code_around_a_handler_in_another_process(mesh: Mesh) -> None:
     agent = Agent("mailer")
     agent.capability("where", isolation="process", timeout=0.05)(where)
