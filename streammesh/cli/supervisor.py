@@ -70,11 +70,8 @@ def child_of(session: Session, app: str, url: str, namespace: str, options: dict
 class Supervisor:
     """Runs children until they finish. The first signal drains them, and a second signal stops them immediately."""
 
-    def __init__(
-        self, children: Sequence[Child], *, grace: float, ready_file: Path | None = None, reload: bool = False
-    ) -> None:
+    def __init__(self, children: Sequence[Child], *, ready_file: Path | None = None, reload: bool = False) -> None:
         self._children = list(children)
-        self._grace = grace
         self._ready_file = ready_file
         self._reload = reload
         self._signals: list[int] = []

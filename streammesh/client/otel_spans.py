@@ -23,8 +23,6 @@ from streammesh.tasks.queue import Tasks
 from streammesh.wire.error_text import error_text
 from streammesh.wire.lineage import lineage
 
-__all__ = ["Spans", "TracedJournal", "TracedTasks"]
-
 
 class Spans:
     """Creates spans. Raises ConfigError if OpenTelemetry is not installed."""

@@ -49,12 +49,6 @@ if TYPE_CHECKING:
     from streammesh.tasks.dead_letters import DeadLetters
     from streammesh.voting.votes import Votes
 
-__all__ = [
-    "LAYOUT",
-    "Services",
-    "create_mesh",
-]
-
 
 _log = logger("streammesh.mesh")
 

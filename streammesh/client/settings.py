@@ -11,13 +11,6 @@ from streammesh.errors import ConfigError
 from streammesh.store.connections import URLInFile
 from streammesh.wire.text_files import describe_read_error
 
-__all__ = [
-    "DEFAULT_EMBEDDED",
-    "Settings",
-    "from_env",
-]
-
-
 #: The URL that is used when none is configured.
 DEFAULT_EMBEDDED = "embedded://.streammesh"
 _FALSE_VALUES = ("0", "no", "false", "off")

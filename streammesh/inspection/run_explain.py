@@ -32,7 +32,6 @@ _NEEDS_OPERATOR = frozenset(("nobody", "stuck", "paused", "idle"))
 _MAX_SIGNAL_NAMES = 4
 #: How long a cancelled run may compensate before its explanation mentions the cancellation.
 COMPENSATION_GRACE_MS = 5_000
-COMPENSATION_GRACE_MS = 5_000
 
 
 @dataclass(frozen=True, slots=True)

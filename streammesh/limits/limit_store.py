@@ -21,11 +21,6 @@ from streammesh.wire.limit_options import TaskKey, check_key
 from streammesh.wire.names import check_name
 from streammesh.wire.text_checks import check_text
 
-__all__ = [
-    "LimitState",
-    "Limits",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class LimitState:

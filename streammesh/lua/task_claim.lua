@@ -315,7 +315,7 @@ local function take_all(s, entries)
 end
 
 -- Returns whether the entry wakes a run that has already lost an agent. If a C extension holds the GIL in the current
--- owner, that agent will exit shortly and the run will be reported. Waiting for that avoids losing another agent.
+-- owner, that agent will exit shortly. Waiting for that keeps the run from blocking two agents at the same time.
 local function is_suspect_run(s, entry)
   if string.sub(ARGV[streams_at + 2 * (s - 2)], 1, 4) ~= 'run ' then return false end
   local got = redis.call('XRANGE', KEYS[s], entry, entry)

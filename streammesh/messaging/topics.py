@@ -23,7 +23,6 @@ from streammesh.messaging.message import Message
 from streammesh.messaging.messages import Messages
 from streammesh.runtime.protected_tasks import background_task, run_to_completion
 from streammesh.store.lenient_replies import list_of
-from streammesh.store.link import Link
 from streammesh.store.store import BLOCK, Store
 from streammesh.store.stream_tail import Tail
 from streammesh.wire.error_text import error_text
@@ -165,7 +164,6 @@ class Subscription:
         self._held: dict[str, None] = {}
         self._current: Message | None = None
         self._stopping = asyncio.Event()
-        self._link: Link
         self._renewer: asyncio.Task[None] | None = None
         self._outer: Lineage | None = None
 

@@ -50,8 +50,6 @@ from streammesh.store.connections import URLInFile
 from streammesh.store.sync_redis_client import blocking_client
 from streammesh.wire.printable import logger
 
-__all__ = ["main"]
-
 #: The time after which an `atexit` function, or the wait for an executor's jobs, is interrupted.
 CLEANUP_TIMEOUT_S = 10.0
 

@@ -42,11 +42,6 @@ from streammesh.serialization import codec
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.connections import URLInFile
 
-__all__ = [
-    "RqWorkers",
-]
-
-
 #: Stands in for an unlimited RQ job timeout.
 JOB_TIMEOUT_S = 7 * 86_400
 #: After this many polls, a dequeued job without a worker is considered lost with a worker that exited.

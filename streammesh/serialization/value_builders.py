@@ -166,7 +166,7 @@ class _ShapeCompiler:
             return self._union(annotation, args)
         if origin is typing.Literal:
             try:
-                return self._one_of(annotation, {codec.encode(arg): arg for arg in args}, None)
+                return self._one_of({codec.encode(arg): arg for arg in args}, None)
             except PayloadError:
                 raise self._unsupported(annotation) from None
         return self._class(annotation, origin or annotation, args)
@@ -200,9 +200,7 @@ class _ShapeCompiler:
         if is_pydantic(kind):
             return self._by_pydantic(annotation)
         if issubclass(kind, Enum):
-            return self._one_of(
-                kind, {codec.encode(member.value): member for member in kind.__members__.values()}, kind
-            )
+            return self._one_of({codec.encode(member.value): member for member in kind.__members__.values()}, kind)
         if dataclasses.is_dataclass(kind):
             return self._once(annotation, lambda: self._dataclass(kind, args))
         if is_typed_dict(kind):
@@ -338,7 +336,7 @@ class _ShapeCompiler:
         return Shape(memoized(build) if recursive else build, plain=all(shape and shape.plain for _, shape in shapes))
 
     @staticmethod
-    def _one_of(annotation: Any, members: Mapping[bytes, Any], kind: type[Enum] | None) -> Shape:
+    def _one_of(members: Mapping[bytes, Any], kind: type[Enum] | None) -> Shape:
         shown = ", ".join(text.decode(errors="replace") for text in list(members)[:10])
 
         def pick(value: Any) -> Any:

@@ -15,9 +15,6 @@ from streammesh.store.link import Link, Reply, ServerLinks
 from streammesh.store.server_errors import forbidden
 from streammesh.wire.durability import Durability
 
-__all__ = ["CONFIRM_TIMEOUT_S", "Confirmations", "Unsure"]
-
-
 CONFIRM_TIMEOUT_S = 1.0
 #: The timeout for one second after a failed confirmation, so that a missing replica does not stall every batch.
 DEGRADED_TIMEOUT_S = 0.02

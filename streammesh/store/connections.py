@@ -30,18 +30,6 @@ from streammesh.store.server_errors import is_transient
 from streammesh.store.topology.topology_url import KINDS, Address, TopologyURL, topology_url
 from streammesh.wire.text_files import read_text_file
 
-__all__ = [
-    "CALL_TIMEOUT",
-    "Connections",
-    "URLInFile",
-    "connections_for",
-    "for_redis_py",
-    "reauthenticate",
-    "reauthenticate_sync",
-    "redacted",
-]
-
-
 #: The timeout of an ordinary call, in seconds.
 CALL_TIMEOUT = 5.0
 

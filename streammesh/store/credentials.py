@@ -12,16 +12,6 @@ from typing import Any, Protocol
 from streammesh.errors import ConfigError, InvalidURL
 from streammesh.wire.printable import logger
 
-__all__ = [
-    "CredentialProvider",
-    "Credentials",
-    "ProviderFailed",
-    "URLWithProvider",
-    "credentials_for",
-    "with_provider",
-    "without_option",
-]
-
 #: Seconds after which an open connection checks whether the provider has a new token.
 RECHECK = 60.0
 #: Seconds that an open connection waits for the provider before it continues with its old token.

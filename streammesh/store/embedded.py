@@ -30,11 +30,6 @@ from urllib.parse import quote
 from streammesh.errors import ConfigError, StoreUnavailable
 from streammesh.store.server_binary import find_server
 
-__all__ = [
-    "Embedded",
-]
-
-
 _MAX_SOCKET_PATH = 100
 
 #: A directory with only these files belongs to the server, so its permissions may be tightened.

@@ -1,20 +1,17 @@
 """Parses replies leniently, so that corrupt data neither looks like a bug nor hides the valid data around it.
 
-A key can have the wrong type, and a numeric field can hold anything. Listings treat such values as empty, and
-`unreadable` reports their keys. When reading a single object, `legible` raises an error that names the bad field.
+A key can have the wrong type, and a numeric field can hold anything. Listings treat such values as empty.
+When reading a single object, `legible` raises an error that names the bad field.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from streammesh.errors import MeshError, PayloadError
-
-#: Part of the WRONGTYPE message. Other errors mean that something does not exist.
-_WRONG_TYPE = "wrong kind of value"
 
 
 def number(value: Any, otherwise: float = 0.0) -> float:
@@ -45,15 +42,6 @@ def fields_of(reply: Any) -> dict[str, Any]:
 def entries_of(reply: Any) -> list[tuple[str, dict[str, Any]]]:
     """Return the (ID, fields) of stream entries, or an empty list for an error or None."""
     return [(str(entry[0]), fields_of(entry[1])) for entry in list_of(reply)]
-
-
-def unreadable(commands: Iterable[Sequence[Any]], replies: Iterable[Any]) -> list[str]:
-    """Return the keys of the commands that failed with WRONGTYPE."""
-    found: dict[str, None] = {}
-    for command, reply in zip(commands, replies, strict=True):
-        if isinstance(reply, Exception) and _WRONG_TYPE in str(reply):
-            found[str(command[2] if command[0] == "XINFO" else command[1])] = None
-    return list(found)
 
 
 @contextmanager

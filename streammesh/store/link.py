@@ -17,9 +17,6 @@ from streammesh.store.server_of_key import Servers, key_in
 from streammesh.store.topology.primaries import Primaries
 from streammesh.store.topology.topology_url import Address
 
-__all__ = ["Link", "Reply", "ServerLinks", "as_bytes"]
-
-
 Reply = Any
 _ErrorFilter = Callable[[ResponseError], bool]
 

@@ -10,8 +10,6 @@ import secrets
 from collections.abc import Sequence
 from typing import Any
 
-__all__ = ["MAX_ARGUMENTS", "UNPACK", "within_limit"]
-
 #: ElastiCache Serverless rejects longer commands. The command's name is counted as well.
 MAX_ARGUMENTS = 3999
 

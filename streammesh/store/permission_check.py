@@ -10,14 +10,6 @@ from collections.abc import Mapping
 
 from streammesh.errors import Forbidden
 
-__all__ = [
-    "LOOKING",
-    "RIGHTS",
-    "calls",
-    "lack",
-]
-
-
 #: Placeholders for a key that never exists, and for an existing hash on which writes of other types fail. If the hash
 #: was lost, the earlier HSETNX probe creates it and `mesh_open` fills it in.
 _NONE, _META = "none", "meta"

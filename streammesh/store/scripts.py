@@ -11,11 +11,6 @@ from importlib import resources
 
 from streammesh.store.long_calls import UNPACK
 
-__all__ = [
-    "Script",
-    "load_script",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Script:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import ssl
 
 from redis.exceptions import AuthenticationError, DataError, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
@@ -19,16 +20,6 @@ from streammesh.errors import (
 )
 from streammesh.store.credentials import ProviderFailed
 from streammesh.store.server_fitness import inability
-from streammesh.store.tls_errors import tls_mistake
-
-__all__ = [
-    "LoopBlocked",
-    "forbidden",
-    "is_transient",
-    "is_wrong_server",
-    "translate_error",
-    "unknown_command",
-]
 
 
 class LoopBlocked(TimeoutError):
@@ -54,6 +45,24 @@ _TRANSIENT_PREFIXES = (
 
 #: ACL failures inside a script, as reported by Redis 7.0 and by later versions and Valkey.
 _FORBIDDEN = ("The user executing the script can't", "ACL failure in script")
+
+_WRONG_HOST = (
+    "its certificate does not match the hostname in the URL: use the certificate's hostname, or set "
+    "ssl_check_hostname=false"
+)
+#: Part of an OpenSSL message -> the cause and the fix.
+_TLS_HINTS = {
+    "not valid for": _WRONG_HOST,
+    "Hostname mismatch": _WRONG_HOST,
+    "has expired": "its certificate has expired: renew it",
+    "CERTIFICATE_VERIFY_FAILED": "its certificate is not signed by an authority that this machine trusts: add "
+    "ssl_ca_certs=/path/ca.crt to the URL. If your provider publishes no CA file, ssl_cert_reqs=none turns the check "
+    "off, but then anyone on the network path can impersonate the server",
+    "CERTIFICATE_REQUIRED": "it requires a client certificate: add ssl_certfile=…&ssl_keyfile=… to the URL",
+    "UNKNOWN_CA": "it does not trust the client's certificate (ssl_certfile): have it signed by the server's authority",
+    "KEY_VALUES_MISMATCH": "ssl_certfile and ssl_keyfile in the URL do not match",
+    "WRONG_VERSION_NUMBER": "it does not use TLS on this port: use redis://, or its TLS port",
+}
 
 
 def _server_message(error: BaseException) -> str:
@@ -103,7 +112,7 @@ def translate_error(error: BaseException, where: str) -> MeshError:
             f"the server at {where} cannot run streammesh's scripts: {reason}; Redis 7.0 or Valkey 8 is needed "
             f"({message})"
         )
-    if mistake := tls_mistake(error):
+    if mistake := _tls_mistake(error):
         return ConfigError(f"no connection to the server at {where}: {mistake}")
     if isinstance(error, ProviderFailed):
         return StoreUnavailable(
@@ -127,6 +136,15 @@ def _no_answer(error: BaseException, where: str, message: str) -> StoreUnavailab
     return StoreUnavailable(
         f"no answer from the server at {where}: {message.rstrip('.') or type(error).__name__}; is it running?{hint}"
     )
+
+
+def _tls_mistake(error: BaseException) -> str:
+    """Return the cause and fix if the error comes from a wrong certificate, key or port. Otherwise return ''."""
+    found: BaseException | None = error
+    while found is not None and not isinstance(found, ssl.SSLError):
+        found = found.__cause__ or found.__context__
+    message = str(found) if found is not None else ""
+    return next((hint for fragment, hint in _TLS_HINTS.items() if fragment in message), "")
 
 
 def _out_of_descriptors(error: BaseException | None) -> bool:
@@ -156,7 +174,7 @@ def is_wrong_server(error: BaseException) -> bool:
 
 def is_transient(error: BaseException) -> bool:
     """Return True if retrying the call may succeed."""
-    if isinstance(error, AuthenticationError) or tls_mistake(error):
+    if isinstance(error, AuthenticationError) or _tls_mistake(error):
         return False
     if isinstance(error, RedisConnectionError | RedisTimeoutError | OSError | TimeoutError):
         return True

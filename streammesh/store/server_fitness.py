@@ -8,9 +8,6 @@ from collections.abc import Mapping
 from streammesh.errors import ConfigError, ServerUnfit
 from streammesh.wire.durability import Durability
 
-__all__ = ["check_fit", "doubts", "inability"]
-
-
 #: INFO field -> name, for servers that use the Redis protocol but run scripts differently.
 _INCOMPATIBLE_SERVERS = {"dragonfly_version": "Dragonfly", "garnet_version": "Garnet", "kvrocks_version": "Kvrocks"}
 

@@ -37,12 +37,6 @@ from streammesh.wire.durability import Durability
 from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import check_sendable
 
-__all__ = [
-    "BLOCK",
-    "Store",
-]
-
-
 #: Redis 7.0 reports an ACL failure in a script with this text, without naming the command.
 _UNNAMED_ACL_ERROR = "The user executing the script can't run this command"
 #: How often a running agent checks its permissions.

@@ -19,8 +19,6 @@ from streammesh.store.connections import CALL_TIMEOUT, URLInFile, for_redis_py, 
 from streammesh.store.credentials import Credentials, URLWithProvider, credentials_for
 from streammesh.store.topology.topology_url import topology_url
 
-__all__ = ["blocking_client", "check_for_rq", "is_passing"]
-
 #: The server is unreachable, out of memory or no longer a primary.
 _TRANSIENT_ERRORS = [
     exceptions.ConnectionError,

@@ -15,8 +15,6 @@ from streammesh.store.server_errors import is_wrong_server
 from streammesh.store.store import Store
 from streammesh.store.topology.topology_url import Address
 
-__all__ = ["ThreadLink"]
-
 
 class ThreadLink:
     """Blocking connections, one per server. Not thread-safe.

@@ -112,7 +112,6 @@ def agent(
     ready = options.pop("ready_file")
     supervisor = Supervisor(
         [child_of(session, app, url, namespace, options) for app in apps for _ in range(processes)],
-        grace=options["grace"] or 30.0,
         ready_file=ready,
         reload=reload,
     )

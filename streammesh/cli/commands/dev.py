@@ -73,14 +73,13 @@ def dev(
         load_agent(session, app, name=None, **options)
     session.url = f"embedded://{folder.absolute()}" + (f"?port={port}" if port else "")
     _, namespace = session.settings()
-    grace = options["grace"] or 30.0
 
     async def main() -> int:
         # The embedded server stops when its last client leaves, so keep this client open.
         async with session.mesh() as mesh, _console(mesh, web, folder) as link:
             _announce(session.output, mesh.url, namespace, folder, port, link)
             children = [child_of(session, app, mesh.url, namespace, options) for app in apps for _ in range(count)]
-            return await Supervisor(children, grace=grace, reload=reload).supervise()
+            return await Supervisor(children, reload=reload).supervise()
 
     try:
         return asyncio.run(main())

@@ -21,9 +21,6 @@ from streammesh.store.topology.topology_url import Address, TopologyURL
 from streammesh.wire.hash_slots import SLOTS, slot_of
 from streammesh.wire.printable import logger
 
-__all__ = ["Primaries"]
-
-
 POLL_INTERVAL_S = 0.5
 #: The minimum pause between polls that failed calls trigger.
 RETRY_INTERVAL_S = 0.1
