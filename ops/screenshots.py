@@ -21,7 +21,7 @@ from streammesh.web.server import listen, served
 
 IMAGES = Path(__file__).resolve().parents[1] / "docs" / "images"
 #: File name -> path in the console, and height in pixels.
-SHOTS = {"overview": ("/", 720), "run": ("/runs/order-1041", 720), "inbox": ("/inbox", 560)}
+SHOTS = {"overview": ("/?period=15m", 720), "run": ("/runs/order-1041", 760), "inbox": ("/inbox", 560)}
 WIDTH_PX = 1200
 
 agent = Agent("shop", lease=2)
@@ -49,9 +49,9 @@ async def send_email(to: str) -> str:
 
 @agent.workflow("checkout")
 async def checkout(run: Run, items: list[str], euros: int) -> str:
-    await asyncio.gather(*(run.call(reserve_stock, item=item) for item in items))
+    await run.map(reserve_stock, [{"item": item} for item in items], limit=2)
     if euros > 500:
-        question = f"Approve an order of {euros} EUR for a {items[0]}?"
+        question = f"Approve an order of {euros} EUR?"
         if await run.ask(question, options=["approve", "decline"], to="sales") == "decline":
             return "declined"
     await run.call(charge_card, euros=euros)
@@ -62,9 +62,15 @@ async def fill(mesh: Mesh) -> None:
     """Create finished runs, open questions and a dead letter."""
     for number, (item, euros) in enumerate([("piano", 2900), ("sofa", 740)], 1042):
         await mesh.start(checkout.with_options(id=f"order-{number}"), items=[item], euros=euros)
-    for number in range(1036, 1042):
+    for number in range(1036, 1041):
         order = checkout.with_options(id=f"order-{number}")
         await (await mesh.start(order, items=["lamp", "bulb", "cable"], euros=64)).result(timeout=60)
+    order = checkout.with_options(id="order-1041", headers={"customer": "acme"})
+    run = await mesh.start(order, items=["desk", "chair", "lamp", "shelf", "rug"], euros=1840)
+    # Long enough for the timeline to compress the wait.
+    await asyncio.sleep(12)
+    await mesh.inbox.answer("order-1041/ask.0", "approve", by="sales")
+    await run.result(timeout=60)
     try:
         await mesh.call(send_email, to="customer")
     except TaskDead:

@@ -71,8 +71,10 @@ async def task_chart(console: Console, request: Request, capability: str = ALL) 
 def drawn(slots: Sequence[Slot], period: Period) -> TaskChart:
     """Draw `slots`, which are sorted oldest first."""
     top = max(slot.succeeded + slot.others for slot in slots)
-    below = [slot.succeeded * HEIGHT / (top or 1) for slot in slots]
-    above = [slot.others * HEIGHT / (top or 1) for slot in slots]
+    # Leave room for the minimum height of a few failures on the tallest bar.
+    scale = (HEIGHT - 1) / (top or 1)
+    below = [slot.succeeded * scale for slot in slots]
+    above = [slot.others * scale for slot in slots]
     busy = [slot for slot in slots if slot.ran is not None]
     return TaskChart(
         period,

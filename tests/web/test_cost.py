@@ -6,16 +6,17 @@ from typing import Any
 
 import pytest
 
-from streammesh import Mesh
+from streammesh import Agent, Mesh, Run
 from streammesh.store import shared_reads
 from streammesh.store.link import Link
 from streammesh.store.shared_reads import KEEP_WARM_S
 from streammesh.web import shared_looks
+from tests.support.serving import Serve
 from tests.web.browser import Browser
 
 LISTS = (
     *("/", "/inbox", "/dead", "/tasks", "/tasks?state=all", "/runs", "/schedules", "/capabilities", "/agents"),
-    *("/limits", "/decisions", "/events"),
+    *("/limits", "/decisions", "/events", "/start"),
 )
 
 
@@ -86,3 +87,26 @@ async def test_a_page_is_one_call(mesh: Mesh, browser: Browser, sent: list[str],
         await browser.get(path)
         calls[path] = len(sent)
     assert calls == dict.fromkeys(LISTS, 1)
+
+
+async def test_the_map_samples_once_for_all_viewers(
+    mesh: Mesh, serve: Serve, browser: Browser, sent: list[str], clock: Clock
+) -> None:
+    agent = Agent("docs")
+
+    @agent.capability("read")
+    async def read(page: int) -> None: ...
+
+    @agent.workflow("digest")
+    async def digest(run: Run) -> None:
+        await run.map("read", [{"page": page} for page in range(60)])
+
+    await serve(agent)
+    await (await mesh.start(digest)).result(20)
+    clock.now += 2 * KEEP_WARM_S
+    sent.clear()
+    for _ in range(3):
+        assert "docs digest read docs" in (await browser.get("/map")).words
+    # The overview, the sampled records and their runs. The agent sends only scripts that write.
+    assert sent.count("EVALSHA_RO") <= 3
+    assert not {"HMGET", "LRANGE"} & set(sent)
