@@ -2,6 +2,7 @@
 
     ops/bench/run                          every group, 5 interleaved rounds, a table on stdout
     ops/bench/run throughput latency       only these
+    ops/bench/run everyday --against main  default options and plain functions, with ratios to another commit
     ops/bench/run --json figures.json      the same as JSON, every round's value included
     ops/bench/run --slow                   with the groups that take minutes (a million tasks)
 

@@ -1,4 +1,4 @@
-"""The command: ``ops/bench/run [GROUP…] [--rounds N] [--json FILE] [--slow]``."""
+"""The command: ``ops/bench/run [GROUP…] [--rounds N] [--against COMMIT] [--json FILE] [--slow]``."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import platform
 import sys
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 import ops.bench as package
@@ -20,7 +21,9 @@ from ops.bench import (
     console,
     crash,
     drain,
+    everyday,
     limits,
+    machine,
     parked_runs,
     room,
     runs,
@@ -35,6 +38,7 @@ __all__ = ["GROUPS", "main"]
 #: The groups of figures, in the order in which they are measured.
 GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "throughput": drain.measure,
+    "everyday": everyday.measure,
     "enqueue": call_latency.enqueueing,
     "latency": call_latency.latency,
     "steady": call_latency.steady,
@@ -71,7 +75,15 @@ def main(argv: Sequence[str] | None = None) -> int:
         prog="ops/bench/run", description=package.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("groups", nargs="*", metavar="GROUP", help=f"what to measure: {', '.join(GROUPS)}")
-    parser.add_argument("--rounds", type=int, metavar="N", help=f"interleaved rounds (default {FULL.rounds})")
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        metavar="N",
+        help=f"interleaved rounds (default {FULL.rounds}; {FULL.everyday_rounds} for everyday)",
+    )
+    parser.add_argument(
+        "--against", default="", metavar="COMMIT", help="measure the everyday group on this commit too, and show ratios"
+    )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there as well")
     parser.add_argument("--slow", action="store_true", help=f"with the slow groups: {', '.join(sorted(SLOW))}")
     parser.add_argument(
@@ -84,8 +96,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error(f"--rounds {chosen.rounds} is not usable; expected 1 or more")
     size = TINY if chosen.tiny else FULL
     if chosen.rounds is not None:
-        size = dataclasses.replace(size, rounds=chosen.rounds)
+        size = dataclasses.replace(size, rounds=chosen.rounds, everyday_rounds=chosen.rounds)
     names = chosen.groups or [group for group in GROUPS if chosen.slow or group not in SLOW]
+    if chosen.against and "everyday" not in names:
+        parser.error("--against applies only to the everyday group; add `everyday` to the groups")
+    if chosen.against and not everyday.has_commit(chosen.against):
+        parser.error(f"--against {chosen.against!r} is not a commit of this repository; see `git log`")
+    groups = GROUPS | {"everyday": partial(everyday.measure, against=chosen.against)}
+    setup = machine.describe()
     began = time.monotonic()
 
     def say(line: str) -> None:
@@ -94,11 +112,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     figures, spins = {}, []
     for name in names:
         spins.append(spin())
-        figures[name] = GROUPS[name](size, say)
+        figures[name] = groups[name](size, say)
+    print(f"CPU: {setup['cpu']}; Python {setup['python']}; {setup['server']}")
+    if chosen.against:
+        print(f"everyday: each ratio is this tree divided by {chosen.against}, as the median over the rounds")
     print(table(figures))
     if chosen.json:
         about = {
-            "python": platform.python_version(),
+            **setup,
             "machine": platform.machine(),
             "rounds": size.rounds,
             "spin_ms": spins,

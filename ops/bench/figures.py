@@ -111,7 +111,8 @@ def _row(figure: Figure) -> tuple[str, ...]:
     spread = "" if len(figure.values) < 2 else f"{_number(min(figure.values))}..{_number(max(figure.values))}"
     verdict = "" if figure.met is None else "met" if figure.met else "MISSED"
     ratio = "" if figure.ratio is None else f"{figure.ratio:.2f}"
-    return f"  {figure.name}", _number(figure.value), figure.unit, spread, ratio, figure.target, verdict
+    target = figure.target or (f"({figure.floor}: {_number(median(figure.floors))})" if figure.floors else "")
+    return f"  {figure.name}", _number(figure.value), figure.unit, spread, ratio, target, verdict
 
 
 def _number(value: float) -> str:

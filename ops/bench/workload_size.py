@@ -63,6 +63,10 @@ class Size:
     behind: int = 100_000
     keys: int = 50
     said: int = 200
+    everyday_rounds: int = 3
+    everyday_tasks: int = 10_000
+    chat_turns: int = 500
+    recorded_steps: int = 1_000
 
 
 FULL = Size()
@@ -108,4 +112,8 @@ TINY = Size(
     behind=300,
     keys=3,
     said=10,
+    everyday_rounds=1,
+    everyday_tasks=100,
+    chat_turns=5,
+    recorded_steps=10,
 )

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from ops.bench.__main__ import GROUPS, main
+from ops.bench.everyday import has_commit
 from ops.bench.figures import Figure, as_json, table
 from ops.bench.workload_size import TINY
 
@@ -30,6 +31,30 @@ def test_every_group_runs_on_real_processes_and_loses_nothing(group: str) -> Non
         assert figure.value >= 0 or figure.name == "memory after the retention"
         if figure.name.startswith(("lost", "settled twice", "records after")):
             assert figure.met, figure
+
+
+@pytest.mark.slow
+def test_against_measures_another_commit_and_names_the_machine(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    if not has_commit("HEAD"):
+        pytest.skip("this is not a Git checkout")
+    path = tmp_path / "figures.json"
+    assert main(["--tiny", "everyday", "--against", "HEAD", "--json", str(path)]) == 0
+    report = json.loads(path.read_text())
+    assert all(figure["ratio"] > 0 for figure in report["figures"]["everyday"] if figure["unit"] == "/s")
+    output = capsys.readouterr().out
+    assert "(HEAD: " in output
+    assert all(report[key] in output for key in ("cpu", "python", "server"))
+
+
+@pytest.mark.parametrize(("group", "message"), [("everyday", "is not a commit"), ("latency", "only to the everyday")])
+def test_against_rejects_an_unknown_commit_and_other_groups(
+    group: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main([group, "--against", "no-such-commit"])
+    assert message in capsys.readouterr().err
 
 
 def test_what_is_not_installed_is_left_out_and_said(monkeypatch: pytest.MonkeyPatch) -> None:

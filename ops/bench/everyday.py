@@ -1,0 +1,65 @@
+"""Everyday workloads with default options, optionally alongside the same workloads on another commit."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from ops.bench.figures import Figure
+from ops.bench.process import ROOT, Server
+from ops.bench.workload_size import Size
+
+
+def has_commit(commit: str) -> bool:
+    """Return whether ``commit`` names a commit of this repository."""
+    command = ["git", "rev-parse", "--verify", "--quiet", "--end-of-options", f"{commit}^{{commit}}"]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
+
+
+def measure(size: Size, say: Callable[[str], None], against: str = "") -> list[Figure]:
+    """Measure this tree. With ``against``, each round measures that commit too, and the figures have ratios to it."""
+    ours: dict[tuple[str, str], list[float]] = defaultdict(list)
+    theirs: dict[tuple[str, str], list[float]] = defaultdict(list)
+    with tempfile.TemporaryDirectory(prefix="streammesh-bench-") as folder:
+        trees = [("this tree", ROOT, ours)]
+        if against:
+            archive = subprocess.check_output(["git", "archive", against, "streammesh"], cwd=ROOT)
+            subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+            trees.append((against, Path(folder), theirs))
+        for turn in range(size.everyday_rounds):
+            for label, tree, found in trees:
+                say(f"everyday, round {turn + 1} of {size.everyday_rounds}: {label}")
+                for name, unit, value in _round(tree, size):
+                    found[name, unit].append(value)
+            # Neither tree always goes first.
+            trees.reverse()
+    return [Figure(*key, tuple(values), against, tuple(theirs[key])) for key, values in ours.items()]
+
+
+def _round(tree: Path, size: Size) -> list[tuple[str, str, float]]:
+    """Run every workload once, with a new server and the package in ``tree``."""
+    with Server() as server:
+        script = shutil.copy(Path(__file__).with_name("everyday_app.py"), server.folder)
+        env = {name: value for name, value in os.environ.items() if not name.startswith("STREAMMESH_")}
+        env |= {"PYTHONPATH": str(tree), "STREAMMESH_REDIS_URL": server.url}
+        sizes = json.dumps({"tasks": size.everyday_tasks, "turns": size.chat_turns, "steps": size.recorded_steps})
+        agent = subprocess.Popen([sys.executable, script, "agent"], env=env, cwd=server.folder, process_group=0)
+        try:
+            client = [sys.executable, script, "client", str(agent.pid), sizes]
+            report = json.loads(subprocess.check_output(client, env=env, cwd=server.folder))
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(agent.pid, signal.SIGKILL)
+            agent.wait()
+    if Path(report["package"]).resolve().parents[1] != tree.resolve():
+        raise RuntimeError(f"the workloads imported {report['package']} instead of the package in {tree}")
+    return list(report["figures"])
