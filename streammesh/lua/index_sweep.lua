@@ -1,7 +1,7 @@
 #!lua flags=allow-oom
 -- Does a bounded amount of index maintenance: removes the entries of expired records, and indexes what earlier releases
 -- wrote. `tally:~index` holds the progress.
--- Uses record_index, index_gaps
+-- Uses record_index, index_gaps, newest_entries
 -- KEYS 1 prefix of the shard
 -- ARGV 1 approximate number of records for each job  2 minimum ms since any agent's last sweep
 -- Returns 1 if urgent work remains, otherwise 0

@@ -1,7 +1,7 @@
 #!lua flags=no-writes
 -- Runs read-only queries for the CLI, the console and metrics. The cost of each query is bounded, whatever the size of
 -- the mesh.
--- Uses streams, newest_entries, task_list, run_list, overview_counts, runnable_counts
+-- Uses streams, newest_entries, task_list, run_list, overview_counts, runnable_counts, index_search
 -- KEYS 1 prefix of the shard
 -- ARGV per query: its number of arguments, then one of:
 --        numbers   max capabilities, max delayed tasks to scan, then the capabilities (none for all)

@@ -2,6 +2,7 @@
 -- Commits activations: the journal records, their effects, and whether the run continues, parks or ends. Each run's
 -- commit is atomic.
 -- Uses streams, list_updates, journal, questions, runaway_limits, deduplication, votes, auctions, runs, chunks
+-- Uses record_index
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
 -- ARGV 1 agent  2 number of items, then for each item:
 --      run ID, attempt, commit token (unique within the attempt), seen (number of journal records already read), the

@@ -1,6 +1,6 @@
 #!lua
 -- Atomically starts a run from another run's journal records: creates its head, journal and wake-up.
--- Uses streams, list_updates, journal
+-- Uses streams, list_updates, journal, record_index
 -- KEYS 1 prefix of the shard of the new run
 -- ARGV 1 new run ID  2 workflow  3 version  4 generation, or ''  5 source run ID  6 path from which to execute again
 --      7 the first record (JSON), cut off where the fork time goes; the script adds the time and the life

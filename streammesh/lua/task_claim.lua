@@ -2,7 +2,7 @@
 -- Claims up to `count` entries for an agent: first the orphans of dead agents, then entries from the agent's blocking
 -- read, then new entries. Each entry starts a new attempt for this agent, or is dropped if it is no longer needed.
 -- Uses streams, dead_letters, list_updates, journal, replies, deadlines, limits, next_in_line, tasks, chunks
--- Uses progress_watchers, statistics
+-- Uses progress_watchers, statistics, record_index
 -- KEYS 1 prefix of the shard  2.. streams, in priority order
 -- ARGV 1 agent  2 count  3 lease ms  4 retention ms for tasks found expired or cancelled
 --      5 number of agent deaths that marks a task as poison

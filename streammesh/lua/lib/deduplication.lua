@@ -1,5 +1,5 @@
 -- Unique and debounced tasks.
--- Uses journal, deadlines, runaway_limits, tasks, enqueue, debounce_order
+-- Uses journal, deadlines, runaway_limits, tasks, enqueue, debounce_order, record_index
 
 -- `unique:<capability>:<key>` holds a task ID and the time until which a successful task keeps the key. The next
 -- enqueue checks that task's record, and a finished or missing task blocks nothing. No crash can leave a key locked.

@@ -1,5 +1,5 @@
 -- Enqueues new tasks.
--- Uses streams, deadlines, runaway_limits, limits
+-- Uses streams, deadlines, runaway_limits, limits, record_index
 
 -- Stream -> whether it has older tasks that have not moved to the wait queue yet.
 local BACKLOGS = {}

@@ -1,5 +1,5 @@
 -- Run listings and run counts.
--- Uses streams, newest_entries, index_gaps, index_search
+-- Uses streams, newest_entries, index_gaps, index_search, record_index
 
 -- Returns a source for the runs whose ID starts with `prefix`, or nil if there are too many to sort.
 local function prefix_source(prefix)

@@ -1,5 +1,5 @@
 -- The run lifecycle: start, cancel, finish and release open commands.
--- Uses streams, list_updates, journal, questions, replies, tasks, auction_endings
+-- Uses streams, list_updates, journal, questions, replies, tasks, auction_endings, record_index
 
 -- Returns the run's life token (see `life_of`) from its first journal record.
 local function current_life(id)

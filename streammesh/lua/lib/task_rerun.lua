@@ -1,5 +1,5 @@
 -- Reruns finished tasks.
--- Uses tasks
+-- Uses tasks, record_index
 
 -- Requeues a finished task with a fresh retry budget, and removes its dead letter. `letter` is the dead letter's entry
 -- ID, or '' to read it from the record. `token` makes a repeated call idempotent. task_retry lists the statuses.
