@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from datetime import UTC, datetime
 from typing import Any
 
@@ -15,8 +16,12 @@ from streammesh.errors import InvalidPayload
 from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.inspection.paging import Query
 from streammesh.inspection.run_listing import WorkflowCounts
+from streammesh.sync import Mesh as SyncMesh
 from streammesh.wire.times import iso
+from tests.cli.conftest import Cli
+from tests.support.acl_users import Users
 from tests.support.eventually import eventually
+from tests.support.servers import Server
 from tests.support.serving import Serve
 
 
@@ -252,3 +257,44 @@ async def test_invalid_filters_are_named(mesh: Mesh, filters: dict[str, Any], me
     for fetch in (mesh.runs, mesh.tasks):
         with pytest.raises(InvalidPayload, match=message):
             await fetch(**filters)
+
+
+async def test_the_in_memory_server_has_the_same_lists(namespace: str) -> None:
+    async with Mesh.connect(f"memory://{namespace}") as mesh:
+        for n in range(5):
+            await mesh.start("order", id=f"r{n}", headers={"odd": str(n % 2)})
+            await mesh.enqueue("mail", id=f"t{n}", headers={"odd": str(n % 2)})
+        await mesh.run("r0").terminate()
+        await sweep(mesh)
+        assert await all_pages(mesh.runs, state="open", header={"odd": "0"}, prefix="r", limit=1) == ["r4", "r2"]
+        assert await all_pages(mesh.tasks, header={"odd": "1"}, limit=1) == ["t3", "t1"]
+
+
+@pytest.mark.parametrize("role", ["caller", "observer"])
+async def test_restricted_users_write_and_read_the_indexes(server: Server, namespace: str, role: str) -> None:
+    with closing(Users(server.url)) as users:
+        async with Mesh.connect(users.role("agent", namespace), namespace=namespace) as mesh:
+            await sweep(mesh)
+            async with Mesh.connect(users.role("producer", namespace), namespace=namespace) as producer:
+                for _ in range(2):
+                    await producer.start("order", id="run", headers={"user": "ada"}, on_conflict="replace")
+                await producer.enqueue("mail", id="task", headers={"user": "ada"})
+            await sweep(mesh)
+        cli = Cli(users.role(role, namespace), namespace)
+        for noun in ("run", "task"):
+            listed = await asyncio.to_thread(cli.ok, "-q", noun, "ls", "--header", "user=ada", "--prefix", noun[0])
+            assert listed.out == f"{noun}\n"
+
+
+def test_the_cli_prints_a_cursor_that_continues_the_list(url: str, namespace: str) -> None:
+    cli = Cli(url, namespace)
+    with SyncMesh.connect(url, namespace=namespace) as mesh:
+        for n in range(3):
+            mesh.start("order", id=f"id-{n}")
+            mesh.enqueue("mail", id=f"id-{n}")
+    for noun in ("run", "task"):
+        cursor = cli.ok(noun, "ls", "-n", "2").err.split()[-1]
+        assert cli.ok("-q", noun, "ls", "--cursor", cursor).out == "id-0\n"
+        assert cli.ok("-q", noun, "ls", "--prefix", "id-1").out == "id-1\n"
+        assert cli.ok("-q", noun, "ls", "--until", "1h").out == ""
+    assert cli.ok("-q", "run", "ls", "-w", "order@1", "-n", "1", "--all").out == "id-2\nid-1\nid-0\n"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import datetime
 from typing import Any
 
@@ -86,9 +87,9 @@ async def page_cost(mesh: Mesh, servers: list[Server], filters: dict[str, Any]) 
         for server in servers:
             ask(server, "CONFIG", "RESETSTAT")
         await mesh.runs(**filters)
-        stats = [ask(server, "INFO", "commandstats") for server in servers]
-        calls = sum(stat["calls"] for one in stats for stat in one.values())
-        costs.append((calls, sum(one["cmdstat_evalsha_ro"]["usec"] for one in stats if "cmdstat_evalsha_ro" in one)))
+        stats = "".join(ask(server, "INFO", "commandstats") for server in servers)
+        calls = sum(map(int, re.findall(r":calls=(\d+)", stats)))
+        costs.append((calls, sum(map(int, re.findall(r"evalsha_ro:calls=\d+,usec=(\d+)", stats)))))
     return min(calls for calls, _ in costs), min(usec for _, usec in costs)
 
 
