@@ -1,0 +1,131 @@
+"""The cost of running a Pydantic AI agent durably: CPU per turn, Redis memory, replay time and token latency.
+
+A turn is one model request and one tool call. The model is the framework's OpenAI client on a transport that answers
+from a script, so the framework does its usual work and nothing leaves the process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from importlib.util import find_spec
+from typing import Any
+
+from ops.bench.figures import Figure
+from ops.bench.process import Server, quiet
+from ops.bench.workload_size import TINY, Size
+from streammesh import Agent, Chunk, Mesh, Run
+from streammesh.testing import working
+
+TURNS, LONG_TURNS, LARGE_RESULT_BYTES = 12, 50, 50_000
+
+
+def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
+    """Compare an agent in a workflow with the same agent without the adapter, in one process."""
+    if not (find_spec("pydantic_ai") and find_spec("openai")):
+        say("pydantic-ai: skipped, because pydantic-ai-slim[openai] is not installed")
+        return []
+    found: dict[str, list[float]] = defaultdict(list)
+    for number in range(size.rounds):
+        say(f"pydantic-ai, round {number + 1} of {size.rounds}")
+        quiet(size.patience)
+        with Server() as server:
+            child = server.child("llm-agent", runs=1 if size is TINY else 10).ready()
+            child.say("go")
+            for name, value in child.hear(600).items():
+                found[name].append(value)
+    large = f"{LONG_TURNS} turns of {LARGE_RESULT_BYTES // 1000} KB"
+    return [
+        Figure.shown("the framework's own CPU per turn", "ms", found["own"]),
+        Figure.against("added CPU per turn", "ms", found["added"], "the framework's own", found["own"], most=0.5),
+        Figure.at_most(f"{large}, Redis memory", "MB", found["memory"], 3.2),
+        Figure.at_most(f"{large}, CPU for a replay", "s", found["replay"], 1.5),
+        Figure.at_most("from a token to its reader", "ms", found["token"], 100),
+    ]
+
+
+def _scripted_agent(turns: int, result: str, capabilities: list[Any]) -> Any:
+    import httpx2
+    import pydantic_ai
+    from pydantic_ai.models.openai import OpenAIChatModel
+    from pydantic_ai.providers.openai import OpenAIProvider
+
+    def respond(request: httpx2.Request) -> httpx2.Response:
+        turn = request.content.count(b'"tool_call_id"')
+        call = {"id": f"call{turn}", "type": "function", "function": {"name": "read", "arguments": '{"page": 1}'}}
+        message = {"role": "assistant", **({"tool_calls": [call]} if turn < turns else {"content": "done"})}
+        choice = {"index": 0, "message": message, "finish_reason": "tool_calls" if turn < turns else "stop"}
+        reply = {"id": "reply", "object": "chat.completion", "created": 1, "model": "scripted", "choices": [choice]}
+        return httpx2.Response(200, content=json.dumps(reply), headers={"content-type": "application/json"})
+
+    async def read(page: int) -> str:
+        return result
+
+    client = httpx2.AsyncClient(transport=httpx2.MockTransport(respond))
+    provider = OpenAIProvider(base_url="http://scripted.invalid", api_key="unused", http_client=client)
+    model = OpenAIChatModel("scripted", provider=provider)
+    return pydantic_ai.Agent(model, name="reader", tools=[read], capabilities=capabilities)
+
+
+def _host() -> tuple[Agent, Any]:
+    """Return the agent with the measured workflows, and the plain framework agent to compare with."""
+    import pydantic_ai
+    from pydantic_ai.models.function import FunctionModel
+
+    from streammesh.integrations.pydantic_ai import MeshDurability
+
+    async def clock_tokens(messages: object, info: object) -> AsyncIterator[str]:
+        for _ in range(11):
+            await asyncio.sleep(0.05)
+            yield str(time.monotonic())
+
+    agent, streaming = Agent("llm"), FunctionModel(stream_function=clock_tokens)
+    llms = {
+        "short": _scripted_agent(TURNS, "text", [MeshDurability()]),
+        "long": _scripted_agent(LONG_TURNS, "x" * LARGE_RESULT_BYTES, [MeshDurability()]),
+        "tokens": pydantic_ai.Agent(streaming, name="writer", capabilities=[MeshDurability(stream=True)]),
+    }
+
+    @agent.workflow("answer")
+    async def answer(run: Run, llm: str) -> None:
+        await llms[llm].run("go", usage_limits=pydantic_ai.UsageLimits(request_limit=None))
+        if llm == "long":
+            await run.signal("wake")
+
+    return agent, _scripted_agent(TURNS, "text", [])
+
+
+async def _cpu(work: Awaitable[Any]) -> float:
+    before = time.process_time()
+    await work
+    return time.process_time() - before
+
+
+async def serve(url: str, say: Callable[[Any], None], heard: Callable[[], Awaitable[str]], *, runs: int) -> None:
+    """Take one round of measurements. The CPU times include the client, which shares the agent's process."""
+    agent, plain = _host()
+    async with Mesh.connect(url) as mesh, working(mesh, agent):
+
+        async def durable() -> None:
+            await (await mesh.start("answer", llm="short")).result(120)
+
+        say("ready")
+        await heard()
+        # The first pair fills caches.
+        pairs = [(await _cpu(plain.run("go")), await _cpu(durable())) for _ in range(runs + 1)][1:]
+        own, total = (sum(times) * 1000 / runs / TURNS for times in zip(*pairs, strict=True))
+        tokens = (await mesh.start("answer", llm="tokens")).stream()
+        lags = sorted([time.monotonic() - float(item.value) async for item in tokens if isinstance(item, Chunk)])
+        handle = await mesh.start("answer", llm="long")
+        while (await handle.head()).state != "parked":  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        memory = await mesh.store.command("MEMORY", "USAGE", mesh.keys.journal(handle.id), "SAMPLES", 0) / 1e6
+        replay = await _cpu(asyncio.gather(handle.signal("wake"), handle.result(120)))
+        token = lags[len(lags) // 2] * 1000
+        say({"own": own, "added": max(0.0, total - own), "memory": memory, "replay": replay, "token": token})
+
+
+ROLES: dict[str, Callable[..., Awaitable[None]]] = {"llm-agent": serve}

@@ -1,0 +1,324 @@
+"""Pydantic AI agents in workflows. The framework is imported inside the tests, because that takes seconds."""
+
+import asyncio
+import gc
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from streammesh import Agent, Chunk, Mesh, Restarted, Run, TaskContext
+from streammesh.errors import ConfigError, RunFailed
+from streammesh.testing import assert_replays
+from tests.support.eventually import eventually
+from tests.support.library import reaches
+from tests.support.serving import Serve, serving
+
+# A parked run is freed without running its code, so the framework's in-memory streams are never closed.
+pytestmark = [pytest.mark.full, pytest.mark.filterwarnings("ignore:Unclosed <MemoryObject:ResourceWarning")]
+
+ROOT = Path(__file__).resolve().parents[2]
+ORDERS = '{"number":1,"shipped":"2026-01-01"} | {"number":2,"shipped":"2026-01-02"}'
+IMPORTS = f"""
+import asyncio, sys
+from pathlib import Path
+sys.path.insert(0, {str(ROOT)!r})
+from tests.integrations import pydantic_ai_apps as apps
+"""
+
+Script = Callable[[str], subprocess.Popen[str]]
+
+
+@pytest.fixture
+def apps() -> Iterator[Any]:
+    from tests.integrations import pydantic_ai_apps
+
+    yield pydantic_ai_apps
+    # Free the parked runs while this module's warning filter applies.
+    gc.collect()
+
+
+def llm_with(model: Any, *tools: Any, capabilities: tuple[Any, ...] = (), **options: Any) -> Any:
+    import pydantic_ai
+
+    from streammesh.integrations.pydantic_ai import MeshDurability
+
+    return pydantic_ai.Agent(
+        model, name="support", tools=tools, capabilities=[*capabilities, MeshDurability(**options)]
+    )
+
+
+async def steps(mesh: Mesh, id: str) -> list[str]:
+    return [record["path"] for record in await mesh.run(id).history() if record["what"] in ("step", "call", "timer")]
+
+
+def test_the_conformance_suite_passes_without_skips() -> None:
+    suite = Path(__file__).with_name("pydantic_ai_conformance.py")
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(suite)],
+        cwd=ROOT,
+        env={**os.environ, "PYDANTIC_AI_REQUIRE_CONFORMANCE_EXTRAS": "1"},
+        capture_output=True,
+        text=True,
+    )
+    summary = re.search(r"^(\d+) passed in ", done.stdout, re.MULTILINE)
+    assert summary, done.stdout + done.stderr
+    assert int(summary[1]) >= 14
+
+
+def test_importing_streammesh_imports_no_framework() -> None:
+    code = "import sys, streammesh; streammesh.Agent, streammesh.Mesh, streammesh.current_run; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
+    assert {"pydantic_ai", "agents", "langgraph", "django", "streammesh.integrations"}.isdisjoint(loaded)
+
+
+async def test_no_journaled_call_is_repeated_after_three_kills(
+    apps: Any, mesh: Mesh, serve: Serve, script: Script, tmp_path: Path
+) -> None:
+    handles = [await mesh.start("ticket", text=f"run{number}", id=f"run{number}") for number in range(10)]
+    logs = [tmp_path / f"calls{number}" for number in range(4)]
+    journaled: list[set[str]] = [set()]
+    for log in logs[:3]:
+        process = script(f"{IMPORTS}apps.serve_forever(apps.researcher(Path({str(log)!r}), 100), URL, SPACE)")
+        assert await asyncio.to_thread(process.wait, 120) == -signal.SIGKILL, process.communicate()[1]
+        paths = [f"{handle.id} {path}" for handle in handles for path in await steps(mesh, handle.id)]
+        journaled.append({path.replace("research:", "") for path in paths})
+    await serve(apps.researcher(logs[3], 0))
+    expected = " | ".join(str(page * page) for page in range(36))
+    assert [await handle.result(120) for handle in handles] == [expected] * 10
+    calls = [set(log.read_text().splitlines()) for log in logs]
+    assert journaled[3]
+    assert journaled[3] <= calls[0] | calls[1] | calls[2]
+    assert [made & known for made, known in zip(calls, journaled, strict=True)] == [set()] * 4
+
+
+@pytest.mark.parametrize(("answer", "result"), [("approve", "refunded 2"), ("deny", "The tool call was denied.")])
+async def test_an_approval_outlives_the_agent_and_a_new_toolset(
+    apps: Any, mesh: Mesh, serve: Serve, answer: str, result: str
+) -> None:
+    handle = await mesh.start("ticket")
+    async with serving(mesh, apps.refunds()):
+        [question] = await eventually(lambda: mesh.inbox.questions("finance"))
+    assert question.text == 'Allow the tool call refund {"number": 2}?'
+    await mesh.inbox.answer(question.id, answer)
+    await serve(apps.refunds(extra_toolset=True))
+    assert await handle.result(30) == f"{ORDERS} | {result}"
+
+
+async def test_an_unanswered_approval_is_denied(apps: Any, mesh: Mesh, serve: Serve) -> None:
+    await serve(apps.refunds(timeout=0.01))
+    assert await (await mesh.start("ticket")).result(30) == f"{ORDERS} | The tool call was not approved in time."
+
+
+def test_a_recorded_journal_replays(apps: Any) -> None:
+    """Never record this journal again: it stands for the open runs of users who upgrade either package."""
+    assert_replays(apps.refunds(), Path(__file__).with_name("journals") / "pydantic_ai_refund.jsonl", id="refund")
+
+
+async def test_the_model_gets_the_same_requests_as_without_the_adapter(apps: Any, mesh: Mesh, serve: Serve) -> None:
+    import pydantic_ai
+    from pydantic_ai.messages import ModelMessagesTypeAdapter
+
+    requests: list[Any] = []
+
+    def record(messages: list[Any], info: Any) -> None:
+        text = ModelMessagesTypeAdapter.dump_json(messages).decode()
+        text = re.sub(r'"(\w*timestamp|duration|run_id|conversation_id)":"[^"]*"', "", text)
+        requests.append(
+            (text, apps.tool_results(messages), [tool.parameters_json_schema for tool in info.function_tools])
+        )
+
+    def find_order(number: int) -> Any:
+        if number > 9:
+            raise pydantic_ai.ModelRetry("no such order")
+        return apps.Order(number=number, shipped="2026-01-01")
+
+    model = apps.scripted([("find_order", {"number": 10})], [("find_order", {"number": 1})], on_request=record)
+    plain = await pydantic_ai.Agent(model, name="support", tools=[find_order]).run("help")
+    durable = llm_with(model, find_order)
+    assert (await durable.run("help")).output == plain.output
+    await serve(apps.hosting(durable))
+    assert await (await mesh.start("ticket")).result(30) == plain.output
+    assert requests[:3] == requests[3:6] == requests[6:]
+
+
+async def test_tokens_arrive_early_and_a_kill_restarts_them_once(
+    apps: Any, mesh: Mesh, serve: Serve, script: Script
+) -> None:
+    process = script(f"{IMPORTS}apps.serve_forever(apps.writer(asyncio.Event().wait), URL, SPACE)")
+    handle = await mesh.start("ticket")
+    items: list[Any] = []
+    async for item in handle.stream():
+        assert item.step == "writer:model.request_stream.0"
+        items.append(item.value if isinstance(item, Chunk) else Restarted)
+        if len(items) == 1:
+            process.kill()
+            await serve(apps.writer(lambda: asyncio.sleep(0)))
+        elif items[-1] == "lo":
+            await reaches(handle, "parked")
+            await handle.signal("go")
+    assert items == ["Hel", Restarted, "Hel", "lo"]
+    assert await handle.result(30) == "Hello"
+    assert await steps(mesh, handle.id) == ["writer:model.request_stream.0"]
+
+
+@pytest.mark.parametrize(("status", "attempts"), [(503, 2), (400, 1)])
+async def test_a_model_error_keeps_its_class_live_and_in_a_replay(
+    apps: Any, mesh: Mesh, serve: Serve, status: int, attempts: int
+) -> None:
+    from pydantic_ai.exceptions import ModelHTTPError
+
+    requests, caught = [], []
+
+    def fail(*_: object) -> None:
+        requests.append(status)
+        raise ModelHTTPError(status, "scripted", {"reason": "busy"}, headers={"retry-after": "0.01"})
+
+    llm, agent = llm_with(apps.scripted(on_request=fail), retries=1), Agent("host")
+
+    @agent.workflow("ticket")
+    async def ticket(run: Run) -> None:
+        try:
+            await llm.run("help")
+        except ModelHTTPError as error:
+            caught.append((error.status_code, error.body))
+        await run.ask("Continue?")
+
+    handle = await mesh.start("ticket")
+    await serve(agent)
+    [question] = await eventually(mesh.inbox.questions)
+    await reaches(handle, "parked")
+    await mesh.inbox.answer(question.id, True)
+    await handle.result(30)
+    assert caught == [(status, {"reason": "busy"})] * 2
+    assert len(requests) == attempts
+
+
+def test_framework_errors_survive_the_journal() -> None:
+    """This also pins the framework's private codec for model errors."""
+    import json
+
+    from pydantic_ai import exceptions
+
+    from streammesh.integrations.pydantic_ai import _decoded, _encoded
+
+    errors = [
+        exceptions.ModelHTTPError(503, "scripted", "busy"),
+        exceptions.ModelRateLimitError("scripted", "slow down"),
+        exceptions.ModelTimeoutError("scripted", "too slow"),
+        exceptions.ContentFilterError("filtered"),
+        exceptions.UnexpectedModelBehavior("odd"),
+        exceptions.UsageLimitExceeded("too many tokens"),
+        exceptions.UserError("wrong setting"),
+    ]
+    for error in [*errors, exceptions.FallbackExceptionGroup("all failed", errors[:2])]:
+        rebuilt = _decoded(json.loads(json.dumps(_encoded(error))))
+        assert (type(rebuilt), str(rebuilt)) == (type(error), str(error))
+
+
+async def test_a_failing_tool_is_not_retried_and_fails_the_run(apps: Any, mesh: Mesh, serve: Serve) -> None:
+    def charge() -> None:
+        raise OSError("the card reader is offline")
+
+    await serve(apps.hosting(llm_with(apps.scripted([("charge", {})]), charge)))
+    handle = await mesh.start("ticket")
+    with pytest.raises(RunFailed, match="OSError: the card reader is offline"):
+        await handle.result(30)
+    assert await steps(mesh, handle.id) == ["support:model.request.0", "support:tool.charge.0"]
+
+
+async def test_a_replay_does_not_restore_changes_to_deps(apps: Any, mesh: Mesh, serve: Serve) -> None:
+    from pydantic_ai import RunContext
+
+    async def remember(ctx: RunContext[list[str]]) -> None:
+        ctx.deps.append("note")
+
+    llm, agent, lengths = llm_with(apps.scripted([("remember", {})] * 2), remember), Agent("host"), []
+
+    @agent.workflow("ticket")
+    async def ticket(run: Run) -> None:
+        notes: list[str] = []
+        await llm.run("help", deps=notes)
+        lengths.append(len(notes))
+        await run.signal("go")
+
+    await serve(agent)
+    handle = await mesh.start("ticket")
+    await reaches(handle, "parked")
+    await handle.signal("go")
+    await handle.result(30)
+    assert lengths == [2, 0]
+
+
+async def test_a_capability_is_a_tool_and_a_permit_precedes_each_request(apps: Any, mesh: Mesh, serve: Serve) -> None:
+    from pydantic_ai.exceptions import UserError
+
+    from streammesh.integrations.pydantic_ai import as_tool
+
+    tools, definitions = Agent("tools"), []
+    tools.limit("provider", rate=(1000, 1))
+
+    @tools.capability("permit", limits=["provider"])
+    async def permit() -> None: ...
+
+    @tools.capability("count-words")
+    async def count_words(ctx: TaskContext, text: str, to: str = " ") -> int:
+        """Count the words of a text."""
+        return len(text.split(to))
+
+    call = ("count_words", {"text": "a-b-c", "to": "-"})
+    model = apps.scripted([call], on_request=lambda _, info: definitions.extend(info.function_tools))
+    llm = llm_with(model, as_tool(count_words), permit=permit)
+    await serve(tools)
+    await serve(apps.hosting(llm))
+    handle = await mesh.start("ticket")
+    assert await handle.result(30) == "3"
+    assert definitions[0].description == "Count the words of a text."
+    assert list(definitions[0].parameters_json_schema["properties"]) == ["text", "to"]
+    paths = ["permit.0", "model.request.0", "count-words.0", "permit.1", "model.request.1"]
+    assert await steps(mesh, handle.id) == [f"support:{path}" for path in paths]
+    with pytest.raises(UserError, match="works only in a workflow"):
+        await llm.run("help")
+    with pytest.raises(ConfigError, match="takes a function declared with"):
+        as_tool(len)
+
+
+async def test_a_resume_token_names_a_run_and_a_signal(apps: Any, mesh: Mesh, serve: Serve) -> None:
+    from pydantic_ai import Tool
+    from pydantic_ai.capabilities import HandleDeferredToolCalls
+
+    tokens: list[str] = []
+
+    async def post_to_chat(ctx: Any, requests: Any, token: str) -> None:
+        tokens.append(token)
+
+    tool = Tool(lambda: "deleted", name="delete", requires_approval=True)
+    handler = HandleDeferredToolCalls(handler=post_to_chat)
+    await serve(apps.hosting(llm_with(apps.scripted([("delete", {})]), tool, capabilities=(handler,))))
+    handle = await mesh.start("ticket")
+    await reaches(handle, "parked")
+    id, _, name = tokens[0].rpartition("/")
+    await mesh.run(id).signal(name, {"approvals": {"call-0-0": True}})
+    assert await handle.result(30) == "deleted"
+    assert len(tokens) == 1
+
+
+async def test_parked_runs_leave_nothing_in_the_agents_memory(apps: Any, mesh: Mesh, serve: Serve) -> None:
+    from pydantic_ai import RunContext
+
+    await serve(apps.refunds())
+    ids = {(await mesh.start("ticket", text="park me")).id for _ in range(3)}
+    for id in ids:
+        await reaches(mesh.run(id), "parked")
+
+    def freed() -> bool:
+        gc.collect()
+        return not any(type(found) is RunContext and found.prompt == "park me" for found in gc.get_objects())
+
+    await eventually(freed, 10)
