@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -90,7 +91,7 @@ async def test_a_page_is_one_call(mesh: Mesh, browser: Browser, sent: list[str],
 
 
 async def test_the_map_samples_once_for_all_viewers(
-    mesh: Mesh, serve: Serve, browser: Browser, sent: list[str], clock: Clock
+    mesh: Mesh, serve: Serve, browser: Browser, monkeypatch: pytest.MonkeyPatch, clock: Clock
 ) -> None:
     agent = Agent("docs")
 
@@ -104,9 +105,8 @@ async def test_the_map_samples_once_for_all_viewers(
     await serve(agent)
     await (await mesh.start(digest)).result(20)
     clock.now += 2 * KEEP_WARM_S
-    sent.clear()
+    read_together = AsyncMock(wraps=mesh.store.read_together)
+    monkeypatch.setattr(mesh.store, "read_together", read_together)
     for _ in range(3):
         assert "docs digest read docs" in (await browser.get("/map")).words
-    # The overview, the sampled records and their runs. The agent sends only scripts that write.
-    assert sent.count("EVALSHA_RO") <= 3
-    assert not {"HMGET", "LRANGE"} & set(sent)
+    assert read_together.await_count == 3, "the overview, the sampled records and their runs"
