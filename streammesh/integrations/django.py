@@ -1,0 +1,325 @@
+"""A backend for Django's task framework, and the agent that runs its tasks.
+
+    TASKS = {"default": {"BACKEND": "streammesh.integrations.django.Backend"}}
+    streammesh agent --app streammesh.integrations.django:agent
+
+It uses ``django.tasks`` on Django 6 and later, and the ``django-tasks`` backport before that.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+import traceback
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+import django
+from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import close_old_connections, reset_queries
+from django.utils import timezone
+from django.utils.module_loading import autodiscover_modules
+
+from streammesh import Agent, Defer, Mesh, Refuse, Reject, Retry, TaskContext, TaskRecord, TaskState, Throttled, Work
+from streammesh.errors import InvalidName, TaskNotFound
+from streammesh.sync import Mesh as SyncMesh
+
+if django.VERSION >= (6, 0):
+    from django.tasks import base, signals, task_backends
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.tasks.exceptions import TaskResultDoesNotExist
+    from django.utils.json import normalize_json
+else:
+    from django_tasks import base, signals, task_backends
+    from django_tasks.backends.base import BaseTaskBackend
+    from django_tasks.exceptions import TaskResultDoesNotExist
+    from django_tasks.utils import normalize_json
+
+__all__ = ["Backend", "create_agent"]
+
+_log = logging.getLogger("streammesh.django")
+_OPTIONS = ("URL", "NAMESPACE", "RETRIES", "RETENTION", "IMPORTS")
+_STATUSES = {
+    TaskState.QUEUED: "READY",
+    TaskState.DELAYED: "READY",
+    TaskState.RUNNING: "RUNNING",
+    TaskState.SUCCEEDED: "SUCCESSFUL",
+}
+#: Reported for a task that failed without an exception from its function.
+_STATE_ERRORS = {
+    TaskState.FAILED: "streammesh.Reject",
+    TaskState.CANCELLED: "streammesh.errors.TaskCancelled",
+    TaskState.EXPIRED: "streammesh.errors.TaskExpired",
+    TaskState.DEAD: "streammesh.errors.TaskDead",
+}
+#: A task record has only the bare class name, so the full path travels as a note in the stored traceback.
+_CLASS_NOTE = "exception class: "
+#: The note ends a traceback. For an exception group, it is at the first level of indentation instead.
+_CLASS_NOTE_LINE = re.compile(rf"^  \| {_CLASS_NOTE}(\S+)$|{_CLASS_NOTE}(\S+)\n?\Z", re.MULTILINE)
+#: Function path -> task, for each task that a `Backend` has validated.
+_declared: dict[str, Any] = {}
+
+
+class Backend(BaseTaskBackend):  # type: ignore[misc]
+    """Stores Django tasks in a mesh. Each queue is a capability.
+
+    ``OPTIONS`` accepts ``URL``, ``NAMESPACE``, ``RETRIES``, ``RETENTION`` and ``IMPORTS``. Raises
+    ``ImproperlyConfigured`` for any other option, and if ``QUEUES`` is empty.
+    """
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        if unknown := sorted(set(self.options) - set(_OPTIONS)):
+            raise ImproperlyConfigured(f"TASKS[{alias!r}]: unknown option {unknown[0]!r}; use {', '.join(_OPTIONS)}")
+        if not self.queues:
+            raise ImproperlyConfigured(f"TASKS[{alias!r}]: QUEUES is empty; list the queues that agents should serve")
+        prefix = "django" if alias == "default" else f"django.{alias}"
+        #: Queue name -> capability name.
+        self.capabilities = {queue: f"{prefix}.{queue}" for queue in sorted(self.queues)}
+
+    @property
+    def _mesh(self) -> SyncMesh:
+        return _client(self.options.get("URL"), self.options.get("NAMESPACE"))
+
+    def validate_task(self, task: Any) -> None:
+        """Validate the task as Django does, and remember it so that an agent can find it by its path."""
+        super().validate_task(task)
+        _declared.setdefault(task.module_path, task)
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Enqueue the task and return its ``TaskResult``. Raises the errors of `Mesh.enqueue`."""
+        self.validate_task(task)
+        run_after = task.run_after and _aware(task.run_after)
+        payload = {
+            "task": task.module_path,
+            "args": normalize_json(args),
+            "kwargs": normalize_json(kwargs),
+            "priority": task.priority,
+            "run_after": run_after and run_after.isoformat(),
+            "enqueued_at": _aware(timezone.now()).isoformat(),
+        }
+        handle = self._mesh.enqueue(
+            self.capabilities[task.queue_name],
+            payload,
+            at=run_after,
+            priority="high" if task.priority > 0 else "low" if task.priority < 0 else "normal",
+        )
+        result = _task_result(task, handle.id, payload)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """Return the current ``TaskResult``. Raises ``TaskResultDoesNotExist``."""
+        try:
+            record = self._mesh.task(result_id).record()
+        except (TaskNotFound, InvalidName):
+            raise TaskResultDoesNotExist(result_id) from None
+        queue = next((queue for queue, name in self.capabilities.items() if name == record.capability), None)
+        if queue is None:
+            raise TaskResultDoesNotExist(f"{result_id} is not a task of backend {self.alias!r}")
+        _import_tasks(self)
+        payload = record.payload
+        try:
+            task = _find_task(payload, self.alias, queue)
+        except LookupError as error:
+            raise TaskResultDoesNotExist(f"{result_id}: {error}") from None
+        result = _task_result(
+            task,
+            result_id,
+            payload,
+            status=base.TaskResultStatus[_STATUSES.get(record.state, "FAILED")],
+            started_at=_time(record.fields.get("first_attempt_at") or record.fields.get("started_at")),
+            last_attempted_at=_time(record.fields.get("started_at")),
+            finished_at=_time(record.fields.get("finished_at")) if record.state.final else None,
+            errors=_errors(record),
+            worker_ids=_worker_ids(record.agent, record.attempt),
+        )
+        return _with_return_value(result, record.result)
+
+
+def create_agent(name: str = "django", *, queues: Collection[str] | None = None, **options: Any) -> Agent:
+    """Set up Django, import its tasks, and return an agent for every `Backend` in ``settings.TASKS``.
+
+    ``queues`` restricts the agent to those queues. The other options are those of `Agent`. Raises
+    ``ImproperlyConfigured`` if no backend uses streammesh, or if a queue is not in the settings.
+    """
+    if not apps.ready:
+        django.setup()
+    backends = [backend for backend in task_backends.all() if isinstance(backend, Backend)]
+    if not backends:
+        raise ImproperlyConfigured(f"no backend in settings.TASKS uses streammesh; set BACKEND to '{__name__}.Backend'")
+    known = sorted({queue for backend in backends for queue in backend.queues})
+    if queues is not None and (not queues or not set(queues) <= set(known)):
+        raise ImproperlyConfigured(f"invalid queues={queues!r}; pass a list of names from settings.TASKS: {known}")
+    agent = Agent(name, **options)
+    agent.around_thread(_close_connections)
+    served = [backend for backend in backends if queues is None or backend.queues & set(queues)]
+    for backend in served:
+        _import_tasks(backend)
+        retries, retention = backend.options.get("RETRIES", 0), backend.options.get("RETENTION")
+        for queue, capability in backend.capabilities.items():
+            if queues is None or queue in queues:
+                agent.capability(capability, retries=retries, retention=retention)(_handler(backend, queue, retries))
+
+    @agent.lifespan
+    async def check_address(mesh: Mesh) -> AsyncIterator[None]:
+        for backend in served:
+            for option, actual, flag in (("URL", mesh.url, "--url"), ("NAMESPACE", mesh.namespace, "--namespace")):
+                if backend.options.get(option) not in (None, actual):
+                    message = "the agent's %s differs from TASKS[%r], so it may get no tasks; pass the same with %s"
+                    _log.warning(message, option, backend.alias, flag)
+        yield
+
+    return agent
+
+
+def __getattr__(name: str) -> Agent:
+    # Created on first use, because Django imports this module while it loads the applications.
+    if name != "agent":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    agent = globals()["agent"] = create_agent()
+    return agent
+
+
+def _close_connections(work: Work) -> Iterator[None]:
+    reset_queries()
+    close_old_connections()
+    try:
+        yield
+    finally:
+        close_old_connections()
+
+
+def _handler(backend: Backend, queue: str, retries: int) -> Callable[..., Any]:
+    sender = type(backend)
+
+    def run_django_task(ctx: TaskContext, **payload: Any) -> Any:
+        task, now = _find_task(payload, backend.alias, queue), timezone.now()
+        result = _task_result(
+            task,
+            ctx.id,
+            payload,
+            status=base.TaskResultStatus.RUNNING,
+            started_at=now,
+            last_attempted_at=now,
+            worker_ids=_worker_ids(ctx.agent, ctx.attempt),
+        )
+        # A failing receiver must not make a task run twice.
+        signals.task_started.send_robust(sender, task_result=result)
+        context = [base.TaskContext(task_result=result)] if task.takes_context else []
+        try:
+            value = normalize_json(task.call(*context, *result.args, **result.kwargs))
+        except (Retry, Defer, Refuse, Throttled):
+            raise
+        except BaseException as error:
+            path = f"{type(error).__module__}.{type(error).__qualname__}"
+            if isinstance(error, Reject) or ctx.failures >= retries:
+                errors = [base.TaskError(exception_class_path=path, traceback=traceback.format_exc())]
+                failed = replace(result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now(), errors=errors)
+                signals.task_finished.send_robust(sender, task_result=failed)
+            error.add_note(_CLASS_NOTE + path)
+            raise
+        done = replace(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
+        signals.task_finished.send_robust(sender, task_result=_with_return_value(done, value))
+        return value
+
+    return run_django_task
+
+
+@cache
+def _client(url: str | None, namespace: str | None) -> SyncMesh:
+    """Return the process's client. Django creates a backend for each thread, and they share it."""
+    return SyncMesh.connect(url, namespace=namespace)
+
+
+def _import_tasks(backend: Backend) -> None:
+    _import_once(tuple(backend.options.get("IMPORTS", ())))
+
+
+@cache
+def _import_once(modules: tuple[str, ...]) -> None:
+    autodiscover_modules("tasks")
+    for module in modules:
+        import_module(module)
+
+
+def _find_task(payload: Mapping[str, Any], alias: str, queue: str) -> Any:
+    """Return the task that the payload names, without importing anything. Raises LookupError."""
+    path = str(payload.get("task"))
+    module, _, name = path.rpartition(".")
+    # A task that was declared for another backend is not in `_declared`. Neither getattr nor isinstance is safe here,
+    # because lazy modules and objects import when they are touched.
+    task = _declared.get(path) or getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    if not issubclass(type(task), base.Task):
+        raise LookupError(
+            f"{path!r} is not a known task; define it in the tasks.py of an installed application, or add its module "
+            f"to TASKS[{alias!r}]['OPTIONS']['IMPORTS']"
+        )
+    return task.using(
+        backend=alias, queue_name=queue, priority=payload.get("priority"), run_after=_time(payload.get("run_after"))
+    )
+
+
+def _task_result(task: Any, id: str, payload: Mapping[str, Any], **progress: Any) -> Any:
+    not_started = {
+        "status": base.TaskResultStatus.READY,
+        "started_at": None,
+        "last_attempted_at": None,
+        "finished_at": None,
+        "errors": [],
+        "worker_ids": [],
+    }
+    return base.TaskResult(
+        task=task,
+        id=id,
+        backend=task.backend,
+        args=payload.get("args", []),
+        kwargs=payload.get("kwargs", {}),
+        enqueued_at=_time(payload.get("enqueued_at")),
+        **not_started | progress,
+    )
+
+
+def _with_return_value(result: Any, value: Any) -> Any:
+    # TaskResult is frozen and has no parameter for this. Django's own backends set it the same way.
+    object.__setattr__(result, "_return_value", value)
+    return result
+
+
+def _errors(record: TaskRecord) -> list[Any]:
+    """Return the latest error in a list. The record does not keep earlier errors."""
+    detail = record.fields.get("error_detail", "")
+    paths = [in_group or last for in_group, last in _CLASS_NOTE_LINE.findall(detail)]
+    if paths and (record.state is TaskState.DEAD or not record.state.final):
+        return [base.TaskError(exception_class_path=paths[-1], traceback=detail)]
+    if record.state in _STATE_ERRORS:
+        return [base.TaskError(exception_class_path=_STATE_ERRORS[record.state], traceback=detail or record.error)]
+    return []
+
+
+def _worker_ids(agent: str, attempt: int) -> list[str]:
+    """Return one entry per attempt, because Django counts them. Only the latest agent is known."""
+    return [*[""] * (attempt - 1), agent] if attempt else []
+
+
+def _aware(time: datetime) -> datetime:
+    return time if timezone.is_aware(time) else time.replace(tzinfo=timezone.get_default_timezone())
+
+
+def _time(text: str | None) -> datetime | None:
+    if not text:
+        return None
+    time = datetime.fromisoformat(text)
+    return time if settings.USE_TZ else time.astimezone(timezone.get_default_timezone()).replace(tzinfo=None)

@@ -1,0 +1,1 @@
+"""Named by a payload in a test, which checks that nothing imports it."""

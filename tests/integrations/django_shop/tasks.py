@@ -1,0 +1,76 @@
+"""The tasks of the test application."""
+
+import asyncio
+import os
+import signal
+from importlib import import_module
+from pathlib import Path
+
+from django.db import connection
+
+from streammesh import Reject
+
+task = import_module(os.environ["SHOP_FRAMEWORK"]).task
+connections = []
+
+
+class OutOfStock(Exception):
+    pass
+
+
+@task
+def add(a, b=0):
+    return {"sum": a + b, "terms": (a, b)}
+
+
+@task
+async def add_async(a, b):
+    await asyncio.sleep(0)
+    return a + b
+
+
+@task(backend="immediate")
+def declared_elsewhere():
+    return "found"
+
+
+@task
+def fail(kind, message="no more"):
+    raise {
+        "builtin": ValueError(message),
+        "own": OutOfStock(message),
+        "exit": SystemExit(3),
+        "group": ExceptionGroup("several", [OutOfStock(message)]),
+        "reject": Reject(message),
+    }[kind]
+
+
+@task
+def return_a_set():
+    return {1}
+
+
+@task(takes_context=True)
+def describe(context):
+    return [context.attempt, context.task_result.status, context.task_result.task.name]
+
+
+@task(takes_context=True)
+def fail_once(context):
+    if context.attempt == 1:
+        raise OutOfStock("not yet")
+    return context.attempt
+
+
+@task
+def query():
+    connection.ensure_connection()
+    connections.append(connection.connection)
+
+
+@task(takes_context=True)
+def kill_first_worker(context, marker):
+    if not Path(marker).exists():
+        Path(marker).touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    return context.attempt

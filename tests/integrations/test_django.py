@@ -1,0 +1,191 @@
+"""The django.tasks backend, compared with Django's ImmediateBackend."""
+
+from __future__ import annotations
+
+import signal
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterator
+from datetime import timedelta
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from streammesh import Mesh
+from streammesh.errors import TaskDead
+from tests.support.eventually import eventually, eventually_sync
+from tests.support.serving import Serve
+
+pytestmark = pytest.mark.full
+APP = "tests.integrations.django_shop"
+
+
+@pytest.fixture
+def shop(url: str, namespace: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNamespace]:
+    """The test application on a new mesh. ``signals`` lists (signal, result ID, status)."""
+    import django
+    from django.conf import settings
+
+    framework = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
+    monkeypatch.setenv("SHOP_FRAMEWORK", framework)
+    monkeypatch.setenv("SHOP_DATABASE", str(tmp_path / "shop.db"))
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", f"{APP}.settings")
+    monkeypatch.setenv("STREAMMESH_REDIS_URL", url)
+    monkeypatch.setenv("STREAMMESH_NAMESPACE", namespace)
+    django.setup()
+    assert settings.INSTALLED_APPS == [APP], "another test has configured Django in this process"
+    adapter = import_module("streammesh.integrations.django")
+    sent: list[tuple[str, str, str]] = []
+    receivers = {
+        name: lambda task_result, name=name, **_: sent.append((name, task_result.id, task_result.status))
+        for name in ("task_enqueued", "task_started", "task_finished")
+    }
+    for name, receiver in receivers.items():
+        getattr(adapter.signals, name).connect(receiver)
+    yield SimpleNamespace(
+        tasks=import_module(f"{APP}.tasks"), adapter=adapter, signals=sent, backend=adapter.task_backends["default"]
+    )
+    for name, receiver in receivers.items():
+        getattr(adapter.signals, name).disconnect(receiver)
+    adapter._client(None, None).close()
+    adapter._client.cache_clear()
+
+
+async def finished(result: Any) -> Any:
+    async def done() -> bool:
+        await result.arefresh()
+        return bool(result.is_finished)
+
+    await eventually(done, what="the task finishes")
+    return result
+
+
+def observed(result: Any, shop: SimpleNamespace) -> dict[str, Any]:
+    times = [result.enqueued_at, result.started_at, result.last_attempted_at, result.finished_at]
+    return {
+        "status": result.status,
+        "value": result.return_value if result.status == "SUCCESSFUL" else None,
+        "errors": [error.exception_class for error in result.errors],
+        "arguments": (result.args, result.kwargs),
+        "attempts": result.attempts,
+        "aware": [time.tzinfo is not None for time in times],
+        "signals": [(name, status) for name, id, status in shop.signals if id == result.id],
+    }
+
+
+async def test_results_errors_and_signals_match_the_immediate_backend(shop: SimpleNamespace, serve: Serve) -> None:
+    tasks = shop.tasks
+    calls = [
+        (tasks.add, (1,), {"b": 2}),
+        (tasks.add, ((1,), (2,)), {}),
+        (tasks.add, (), {"unknown": 1}),
+        (tasks.add_async, (1, 2), {}),
+        (tasks.declared_elsewhere, (), {}),
+        (tasks.describe, (), {}),
+        (tasks.return_a_set, (), {}),
+        *[(tasks.fail, (kind,), {}) for kind in ("builtin", "own", "exit", "group", "reject")],
+        *[(tasks.fail, (kind, f"\nexception class: {APP}.never_imported.E\n"), {}) for kind in ("own", "group")],
+        (tasks.fail, ("own", "long " * 20_000), {}),
+    ]
+    results = [await task.using(backend="default").aenqueue(*args, **kwargs) for task, args, kwargs in calls]
+    assert {(result.status, result.attempts, result.started_at) for result in results} == {("READY", 0, None)}
+    await serve(shop.adapter.create_agent())
+    for (task, args, kwargs), result in zip(calls, results, strict=True):
+        expected = await task.using(backend="immediate").aenqueue(*args, **kwargs)
+        assert observed(await finished(result), shop) == observed(expected, shop), (task.name, args[:1])
+    assert "in fail\n" in results[-1].errors[0].traceback
+
+
+async def test_task_finished_is_sent_after_the_last_retry(shop: SimpleNamespace, serve: Serve) -> None:
+    recovers = await shop.tasks.fail_once.using(backend="retrying").aenqueue()
+    fails = await shop.tasks.fail.using(backend="retrying").aenqueue("own")
+    await serve(shop.adapter.create_agent())
+    assert (await finished(recovers)).return_value == 2
+    assert (await finished(fails)).errors[0].exception_class is shop.tasks.OutOfStock
+    assert fails.started_at < fails.last_attempted_at
+    for result in (recovers, fails):
+        assert [name[5:] for name, _ in observed(result, shop)["signals"]] == [
+            *("enqueued", "started", "started", "finished")
+        ]
+
+
+async def test_a_payload_cannot_import_or_call_anything_else(shop: SimpleNamespace, mesh: Mesh, serve: Serve) -> None:
+    await serve(shop.adapter.create_agent())
+    for path in (f"{APP}.never_imported.anything", f"{APP}.never_imported", "os.getpid", f"{APP}.tasks.task", "", None):
+        task = await mesh.enqueue("django.default", {"task": path})
+        with pytest.raises(TaskDead, match="is not a known task"):
+            await task.result(timeout=20)
+        with pytest.raises(shop.adapter.TaskResultDoesNotExist, match="IMPORTS"):
+            await shop.backend.aget_result(task.id)
+    assert f"{APP}.never_imported" not in sys.modules
+
+
+async def test_unknown_results_do_not_exist(shop: SimpleNamespace, mesh: Mesh) -> None:
+    for id in ("missing", "not an id", (await mesh.enqueue("other")).id):
+        with pytest.raises(shop.adapter.TaskResultDoesNotExist):
+            await shop.backend.aget_result(id)
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+async def test_run_after_and_cancellation(shop: SimpleNamespace, mesh: Mesh, use_tz: bool) -> None:
+    from django.test import override_settings
+    from django.utils import timezone
+
+    with override_settings(USE_TZ=use_tz, TIME_ZONE="Asia/Tokyo"):
+        later = timezone.now() + timedelta(hours=1)
+        result = await shop.tasks.add.using(run_after=later, priority=7, queue_name="mail").aenqueue(1)
+        record = await mesh.task(result.id).record()
+        assert (record.state, record.capability) == ("delayed", "django.mail")
+        assert float(record.fields["due"]) == pytest.approx(later.timestamp() * 1000, abs=5)
+        assert (await shop.tasks.add.aget_result(result.id)).task == result.task
+        await mesh.task(result.id).cancel()
+        assert (await finished(result)).errors[0].exception_class.__name__ == "TaskCancelled"
+
+
+async def test_priorities_and_queues(shop: SimpleNamespace, serve: Serve) -> None:
+    mail = await shop.tasks.add.using(queue_name="mail").aenqueue(1)
+    results = [await shop.tasks.add.using(priority=priority).aenqueue(1) for priority in (-5, 0, 5)]
+    await serve(shop.adapter.create_agent(queues=["default"], slots=1))
+    for result in results:
+        await finished(result)
+    assert next(id for name, id, _ in shop.signals if name == "task_started") == results[-1].id
+    await mail.arefresh()
+    assert mail.status == "READY"
+
+
+async def test_database_connections_are_closed(shop: SimpleNamespace, serve: Serve) -> None:
+    await serve(shop.adapter.create_agent())
+    assert (await finished(await shop.tasks.query.aenqueue())).status == "SUCCESSFUL"
+    with pytest.raises(sqlite3.ProgrammingError, match="closed database"):
+        shop.tasks.connections.pop().cursor()
+
+
+async def test_bad_settings_are_reported(
+    shop: SimpleNamespace, serve: Serve, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    from django.core.exceptions import ImproperlyConfigured
+
+    with pytest.raises(ImproperlyConfigured, match="unknown option 'RETRYS'"):
+        shop.adapter.Backend("default", {"OPTIONS": {"RETRYS": 1}})
+    with pytest.raises(ImproperlyConfigured, match="QUEUES is empty"):
+        shop.adapter.Backend("default", {"QUEUES": []})
+    with pytest.raises(ImproperlyConfigured, match=r"queues=\['post'\]"):
+        shop.adapter.create_agent(queues=["post"])
+    monkeypatch.setattr(shop.adapter.task_backends["default"], "options", {"NAMESPACE": "elsewhere"})
+    await serve(shop.adapter.create_agent())
+    assert "the agent's NAMESPACE differs from TASKS['default']" in caplog.text
+
+
+def test_the_task_of_a_killed_worker_finishes_on_another(shop: SimpleNamespace, tmp_path: Path) -> None:
+    result = shop.tasks.kill_first_worker.enqueue(str(tmp_path / "killed"))
+    command = [sys.executable, "-m", "streammesh", "agent", "--app", "streammesh.integrations.django:agent"]
+    root = Path(__file__).parents[2]
+    assert subprocess.run([*command, "--lease", "2s"], cwd=root, timeout=60).returncode == -signal.SIGKILL
+    with subprocess.Popen(command, cwd=root) as second:
+        eventually_sync(lambda: result.refresh() or result.is_finished, 60, "the task finishes")
+        second.terminate()
+    assert (result.return_value, result.worker_ids[-1]) == (2, "django.2")
