@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -85,7 +86,7 @@ def _host() -> tuple[Agent, Any]:
     agent, streaming = Agent("llm"), FunctionModel(stream_function=clock_tokens)
     llms = {
         "short": _scripted_agent(TURNS, "text", [MeshDurability()]),
-        "long": _scripted_agent(LONG_TURNS, "x" * LARGE_RESULT_BYTES, [MeshDurability()]),
+        "long": _scripted_agent(LONG_TURNS, secrets.token_hex(LARGE_RESULT_BYTES // 2), [MeshDurability()]),
         "tokens": pydantic_ai.Agent(streaming, name="writer", capabilities=[MeshDurability(stream=True)]),
     }
 
