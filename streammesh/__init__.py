@@ -62,6 +62,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.voting.scatter_gather import Collected
     from streammesh.wire.deduplication import Debounce, Unique
     from streammesh.wire.lineage import new_flow
+    from streammesh.wire.log_fields import add_log_fields
 
 __all__ = [
     "Agent",
@@ -108,6 +109,7 @@ __all__ = [
     "Veto",
     "VoteRecord",
     "Work",
+    "add_log_fields",
     "current_run",
     "errors",
     "injected",
@@ -165,6 +167,7 @@ _HOMES = {
     "Veto": "voting.ballot",
     "VoteRecord": "voting.record",
     "Work": "handlers.around",
+    "add_log_fields": "wire.log_fields",
     "current_run": "runs.run",
     "injected": "declarations.signature",
     "new_flow": "wire.lineage",

@@ -312,7 +312,7 @@ class UpdateFailed(RunError):
 
 
 class RunConflict(RunError):
-    """A run with this ID exists. Raised for ``on_conflict="fail"``, and for a fork whose ID is taken."""
+    """The run ID is taken (``on_conflict="fail"``, or a fork), or the run cannot be retried safely."""
 
 
 class NonDeterminism(RunError):

@@ -403,7 +403,7 @@ class Agent:
     def around(self, function: _Middleware) -> _Middleware:
         """Declare middleware that wraps every task, step and run activation.
 
-        Decorate an ``async def f(work: Work)`` that yields once. For an activation, it is entered after the replay.
+        Decorate an ``async def f(work: Work)`` that yields once. For an activation, it is entered before the replay.
         Errors from the work are raised at the ``yield`` and cannot be swallowed. An error in the middleware fails the
         work. The middleware that is declared first is the outermost.
 

@@ -25,7 +25,7 @@ ThreadHook = Callable[["Work"], Generator[Any, None, None]]
 class Work:
     """Describes the work that middleware or a thread hook surrounds.
 
-    ``kind`` is "task", "run" (one activation, after its replay) or "step". ``name`` is the capability, the workflow or
+    ``kind`` is "task", "run" (one activation, with its replay) or "step". ``name`` is the capability, the workflow or
     the step's function, and ``id`` is the ID of the task or run. ``traceparent``, ``tracestate`` and ``baggage`` are
     the W3C trace context that came with the work, or "". Only tasks have the last two.
     """

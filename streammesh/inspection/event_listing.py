@@ -18,7 +18,7 @@ _INTERNAL_EVENTS = frozenset(("beat", "vanished", "clock"))
 _OPERATOR_EVENTS = frozenset(
     (
         *("agent.evicted", "ask.answered", "bulk.began", "limit.changed", "limit.skipped", "task.cancelled"),
-        *("run.cancel", "run.pause", "run.resume", "run.skip", "run.terminate"),
+        *("run.cancel", "run.pause", "run.resume", "run.retried", "run.skip", "run.terminate"),
         *("schedule.pause", "schedule.remove", "schedule.resume", "schedule.run"),
     )
 )

@@ -14,7 +14,7 @@ from typing import Any
 from streammesh.auctions.bid import LONGEST_ID
 from streammesh.inspection.run_waits import Wait, asked_by_code, awaited, in_order
 from streammesh.runs.child_ids import child_id
-from streammesh.runs.engine.journal_records import OLD_WAY, is_told
+from streammesh.runs.engine.journal_records import OLD_WAY, RETRY_MARK, is_told
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
@@ -28,7 +28,7 @@ _FIELDS = ("state", "agent", "attempt", "enqueued_at", "started_at", "finished_a
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One entry of a run's history: a command, or a received signal or cancellation, which has an empty `path`.
+    """One entry of a run's history: a command, or a signal, cancellation or retry, which has an empty `path`.
 
     An open command has the `state` of its task, child run or timer, such as `queued`, `running` or `waiting`. Other
     states are `succeeded`, `failed`, `cancelled`, `fired`, `begun`, `received`, `dropped` (the run no longer needed
@@ -141,6 +141,8 @@ def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecor
     fork = records[0].get("fork") if records else None
     inherited = fork["records"] if fork else 0
     reissued = {path for record in records if record["what"] == "reissued" for path in record["paths"]}
+    retries = [index for index, record in enumerate(records) if record["what"] == "retry"]
+    answer_indexes = {record["of"]: index for index, record in enumerate(records) if "of" in record and is_told(record)}
     signals = _signals(records, head)
     steps = []
     for index, record in enumerate(records[1:], 1):
@@ -154,17 +156,24 @@ def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecor
             steps.append(_local_step(record, _time_at(times, record["after"]), at))
         elif what == "begin" and record["path"] not in ended:
             steps.append(Step("step", record["name"], record["path"], "begun", began=_time_at(times, record["after"])))
-        elif what == "patched":
+        elif what == "retry":
+            ends = [earlier for earlier in records[:index] if earlier.get("was") == "end"]
+            error = ends[-1].get("error", "") if ends else ""
+            steps.append(Step("retry", f"by {record['by']}", "", "received", error=error, began=at))
+        elif what == "patched" and record["path"] != RETRY_MARK:
             state = "old way" if record["path"].startswith(OLD_WAY) else "marked"
             steps.append(Step("patched", record["name"], "", state, began=_time_at(times, record["after"])))
         elif what in ("call", "hold", "timer", "child", "vote", "collect", "auction", "ask"):
             original = fork["of"] if fork and index < inherited and record["path"] not in reissued else ""
             owner_life = fork.get("life", "") if fork and original else life
             of = ""
+            # Each retry of the run gives the votes and auctions without an outcome new IDs.
+            ended_at = answer_indexes.get(record["path"], len(records))
+            retry = record.get("retry", 0) if what == "call" else sum(place < ended_at for place in retries)
             if what in ("call", "vote", "collect"):
-                of = child_id(original or id, record["path"], owner_life, generation)
+                of = child_id(original or id, record["path"], owner_life, generation, retry=retry)
             elif what == "auction":
-                of = child_id(original or id, record["path"], owner_life, generation, LONGEST_ID)
+                of = child_id(original or id, record["path"], owner_life, generation, LONGEST_ID, retry)
             elif what == "ask":
                 of = f"{id}/{record['path']}"
             elif what == "child":

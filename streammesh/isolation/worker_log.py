@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Mapping
 
-from streammesh.wire.printable import OneLine
+from streammesh.wire.printable import log_formatter
 
 
 class _Stderr(logging.StreamHandler):  # type: ignore[type-arg]
@@ -15,7 +15,9 @@ class _Stderr(logging.StreamHandler):  # type: ignore[type-arg]
 
 def log_as(agent: str, task: str) -> None:
     """Add the agent and task IDs to log records, unless the application has configured logging itself."""
-    formatter = OneLine(f"%(asctime)s %(levelname)s agent={agent} task={task} %(message)s", datefmt="%H:%M:%S")
+    formatter = log_formatter(
+        f"%(asctime)s %(levelname)s agent={agent} task={task} %(message)s", agent=agent, task=task
+    )
     root = logging.getLogger()
     non_propagating = (other for other in [*root.manager.loggerDict.values()] if not getattr(other, "propagate", True))
     for log in (root, *(other for other in non_propagating if isinstance(other, logging.Logger))):

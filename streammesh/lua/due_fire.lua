@@ -4,7 +4,8 @@
 -- Uses deadlines, list_updates, journal, questions, replies, limits, tasks, statistics, runs, debounce_order
 -- KEYS 1 prefix of the shard
 -- ARGV 1 maximum number of items  2 lookahead in ms (0 except in tests). Schedules and deadlines never fire early: a
---      schedule would repeat endlessly, and a deadline would precede its work.
+--      schedule would repeat endlessly, and a deadline would precede its work.  3 optional: 'run' if the timers of runs
+--      must not fire early either
 -- Returns {number fired, ms until the next item (or ''), members for the caller...}. Those members stay in `due` and
 --      are returned again after two seconds, until the script that handles them removes them.
 -- Called by scheduling.timers.Timers.fire
@@ -15,7 +16,9 @@ local HANDLED_BY_CALLER = {schedule = true, vote = true, auction = true, forward
 local NEVER_EARLY = {schedule = true, deadline = true, ['end'] = true}
 local due = TAG .. 'due'
 local horizon = now + tonumber(ARGV[2])
-local members = redis.call('ZRANGEBYSCORE', due, '-inf', text(horizon), 'LIMIT', 0, ARGV[1])
+local keeps_runs = ARGV[3] == 'run'
+-- Timers that stay must not hide the items behind them.
+local members = redis.call('ZRANGEBYSCORE', due, '-inf', text(horizon), 'LIMIT', 0, keeps_runs and '-1' or ARGV[1])
 -- Run timers are removed from `due` in one batch at the end. Firing a timer twice has no effect.
 local fired, others, timers = 0, {}, {}
 
@@ -56,6 +59,7 @@ end
 local function fire(member)
   local run, path = string.match(member, '^run (%S+) (%S+)$')
   if run then
+    if keeps_runs and (finite(redis.call('ZSCORE', due, member)) or 0) > now then return false, true end
     local status, open = tell_timer(run, path, now)
     if open and string.sub(open, 1, 4) == 'ask ' then close_question(run, path, 'expired', '', now) end
     timers[#timers + 1] = member

@@ -18,7 +18,8 @@
 --        wait     what the run waits for
 --        drop     target ('task <id>' | 'timer' | 'child <id>' | 'vote <id>' | 'ask' | 'wait')
 --        stop     'task <id>'. Like drop, but the run is notified when the task ends.
---        child    run ID, workflow, version, input, close policy, 'detached' or '', input digest or '', default bounds
+--        child    run ID, workflow, version, input, close policy, 'detached' or '', input digest or '', number of
+--          header pairs, those pairs, default bounds
 --        status   JSON
 --        redis    `after`, digest of the writes, number of writes, then for each write: argument count, arguments (see
 --          user_redis_writes.py)
@@ -30,6 +31,8 @@
 --        reread   a record count. Validation marks for later records are not committed, so the next executor treats
 --          those records as new.
 --        detail   file and line of the run's failure, traceback
+--        ending   the steps that made the run fail, and whether compensations ran (JSON, see runs/retry_plan.py)
+--        reuse    the outcome that the command had before the run was retried (a journal record)
 --        ask      timeout ms (0 for none), recipient, question (JSON)
 --        auction  auction ID, number of terms, the terms (see auction_open), then the bidders
 --        answer   update ID, succeeded or failed, the result (JSON) or the error
@@ -195,12 +198,13 @@ local function apply_effect(id, key, effect_at, flow)
     local existing = soft('HMGET', child, 'state', 'parent', 'life', 'path') or {'unusable'}
     local foreign, former = existing[1] and existing[2] ~= id, existing[1] and existing[2] == id and existing[3] ~= life
     local unfinished = former and existing[1] ~= 'succeeded' and existing[1] ~= 'failed' and existing[1] ~= 'cancelled'
-    local hops, max_hops = (tonumber(flow[1]) or 0) + 1, tonumber(string.match(flow[2] or ARGV[arg + 7], '^%d+'))
+    local hops = (tonumber(flow[1]) or 0) + 1
+    local max_hops = tonumber(string.match(flow[2] or ARGV[arg + count - 1], '^%d+'))
     local status = foreign and 'conflict ' .. existing[1] or unfinished and 'conflict ' .. existing[1] ..
       ', and belongs to an earlier run with the ID ' .. id .. '; give the new child another ID' or
       not existing[1] and hops > max_hops and 'refused' or
-      start_run(ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], ARGV[arg + 3], former and 'replace' or 'attach', 0, 0, 0, now,
-        ARGV[arg + 6])
+      start_run(ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], ARGV[arg + 3], former and 'replace' or 'attach', 0, 0,
+        arg + 7, now, ARGV[arg + 6])
     local detached = ARGV[arg + 5] == 'detached' and ' detached' or ''
     redis.call('HSET', key, 'open ' .. path, 'child ' .. ARGV[arg] .. ' ' .. ARGV[arg + 4] .. detached)
     local verdict = string.match(status, '^%a+')
@@ -246,6 +250,8 @@ local function apply_effect(id, key, effect_at, flow)
     end
   elseif effect_type == 'redis' then
     tell_run(id, '', apply_writes(path, arg), now)
+  elseif effect_type == 'reuse' then
+    tell_run(id, '', ARGV[arg], now)
   elseif effect_type == 'detail' then
     redis.call('HSET', key, 'error_at', ARGV[arg], 'error_detail', ARGV[arg + 1])
   elseif effect_type == 'suspect' then
@@ -254,7 +260,7 @@ local function apply_effect(id, key, effect_at, flow)
     reread = ARGV[arg]
   elseif effect_type == 'answer' then
     answer_update(id, ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], now)
-  elseif effect_type == 'status' or effect_type == 'unread' or effect_type == 'rested' then
+  elseif effect_type == 'status' or effect_type == 'unread' or effect_type == 'rested' or effect_type == 'ending' then
     redis.call('HSET', key, effect_type, ARGV[arg])
   elseif effect_type == 'emit' then
     -- Replay emits the chunks after the last command again. A commit includes every chunk up to its last notification,

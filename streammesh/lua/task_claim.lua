@@ -16,7 +16,7 @@
 --      An item is {index into KEYS, entry, ID ('' for a message), attempt, failures, deaths, fields}.
 --      For a run, the ID is 'run <id>', `failures` holds the hops and traceparent, and `fields` holds the journal, or
 --      its length if it is long. The number of records that earlier activations may have read and `rested` (see
---      run_commit) follow.
+--      run_commit) follow, and then its headers as a flat list of names and values.
 --      Leftovers are (index into KEYS, entry) pairs that were read but did not fit in the reply. They stay pending with
 --      the agent, which claims them next.
 -- Called by agent.claiming.claimer.ShardClaimer._run_claim_script
@@ -140,8 +140,14 @@ local function take_run(s, entry, id, values, dead_agent, client, workflow)
   end
   -- The journal length at the last commit. Records that only a lost activation read count as unread.
   local read_count = run[5] and (finite(run[15]) or finite(run[11])) or 0
+  local head, headers = redis.call('HGETALL', key), {}
+  for j = 1, #head, 2 do
+    if string.sub(head[j], 1, 7) == 'header.' then
+      headers[#headers + 1], headers[#headers + 2] = string.sub(head[j], 8), head[j + 1]
+    end
+  end
   items[#items + 1] = {s, entry, 'run ' .. id, attempt, (run[6] or '0') .. ' ' .. (run[7] or ''), deaths, journal,
-    read_count, run[13] or ''}
+    read_count, run[13] or '', headers}
   left = left - 1
   reply_bytes = reply_bytes + (bytes or 0)
 end

@@ -10,8 +10,13 @@ from streammesh.wire.names import check_id, known_id
 MAX_ID_CHARS = 128
 
 
-def child_id(run: str, path: str, life: str = "", generation: int = 0, longest: int = MAX_ID_CHARS) -> str:
+def child_id(
+    run: str, path: str, life: str = "", generation: int = 0, longest: int = MAX_ID_CHARS, retry: int = 0
+) -> str:
     """Return the ID of the task or child that the command at ``path`` starts."""
+    if retry:
+        # A retry of the run has put different work at this path.
+        life = f"{life}-r{retry}"
     # Paths repeat in each life and generation. A repeated ID would be taken for a duplicate and never be answered.
     if life:
         id = f"{run}~{life}.{generation}/{path}" if generation else f"{run}~{life}/{path}"

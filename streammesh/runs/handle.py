@@ -10,6 +10,7 @@ from streammesh.declarations.declared import Given
 from streammesh.errors import UpdateFailed
 from streammesh.runs.engine.journal_records import update_signal
 from streammesh.runs.record import RunRecord
+from streammesh.runs.retry import retry_run
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.tasks.queue import Tasks
@@ -145,6 +146,17 @@ class RunHandle(Generic[R]):
         Returns 'ok', ``unchanged <state>`` or ``closed <state>``. Raises RunNotFound.
         """
         return await self._journal.act(self.id, "resume", by=by)
+
+    async def retry(self, *, by: str = "client") -> str:
+        """Continue a failed run under the same ID. The journal keeps the failure and records ``by``.
+
+        The failed steps run again, and so do the steps that the failure cancelled. Successful steps keep their results.
+        Failed child runs are retried in the same way. The call waits up to 30 seconds for cancelled steps to stop.
+
+        Returns 'ok', ``unchanged <state>`` if the run is open or has succeeded, or 'closed cancelled'. Raises
+        RunNotFound, or RunConflict if a retry would be unsafe, for example after compensations have run.
+        """
+        return await retry_run(self._journal, self.id, by)
 
     async def fork(self, from_step: str, id: str | None = None, input: Mapping[str, Any] | None = None) -> RunHandle[R]:
         """Start a new run that repeats this run from the step at the journal path ``from_step``.

@@ -60,6 +60,11 @@ class RunRecord:
         return codec.decode(self.fields["status"]) if "status" in self.fields else {}
 
     @property
+    def headers(self) -> dict[str, str]:
+        """The headers with which the run was started. Records from a listing may omit them."""
+        return {name[7:]: value for name, value in self.fields.items() if name.startswith("header.")}
+
+    @property
     def open(self) -> dict[str, str]:
         """The task, child, timer, vote or auction that each unfinished step waits for, by journal path."""
         return {name[5:]: value for name, value in self.fields.items() if name.startswith("open ")}

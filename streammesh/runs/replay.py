@@ -134,7 +134,9 @@ def replay_every_prefix(
     recorded = {record["path"] for record in journal if "path" in record} | abandoned
     # The first release used a dot in these paths.
     recorded |= {f"patched/{record['name']}" for record in journal if record["what"] == "patched"}
-    for length in range(journal[0].get("fork", {}).get("records", 1), len(journal)):
+    # A retry has changed the records before it, so the run never had those prefixes.
+    retries = [length for length, record in enumerate(journal, 1) if record["what"] == "retry"]
+    for length in range(max([journal[0].get("fork", {}).get("records", 1), *retries]), len(journal)):
         last = max((record["after"] for record in journal[:length] if _recorded_when_issued(record)), default=0)
         if any(_recorded_when_issued(record) and record["after"] < last for record in journal[length:]):
             # Commits are atomic, so no run ever had this prefix.

@@ -20,6 +20,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
+from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
 from streammesh.auctions.bid import LONGEST_ID, OPTIONS, terms_of
@@ -97,6 +98,28 @@ class Run:
         self._shard = keys.shard_of(execution.id)
         execution.loop.api = self
 
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers with which the run was started. Its tasks and child runs inherit them."""
+        return MappingProxyType(dict(sorted(self._commands.cursor.headers.items())))
+
+    @property
+    def replaying(self) -> bool:
+        """Whether an earlier activation has already executed the current line.
+
+        Use it to skip repeated output, such as ``print`` or metrics. Never let it decide which steps run.
+        """
+        return self._commands.loop.replays
+
+    def _with_inherited(self, own: tuple[str, ...]) -> tuple[str, ...]:
+        """Add the run's headers to the flat header pairs of a call, which take precedence."""
+        headers = self._commands.cursor.headers
+        if not headers:
+            return own
+        merged = {f"header.{name}": value for name, value in headers.items()}
+        merged.update(zip(own[::2], own[1::2], strict=True))
+        return tuple(item for pair in merged.items() for item in pair)
+
     # -- steps on any agent
 
     @overload
@@ -124,6 +147,7 @@ class Run:
         capability's retries and timeouts apply.
 
         - ``deadline``, ``priority``, ``headers``, ``key``, ``cost``, ``unique``, ``debounce``: as in `Mesh.enqueue`.
+          The task also inherits the run's other headers.
         - ``to``: the ID or name of a live agent, which is looked up in a separate step.
         - ``emit_to="run"``: send the task's chunks to this run's stream.
 
@@ -150,27 +174,40 @@ class Run:
             # As in `Mesh.enqueue`, a task addressed by name may move to another agent, and one addressed by ID waits.
             options += ("to", to) if to == name else ("to", to, "chosen", "1")
         path = commands.path(capability)
-        task = self._child_id(path)
+        record = input_digest.given(body, values)
+        task = self._child_id(path, retry=commands.retry_number(path, "call", capability, record))
         effect = None
         if commands.may_send(path):
             stream = self._keys.inbox(to, self._shard) if to else self._keys.tasks(capability, priority, self._shard)
+            headers = self._with_inherited(headers)
             effect = Effect(
                 "task", path, (stream, capability, task, body, "", *options, "correlation", self.id, *headers)
             )
-        commands.issue("call", capability, input_digest.given(body, values), effect, path)
+        commands.issue("call", capability, record, effect, path)
         return await commands.outcome(path, (f"task {task}",))
 
     @overload
     async def map(
-        self, capability: Callee[..., R], items: Iterable[Mapping[str, Any]], *, limit: int = 0
+        self,
+        capability: Callee[..., R],
+        items: Iterable[Mapping[str, Any]],
+        *,
+        limit: int = 0,
+        key: TaskKey | None = None,
     ) -> list[R]: ...
     @overload
-    async def map(self, capability: str, items: Iterable[Mapping[str, Any]], *, limit: int = 0) -> list[Any]: ...
-    async def map(self, capability: Any, items: Iterable[Mapping[str, Any]], *, limit: int = 0) -> list[Any]:
+    async def map(
+        self, capability: str, items: Iterable[Mapping[str, Any]], *, limit: int = 0, key: TaskKey | None = None
+    ) -> list[Any]: ...
+    async def map(
+        self, capability: Any, items: Iterable[Mapping[str, Any]], *, limit: int = 0, key: TaskKey | None = None
+    ) -> list[Any]:
         """Run a task for each payload and return the results in order.
 
-        ``limit`` is the maximum number of unfinished tasks, or 0 for no limit. The first failure cancels the remaining
-        tasks and is raised. Raises HistoryFull if there are more items than a journal can hold steps (20,000).
+        ``limit`` is the maximum number of unfinished tasks, or 0 for no limit. ``key`` is the limit key of every task,
+        as in `call`. The first failure cancels the remaining tasks and is raised.
+
+        Raises HistoryFull if there are more items than a journal can hold steps (20,000).
         """
         payloads = list(as_drawn(items))
         if len(payloads) > MAX_COMMANDS:
@@ -182,6 +219,8 @@ class Run:
         # As in `Mesh.map`, these two options would merge all items into one task.
         option_names = cast(Any, TaskCalls.checked).__kwdefaults__.keys() - {"unique", "debounce"}
         name, checked, built, options = given_many(capability, payloads, option_names)
+        if key is not None:
+            options["key"] = key
         if invalid := next((item for item in checked if isinstance(item, InvalidPayload)), None):
             raise invalid
         semaphore = asyncio.Semaphore(limit) if option_checks.whole(limit, "limit", error=InvalidPayload) else None
@@ -242,7 +281,7 @@ class Run:
         eligible = await commands.outcome(lookup_path)
         path = commands.path(capability)
         # Leave room for the task ID, which is derived from the auction ID.
-        id = self._child_id(path, LONGEST_ID)
+        id = self._child_id(path, LONGEST_ID, self._retries)
         flat = [item for pair in terms.items() for item in pair]
         commands.issue(
             "auction",
@@ -473,7 +512,9 @@ class Run:
         motion = Motion.make(question, options, **rules)
         path = self._commands.path("vote")
         electorate = await self._find_voters(voters, topic=motion.topic)
-        fields = motion.fields(self._child_id(path), electorate, weighted=isinstance(voters, Mapping))
+        fields = motion.fields(
+            self._child_id(path, retry=self._retries), electorate, weighted=isinstance(voters, Mapping)
+        )
         return Decision.of(
             await self._open_vote("vote", motion.topic, path, fields, [question, *options]), motion.options
         )
@@ -511,7 +552,7 @@ class Run:
         return dict(await self.step(electorate))
 
     async def _open_vote(self, what: str, name: str, path: str, fields: Mapping[str, Any], about: Any) -> Any:
-        id = self._child_id(path)
+        id = self._child_id(path, retry=self._retries)
         lineage = {"source": f"run-{self.id}"[:128], "correlation": self.id, "causation": self.id}
         flat = [item for pair in {**fields, **lineage}.items() for item in pair]
         self._commands.issue(what, name, digested(about), Effect("vote", path, (id, *flat)), path)
@@ -544,10 +585,15 @@ class Run:
           is "cancel", or "abandon" with ``wait=False``.
         - ``id``: sets the child's ID to ``<this run>:<id>`` in every generation. Reusing the ID with a different input
           is rejected. With ``wait=False``, the rejection appears in the agent's log and in ``run explain``.
+        - ``headers``: add to or override the headers that the child inherits. Pass the input as a mapping, or use
+          ``with_options``. Among keyword inputs, ``headers=`` is an input field like any other.
 
         When this run continues as new, a child with ``wait=False`` stays attached to it, and an awaited child ends.
         """
         if isinstance(workflow, str):
+            if "headers" in input and (not args or args[0] is None):
+                options = {name: input.pop(name) for name in ("id", "version", "wait", "close") if name in input}
+                return await self._child(workflow, input, **options)
             return await self._child(workflow, *args, **input)
         call = given("workflow", workflow, args, input, self._child)
         result = await self._child(call.name, call.payload, version=call.version, **call.options)
@@ -563,9 +609,11 @@ class Run:
         version: int = 1,
         wait: bool = True,
         close: Close | None = None,
+        headers: Mapping[str, str] | None = None,
         **input: Any,
     ) -> Any:
         fields = codec.either(payload, input)
+        pairs = self._with_inherited(option_checks.sent_headers(headers))
         wait = option_checks.switch(wait, "wait")
         if close is None:
             close = "cancel" if wait else "abandon"
@@ -574,17 +622,31 @@ class Run:
         workflow = check_name(workflow, "workflow")
         commands = self._commands
         path = commands.path(workflow)
-        child = named_child(self.id, id, self._commands.cursor.start.life) if id is not None else self._child_id(path)
+        record = input_digest.given_to_child(fields)
+        if id is None:
+            child = self._child_id(path, retry=commands.retry_number(path, "child", workflow, record))
+        else:
+            child = named_child(self.id, id, commands.cursor.start.life)
         # Equal inputs must have equal digests, whatever the order of their fields.
         digest = codec.digest(codec.encode(fields, sort=True)) if id else ""
         commands.issue(
             "child",
             workflow,
-            {"run": child, **input_digest.given_to_child(fields)},
+            {"run": child, **record},
             Effect(
                 "child",
                 path,
-                (child, workflow, version, codec.encode(fields), close_policy, "" if wait else "detached", digest),
+                (
+                    child,
+                    workflow,
+                    version,
+                    codec.encode(fields),
+                    close_policy,
+                    "" if wait else "detached",
+                    digest,
+                    len(pairs) // 2,
+                    *pairs,
+                ),
             ),
             path,
         )
@@ -674,9 +736,15 @@ class Run:
             self._commands.cursor.start.seed, self._commands.path(name), "", self._commands.cursor.start.generation
         )
 
-    def _child_id(self, path: str, longest: int = MAX_ID_CHARS) -> str:
+    @property
+    def _retries(self) -> int:
+        """How often the run has been retried. Votes and auctions cannot be reopened, so a retry needs new IDs."""
+        retry = self._commands.cursor.retry
+        return retry.count if retry else 0
+
+    def _child_id(self, path: str, longest: int = MAX_ID_CHARS, retry: int = 0) -> str:
         return child_id(
-            self.id, path, self._commands.cursor.start.life, self._commands.cursor.start.generation, longest
+            self.id, path, self._commands.cursor.start.life, self._commands.cursor.start.generation, longest, retry
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -243,6 +244,12 @@ class Journal:
         with suppress(MeshError):
             await self._store.run("run_note_fork", [self._keys.prefix(self._keys.shard_of(of))], [of, id])
         return reply == "ok"
+
+    async def reopen(self, id: str, by: str, token: str, runs: Sequence[Mapping[str, Any]]) -> str:
+        """Apply a retry that `runs.retry` has planned, and return the reply of `run_retry.lua`."""
+        prefix = self._keys.prefix(self._keys.shard_of(id))
+        reply: str = await self._store.run("run_retry", [prefix], [by, token, json.dumps(runs)])
+        return reply
 
     async def skip(self, id: str, path: str, result: Any = None, *, by: str = "operator") -> str:
         """Complete the open command at ``path`` with ``result``. See `RunHandle.skip`."""

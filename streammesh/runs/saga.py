@@ -222,6 +222,7 @@ class Saga:
         failures: list[BaseException] = []
         await self._commands.loop.rest()
         while self._compensations:
+            self._commands.lifecycle.compensated = True
             while self._cancelled_calls:
                 await asyncio.wait({self._cancelled_calls.pop()})
             try:

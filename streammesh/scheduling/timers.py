@@ -27,13 +27,17 @@ class Timers:
         self._store = store
         self._keys = keys
 
-    async def fire(self, shard: int = 0, limit: int = 1000, *, ahead: float = 0.0) -> Fired:
+    async def fire(self, shard: int = 0, limit: int = 1000, *, ahead: float = 0.0, of_runs: bool = True) -> Fired:
         """Atomically enqueue up to ``limit`` due tasks. Tests pass ``ahead`` to fire that many seconds early.
+
+        Without ``of_runs``, workflow timers do not fire early.
 
         Due schedules, votes, auctions and forwarded tasks are returned for the caller to handle. If the caller does not
         handle them, they are returned again after two seconds.
         """
-        count, wait, *others = await self._store.run("due_fire", [self._keys.prefix(shard)], [limit, int(ahead * 1000)])
+        count, wait, *others = await self._store.run(
+            "due_fire", [self._keys.prefix(shard)], [limit, int(ahead * 1000), "" if of_runs else "run"]
+        )
         return Fired(int(count), int(wait) / 1000 if wait != "" else None, tuple(others))
 
     async def resume(self, id: str) -> None:
@@ -54,9 +58,10 @@ class Timers:
             if cursor == "0":
                 return corrected, schedules
 
-    async def waiting(self) -> int:
-        """Return the number of pending timers, excluding schedules and deadlines."""
+    async def waiting(self, *, of_runs: bool = True) -> int:
+        """Return the number of pending timers, without schedules and deadlines. ``of_runs`` is as in `fire`."""
         due = await self._store.commands(
             [("ZRANGE", self._keys.due(shard), 0, -1) for shard in range(self._keys.shards)]
         )
-        return sum(not member.startswith(("schedule ", "deadline ", "end ")) for members in due for member in members)
+        ignored = ("schedule ", "deadline ", "end ", *(() if of_runs else ("run ",)))
+        return sum(not member.startswith(ignored) for members in due for member in members)

@@ -155,6 +155,10 @@ class RunHandle(Generic[R]):
         """Resume a paused or stuck run."""
         return self._portal.wait(partial(self._run.resume, by=by))
 
+    def retry(self, *, by: str = "client") -> str:
+        """Continue a failed run under the same ID. See `streammesh.RunHandle.retry`."""
+        return self._portal.wait(partial(self._run.retry, by=by))
+
     def fork(self, from_step: str, id: str | None = None, input: Mapping[str, Any] | None = None) -> RunHandle[R]:
         """Start a new run that reuses this run's steps before ``from_step``. See `streammesh.RunHandle.fork`."""
         return RunHandle(self._portal, self._portal.wait(self._run.fork, from_step, id, input))

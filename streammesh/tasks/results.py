@@ -120,6 +120,20 @@ class Results:
         similar = difflib.get_close_matches(name, {*capabilities} - {name}, n=1)
         return f"no live agent offers {name}" + (f"; did you mean {similar[0]}?" if similar else "")
 
+    async def _describe_unserved_run(self, id: str) -> str:
+        """Return a clause for a timeout error if no live agent offers the run's workflow. Otherwise return ''."""
+        name, version = await self._store.command("HMGET", self._keys.run(id), "capability", "version")
+        wanted = f"{name}" if version in (None, "1") else f"{name}@{version}"
+        agents = await self._store.command("ZRANGE", self._keys.agents, 0, -1)
+        lists = await self._store.commands(("HGET", self._keys.agent(agent), "workflows") for agent in agents)
+        offered = {workflow for names in lists if isinstance(names, str) for workflow in names.split()}
+        if wanted in offered:
+            return ""
+        similar = difflib.get_close_matches(wanted, offered, n=1)
+        return f", and no live agent offers the workflow {wanted}" + (
+            f" (did you mean {similar[0]}?)" if similar else ""
+        )
+
     async def result(
         self,
         id: str,
@@ -189,6 +203,8 @@ class Results:
                     error = await self._store.command("HGET", self._keys.run(id.removeprefix("run ")), "error")
                     hint = f"run `streammesh run explain {id.removeprefix('run ')}` for next steps"
                     return None, f": it is stuck and needs an operator: {error}; {hint}"
+                if id.startswith("run ") and state == "queued":
+                    return None, f": it is queued{await self._describe_unserved_run(id[4:])}{_STILL_OPEN_HINT}"
                 if " " in id or state != TaskState.QUEUED:
                     return None, f": it is {state}{_STILL_OPEN_HINT}"
                 name = await self._store.command("HGET", self._keys.task(id), "capability")

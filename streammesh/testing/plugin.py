@@ -181,8 +181,8 @@ def agent() -> Agent:
 def _run_until_idle(mesh: Mesh) -> Callable[..., Awaitable[Report]]:
     """Provide `run_until_idle` bound to the `mesh` fixture: ``report = await run_until_idle(agent)``."""
 
-    async def run(*agents: Agent, timeout: float = 30.0) -> Report:
-        return await run_until_idle(mesh, *agents, timeout=timeout)
+    async def run(*agents: Agent, timeout: float = 30.0, timers: bool = True) -> Report:
+        return await run_until_idle(mesh, *agents, timeout=timeout, timers=timers)
 
     return run
 
@@ -206,8 +206,8 @@ async def _clear(mesh: Mesh) -> None:
 def sync_run_until_idle(sync_mesh: plain.Mesh) -> Callable[..., Report]:
     """Provide `run_until_idle` bound to the `sync_mesh` fixture: ``report = sync_run_until_idle(agent)``."""
 
-    def run(*agents: Agent, timeout: float = 30.0) -> Report:
-        return sync_mesh.wait(lambda mesh: run_until_idle(mesh, *agents, timeout=timeout))
+    def run(*agents: Agent, timeout: float = 30.0, timers: bool = True) -> Report:
+        return sync_mesh.wait(lambda mesh: run_until_idle(mesh, *agents, timeout=timeout, timers=timers))
 
     return run
 

@@ -14,16 +14,21 @@ if TYPE_CHECKING:
 
 
 def assert_replays(
-    workflow: Agent | Callable[..., Any], journal: str | Path | Sequence[Mapping[str, Any]], *, id: str | None = None
+    workflow: Agent | Callable[..., Any],
+    journal: str | Path | Sequence[Mapping[str, Any]],
+    *,
+    id: str | None = None,
+    prefixes: bool = True,
 ) -> None:
     """Fail the test unless the workflow replays the journal and every prefix of it, and reaches the recorded outcome.
 
     ``workflow`` is the workflow function or an `Agent` that declares it. ``journal`` is a list of records or the path
     of a JSON Lines file. Pass the original run's ``id`` if the workflow uses random numbers, UUIDs or child runs.
+    With ``prefixes=False``, only the whole journal is replayed, which is much faster for a long one.
     """
     from streammesh.agent.agent import Agent
     from streammesh.errors import NonDeterminism
-    from streammesh.runs.replay import read, replay_every_prefix
+    from streammesh.runs.replay import read, replay, replay_every_prefix
     from streammesh.runs.workflow import Workflow
 
     records = read(journal) if isinstance(journal, str | Path) else list(journal)
@@ -39,7 +44,7 @@ def assert_replays(
         code = Workflow.make(name, version, workflow)
     prefix = f"{journal}: " if isinstance(journal, str | Path) else ""
     try:
-        remark = replay_every_prefix(code, records, id=id).remark
+        remark = (replay_every_prefix if prefixes else replay)(code, records, id=id).remark
     except NonDeterminism as error:
         remark = str(error)
     if remark:

@@ -38,11 +38,14 @@ class Report:
     expired: int
 
 
-async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0) -> Report:
+async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0, timers: bool = True) -> Report:
     """Run agents in this process until they have no queued, running or delayed work and their runs cannot progress.
 
     Delayed tasks, retries and workflow timers fire early, as soon as nothing else is running. Schedules and deadlines
     do not. The function does not wait for broadcasts. It shuts the agents down gracefully before it returns.
+
+    With ``timers=False``, workflow timers do not fire early. These are sleeps and the timeouts of `Run.ask`,
+    `Run.signal` and ``asyncio.timeout``. Use it to stop at a question, so that the test can answer it.
 
     Raises `TimeoutError`, listing the remaining work, after ``timeout`` seconds. Agent startup errors propagate.
     """
@@ -67,15 +70,15 @@ async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0) -> R
                 last_progress = last_progress if pending == before else clock()
                 # Hold timers while work is progressing, so that a run's timeout does not overtake a short task.
                 may_fire = not pending or clock() - last_progress > STALL_TIMEOUT_S
-                fired_now = await _fire_everything(mesh) if may_fire else 0
+                fired_now = await _fire_everything(mesh, timers) if may_fire else 0
                 fired += fired_now
-                idle = not (pending or fired_now or await mesh.timers.waiting())
+                idle = not (pending or fired_now or await mesh.timers.waiting(of_runs=timers))
                 # Require two idle checks, because the first can miss a task that a handler has just enqueued.
                 if idle and idle_before:
                     break
                 idle_before = idle
             if clock() - started > timeout:
-                delayed = await mesh.timers.waiting()
+                delayed = await mesh.timers.waiting(of_runs=timers)
                 remaining = [*await _pending_work(mesh, agents), *([f"{delayed} delayed"] if delayed else [])]
                 details = ", ".join(remaining) or "new work keeps arriving"
                 raise TimeoutError(
@@ -153,8 +156,10 @@ async def _ready(mesh: Mesh) -> set[str]:
     return {info.id for info in await mesh.agents() if info.state == "ready"}
 
 
-async def _fire_everything(mesh: Mesh) -> int:
-    return sum([(await mesh.timers.fire(shard, ahead=FIRE_AHEAD_S)).count for shard in range(mesh.keys.shards)])
+async def _fire_everything(mesh: Mesh, timers: bool) -> int:
+    return sum(
+        [(await mesh.timers.fire(shard, ahead=FIRE_AHEAD_S, of_runs=timers)).count for shard in range(mesh.keys.shards)]
+    )
 
 
 async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:

@@ -74,7 +74,7 @@ DONE = {
     "terminated": "Terminated.",
     "unchanged": "Nothing was changed: it was already in that state.",
     "unwanted": "Nothing was changed: this task is a step of a run that no longer waits for it. "
-    "Use `streammesh run fork` to repeat the step in a new run.",
+    "If the run has failed, retry the run.",
 }
 
 

@@ -35,6 +35,7 @@ EVENTS = {
     "run.cancelled": "a run was cancelled or terminated",
     "run.pause": "an operator paused a run",
     "run.resume": "an operator resumed a run",
+    "run.retried": "an operator retried a failed run or its parent",
     "run.cancel": "a client or an operator requested the cancellation of a run",
     "run.terminate": "an operator terminated a run",
     "run.skip": "an operator skipped a step and supplied its result",

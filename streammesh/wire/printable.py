@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import signal
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import UTC, datetime
 from types import TracebackType
 from typing import Any
+
+from streammesh.wire.log_fields import FIELDS, add_log_fields, add_message_fields
 
 #: The format of an agent's log records.
 LINE = "%(asctime)s %(levelname)s %(message)s"
@@ -67,6 +71,47 @@ class OneLine(logging.Formatter):
         return indented(super().formatStack(stack_info))
 
 
+class JsonLines(OneLine):
+    """Formats a record as one JSON object. ``defaults`` are used for the fields that a record lacks."""
+
+    def __init__(self, **defaults: str) -> None:
+        super().__init__()
+        self._defaults = defaults
+
+    def format(self, record: logging.LogRecord) -> str:
+        add_log_fields(record)
+        line: dict[str, Any] = {
+            "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
+            "level": record.levelname,
+            "logger": record.name,
+            "message": record.getMessage(),
+            **self._defaults,
+            **{name: getattr(record, name) for name in FIELDS if hasattr(record, name)},
+        }
+        if record.exc_info:
+            line["exception"] = self.formatException(record.exc_info)
+        if record.stack_info:
+            line["stack"] = self.formatStack(record.stack_info)
+        for name, value in vars(record).items():
+            if name not in _RECORD_ATTRIBUTES:
+                line.setdefault(name, value)
+        try:
+            return json_text(line)
+        except (TypeError, ValueError):
+            # A value from `extra=` is circular, or has keys that JSON does not allow.
+            return json_text({name: str(value) for name, value in line.items()})
+
+
+_RECORD_ATTRIBUTES = frozenset((*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"))
+
+
+def log_formatter(form: str, **defaults: str) -> logging.Formatter:
+    """Return the formatter that STREAMMESH_LOG_FORMAT selects: `JsonLines`, or text in the format ``form``."""
+    if os.environ.get("STREAMMESH_LOG_FORMAT") == "json":
+        return JsonLines(**defaults)
+    return OneLine(form, datefmt="%H:%M:%S")
+
+
 def indented(text: str) -> str:
     """Escape, truncate and indent a traceback."""
     lines = "\n".join(f"  {line[:_MAX_LINE_CHARS]}" for line in text.split("\n"))
@@ -74,11 +119,12 @@ def indented(text: str) -> str:
 
 
 class _EscapeArguments(logging.Filter):
-    """Escapes the arguments of each record, whichever formatter the application uses."""
+    """Escapes the arguments of each record and adds its fields, whichever formatter the application uses."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         if isinstance(record.args, tuple):
             record.args = tuple(map(_escape_argument, record.args))
+            add_message_fields(record)
         return True
 
 
@@ -157,7 +203,7 @@ def logger(name: str) -> logging.Logger:
 def to_stderr(level: str, form: str = LINE) -> None:
     """Log to stderr at ``level`` and above, unless the application has configured logging."""
     handler = logging.StreamHandler()
-    handler.setFormatter(OneLine(form, datefmt="%H:%M:%S"))
+    handler.setFormatter(log_formatter(form))
     root = logging.getLogger()
     if not is_set_up(root):
         root.addHandler(handler)

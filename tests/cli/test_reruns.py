@@ -29,6 +29,22 @@ def test_fork_keeps_what_was_done_and_skip_answers_for_a_step(press: Cli) -> Non
     assert press("run", "skip", "lonely", "nobody-offers-this.0").code == 6
 
 
+def test_retry_takes_ids_and_filters(press: Cli) -> None:
+    press.ok("run", "start", "page", 'words:=["torn"]', "--id", "torn-2", "--header", "shift=night")
+    in_state(press, "torn-2", "failed")
+    assert press.ok("run", "retry", "--header", "shift=night", "--dry-run").lines == ["torn-2"]
+    assert press.ok("run", "retry", "--header", "shift=night", "--yes", "--by", "ada").lines == ["torn-2"]
+    in_state(press, "torn-2", "failed")
+    shown = press.ok("run", "show", "torn-2").out
+    assert "retry by ada" in shown
+    assert "night" in shown
+    assert "by ada: 0:set-type.0" in press.ok("run", "history", "torn-2").out
+    press.ok("run", "graph", "torn-2")
+    (letter,) = press.ok("dead", "ls", "-q", "-c", "set-type").lines
+    assert "streammesh run retry torn-2" in press("dead", "replay", letter).err
+    press.ok("dead", "rm", letter)
+
+
 def test_a_step_of_a_run_that_has_failed_is_done_again_by_a_fork(press: Cli) -> None:
     """By itself it would be cancelled at once: the words say so, and the command that they name does it."""
     press.ok("run", "start", "page", 'words:=["torn"]', "--id", "torn-1")

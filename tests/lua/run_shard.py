@@ -206,4 +206,4 @@ def question(path: str = "ask.0", lasts: int = 0, to: str = "finance", **more: A
 
 
 def child(id: str = "r:k.0", path: str = "k.0", close: str = "cancel", workflow: str = "k") -> tuple[Any, ...]:
-    return ("child", path, id, workflow, 1, "{}", close, "", "", "16 100000 0")
+    return ("child", path, id, workflow, 1, "{}", close, "", "", 0, "16 100000 0")

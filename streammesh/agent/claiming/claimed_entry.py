@@ -108,6 +108,7 @@ class RunClaim(Claim):
     ``flow`` holds the hop count and the traceparent. A long journal is not included: ``journal`` is then empty and
     ``length`` is its record count. ``deaths`` counts agent crashes since the run last made progress. ``read`` is the
     number of records that earlier activations may have read. ``rested`` is a serialized `RestingPlace`.
+    ``fields`` are the run's headers.
     """
 
     flow: str = "0 "

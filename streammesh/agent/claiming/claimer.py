@@ -332,7 +332,7 @@ class ShardClaimer:
                     id,
                     attempt,
                     order.capabilities[at - 2],
-                    {},
+                    dict(zip(read[2][::2], read[2][1::2], strict=True)),
                     flow=failures,
                     journal=journal,
                     length=length,

@@ -31,6 +31,7 @@ from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.lineage import Lineage, lineage
+from streammesh.wire.log_fields import current_fields
 
 #: After SLOT_WAIT_S, a step starts even if all slots are taken, because the steps in them may be waiting for its run.
 THREADS, SLOT_WAIT_S = 256, 1.0
@@ -313,6 +314,7 @@ class LocalSteps:
         start.enter()
         lineage.set(self._lineage.caused_by(f"{run}:{start.path}"))
         while True:
+            current_fields.set({**(current_fields.get() or {}), "step": start.path, "attempt": attempt + 1})
             try:
                 if attempt:
                     await asyncio.sleep(min(MAX_RETRY_DELAY_S, 0.1 * 2 ** min(attempt, 10)))

@@ -49,6 +49,7 @@ from streammesh.runtime.guarded_call import Raised
 from streammesh.serialization import codec
 from streammesh.store.reply_listener import Answer
 from streammesh.wire.error_text import error_text, exc_info
+from streammesh.wire.log_fields import current_fields
 from streammesh.wire.text_checks import is_text
 from streammesh.wire.times import iso
 
@@ -157,6 +158,7 @@ class RunActivation:
             self._id, partial(shared.begin, self._workflow), partial(shared.report, self._id), self._workflow.written
         )
         self._execution.cursor.read, self._execution.cursor.rested = held.read, RestingPlace.read(held.rested)
+        self._execution.cursor.headers = held.fields
         # Handing over the run would restart its running steps, which an invalid value must not cause.
         self._execution.commands.defers_invalid_values = lambda: not held.final and not self._steps.busy
         self._wakeup = TimedEvent()
@@ -187,8 +189,14 @@ class RunActivation:
 
     async def go(self) -> bool:
         """Execute until the run is parked, finished, stuck or lost. Return True to restart with a final claim."""
+        held = self._held
+        current_fields.set(
+            {"agent": self._services.me, "run": self._id, "workflow": held.capability, "attempt": held.attempt}
+        )
         try:
-            await self._load()
+            await self._services.turns.begin(held)
+            if held.length:
+                await self._reserve_memory()
             await (self._live_with_middleware() if self._services.around else self._live())
         except Raised:
             # The middleware failed, so the run is retried.
@@ -206,11 +214,8 @@ class RunActivation:
         return False
 
     async def _load(self) -> None:
-        """Wait for the run's turn and replay its journal. Raises NonDeterminism on a mismatch."""
-        await self._services.turns.begin(self._held)
-        if self._held.length:
-            await self._reserve_memory()
-        # Subscribe only now, because notifications need memory too.
+        """Replay the journal. Raises NonDeterminism on a mismatch."""
+        # Subscribe only after the memory was reserved, because notifications need memory too.
         self._mesh.replies.watch(f"run {self._id}", self._nudged)
         async with self._services.reading if self._held.length else contextlib.nullcontext():
             try:
@@ -268,7 +273,9 @@ class RunActivation:
                 raise
 
     async def _live(self) -> None:
-        """Commit the workflow's commands and feed it the answers, until the run is idle."""
+        """Replay the journal, then commit the workflow's commands and feed it the answers until the run is idle."""
+        # The workflow copies its context variables in the replay, so that must happen inside the middleware.
+        await self._load()
         execution = self._execution
         # The journal is as old as the claim: read it once more before waiting.
         peek = fully_committed = True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections import Counter
 from dataclasses import replace
@@ -14,6 +15,7 @@ from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.replay_cursor import RestingPlace
+from streammesh.runs.engine.retry_history import failed_steps
 from streammesh.runs.engine.signals import unread_effect
 from streammesh.runs.run_store import Commit, Journal
 from streammesh.serialization import codec
@@ -55,18 +57,23 @@ def check_weight(commit: Commit) -> None:
 def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: bool) -> list[Effect]:
     """Return the effects that store what the journal does not show in the run's record.
 
-    That is where the run failed, how far it got when it parks or commits effects ``alone``, and whether a step that is
+    That is where and why the run failed, how far it got when it parks or commits effects ``alone``, and whether a step that is
     ``suspected`` of crashing an agent is still running.
     """
     failure = execution.lifecycle.failure
+    notes = []
+    if then in ("failed", "cancelled"):
+        # A retry needs these facts, and the journal alone does not show them.
+        ending = {"steps": failed_steps(failure), "compensated": execution.lifecycle.compensated}
+        notes.append(Effect("ending", "", (json.dumps(ending),)))
     if then == "failed" and failure is not None:
         inner = (
             f"\nTraceback of the step {failure.path}:\n{failure.detail}"
             if type(failure) is StepFailed and failure.detail
             else ""
         )
-        return [Effect("detail", "", (raised_at(failure), traceback_text(failure) + inner))]
-    notes = [Effect("suspect", "")] if suspected and then == "continue" else []
+        return [*notes, Effect("detail", "", (raised_at(failure), traceback_text(failure) + inner))]
+    notes += [Effect("suspect", "")] if suspected and then == "continue" else []
     # A release may read a signal that this code left unread, for example by fixing a misspelled name.
     signals = execution.signals.count() if then == "park" and not any(execution.signals.unread()) else 0
     if signals or (execution.cursor.consumed and (then == "park" or (then == "continue" and alone))):

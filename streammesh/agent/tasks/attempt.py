@@ -21,6 +21,7 @@ from streammesh.handlers.handler import Handler
 from streammesh.runtime.guarded_call import Raised, end_of
 from streammesh.wire.error_text import error_text
 from streammesh.wire.lineage import lineage
+from streammesh.wire.log_fields import current_fields
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
 
 #: Enqueue options that a caller may have meant as payload fields.
@@ -46,6 +47,15 @@ class Attempt:
     async def run(self) -> None:
         """Execute the task, free its slot, and settle its outcome."""
         claim = self._claim
+        fields = {
+            "agent": self._services.agent_id,
+            "task": claim.id,
+            "capability": claim.capability,
+            "attempt": claim.attempt,
+        }
+        if "step" in claim.fields:
+            fields |= {"run": claim.fields.get("run"), "step": claim.fields["step"]}
+        current_fields.set(fields)
         outcome: Outcome | None = None
         try:
             outcome = await self._execute()

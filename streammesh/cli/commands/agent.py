@@ -92,12 +92,27 @@ def agent_options(function: Any) -> Any:
     metavar="FILE",
     help="File that is refreshed while the agent is ready, for health checks.",
 )
+@click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    envvar="STREAMMESH_LOG_FORMAT",
+    help="Format of the log on stderr, unless the app configures logging itself (default: text).",
+)
 @click.option("--unsafe", is_flag=True, help="Accept a server that may evict keys, which can lose work.")
 @click.option("--supervised", is_flag=True, hidden=True)
 def agent(
-    session: Session, apps: tuple[str, ...], processes: int, reload: bool, supervised: bool, **options: Any
+    session: Session,
+    apps: tuple[str, ...],
+    processes: int,
+    reload: bool,
+    supervised: bool,
+    log_format: str,
+    **options: Any,
 ) -> int:
     """Run an agent (worker) until it is stopped."""
+    # Supervised agents and worker processes inherit the format through the environment.
+    os.environ["STREAMMESH_LOG_FORMAT"] = log_format
     if supervised:
         _drain_when_parent_exits()
     needs_restarts = reload or options["max_tasks"] or options["max_memory"]

@@ -1,4 +1,4 @@
-"""The `run cancel`, `run terminate`, `run pause` and `run resume` commands, which take IDs or a filter."""
+"""The `run cancel`, `run terminate`, `run pause`, `run resume` and `run retry` commands, which take IDs or a filter."""
 
 from __future__ import annotations
 
@@ -50,6 +50,7 @@ CANCEL = RunAction("cancel", "asked to stop", ("queued", "running", "parked", "p
 TERMINATE = RunAction("terminate", "terminated", CANCEL.states)
 PAUSE = RunAction("pause", "paused", ("queued", "running", "parked"), "nothing to pause")
 RESUME = RunAction("resume", "resumed", ("paused", "stuck"), "nothing to resume")
+RETRY = RunAction("retry", "retried", ("failed",), "nothing to retry")
 
 
 def _action_command(action: RunAction) -> Callable[[Callable[..., Any]], click.Command]:
@@ -143,7 +144,7 @@ async def _matching(
     from streammesh.inspection.list_filters import states_of
     from streammesh.runs.record import RunState
 
-    wanted = states_of(states or "open", RunState) & set(action.states)
+    wanted = states_of(states or action.states, RunState) & set(action.states)
     pages = mesh.runlist.every(wanted, workflow, headers=header_pairs(headers), since=await start_of(mesh, since))
     return [run async for page in pages for run in page]
 
@@ -156,13 +157,19 @@ async def _apply_to_matches(
     found: list[RunRecord],
 ) -> None:
     """Print one line per changed run, skipping runs that have finished in the meantime."""
-    from streammesh.errors import RunNotFound
+    from streammesh.errors import RunConflict, RunNotFound
+
+    refused: list[str] = []
 
     async def verdict_for(id: str) -> str:
         try:
             return await perform(mesh.run(id))
         except RunNotFound:
             return "missing"
+        except RunConflict as error:
+            out.warn(str(error))
+            refused.append(id)
+            return "refused"
 
     done = halted = 0
     for start in range(0, len(found), BATCH_SIZE):
@@ -175,6 +182,8 @@ async def _apply_to_matches(
     out.note(f"{done} {action.done}")
     if action is CANCEL and halted:
         out.note(f"{halted} of them are paused or stuck and stop only when resumed; `run terminate` ends them now")
+    if refused:
+        raise Refused(f"{len(refused)} of {len(found)} runs could not be {action.done}")
 
 
 @_action_command(CANCEL)
@@ -197,5 +206,11 @@ async def pause(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
 
 @_action_command(RESUME)
 async def resume(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
-    """Resume paused runs and retry stuck runs."""
+    """Resume paused or stuck runs."""
     await _apply(mesh, out, RESUME, lambda run: run.resume(by=by), **selection)
+
+
+@_action_command(RETRY)
+async def retry(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
+    """Continue failed runs under their IDs. Successful steps do not run again."""
+    await _apply(mesh, out, RETRY, lambda run: run.retry(by=by), **selection)

@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from streammesh.cli.commands.run_cancel_pause import run_command as runs
+from streammesh.cli.commands.runs import STATES
 from streammesh.cli.exit_codes import Ended, Refused
 from streammesh.cli.input_files import read_text
+from streammesh.cli.list_options import since_option, state_option
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import json_of, payload_of
+from streammesh.cli.param_types import UNTIL, json_of, payload_of
 from streammesh.cli.session import Session, command
 
 if TYPE_CHECKING:
@@ -60,7 +62,12 @@ async def skip(mesh: Mesh, out: Output, id: str, path: str, result: str, by: str
     if out.json:
         out.object({"id": id, "path": path, "verdict": verdict})
     if verdict == "closed":
-        raise Refused(f"run {id} has already finished ({state}); fork it: streammesh run fork {id} --from {path}")
+        advice = (
+            f"retry it: streammesh run retry {id}"
+            if state == "failed"
+            else f"fork it: streammesh run fork {id} --from {path}"
+        )
+        raise Refused(f"run {id} has already finished ({state}); {advice}")
     if not out.json:
         out.line(id)
     state = (await mesh.run(id).head()).state
@@ -103,8 +110,8 @@ async def graph(mesh: Mesh, out: Output, id: str, form: str) -> None:
 
 @command(
     run_command,
-    epilog="Exits with 1 if the code does not match the journal. Example: streammesh run history digest-17 --json | "
-    "streammesh run replay digest-17 --app workers.digest:agent --journal -",
+    epilog="Exits with 1 if the code does not match a journal. Before a release: streammesh run replay --app "
+    "workers.digest:agent --state open",
 )
 @click.argument("id", required=False)
 @click.option(
@@ -117,22 +124,36 @@ async def graph(mesh: Mesh, out: Output, id: str, form: str) -> None:
 )
 @click.option("--journal", metavar="FILE|-", help="Read the journal from JSON Lines instead of Redis. ID is optional.")
 @click.option("--prefixes", is_flag=True, help="Also replay every intermediate state of the run.")
-def replay(session: Session, id: str | None, app: str, journal: str | None, prefixes: bool) -> int:
-    """Check that the current workflow code can replay a recorded journal.
+@state_option(STATES)
+@click.option("--workflow", "-w", metavar="NAME", help="Filter by workflow. Use NAME@2 for one version.")
+@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable.")
+@since_option("Only runs started within this duration or since this time.")
+@click.option("--until", type=UNTIL, metavar="DURATION|TIME", help="Only runs started before this duration or time.")
+@click.option("--prefix", metavar="TEXT", help="Filter by the start of the ID.")
+def replay(session: Session, id: str | None, app: str, journal: str | None, prefixes: bool, **filters: Any) -> int:
+    """Check that the current workflow code can replay recorded journals.
 
+    A filter checks all matching runs, by default the open ones, and groups mismatches by file and line.
     No steps are executed, and nothing in the mesh is changed.
     """
     from streammesh.cli.app_loader import find_agent
+    from streammesh.cli.replay_matching import replay_matching
     from streammesh.errors import NonDeterminism
+    from streammesh.runs.release_check import read_run
     from streammesh.runs.replay import journal_of, replay, replay_every_prefix
 
-    if journal is None and id is None:
-        raise click.UsageError("give a run ID or --journal")
+    if (journal is None and id is None) != any(filters.values()):
+        raise click.UsageError("give a run ID or --journal, or else a filter such as --state open")
     agent = find_agent(app, verbose=bool(session.verbose))
+    if any(filters.values()):
+        session.run(
+            lambda mesh: replay_matching(mesh, session.output, agent.workflows, prefixes, **filters), looking=True
+        )
+        return 0
     if journal is not None:
         records, rested = journal_of(read_text(journal, "journal")), ""
     else:
-        records, rested = session.run(lambda mesh: _history(mesh, str(id)), looking=True)
+        _, records, rested = session.run(lambda mesh: read_run(mesh.journal, str(id)), looking=True)
     first = records[0]
     name = first["workflow"] if first["version"] == 1 else f"{first['workflow']}@{first['version']}"
     if name not in agent.workflows:
@@ -167,11 +188,3 @@ def replay(session: Session, id: str | None, app: str, journal: str | None, pref
         if report.remark:
             out.note(report.remark)
     return 0
-
-
-async def _history(mesh: Mesh, id: str) -> tuple[list[dict[str, Any]], str]:
-    """Return a run's journal and, if the run is open, the position where it last became idle."""
-    handle = mesh.run(id)
-    rested = (await handle.head()).fields.get("rested", "")
-    records = await handle.history()
-    return records, rested if records[-1]["what"] != "end" else ""

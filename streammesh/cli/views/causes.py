@@ -29,6 +29,6 @@ def unwanted(step: str) -> str:
     """Explain why a workflow step's task cannot run again. ``step`` is the run ID and the path, joined by a space."""
     run, _, path = step.partition(" ")
     return (
-        f"run {run} has continued or finished without it, so its result would be lost; repeat the step in a new run: "
-        f"streammesh run fork {run} --from {path}"
+        f"run {run} has continued or finished without it, so its result would be lost; if the run has failed: "
+        f"streammesh run retry {run}; otherwise repeat the step in a new run: streammesh run fork {run} --from {path}"
     )

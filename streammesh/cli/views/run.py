@@ -21,15 +21,17 @@ if TYPE_CHECKING:
 
 COLUMNS = ("STEP", "WHAT", "STATE", "TOOK", "AGENT", "ATTEMPT", "")
 MAX_VALUE_CHARS = 60
-_NUMBERS = ("attempt", "version", "committed_at", "generation", "deaths")
+_NUMBERS = ("attempt", "version", "committed_at", "generation", "deaths", "retries")
 _HIDDEN = (
     "answered",
     "client",
     "commit",
     "committed_at",
+    "ending",
     "entry",
     "reread",
     "rested",
+    "retried",
     "skipped",
     "unread",
     "waiters",
@@ -64,6 +66,7 @@ def run_json(seen: RunSteps, cause: RunCause, limit: int, wait_reasons: Mapping[
     return {
         **head_json(seen.head),
         "input": seen.input,
+        "headers": seen.head.headers,
         "steps": [
             {**step, "why": wait_reasons[step["path"]]} if step.get("path") in wait_reasons else step for step in steps
         ],
@@ -105,9 +108,11 @@ def show_run(
                 seen.head.workflow + (f" version {head['version']}" if head.get("version", "1") != "1" else ""),
             ),
             ("input", out.value(seen.input)),
+            ("headers", out.value(seen.head.headers) if seen.head.headers else None),
             ("agent", head.get("agent")),
             ("activation", head.get("attempt")),
             ("generation", head.get("generation")),
+            ("retries", head.get("retries")),
             ("parent", head.get("parent")),
             ("forked_of", head.get("forked_of") and f"{head['forked_of']} from {head.get('forked_from', '?')}"),
             ("started_at", out.moment(head.get("started_at"), now)),
@@ -203,7 +208,11 @@ def record_row(out: Output, record: Mapping[str, Any]) -> tuple[str, str, str]:
             detail = f"{record['name']} at {record['path']}"
         case "done":
             detail = f"{record['of']} = {_brief(record['result'])}" + (f" by {record['by']}" if "by" in record else "")
-        case "reissued":
+        case "retry":
+            detail = f"by {record['by']}: {' '.join(record['steps']) or 'no step had failed'}"
+        case "superseded":
+            detail = " ".join(record_row(out, {**record, "what": record["was"]})[1:])
+        case "reissued" | "resent":
             detail = f"{' '.join(record['paths']) or 'nothing was open'}"
         case "failed":
             detail = f"{record['of']} {record['state']}: {record['error']}"

@@ -14,6 +14,19 @@ local function pair_of(name, pairs_at)
   end
 end
 
+-- Returns the `headers` member of a start record, or ''. Agents read headers from the head. This copy lets an exported
+-- journal replay without Redis.
+local function headers_member(pairs_at)
+  local headers
+  for j = pairs_at + 1, pairs_at > 0 and pairs_at + 2 * tonumber(ARGV[pairs_at]) or 0, 2 do
+    if string.sub(ARGV[j], 1, 7) == 'header.' then
+      headers = headers or {}
+      headers[string.sub(ARGV[j], 8)] = ARGV[j + 1]
+    end
+  end
+  return headers and ',"headers":' .. cjson.encode(headers) or ''
+end
+
 -- Delivers the signals of a start to an existing run. The pair 'signal <token>' prevents a second delivery. Returns
 -- 'late ' if the run has ended, otherwise 'attached '.
 local function deliver_start_signals(id, final, records_at, records, pairs_at, now)
@@ -78,7 +91,7 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   redis.call('HSET', key, 'state', 'queued', 'capability', workflow, 'version', version, 'started_at', at)
   append_journal(id, '{"what":"start","life":"' .. life_of(former, now) .. '",' ..
     (generation and '"generation":' .. generation .. ',' or '') .. '"workflow":"' .. workflow .. '","version":' ..
-    version .. ',"typed":true,"input":' .. input .. ',"at":"' .. at .. '"}')
+    version .. ',"typed":true,"input":' .. input .. headers_member(pairs_at) .. ',"at":"' .. at .. '"}')
   for j = records_at, records_at + records - 1 do
     append_journal(id, string.sub(ARGV[j], 1, -2) .. ',"at":"' .. at .. '"}')
   end

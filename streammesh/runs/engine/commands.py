@@ -72,7 +72,18 @@ class Commands:
 
     def may_send(self, path: str) -> bool:
         """Return whether the command at ``path`` needs its effect. In a replay, most commands do not."""
-        return self.cursor.fork is not None or path not in self.cursor.known
+        cursor = self.cursor
+        return cursor.fork is not None or path not in cursor.known or bool(cursor.retry and cursor.retry.may_send(path))
+
+    def retry_number(self, path: str, what: str, name: str, fields: dict[str, Any]) -> int:
+        """Return the retry number in the ID of the task or child at ``path``, and add it to the record ``fields``."""
+        cursor = self.cursor
+        if path in cursor.known:
+            return int(cursor.known[path].get("retry", 0))
+        if cursor.retry and (number := cursor.retry.number(path, what, name, fields)):
+            fields["retry"] = number
+            return number
+        return 0
 
     def issue(self, what: str, name: str, fields: dict[str, Any], effect: Effect | None, path: str) -> bool:
         """Issue a command with the record ``fields``, and return whether it is new. Raises NonDeterminism."""
@@ -88,6 +99,8 @@ class Commands:
                 self.mismatch(f"at path {path!r} the journal has {difference}")
             if cursor.fork:
                 cursor.fork.given(path, effect)
+            if cursor.retry:
+                cursor.retry.given(known, effect)
             return False
         if cursor.last_command_after > cursor.consumed:
             self.mismatch(
@@ -97,6 +110,8 @@ class Commands:
         if cursor.rested.signals and what != "patched" and cursor.passed:
             self._check_resting_place(f"issues {what} {name!r}")
         self.outbox.records.append({"what": what, "path": path, "name": name, **fields, "after": cursor.consumed})
+        if cursor.retry:
+            effect = cursor.retry.effect(path, what, name, fields, cursor.consumed, effect)
         if effect is not None:
             self.outbox.effects.append(effect)
         return True
@@ -106,6 +121,8 @@ class Commands:
         if self.lifecycle.over:
             return
         cursor = self.cursor
+        if cursor.retry and verb == "drop":
+            cursor.retry.closed(path)
         # A fork neither cancels the original run's commands nor repeats its chunks.
         inherited = cursor.fork is not None and (
             cursor.fork.closed(path) if verb == "drop" else verb == "emit" and self.loop.replays
@@ -133,8 +150,12 @@ class Commands:
         if known is not None and known["what"] == "step":
             self.issue("begin" if once else "step", name, fields, None, path)
             return
+        retry = cursor.retry
+        if retry and known is None and (record := retry.outcome(path, "step", name, fields, cursor.consumed)):
+            self.outbox.records.append(record)
+            return
         if once:
-            if not self.issue("begin", name, fields, None, path):
+            if not self.issue("begin", name, fields, None, path) and not (retry and path in retry.rerun):
                 self.doubts[path] = known or {}
                 return
         elif known is not None:

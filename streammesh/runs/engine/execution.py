@@ -104,7 +104,9 @@ class Execution:
         while self.loop.within(next_slice):
             yield
         if self.cursor.fork and (effects := self.cursor.fork.again()) is not None:
-            self._reissue(effects)
+            self._reissue("reissued", effects)
+        if self.cursor.retry and (effects := self.cursor.retry.unsent()) is not None:
+            self._reissue("resent", [] if self.done else effects)
 
     def telling(self, texts: list[str]) -> Iterator[None]:
         """Feed the records that others have appended since the last read."""
@@ -124,8 +126,9 @@ class Execution:
         start, late = self.cursor.start, self.lifecycle.late_cancel
         life = {"life": start.life} if start.life else {}
         first = {"what": "start", **life, "workflow": start.workflow, "version": start.version, "typed": True}
+        headers = {"headers": dict(self.cursor.headers)} if self.cursor.headers else {}
         return [
-            {**first, "input": input, "generation": start.generation + 1, "at": at},
+            {**first, "input": input, **headers, "generation": start.generation + 1, "at": at},
             *({"what": "signal", "name": name, "payload": value, "at": at} for name, value in self.signals.unread()),
             *([{**late, "carried": True}] if late else []),
         ]
@@ -148,10 +151,10 @@ class Execution:
         self.commands.check_past("", str(error))
         raise error
 
-    def _reissue(self, effects: list[Effect]) -> None:
-        """Send the commands that a fork took over while they were open."""
+    def _reissue(self, what: str, effects: list[Effect]) -> None:
+        """Send the commands that were open when the run was forked or retried."""
         outbox = self.outbox
-        record = {"what": "reissued", "paths": [effect.path for effect in effects]}
+        record = {"what": what, "paths": [effect.path for effect in effects]}
         effects += stopped(effects, outbox.given_up)
         if self.commands.status:
             effects.append(Effect("status", "status", (self.commands.status.set({}),)))

@@ -62,6 +62,8 @@ class Lifecycle:
         self.sagas: list[OpenSaga] = []
         #: Whether the tasks that the workflow left running have been cancelled.
         self.winding_up = False
+        #: Whether a saga has started a compensation.
+        self.compensated = False
         #: The exception that ended the workflow.
         self.failure: BaseException | None = None
         #: The file and line at which the workflow called `continue_as_new`.

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from operator import itemgetter
 from typing import Any, NamedTuple, Self
 
 from streammesh.runs.engine.input_digest import difference
-from streammesh.runs.engine.journal_records import COMMANDS, OLD_WAY, is_told, named
+from streammesh.runs.engine.journal_records import COMMANDS, OLD_WAY, RETRY_MARK, is_told, named
+from streammesh.runs.engine.retry_history import RetryHistory
 from streammesh.runs.engine.run_fork import ForkHistory
 
 
@@ -53,9 +55,12 @@ class ReplayCursor:
         self.id = id
         self.start = RunStart(id)
         self.fork: ForkHistory | None = None
+        self.retry: RetryHistory | None = None
         #: Set by the caller: how many records earlier executions may have read, and where they rested.
         self.read = 0
         self.rested = RestingPlace()
+        #: Set by the caller, or else taken from the first record.
+        self.headers: Mapping[str, str] = {}
         #: False if the run's ID is unknown. Arguments may contain the ID, so they cannot be compared then.
         self.compares = True
         #: Records read, and notifications delivered to the workflow.
@@ -78,8 +83,11 @@ class ReplayCursor:
             if record["what"] in COMMANDS:
                 self.known[record["path"]] = record
                 self.last_command_after = max(self.last_command_after, record["after"])
+        if self.known.pop(RETRY_MARK, None):
+            self.retry = RetryHistory(records)
         self._expected = deque(sorted(self.known.values(), key=itemgetter("after")))
         self.seen = len(records)
+        self.headers = self.headers or first.get("headers", {})
         life = first.get("life", "")
         seed = first.get("seed", f"{self.id}~{life}" if life else self.id)
         self.start = RunStart(

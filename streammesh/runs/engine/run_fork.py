@@ -20,7 +20,7 @@ from typing import Any
 
 from streammesh.errors import PayloadError, StepNotFound
 from streammesh.runs.engine.input_digest import fingerprint
-from streammesh.runs.engine.journal_records import COMMANDS, is_told
+from streammesh.runs.engine.journal_records import COMMANDS, RETRY_MARK, is_told
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
 
@@ -39,7 +39,7 @@ def taken_over(records: Sequence[Mapping[str, Any]], path: str) -> tuple[list[in
     """
     order: dict[str, tuple[int, int]] = {}
     for index, record in enumerate(records):
-        if record["what"] in COMMANDS:
+        if record["what"] in COMMANDS and record["path"] != RETRY_MARK:
             order.setdefault(record["path"], (record["after"], index))
     if path not in order:
         listed = ", ".join(list(order)[:_MAX_LISTED_PATHS]) or "none"

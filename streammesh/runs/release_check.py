@@ -1,0 +1,55 @@
+"""Replays stored runs against the code that is about to be released."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from streammesh.errors import MeshError, RunNotFound
+from streammesh.runs.replay import replay, replay_every_prefix
+from streammesh.runs.run_store import Journal
+from streammesh.runs.workflow import Workflow
+
+#: Mismatch messages end with the file and line in brackets.
+_LOCATION = re.compile(r"\[([^\[\]]+:\d+[^\[\]]*)\]\Z")
+
+
+class StoredRun(NamedTuple):
+    """A run's journal and, if the run is open, the position where it last became idle."""
+
+    id: str
+    records: list[dict[str, Any]]
+    rested: str
+
+    @property
+    def workflow(self) -> str:
+        """The workflow's name, with its version unless that is 1."""
+        first = self.records[0]
+        return str(first["workflow"] if first["version"] == 1 else f"{first['workflow']}@{first['version']}")
+
+
+async def read_run(journal: Journal, id: str) -> StoredRun:
+    """Read what a replay of the run ``id`` needs. Raises RunNotFound."""
+    head = await journal.head(id)
+    records = await journal.history(id)
+    if not records:
+        raise RunNotFound(f"run {id} has no journal: its retention has ended, or it was deleted")
+    if head.headers:
+        # Earlier releases stored headers only in the run's record.
+        records[0]["headers"] = head.headers
+    return StoredRun(id, records, head.fields.get("rested", "") if records[-1]["what"] != "end" else "")
+
+
+def mismatch(run: StoredRun, workflows: Mapping[str, Workflow], *, prefixes: bool) -> tuple[str, str] | None:
+    """Return the location and description of a run's mismatch with ``workflows``, or None if the run replays."""
+    if run.workflow not in workflows:
+        return run.workflow, "the code no longer has this version of the workflow"
+    try:
+        (replay_every_prefix if prefixes else replay)(
+            workflows[run.workflow], run.records, id=run.id, rested=run.rested
+        )
+    except MeshError as error:
+        found = _LOCATION.search(str(error))
+        return (found[1], str(error)[: found.start()].rstrip()) if found else (run.workflow, str(error))
+    return None

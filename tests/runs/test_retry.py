@@ -1,0 +1,264 @@
+"""A failed run continues under its own ID, and no successful step runs again."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from streammesh import Agent, Mesh, Run, RunHandle, TaskContext
+from streammesh.errors import RunConflict, RunFailed, StepFailed
+from streammesh.inspection.run_history import RunHistory
+from streammesh.testing import assert_replays
+from tests.support.eventually import eventually
+from tests.support.library import reaches
+from tests.support.serving import Serve
+
+pytestmark = pytest.mark.sharded
+
+WAIT = 30
+
+
+class Shop:
+    """An agent whose `work` fails for the values in ``broken``. ``done`` counts the successful calls."""
+
+    def __init__(self, *broken: Any) -> None:
+        self.agent = Agent("shop", slots=32, lease=1.0)
+        self.broken, self.done, self.ids = set(broken), Counter[Any](), dict[Any, set[str]]()
+
+        @self.agent.capability("work", retries=0)
+        async def work(ctx: TaskContext, n: Any) -> Any:
+            self.ids.setdefault(n, set()).add(ctx.id)
+            return await self.local(n)
+
+    async def local(self, n: Any) -> Any:
+        if n in self.broken:
+            raise ValueError(f"{n} is broken")
+        self.done[n] += 1
+        return n
+
+    async def failed(self, mesh: Mesh, serve: Serve, workflow: Callable[..., Any]) -> RunHandle[Any]:
+        self.agent.workflow("flow")(workflow)
+        await serve(self.agent)
+        run = await mesh.start("flow", id="r")
+        with pytest.raises(RunFailed):
+            await run.result(WAIT)
+        return run
+
+    async def retried(self, run: RunHandle[Any]) -> Any:
+        self.broken.clear()
+        assert await run.retry(by="ada") == "ok"
+        result = await run.result(WAIT)
+        assert_replays(self.agent, await run.history(), id=run.id)
+        assert set(self.done.values()) <= {1}
+        return result
+
+
+@pytest.mark.parametrize("limit", [0, 1, 4])
+async def test_a_map_continues_with_its_failed_and_cancelled_steps(mesh: Mesh, serve: Serve, limit: int) -> None:
+    async def flow(run: Run) -> Any:
+        return await run.map("work", [{"n": n} for n in range(12)], limit=limit)
+
+    shop = Shop(2, 3, 7)
+    run = await shop.failed(mesh, serve, flow)
+    assert await shop.retried(run) == list(range(12))
+    assert all(len(ids) == 1 for ids in shop.ids.values())
+    assert await run.retry() == "unchanged succeeded"
+    assert await mesh.store.command("XLEN", mesh.keys.dead("work", mesh.keys.shard_of("r"))) == 0
+    (retry,) = [step for step in (await RunHistory(mesh.store, mesh.keys).read("r")).steps if step.what == "retry"]
+    assert retry.name == "by ada"
+    assert "is broken" in retry.error
+
+
+async def test_steps_of_every_kind_that_succeeded_after_the_failure_are_reused(mesh: Mesh, serve: Serve) -> None:
+    shop = Shop(1, "local 4")
+
+    async def flow(run: Run) -> Any:
+        gate = asyncio.Semaphore(2)
+
+        async def branch(n: int) -> Any:
+            async with gate:
+                await run.call("work", n=n)
+                await run.sleep(0.001)
+                await run.step(shop.local, f"local {n}", at_most_once=n % 2 == 0)
+                await run.step(shop.local, f"{n}" * 20_000)
+                await run.redis(("INCR", run.key("count")))
+                return n
+
+        results = await asyncio.gather(*map(branch, range(6)), return_exceptions=True)
+        if any(isinstance(result, StepFailed) for result in results):
+            raise RuntimeError("some failed")
+        return results, await run.redis(("INCRBY", run.key("count"), 0))
+
+    assert await shop.retried(await shop.failed(mesh, serve, flow)) == [list(range(6)), [6]]
+    await mesh.store.command("DEL", mesh.keys.user("count", mesh.keys.shard_of("r")))
+
+
+async def test_a_handled_failure_stays_and_an_error_handler_gives_way(mesh: Mesh, serve: Serve) -> None:
+    async def flow(run: Run) -> Any:
+        try:
+            paid = await run.call("work", n="card")
+        except StepFailed:
+            paid = await run.call("work", n="invoice")
+        try:
+            await run.call("work", n="ship")
+        except StepFailed:
+            await run.call("work", n="apologize")
+            raise
+        return [paid, await run.call("work", n="thank")]
+
+    shop = Shop("card", "ship")
+    run = await shop.failed(mesh, serve, flow)
+    assert await run.retry() == "ok"
+    with pytest.raises(RunFailed, match="ship is broken"):
+        await run.result(WAIT)
+    assert await shop.retried(run) == ["invoice", "thank"]
+    assert set(shop.done) == {"invoice", "apologize", "ship", "thank"}
+    assert shop.ids["thank"] != shop.ids["apologize"]
+    assert await (await run.fork("work.3", id="f")).result(WAIT) == ["invoice", "thank"]
+
+
+async def test_failed_and_cancelled_children_continue_too(mesh: Mesh, serve: Serve) -> None:
+    shop = Shop("b2")
+
+    @shop.agent.workflow("part")
+    async def part(run: Run, name: str) -> Any:
+        await run.call("work", n=f"{name}1")
+        if name != "c":
+            await run.signal("go")
+        return await run.call("work", n=f"{name}2")
+
+    @shop.agent.workflow("flow")
+    async def flow(run: Run) -> Any:
+        return await asyncio.gather(*(run.child("part", id=name, name=name) for name in "abc"))
+
+    await serve(shop.agent)
+    run = await mesh.start("flow", id="r")
+    await eventually(lambda: {"a1", "b1", "c2"} <= shop.done.keys())
+    await mesh.run("r:b").signal("go")
+    await reaches(run, "failed")
+    shop.broken.clear()
+    assert await run.retry() == "ok"
+    assert (await run.retry()).startswith("unchanged")
+    for id in ("r", "r:a"):
+        for key in (mesh.keys.run(id), mesh.keys.journal(id)):
+            assert await mesh.store.command("PTTL", key) == -1
+    assert {head.id for head in await mesh.runs("open")} >= {"r", "r:a"}
+    assert await mesh.runs("failed") == await mesh.runs("cancelled") == []
+    await mesh.run("r:a").signal("go")
+    assert await run.result(WAIT) == ["a2", "b2", "c2"]
+    assert set(shop.done.values()) == {1}
+
+
+async def test_a_question_that_timed_out_is_asked_again(mesh: Mesh, serve: Serve) -> None:
+    shop, timeout = Shop(), [0.01]
+
+    async def flow(run: Run) -> Any:
+        await run.call("work", n=1)
+        return await run.ask("Ship it?", options=["yes", "no"], timeout=timeout[0])
+
+    run = await shop.failed(mesh, serve, flow)
+    timeout[0] = 3600
+    await run.retry()
+    (question,) = await eventually(mesh.inbox.questions)
+    await mesh.inbox.answer(question.id, "yes")
+    assert (await run.result(WAIT), shop.done) == ("yes", {1: 1})
+
+
+async def test_a_bug_in_the_workflow_is_retried_with_the_fixed_code(mesh: Mesh, serve: Serve) -> None:
+    shop, prices = Shop(), dict[int, int]()
+
+    async def flow(run: Run) -> Any:
+        return prices[await run.call("work", n=1)]
+
+    run = await shop.failed(mesh, serve, flow)
+    prices[1] = 5
+    assert await shop.retried(run) == 5
+
+
+async def test_a_failed_fork_is_retried(mesh: Mesh, serve: Serve) -> None:
+    async def flow(run: Run) -> Any:
+        return await run.map("work", [{"n": n} for n in range(2)])
+
+    shop = Shop(0, 1)
+    fork = await (await shop.failed(mesh, serve, flow)).fork("1:work.0", id="f")
+    await reaches(fork, "failed")
+    assert await shop.retried(fork) == [0, 1]
+
+
+@pytest.mark.parametrize("recorded", [True, False], ids=["this release", "an earlier release"])
+async def test_a_run_whose_compensations_ran_is_refused(mesh: Mesh, serve: Serve, recorded: bool) -> None:
+    async def flow(run: Run) -> None:
+        async with run.saga() as saga:
+            saga.undo("work", n="refund")
+            await run.call("work", n="ship")
+
+    run = await Shop("ship").failed(mesh, serve, flow)
+    if not recorded:
+        await mesh.store.command("HDEL", mesh.keys.run("r"), "ending")
+    before = await run.history()
+    with pytest.raises(RunConflict, match=r"compensations .*streammesh run fork r --from work\.0"):
+        await run.retry()
+    assert await run.history() == before
+
+
+PARALLEL = """
+import asyncio
+from redis.asyncio import Redis
+from streammesh import Agent, Run
+
+agent, redis = Agent("readers", slots=64, lease=1.0), Redis.from_url(URL)
+
+@agent.capability("read", retries=0)
+async def read(n: int) -> int:
+    await redis.hincrby(f"{SPACE}-calls", str(n))
+    while n >= 170 and not await redis.exists(f"{SPACE}-open"):
+        await asyncio.sleep(0.05)
+    if n in (150, 151, 152) and not await redis.exists(f"{SPACE}-fixed"):
+        raise ValueError("rate limited")
+    return n * n
+
+@agent.workflow("digest")
+async def digest(run: Run) -> int:
+    return sum(await run.map("read", [{"n": n} for n in range(200)]))
+
+agent.run(URL, namespace=SPACE)
+"""
+
+
+@pytest.mark.full
+@pytest.mark.leaves_work
+async def test_two_hundred_steps_with_three_failures_survive_a_kill_during_the_retry(
+    mesh: Mesh, redis: Any, namespace: str, script: Callable[..., subprocess.Popen[str]]
+) -> None:
+    async def calls() -> dict[int, int]:
+        return {int(n): int(count) for n, count in (await redis.hgetall(f"{namespace}-calls")).items()}
+
+    async def succeeded() -> set[int]:
+        steps = (await RunHistory(mesh.store, mesh.keys).read("r")).steps
+        return {int(step.path.partition(":")[0]) for step in steps if step.state == "succeeded"}
+
+    async def halfway() -> bool:
+        return await succeeded() == set(range(170))
+
+    first = script(PARALLEL)
+    run = await mesh.start("digest", id="r")
+    await reaches(run, "failed")
+    await redis.set(f"{namespace}-fixed", 1)
+    early, early_calls = await succeeded(), await calls()
+    assert len(early) > 80
+    assert await run.retry() == "ok"
+    await eventually(halfway)
+    first.kill()
+    before = await calls()
+    await redis.set(f"{namespace}-open", 1)
+    script(PARALLEL)
+    assert await run.result(60) == sum(n * n for n in range(200))
+    after = await calls()
+    assert all(after[n] == early_calls[n] == 1 for n in early)
+    assert all(after[n] == before[n] for n in range(170))
+    await redis.delete(*(f"{namespace}-{name}" for name in ("calls", "fixed", "open")))
