@@ -120,10 +120,11 @@ async def serve(url: str, say: Callable[[Any], None], heard: Callable[[], Awaita
         own, total = (sum(times) * 1000 / runs / TURNS for times in zip(*pairs, strict=True))
         tokens = (await mesh.start("answer", llm="tokens")).stream()
         lags = sorted([time.monotonic() - float(item.value) async for item in tokens if isinstance(item, Chunk)])
-        handle = await mesh.start("answer", llm="long")
+        handle = await mesh.start("answer", llm="long", id="long")
         while (await handle.head()).state != "parked":  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-        memory = await mesh.store.command("MEMORY", "USAGE", mesh.keys.journal(handle.id), "SAMPLES", 0) / 1e6
+        keys = await mesh.store.command("KEYS", "*:long")
+        memory = sum([await mesh.store.command("MEMORY", "USAGE", key, "SAMPLES", 0) for key in keys]) / 1e6
         replay = await _cpu(asyncio.gather(handle.signal("wake"), handle.result(120)))
         token = lags[len(lags) // 2] * 1000
         say({"own": own, "added": max(0.0, total - own), "memory": memory, "replay": replay, "token": token})
