@@ -21,7 +21,7 @@ def checkout(tmp_path: Path) -> Path:
     """A copy of what the bootstrap reads, and a `bin` with the tools that it uses but no Python."""
     top = tmp_path / "a checkout"
     (top / "ops").mkdir(parents=True)
-    for name in ("ops/bootstrap", "pyproject.toml"):
+    for name in ("ops/bootstrap", "ops/constraints.txt", "pyproject.toml"):
         shutil.copy(ROOT / name, top / name)
     (tmp_path / "bin").mkdir()
     for tool in TOOLS:
@@ -140,4 +140,6 @@ def ready(checkout: Path, extras: str = "dev") -> None:
 
 
 def stamped(checkout: Path) -> bytes:
-    return (checkout / "pyproject.toml").read_bytes() + (checkout / "ops" / "bootstrap").read_bytes()
+    return b"".join(
+        (checkout / name).read_bytes() for name in ("pyproject.toml", "ops/bootstrap", "ops/constraints.txt")
+    )
