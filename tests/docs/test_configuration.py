@@ -51,7 +51,7 @@ def test_every_url_option_is_listed_and_accepted() -> None:
     code = source("streammesh/store/**/*.py")
     own = {*re.findall(r'without_option\(\w+, "(\w+)"\)', code), *re.findall(r"\bssl_[a-z_]+", code)}
     listed = table("URL options").keys()
-    assert listed == {*own, *topology_url._OF_SENTINELS, "map", "port", "db"}
+    assert listed == {*own, *topology_url._SENTINEL_OPTIONS, "map", "port", "db"}
     assert {"durability", "credential_provider"} <= own
     for _, (example, _) in table("URL formats").items():
         Mesh.connect(example)

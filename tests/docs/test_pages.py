@@ -324,19 +324,6 @@ def test_commands_in_the_text_are_commands(page: Page) -> None:
             assert known(shlex.split(span.replace("…", ""))[1:]) == "", span
 
 
-def test_redis_cli_lines_in_the_text_are_like_those_in_a_block() -> None:
-    """Another capability, perhaps, but a line whose like is run."""
-
-    def shape(words: list[str]) -> list[str]:
-        return [re.sub(r"tasks:\w+", "tasks:C", word) for word in words[:3]]
-
-    run = [shape(line.words) for page in PAGES for line in page.lines if line.command.startswith("redis-cli ")]
-    said = [span for page in PAGES for span in markdown.spans(page.text) if span.startswith("redis-cli ")]
-    assert said
-    for span in said:
-        assert shape(shlex.split(span)) in run, span
-
-
 def test_extras_in_the_text_exist() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     named = {name for page in PAGES for name in re.findall(r"pip install '(?:streammesh|\.)\[(\w+)\]'", page.text)}

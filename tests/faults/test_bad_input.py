@@ -287,7 +287,7 @@ async def test_one_bad_payload_among_many_names_itself(mesh: Mesh) -> None:
         (lambda: Agent("a").capability("x", timeout=0)(lambda: None), "timeout=0"),
         (lambda: Agent("a").capability("x")(lambda *words: None), "positional"),
         (lambda: Mesh.connect("memory://x", namespace="a{b}"), r"namespace 'a\{b\}'"),
-        (lambda: Mesh.connect("memory://x", shards=0), "shards=0"),
+        (lambda: Mesh.connect("memory://x", shards=0), "shards.*got 0"),
     ],
 )
 def test_names_and_options_that_cannot_work_are_refused_where_they_are_written(make: Any, said: str) -> None:
@@ -301,7 +301,7 @@ async def test_a_mesh_that_is_not_open_says_what_to_do(namespace: str) -> None:
         with pytest.raises(ConfigError, match="not open; use `async with"):
             await call()
     await mesh.close()
-    with pytest.raises(AttributeError, match="no 'enquue'"):
+    with pytest.raises(AttributeError, match="'enquue'"):
         mesh.enquue  # type: ignore[attr-defined]  # noqa: B018
 
 

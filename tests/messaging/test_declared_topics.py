@@ -18,7 +18,7 @@ pytestmark = pytest.mark.sharded
 
 
 def shop(name: str, done: list[str]) -> Agent:
-    agent = Agent(name, lease=2.0)
+    agent = Agent(name)
 
     @agent.topic("orders")
     @agent.capability("bill", retries=1)
