@@ -312,7 +312,7 @@ async def test_a_declared_schedule_is_not_taken_from_another_agent(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with working(mesh, service("billing")):
-        with pytest.raises(ConfigError, match="search-job.*billing.*billing-job"):
+        with pytest.raises(ConfigError, match=r"search-job.*billing.*billing-job"):
             await service("search").serve(mesh)
         assert [one.target for one in await mesh.schedules.all()] == ["billing-job"]
         assert [one.name for one in await mesh.agents()] == ["billing"]

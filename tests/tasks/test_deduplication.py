@@ -185,6 +185,7 @@ async def _other_shards(mesh: Mesh, serve: Serve) -> None:
         await (await mesh.start("year", id="a", unique=far)).result()
 
 
+@pytest.mark.parametrize("mesh", [1], indirect=True)  # tasks that are forwarded between shards have no order
 async def test_the_newest_takes_the_place_in_the_line(mesh: Mesh) -> None:
     agent, begun = Agent("market"), list[str]()
     agent.limit("api", concurrency=1)
