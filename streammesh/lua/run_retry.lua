@@ -1,6 +1,6 @@
 #!lua
 -- Atomically reopens a failed run and those of its descendants that the client has chosen (see runs/retry_plan.py).
--- Uses streams, list_updates, journal, limits, chunks
+-- Uses journal, limits, chunks
 -- KEYS 1 prefix of the shard
 -- ARGV 1 operator name  2 token of this request  3 the runs as JSON, the failed run first. Each has: id; the expected
 --      state and journal length; superseded (journal indexes, ascending); read and number (the journal index and number

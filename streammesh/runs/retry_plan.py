@@ -17,13 +17,13 @@ from streammesh.runs.engine.journal_records import COMMANDS, RETRY_MARK, is_told
 
 Record = Mapping[str, Any]
 
-#: The scopes of the workflow's own tasks. An update handler reports its failures to its caller instead.
-_OWN_SCOPE = re.compile(r"[c\d.]*")
+#: The scopes of asyncio tasks. Sections and update handlers have names instead.
+_TASK_SCOPE = re.compile(r"[c\d.]*")
 
 
 @dataclass(frozen=True, slots=True)
 class RetryPlan:
-    """What a retry changes in one journal."""
+    """The changes that a retry makes to one journal."""
 
     #: The paths of the failed steps that run again.
     steps: list[str]
@@ -83,7 +83,10 @@ class _Journal:
     def is_handled(self, index: int, *, by_parents: bool) -> bool:
         """Return whether the workflow continued past a failure: in its task, or also in the tasks above it."""
         scope, number = _scope(self.path(index)), self.number[index]
-        if not _OWN_SCOPE.fullmatch(scope) or self._last.get(scope, -1) >= number:
+        if "update " in scope:
+            return True  # An update handler reports its failure to its caller.
+        # Concurrent tasks share a section, so a later command in it may belong to a sibling.
+        if self._last.get(scope, -1) >= number and (by_parents or _TASK_SCOPE.fullmatch(scope)):
             return True
         while by_parents and scope:
             scope = scope.rpartition(".")[0]
@@ -146,7 +149,7 @@ def _causes(journal: _Journal, failures: list[int], end: Record, ending: Record 
 
 
 def _check_compensations(id: str, journal: _Journal, ending: Record | None, later: set[str] | None) -> None:
-    """Raise RunConflict if compensations have run. ``later`` are the commands after the failed step, if there is one."""
+    """Raise RunConflict if compensations have run. ``later`` are the commands after the failed step, if any."""
     if ending is not None:
         problem = "its compensations have already run" if ending["compensated"] else ""
     elif journal.records[-1].get("error") == "terminated with its parent":

@@ -66,6 +66,7 @@ DONE = {
     "paused": "Paused.",
     "removed": "Deleted.",
     "replayed": "Queued again, with the retry count reset.",
+    "reopened": "Retrying. Successful steps keep their results.",
     "resumed": "Resumed.",
     "signalled": "Signal sent.",
     "skipped": "Skipped. The next task with that key can start.",

@@ -88,7 +88,7 @@ class Runs:
                 self.journal_texts(id[4:]) if isinstance(journal, int) else list(journal),
                 read,
             )
-            for _, entry, id, attempt, _, deaths, journal, read, _ in items
+            for _, entry, id, attempt, _, deaths, journal, read, *_ in items
         ]
 
     def take(self, agent: str = "ann.1", **options: Any) -> Taken:

@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -86,6 +87,7 @@ async def test_steps_of_every_kind_that_succeeded_after_the_failure_are_reused(m
                 await run.sleep(0.001)
                 await run.step(shop.local, f"local {n}", at_most_once=n % 2 == 0)
                 await run.step(shop.local, f"{n}" * 20_000)
+                await run.library_step("adapter", partial(shop.local, f"library {n}"), fingerprint=n)
                 await run.redis(("INCR", run.key("count")))
                 return n
 

@@ -57,8 +57,8 @@ def check_weight(commit: Commit) -> None:
 def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: bool) -> list[Effect]:
     """Return the effects that store what the journal does not show in the run's record.
 
-    That is where and why the run failed, how far it got when it parks or commits effects ``alone``, and whether a step that is
-    ``suspected`` of crashing an agent is still running.
+    That is where and why the run failed, how far it got when it parks or commits effects ``alone``, and whether a step
+    that is ``suspected`` of crashing an agent is still running.
     """
     failure = execution.lifecycle.failure
     notes = []

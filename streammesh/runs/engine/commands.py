@@ -151,8 +151,7 @@ class Commands:
             self.issue("begin" if once else "step", name, fields, None, path)
             return
         retry = cursor.retry
-        if retry and known is None and (record := retry.outcome(path, "step", name, fields, cursor.consumed)):
-            self.outbox.records.append(record)
+        if known is None and self._reuse_step(path, name, fields):
             return
         if once:
             if not self.issue("begin", name, fields, None, path) and not (retry and path in retry.rerun):
@@ -178,9 +177,18 @@ class Commands:
         if path in cursor.known:
             self.issue("step", name, fields, None, path)
             return
+        if self._reuse_step(path, name, fields):
+            return
         start = StepStart(path, name, function, (), {}, frozenset(), cursor.consumed, 0, False, fields, None)
         start.library, start.issued_at = options, self.loop.now
         self.outbox.starts.append(start)
+
+    def _reuse_step(self, path: str, name: str, fields: dict[str, Any]) -> bool:
+        """Record the outcome that a local step had before the run was retried. Return False if it has none."""
+        retry = self.cursor.retry
+        if record := retry and retry.outcome(path, "step", name, fields, self.cursor.consumed):
+            self.outbox.records.append(record)
+        return bool(record)
 
     def child(self, path: str, id: str) -> str:
         """Return the ID of the child started at ``path``. In a fork, it may be a child of the original run."""

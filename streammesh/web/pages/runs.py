@@ -156,6 +156,8 @@ async def act(console: Console, request: Request) -> Response:
             reply, done = await run.pause(by=by), "paused"
         case "resume":
             reply, done = await run.resume(by=by), "resumed"
+        case "retry":
+            reply, done = await run.retry(by=by), "reopened"
         case other:
             raise unknown_action(other)
     return console.done(request, {"ok": done}.get(reply.partition(" ")[0], reply.partition(" ")[0]))
