@@ -21,7 +21,7 @@ from streammesh.web.server import listen, served
 
 IMAGES = Path(__file__).resolve().parents[1] / "docs" / "images"
 #: File name -> path in the console, and height in pixels.
-SHOTS = {"overview": ("/?period=15m", 720), "run": ("/runs/order-1041", 760), "inbox": ("/inbox", 560)}
+SHOTS = {"overview": ("/?period=15m", 720), "run": ("/runs/order-1041", 720), "inbox": ("/inbox", 600)}
 WIDTH_PX = 1200
 
 agent = Agent("shop", lease=2)
@@ -89,9 +89,12 @@ async def take(folder: Path, chromium: str) -> None:
             served(create_app(mesh, token=token), socket),
             async_playwright() as playwright,
         ):
-            await fill(mesh)
             browser = await playwright.chromium.launch(executable_path=chromium)
             page = await browser.new_page(extra_http_headers={"Authorization": f"Bearer {token}"})
+            await fill(mesh)
+            # A backlog, so that the overview has rates and ages.
+            await mesh.enqueue_many(charge_card, [{"euros": 20}] * 600)
+            await asyncio.sleep(2)
             for name, (path, height) in SHOTS.items():
                 await page.set_viewport_size({"width": WIDTH_PX, "height": height})
                 await page.goto(address + path)
