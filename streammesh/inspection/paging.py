@@ -71,7 +71,7 @@ class Query:
             raise InvalidPayload(f"invalid ID prefix {prefix!r:.80}: IDs contain only A-Z a-z 0-9 _ . : ~ / -")
         before = since_text(until, "until") or _END
         if cursor is not None:
-            parts = _CURSOR.fullmatch(cursor) if isinstance(cursor, str) else None
+            parts = _CURSOR.fullmatch(str(cursor))
             if parts is None:
                 raise InvalidPayload(f"invalid cursor {cursor!r:.80}: pass the cursor of the previous page unchanged")
             before = min(before, f"{parts[1]} {parts[2]}")

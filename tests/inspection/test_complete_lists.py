@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from streammesh import Agent, Debounce, Mesh, Page, Run
-from streammesh.errors import InvalidPayload
+from streammesh import Agent, Debounce, Mesh, Page, Reject, Run
+from streammesh.errors import InvalidPayload, RunFailed
 from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.inspection.paging import Query
 from streammesh.inspection.run_listing import WorkflowCounts
@@ -137,6 +137,30 @@ async def test_a_replaced_run_is_listed_once_with_its_new_headers(mesh: Mesh) ->
     assert [(run.id, run.state) for run in await mesh.runs()] == [("one", "queued")]
     assert await mesh.runs(header={"tenant": "x"}) == []
     assert len(await mesh.runs(header={"tenant": "y"})) == 1
+
+
+@pytest.mark.usefixtures("no_scan")
+async def test_a_retried_run_is_listed_as_open_again(mesh: Mesh, serve: Serve) -> None:
+    agent, attempts = Agent("shop"), []
+
+    @agent.capability("reserve")
+    async def reserve() -> None:
+        attempts.append(1)
+        if len(attempts) == 1:
+            raise Reject("no stock")
+
+    @agent.workflow("order")
+    async def order(run: Run) -> None:
+        await run.call("reserve")
+        await run.signal("paid")
+
+    await serve(agent)
+    run = await mesh.start("order", id="one")
+    with pytest.raises(RunFailed):
+        await run.result(30)
+    await run.retry()
+    assert [await all_pages(mesh.runs, state=state) for state in ("open", "failed")] == [["one"], []]
+    assert await mesh.runlist.by_workflow() == [WorkflowCounts("order", 1, 1, 0, 0)]
 
 
 async def test_entries_are_removed_with_their_records(mesh: Mesh) -> None:
