@@ -417,7 +417,7 @@ async def test_a_failed_run_names_the_command_that_does_its_last_step_again(
         await (await mesh.start("refund", order=101, id="r-1")).result(20)
     assert "streammesh run fork r-1 --from charge.0" in (await browser.get("/runs/r-1")).words
     assert 'value="retry"' in browser.page.text
-    assert "Retrying." in (await browser.submit("/runs/r-1", act="retry")).words
+    assert "Retrying." in (await browser.submit("/runs/r-1", act="retry")).text
     assert (await mesh.run("r-1").head()).fields["retries"] == "1"
 
 
