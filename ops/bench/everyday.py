@@ -52,14 +52,18 @@ def _round(tree: Path, size: Size) -> list[tuple[str, str, float]]:
         env = {name: value for name, value in os.environ.items() if not name.startswith("STREAMMESH_")}
         env |= {"PYTHONPATH": str(tree), "STREAMMESH_REDIS_URL": server.url}
         sizes = json.dumps({"tasks": size.everyday_tasks, "turns": size.chat_turns, "steps": size.recorded_steps})
-        agent = subprocess.Popen([sys.executable, script, "agent"], env=env, cwd=server.folder, process_group=0)
+        agents = [
+            subprocess.Popen([sys.executable, script, role], env=env, cwd=server.folder, process_group=0)
+            for role in ("agent", "isolated")
+        ]
         try:
-            client = [sys.executable, script, "client", str(agent.pid), sizes]
+            client = [sys.executable, script, "client", *(str(agent.pid) for agent in agents), sizes]
             report = json.loads(subprocess.check_output(client, env=env, cwd=server.folder))
         finally:
-            with suppress(ProcessLookupError):
-                os.killpg(agent.pid, signal.SIGKILL)
-            agent.wait()
+            for agent in agents:
+                with suppress(ProcessLookupError):
+                    os.killpg(agent.pid, signal.SIGKILL)
+                agent.wait()
     if Path(report["package"]).resolve().parents[1] != tree.resolve():
         raise RuntimeError(f"the workloads imported {report['package']} instead of the package in {tree}")
     return list(report["figures"])

@@ -1,7 +1,7 @@
 """The application and the client of the `everyday` group: default options, plain functions, models, growing state.
 
-`ops.bench.everyday` runs this file as a script, as ``agent`` or as ``client PID SIZES``. The script may run with the
-package of an older commit, so it uses only the released API and imports nothing from `ops`.
+`ops.bench.everyday` runs this file as a script, as ``agent``, ``isolated`` or ``client PID PID SIZES``. It may run
+with the package of an older commit, so it uses only the released API and imports nothing from `ops`.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ from streammesh import Agent, Mesh, Run
 TIMEOUT = 300.0
 
 agent = Agent("everyday")
+# With the default 32 slots, starting the worker processes would take longer than all the workloads.
+isolated = Agent("isolated", slots=4)
 
 
 class Line(BaseModel):
@@ -54,7 +56,7 @@ def def_noop(n: int) -> int:
     return n
 
 
-@agent.capability("process_noop", isolation="process")
+@isolated.capability("process_noop", isolation="process")
 def process_noop(n: int) -> int:
     return n
 
@@ -107,15 +109,19 @@ async def session(run: Run, steps: int) -> None:
 class Client:
     """Runs the workloads, and collects their figures as (name, unit, value)."""
 
-    def __init__(self, url: str, agent_pid: int) -> None:
+    def __init__(self, url: str, agent_pid: int, isolated_pid: int) -> None:
         self.url = url
         self.agent_pid = agent_pid
+        self.isolated_pid = isolated_pid
         self.figures: list[tuple[str, str, float]] = []
 
     def agent_cpu(self) -> float:
-        """Return the agent's CPU seconds, without those of its worker processes."""
-        fields = Path(f"/proc/{self.agent_pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        """Return the CPU seconds of both agents, without those of worker processes. One agent is always idle."""
+        ticks = 0
+        for pid in (self.agent_pid, self.isolated_pid):
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            ticks += int(fields[11]) + int(fields[12])
+        return ticks / os.sysconf("SC_CLK_TCK")
 
     @contextmanager
     def timed(self, name: str, count: int) -> Iterator[None]:
@@ -164,7 +170,7 @@ class Client:
             await self.tasks(mesh, "async no-op", "async_noop", {"n": 1}, tasks)
             await self.tasks(mesh, "def no-op", "def_noop", {"n": 1}, tasks // 2)
             await self.tasks(mesh, "Pydantic order in and out", "echo_order", {"order": order}, tasks // 5)
-            await self.tasks(mesh, "process no-op", "process_noop", {"n": 1}, tasks // 5)
+            await self.tasks(mesh, "process no-op with 4 slots", "process_noop", {"n": 1}, tasks // 5)
             await self.runs(mesh, "one_step", {}, 5)
             with self.timed("one-step workflows", tasks // 20):
                 await self.runs(mesh, "one_step", {}, tasks // 20)
@@ -188,9 +194,11 @@ if __name__ == "__main__":
     logging.disable(logging.WARNING)
     if sys.argv[1] == "agent":
         agent.run()
+    elif sys.argv[1] == "isolated":
+        isolated.run()
     else:
-        sizes = json.loads(sys.argv[3])
-        client = Client(os.environ["STREAMMESH_REDIS_URL"], int(sys.argv[2]))
+        sizes = json.loads(sys.argv[4])
+        client = Client(os.environ["STREAMMESH_REDIS_URL"], int(sys.argv[2]), int(sys.argv[3]))
         asyncio.run(client.measure(**sizes))
         client.enqueue(sizes["tasks"] // 5)
         print(json.dumps({"package": streammesh.__file__, "figures": client.figures}))
