@@ -116,6 +116,16 @@ def test_a_row_is_the_same_object_in_its_table() -> None:
         assert table[3] is row
 
 
+def test_a_copy_of_plain_data_keeps_aliases_cycles_and_key_order() -> None:
+    part = {"text": "hi", 1: None}
+    history: list[Any] = [{"z": [part], "a": part}]
+    history.append(history)
+    (clone,) = given(Tables(), history)
+    assert clone[1] is clone is not history
+    assert clone[0]["z"][0] is clone[0]["a"] is not part
+    assert repr(clone) == repr(history)
+
+
 def test_each_step_has_a_copy_of_its_own_of_what_is_small() -> None:
     tables, rows = Tables(), [{"row": n} for n in range(LARGE_ITEMS // 2)]
     assert given(tables, rows)[0] is not given(tables, rows)[0]

@@ -146,19 +146,20 @@ def _sketch(value: Any, level: int) -> Any:
         or (kind is int and -_MAX_EXACT_INT < value < _MAX_EXACT_INT)
     ):
         return value
-    if isinstance(value, int):
-        return hash(value)
-    if isinstance(value, float):
-        return float(value)
-    if isinstance(value, str):
-        return [len(value), value[:SKETCH_CHARS], value[-SKETCH_CHARS:]]
-    if isinstance(value, bytes | bytearray):
-        return [len(value), crc32(value[:SKETCH_CHARS])]
-    if isinstance(value, date | UUID | Decimal | PurePath):
-        return str(value)
+    if kind is not dict and kind is not list:
+        if isinstance(value, int):
+            return hash(value)
+        if isinstance(value, float):
+            return float(value)
+        if isinstance(value, str):
+            return [len(value), value[:SKETCH_CHARS], value[-SKETCH_CHARS:]]
+        if isinstance(value, bytes | bytearray):
+            return [len(value), crc32(value[:SKETCH_CHARS])]
+        if isinstance(value, date | UUID | Decimal | PurePath):
+            return str(value)
     if level == SKETCH_DEPTH:
         return None
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         return [len(value), *[_sketch(item, level + 1) for item in value[:SKETCH_ITEMS]]]
     if isinstance(value, dict):
         items = value.items() if len(value) <= SKETCH_ITEMS else ()

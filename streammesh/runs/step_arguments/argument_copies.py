@@ -77,6 +77,9 @@ class Ownership(Protocol):
     def outlives(self, value: object) -> bool:
         """Return whether other runs can reach ``value`` too."""
 
+    def container_outlives(self, key: int) -> bool:
+        """Do the same as `outlives` for the list or dict whose ID is ``key``."""
+
     def share(self, value: object) -> bool:
         """Return whether the run can reach ``value`` other than through the step."""
 
@@ -127,6 +130,9 @@ class _RetryOwnership:
     """The ownership between the attempts of a step. Everything is already a copy, except what the first copy kept."""
 
     def outlives(self, value: object) -> bool:
+        return False
+
+    def container_outlives(self, key: int) -> bool:
         return False
 
     def share(self, value: object) -> bool:
@@ -372,6 +378,8 @@ class _Copies:
         kind = type(value)
         if kind in _SCALARS:
             return value
+        if kind is list or (kind is dict and _SCALARS.issuperset(map(type, value))):
+            return self._copy_plain(value, pure)
         known = self._known
         if id(value) in known:
             self._aliased.add(id(value))
@@ -384,14 +392,30 @@ class _Copies:
                 self._tables.keep(value, copies)
             known.update(copies)
             return known[id(value)][1]
-        if (
-            kind in (list, set, dict)
-            and len(value) >= LARGE_ITEMS
-            and (clone := self._tables.flat_copy(value)) is not None
-        ):
+        if kind in (set, dict) and len(value) >= LARGE_ITEMS and (clone := self._tables.flat_copy(value)) is not None:
             known[id(value)] = value, clone
             return clone
         return self._copy_parts(value, pure)
+
+    def _copy_plain(self, value: Any, pure: bool) -> Any:
+        """Copy a list, or a dict with scalar keys. Most arguments consist of these, so this path must stay short."""
+        # Call `id` only once, because each call runs the process's audit hooks.
+        key, known = id(value), self._known
+        if key in known:
+            self._aliased.add(key)
+            return known[key][1]
+        if key in self.kept or self._owners.container_outlives(key):
+            self.kept.add(key)
+            return value
+        if len(value) >= LARGE_ITEMS and (clone := self._tables.flat_copy(value)) is not None:
+            known[key] = value, clone
+            return clone
+        clone = value.copy()
+        known[key] = value, clone
+        for place, item in enumerate(value) if type(value) is list else value.items():
+            if type(item) not in _SCALARS:
+                clone[place] = self._copy(item, pure)
+        return clone
 
     def _copy_parts(self, value: Any, pure: bool) -> Any:
         """Copy a collection, object or function that has no copy yet."""

@@ -167,23 +167,26 @@ class OwnerSearch:
             self._add_module(kind.__module__)
             if any(obj is value for namespace in kind.__mro__[:-1] for obj in [*vars(namespace).values()]):
                 return True
-        if id(value) in self._lasting or _is_container(value):
-            return id(value) in self._lasting or self._is_named(
-                value, MAX_GETTERS if id(value) == self._method_of else 0
-            )
+        key = id(value)
+        if key in self._lasting or _is_container(value):
+            return self.container_outlives(key)
         while self._collections:
             items = gc.get_referents(holder := self._collections.pop())
             self._lasting.update(map(id, items))
             if type(holder) is CACHE:
                 # An unbounded cache keeps its results in a dict.
                 self._collections += [obj for obj in items if type(obj) is dict and len(obj) <= self._max_items]
-        return id(value) in self._lasting or id(value) in self._imported_variables or self._is_named(value, MAX_GETTERS)
+        return key in self._lasting or key in self._imported_variables or self._is_named(key, MAX_GETTERS)
 
-    def _is_named(self, value: object, calls: int) -> bool:
+    def container_outlives(self, key: int) -> bool:
+        """Do the same as `outlives` for the list or dict whose ID is ``key``."""
+        return key in self._lasting or self._is_named(key, MAX_GETTERS if key == self._method_of else 0)
+
+    def _is_named(self, key: int, calls: int) -> bool:
         if calls not in self._named:
             self._named[calls], complete = named_objects(self._codes, self._starts, calls, self._max_items)
             self.inconclusive |= not complete
-        return id(value) in self._named[calls]
+        return key in self._named[calls]
 
     @cached_property
     def _imported_variables(self) -> set[int]:
