@@ -151,7 +151,10 @@ class Arguments:
     def check_classes(self, fields: Mapping[str, Any], who: str) -> None:
         """Raise InvalidPayload if a field would be deserialized as a different class."""
         for name, shape in self.shapes:
-            value, custom_serializer = fields.get(name), any(map(has_serializer, shape.pydantic))
+            value = fields.get(name)
+            if type(value) is shape.model:
+                continue
+            custom_serializer = any(map(has_serializer, shape.pydantic))
             if custom_serializer or shape.unsure or holds_classes(value):
                 try:
                     problem = describe_mismatch(
@@ -321,8 +324,10 @@ def written(
             if (converted := without_numpy(result)) is not result:
                 return codec.encode(converted, what=what)
         return _as_shown(function, result, what, error)
+    if shape is None or type(result) is shape.model:
+        return body
     # The caller reports validation errors when it deserializes the result.
-    if shape is not None and (custom_serializer or shape.unsure or holds_classes(result)):
+    if custom_serializer or shape.unsure or holds_classes(result):
         with suppress(ValueMismatch):
             if problem := describe_mismatch(result, shape.build(codec.decode(body)), custom_serializer, shape.unsure):
                 if strict:

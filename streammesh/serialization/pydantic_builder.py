@@ -21,6 +21,7 @@ _TIME_DEPENDENT = {"'now_op': 'future'": "FutureDatetime or FutureDate", "PathTy
 _SERIALIZERS = ("PlainSerializer", "WrapSerializer", "EncodedStr")
 #: A JSON string that Pydantic would parse as NaN or Infinity.
 _NAN_STRING = re.compile(rb'"\s*[+-]?(?:nan|inf|infinity|[0-9._]+e\+?[0-9]{3,})\s*"', re.IGNORECASE)
+_LARGE_EXPONENT = re.compile(rb'e\+?[0-9]{3,}\s*"')
 
 
 def is_pydantic(kind: Any) -> bool:
@@ -76,7 +77,7 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
         except BaseException as error:
             # Pydantic lets some exceptions from validators propagate unchanged.
             raise ValueMismatch(error_text(error), error) from None
-        if _NAN_STRING.search(text) and _parsed_nan(adapter, built):
+        if _has_nan_string(text) and _parsed_nan(adapter, built):
             raise ValueMismatch("a text in it stands for NaN or an infinity, which no float may be; use null")
         return built
 
@@ -170,6 +171,12 @@ def _table_in(schema: Any) -> Any:
     if type(schema) is dict:
         return schema["cls"] if is_table(schema.get("cls")) else _table_in([*schema.values()])
     return next(filter(None, map(_table_in, schema)), None) if type(schema) in (list, tuple) else None
+
+
+def _has_nan_string(text: bytes) -> bool:
+    """Search for `_NAN_STRING`. That takes almost as long as validation, so rule out most texts first."""
+    lower = text.lower()
+    return bool((b"nan" in lower or b"inf" in lower or _LARGE_EXPONENT.search(lower)) and _NAN_STRING.search(text))
 
 
 def _parsed_nan(adapter: Any, built: Any) -> bool:

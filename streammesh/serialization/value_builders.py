@@ -66,6 +66,7 @@ class Shape:
     - ``pydantic``: nested annotations that Pydantic deserializes.
     - ``unsure``: classes without fields that may not round-trip, because they share a union with another such class or
       have a custom constructor.
+    - ``model``: the annotation, if it is just one Pydantic model. The codec checks that its instances round-trip.
     """
 
     build: Build
@@ -74,6 +75,7 @@ class Shape:
     unresolved: tuple[str, ...] = ()
     pydantic: tuple[Any, ...] = ()
     unsure: frozenset[type] = frozenset()
+    model: type | None = None
 
 
 def shape_of(annotation: Any) -> Shape | None:
@@ -126,7 +128,8 @@ class _ShapeCompiler:
 
     def _by_pydantic(self, annotation: Any) -> Shape:
         self._pydantic.append(annotation)
-        return Shape(by_pydantic(annotation))
+        is_model = isinstance(annotation, type) and hasattr(annotation, "__pydantic_root_model__")
+        return Shape(by_pydantic(annotation), model=annotation if is_model else None)
 
     def _shape(self, annotation: Any) -> Shape | None:
         if annotation in _ANYTHING:

@@ -200,7 +200,7 @@ class Reading(pydantic.BaseModel):
     most: float = float("inf")
 
 
-@pytest.mark.parametrize("text", ["NaN", "nan", "-inf", "+Infinity", " inf ", "1e999"])
+@pytest.mark.parametrize("text", ["NaN", "nan", "-inf", "+Infinity", " inf ", "1e999", "-1.5E+400 "])
 def test_no_text_becomes_a_float_that_is_no_number(text: str) -> None:
     shape = shape_of(Reading)
     assert shape is not None
@@ -491,3 +491,24 @@ def test_sets_of_dataclasses_in_models_have_one_order() -> None:
     grants, wanted = {*map(Grant, names)}, [{"name": name} for name in names]
     assert codec.decode(codec.encode(User(role=Role(grants)))) == {"role": {"grants": wanted}}
     assert codec.decode(codec.encode(pydantic.RootModel[set[Grant]](grants))) == wanted
+
+
+def test_a_result_of_the_declared_model_is_validated_once_and_can_still_be_rejected() -> None:
+    validated = []
+
+    class Stock(pydantic.BaseModel):
+        count: int = pydantic.Field(ge=0)
+
+        def model_post_init(self, _: Any) -> None:
+            validated.append(self.count)
+
+    def count() -> None: ...
+
+    stock = Stock(count=3)
+    validated.clear()
+    assert written(count, stock, strict=True, shape=shape_of(Stock)) == b'{"count":3}'
+    assert validated == [3]
+    # Pydantic does not validate assignments, so a valid instance says nothing about the next one.
+    stock.count = -1
+    with pytest.raises(InvalidPayload, match="could not be read again"):
+        written(count, stock, strict=True, shape=shape_of(Stock))
