@@ -56,6 +56,7 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "votes": votes.measure,
     "limits": limits.measure,
     "pydantic-ai": llm_agents.measure,
+    "openai-agents": partial(llm_agents.measure, framework="openai-agents"),
     "scale": cluster.measure,
     "many": parked_runs.measure,
     "flat": room.flat,

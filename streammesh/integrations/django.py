@@ -261,7 +261,7 @@ def _find_task(payload: Mapping[str, Any], alias: str, queue: str) -> Any:
     module, _, name = path.rpartition(".")
     # A task that was declared for another backend is not in `_declared`. Neither getattr nor isinstance is safe here,
     # because lazy modules and objects import when they are touched.
-    task = _declared.get(path) or getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    task: Any = _declared.get(path) or getattr(sys.modules.get(module), "__dict__", {}).get(name)
     if not issubclass(type(task), base.Task):
         raise LookupError(
             f"{path!r} is not a known task; define it in the tasks.py of an installed application, or add its module "

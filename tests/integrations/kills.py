@@ -1,4 +1,4 @@
-"""Kills the agent of ten runs three times, and checks that no journaled call is repeated."""
+"""Kills the agent of several runs three times, and checks that no journaled call is repeated."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 from streammesh import Mesh
 from tests.support.eventually import eventually
 
-RUNS, TURNS = 10, 12
+TURNS = 12
 CALLS_PER_RUN = 4 * TURNS + 1  # a model call and three tools in each turn, then the answer
 
 
@@ -21,9 +21,9 @@ def record(line: str) -> None:
         log.write(f"{line}\n")
 
 
-async def results_despite_kills(mesh: Mesh, app: str, log: Path) -> list[Any]:
+async def results_despite_kills(mesh: Mesh, app: str, log: Path, runs: int = 10) -> list[Any]:
     """Run the workflow ``count`` of ``app``, which passes each call to `record`."""
-    handles = [await mesh.start("count", id=f"run-{n}") for n in range(RUNS)]
+    handles = [await mesh.start("count", id=f"run-{n}") for n in range(runs)]
     command = [sys.executable, "-m", "streammesh", "-u", mesh.url, "-N", mesh.namespace, "agent", "--app", app]
     log.touch()
 
@@ -45,7 +45,7 @@ async def results_despite_kills(mesh: Mesh, app: str, log: Path) -> list[Any]:
             if life == 4:
                 results = await mesh.results(handles, timeout=120)
             else:
-                enough = life * RUNS * CALLS_PER_RUN // 5
+                enough = life * runs * CALLS_PER_RUN // 5
                 await eventually(lambda enough=enough: len(calls()) >= enough, 120, f"{enough} calls were made")
             agent.kill()
         checkpoints.append((len(calls()), await journaled()))

@@ -285,6 +285,7 @@ async def test_cancelling_the_run_stops_the_agent(kit: Any, sdk: Any, mesh: Mesh
     assert len(provider.requests) == 1
 
 
-async def test_no_journaled_call_is_repeated_after_a_kill(mesh: Mesh, tmp_path: Path) -> None:
-    results = await results_despite_kills(mesh, "tests.integrations.openai_support:agent", tmp_path / "calls")
-    assert results == [str(sum(n * n for n in range(36)))] * 10
+@pytest.mark.parametrize("runs", [3, pytest.param(10, marks=pytest.mark.slow)])
+async def test_no_journaled_call_is_repeated_after_a_kill(mesh: Mesh, tmp_path: Path, runs: int) -> None:
+    results = await results_despite_kills(mesh, "tests.integrations.openai_support:agent", tmp_path / "calls", runs)
+    assert results == [str(sum(n * n for n in range(36)))] * runs
