@@ -158,7 +158,7 @@ def as_tool(capability: Callable[..., Any], **options: Any) -> Tool[Any]:
     ``capability`` is a function declared with ``@agent.capability`` or `remote_capability`. The model sees its name,
     docstring and payload parameters. ``options``, such as ``requires_approval``, are passed to ``Tool``.
     """
-    if not callable(capability) or not hasattr(capability, "with_options"):
+    if not hasattr(capability, "with_options"):
         raise ConfigError(
             f"as_tool takes a function declared with @agent.capability or @remote_capability, got {capability!r:.80}"
         )

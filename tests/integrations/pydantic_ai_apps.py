@@ -1,4 +1,4 @@
-"""Scripted Pydantic AI agents for test_pydantic_ai.py and the processes that it starts. No model here has a provider."""
+"""Scripted Pydantic AI agents for test_pydantic_ai.py and the processes that it starts. No provider is contacted."""
 
 import asyncio
 import itertools

@@ -30,8 +30,8 @@ def open_section(name: str, inline_threads: bool) -> Iterator[None]:
     """Make ``name`` the current section. Raises ConfigError for an invalid name."""
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise ConfigError(
-            f"invalid section name {name!r:.80}: use 1 to 64 characters of A-Z a-z 0-9 . _ - and start with a letter or "
-            "an underscore; 'c' followed only by digits and dots is reserved"
+            f"invalid section name {name!r:.80}: use 1 to 64 characters of A-Z a-z 0-9 . _ - and start with a letter "
+            "or an underscore; 'c' followed only by digits and dots is reserved"
         )
     token = current_section.set(Section(name, inline_threads))
     try:
