@@ -17,6 +17,7 @@ from streammesh.agent.declared_schedule import DeclaredSchedule, check_terms, in
 from streammesh.agent.declared_topic import DeclaredTopic
 from streammesh.agent.process import AgentProcess, check_start
 from streammesh.client.mesh import Mesh
+from streammesh.client.settings import wants_json_logs
 from streammesh.declarations.declaration_checks import check_decorator, check_takes
 from streammesh.declarations.declared import Declaration, declare
 from streammesh.errors import ConfigError
@@ -698,7 +699,7 @@ class Agent:
 
         process = AgentProcess(self.name, self.grace, self.lease, connected, lambda: bool(self._serving), self.stop)
         if not is_set_up(_log):
-            to_stderr("INFO")
+            to_stderr("INFO", as_json=wants_json_logs())
         return process.run()
 
     def describe(self) -> Mapping[str, str]:

@@ -109,7 +109,7 @@ class Session:
         from streammesh.wire.printable import to_stderr
 
         wanted = "DEBUG" if self.verbose > 1 else "INFO" if self.verbose and level != "INFO" else level
-        to_stderr(wanted, form)
+        to_stderr(wanted, form, as_json=os.environ.get("STREAMMESH_LOG_FORMAT") == "json")
 
 
 def _remember(name: str) -> Callable[[click.Context, click.Parameter, Any], None]:

@@ -30,6 +30,8 @@ class Settings:
     tracing: bool = False
     #: Whether to accept a server that may evict keys.
     unsafe: bool = False
+    #: Whether the default log handler prints JSON.
+    json_logs: bool = False
 
     def server(self, url: str | None = None) -> str:
         """Return ``url`` or the configured URL. Raises ConfigError if that needs the disabled embedded server."""
@@ -60,7 +62,16 @@ def from_env(environ: Mapping[str, str] | None = None) -> Settings:
         embedded=environ.get("STREAMMESH_EMBEDDED", "1").strip().lower() not in _FALSE_VALUES,
         unsafe=(environ.get("STREAMMESH_UNSAFE") or "0").strip().lower() not in _FALSE_VALUES,
         tracing=(environ.get("STREAMMESH_TRACING") or "0").strip().lower() not in _FALSE_VALUES,
+        json_logs=environ.get("STREAMMESH_LOG_FORMAT") == "json",
     )
+
+
+def wants_json_logs() -> bool:
+    """Return whether the default log handler prints JSON. Invalid settings are reported when a client connects."""
+    try:
+        return from_env().json_logs
+    except ConfigError:
+        return False
 
 
 def _read_url_file(environ: Mapping[str, str], name: str) -> str:

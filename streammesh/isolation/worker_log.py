@@ -5,8 +5,13 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Mapping
+from functools import cache
 
+from streammesh.client.settings import wants_json_logs
 from streammesh.wire.printable import log_formatter
+
+#: A worker sets up its log for every task.
+_wants_json = cache(wants_json_logs)
 
 
 class _Stderr(logging.StreamHandler):  # type: ignore[type-arg]
@@ -16,7 +21,7 @@ class _Stderr(logging.StreamHandler):  # type: ignore[type-arg]
 def log_as(agent: str, task: str) -> None:
     """Add the agent and task IDs to log records, unless the application has configured logging itself."""
     formatter = log_formatter(
-        f"%(asctime)s %(levelname)s agent={agent} task={task} %(message)s", agent=agent, task=task
+        f"%(asctime)s %(levelname)s agent={agent} task={task} %(message)s", _wants_json(), agent=agent, task=task
     )
     root = logging.getLogger()
     non_propagating = (other for other in [*root.manager.loggerDict.values()] if not getattr(other, "propagate", True))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import signal
 import sys
 import threading
@@ -105,9 +104,9 @@ class JsonLines(OneLine):
 _RECORD_ATTRIBUTES = frozenset((*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"))
 
 
-def log_formatter(form: str, **defaults: str) -> logging.Formatter:
-    """Return the formatter that STREAMMESH_LOG_FORMAT selects: `JsonLines`, or text in the format ``form``."""
-    if os.environ.get("STREAMMESH_LOG_FORMAT") == "json":
+def log_formatter(form: str, as_json: bool, **defaults: str) -> logging.Formatter:
+    """Return a `JsonLines` formatter with ``defaults``, or a text formatter for ``form``."""
+    if as_json:
         return JsonLines(**defaults)
     return OneLine(form, datefmt="%H:%M:%S")
 
@@ -200,10 +199,10 @@ def logger(name: str) -> logging.Logger:
     return found
 
 
-def to_stderr(level: str, form: str = LINE) -> None:
+def to_stderr(level: str, form: str = LINE, *, as_json: bool = False) -> None:
     """Log to stderr at ``level`` and above, unless the application has configured logging."""
     handler = logging.StreamHandler()
-    handler.setFormatter(log_formatter(form))
+    handler.setFormatter(log_formatter(form, as_json))
     root = logging.getLogger()
     if not is_set_up(root):
         root.addHandler(handler)
