@@ -4,6 +4,7 @@
     ops/demo FOLDER              summarize every .md, .txt, .rst, .html and .py file under FOLDER
     ops/demo --topology KIND     run on `sentinel` (a primary and two replicas) or `cluster` (three primaries,
                                  each with a replica), and kill a primary too
+    ops/demo --agents            run the demo with LLM agents instead; see `ops/demo --agents --help`
 
 The `digest` workflow (workers/digest.py) starts a child run for each document. Four agents propose summaries, score
 them and vote. Long documents are auctioned. In each of these phases, the demo sends SIGKILL to an agent that is doing

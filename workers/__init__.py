@@ -11,4 +11,6 @@ Each agent uses only the public API and can run alone, with `python -m workers.r
     digest       digest, digest-document         the workflows that coordinate the other agents
 
 Running a task twice is safe. Results depend only on the payload and on the files under `STREAMMESH_DOCUMENTS`.
+
+`panel` is a separate example, in which three Pydantic AI agents answer a question about the documents and vote.
 """

@@ -1,0 +1,84 @@
+"""The panel example, with its scripted model and a real server."""
+
+import gc
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from pydantic_ai import ModelRetry
+
+from streammesh import Mesh
+from tests.support.eventually import eventually
+from tests.support.serving import Serve
+from workers import panel, scripted_model
+
+# Pydantic AI leaves its streams open when a run parks in the middle of an answer.
+pytestmark = [pytest.mark.full, pytest.mark.filterwarnings("ignore:Unclosed <MemoryObject:ResourceWarning")]
+
+FERRY = "When does the ferry leave?"
+#: Each panelist reads a different one of these, and prefers the one that it has read.
+TIED = {
+    "a.md": "The ferry will leave at dawn.",
+    "b.md": "The ferry will leave when the last of the passengers has come on board.",
+    "c.md": "The ferry will leave at 10:45 from pier 12.",
+}
+
+
+def write(folder: Path, documents: dict[str, str]) -> None:
+    for name, text in documents.items():
+        (folder / name).write_text(f"# Notes\n\n{text}\n")
+
+
+@pytest.fixture(autouse=True)
+def _collect_streams() -> Iterator[None]:
+    """Keeps the warning above out of later tests."""
+    yield
+    gc.collect()
+
+
+@pytest.fixture
+async def _panel(serve: Serve) -> None:
+    await serve(panel.create_agent(scripted_model.MODEL))
+
+
+@pytest.mark.usefixtures("_panel")
+@pytest.mark.parametrize(
+    ("question", "answer"),
+    [
+        (FERRY, "The ferry will leave at dawn. (source: a.md)"),
+        ("What does a ticket cost?", "A ticket for the ferry will cost nine euros. (source: b.md)"),
+        ("Who feeds the giraffes?", scripted_model.NO_ANSWER),
+    ],
+)
+async def test_the_vote_selects_the_answer_from_the_documents(
+    mesh: Mesh, tmp_path: Path, question: str, answer: str
+) -> None:
+    write(tmp_path, {"a.md": TIED["a.md"], "b.md": "A ticket for the ferry will cost nine euros."})
+    (tmp_path / "binary.txt").write_bytes(b"ferry\0")
+    result = await (await mesh.start("panel", question=question)).result(timeout=60)
+    assert (result["answers"][result["winner"]], result["decided_by"]) == (answer, "vote")
+
+
+@pytest.mark.usefixtures("_panel")
+async def test_a_person_breaks_a_tie(mesh: Mesh, tmp_path: Path) -> None:
+    write(tmp_path, TIED)
+    handle = await mesh.start("panel", question=FERRY)
+    [question] = await eventually(lambda: mesh.inbox.questions(to="panel"), what="the tie is in the inbox")
+    assert all(text in question.text for text in TIED.values())
+    await mesh.inbox.answer(question, "precise")
+    result = await handle.result(timeout=60)
+    assert result["votes"] == {name: name for name in panel.STYLES}
+    assert (result["winner"], result["decided_by"]) == ("precise", "person")
+
+
+@pytest.mark.usefixtures("_panel")
+async def test_an_unanswered_tie_has_no_winner(mesh: Mesh, tmp_path: Path) -> None:
+    write(tmp_path, TIED)
+    result = await (await mesh.start("panel", question=FERRY, wait=0.01)).result(timeout=60)
+    assert (result["winner"], len(result["answers"])) == (None, 3)
+
+
+@pytest.mark.parametrize("path", ["missing.md", "../outside.md"])
+def test_the_model_is_told_about_a_bad_path(path: str) -> None:
+    with pytest.raises(ModelRetry, match=path):
+        panel.read_document(path)
