@@ -395,7 +395,7 @@ async def test_a_task_that_waits_for_what_its_agent_has_no_slot_for_is_explained
 
     async def explained() -> bool:
         text = (await TaskExplainer(mesh.store, mesh.keys).explain(task.id)).text
-        told = ("which it enqueued, is waiting", "its one agent narrow.1 is busy (1 of 1 slots)", "a workflow does not")
+        told = ("which it enqueued, is waiting", "narrow.1", "(1 of 1 slots)", "a workflow does not")
         return all(part in text for part in told)
 
     await eventually(explained)

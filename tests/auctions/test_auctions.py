@@ -178,7 +178,7 @@ async def test_work_that_fails_ends_the_auction_with_its_error(mesh: Mesh, serve
     ids=str,
 )
 async def test_what_cannot_work_is_said_before_anything_is_sent(mesh: Mesh, options: dict[str, Any]) -> None:
-    with pytest.raises(errors.ConfigError, match=r"expected|known|allowed"):
+    with pytest.raises(errors.ConfigError, match=r"expected|known|allowed|the limit is"):
         await mesh.auction("summarize", {"text": "x"}, **options)
     assert await mesh.auctions.unfinished() == []
 

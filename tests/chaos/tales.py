@@ -200,9 +200,9 @@ def make_agent(name: str, *, slots: int, lease: float, grace: float, notebook: N
 
     call = LocalSteps._call
 
-    async def noting(self: LocalSteps, start: Any) -> Any:
+    async def noting(self: LocalSteps, start: Any, *rest: Any) -> Any:
         notebook.note(self._id, start.path, self._held.attempt, process)
-        result = await call(self, start)
+        result = await call(self, start, *rest)
         notebook.note(self._id, start.path, self._held.attempt, process, result["token"])
         return result
 

@@ -84,6 +84,7 @@ def mesh(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[M
         # No key may expire during the test.
         for key in keys:
             client.persist(key)
+        keys = [key for key in keys if client.exists(key)]
         agent = cli.ok("agents", "ls", "-q").lines[-1]
         there = {
             "task": "task-1",

@@ -378,7 +378,7 @@ def closes_its_streams() -> str:
 # -- what it leaves behind
 
 
-@deed("ok", says="left behind stdin, stdout or stderr closed; its process ends")
+@deed("ok", says="left behind stdin, stdout or stderr closed; its process exits")
 def closes_files_that_it_has_not_opened() -> str:
     """All but its output and the socket to the agent."""
     for name in os.listdir("/proc/self/fd"):

@@ -75,13 +75,13 @@ def leaves_its_folder() -> str:
     return "ok"
 
 
-@deed("ok", says="left behind RLIMIT_NOFILE changed; its process ends")
+@deed("ok", says="left behind RLIMIT_NOFILE changed; its process exits")
 def leaves_few_files() -> str:
     resource.setrlimit(resource.RLIMIT_NOFILE, (5, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
     return "ok"
 
 
-@deed("ok", says="left behind many open files; its process ends")
+@deed("ok", says="left behind many open files; its process exits")
 def leaves_files_open() -> str:
     for _ in range(resource.getrlimit(resource.RLIMIT_NOFILE)[0]):
         try:
@@ -91,7 +91,7 @@ def leaves_files_open() -> str:
     return "ok"
 
 
-@deed("ok", says="left behind the thread ender; its process ends")
+@deed("ok", says="left behind the thread ender; its process exits")
 def leaves_a_thread_that_ends_the_process() -> str:
     def end() -> None:
         time.sleep(0.3)
@@ -101,7 +101,7 @@ def leaves_a_thread_that_ends_the_process() -> str:
     return "ok"
 
 
-@deed("ok", says="left behind the handler of SIGUSR1 changed, the mask of signals changed; its process ends")
+@deed("ok", says="left behind the handler of SIGUSR1 changed, the mask of signals changed; its process exits")
 def leaves_signals_handled() -> str:
     signal.signal(signal.SIGUSR1, lambda *_: os._exit(9))
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR2})
