@@ -85,7 +85,7 @@ DOORS: dict[str, frozenset[str]] = {
 #: For each adapter in streammesh/integrations: the packages that its extra installs and that it may import.
 ADAPTERS = {
     "pydantic_ai": {"pydantic_ai", "pydantic"},
-    "openai_agents": {"agents", "openai", "pydantic"},
+    "openai_agents": {"agents", "httpx2", "openai", "pydantic"},
     "django": {"django", "django_tasks", "asgiref"},
 }
 

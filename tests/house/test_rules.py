@@ -150,7 +150,8 @@ def test_every_level_and_every_door_is_used() -> None:
         for _, target in rules.imports(tree)
     }
     for package, doors in rules.DOORS.items():
-        used = {module for name, module in imported if name == package}
+        # Adapters have their own list, ADAPTERS.
+        used = {module for name, module in imported if name == package and not module.startswith("integrations.")}
         assert {rules.within(module, doors) for module in used} == doors, package
 
 
