@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -80,26 +82,33 @@ def expected(runs: Runs, filters: dict[str, Any]) -> list[str]:
     return sorted(ids, key=lambda id: (runs[id][3], id), reverse=True)
 
 
-async def page_cost(mesh: Mesh, servers: list[Server], filters: dict[str, Any]) -> tuple[int, int]:
-    """Return the commands, including those inside scripts, and the least microseconds that a first page takes."""
-    costs = []
-    for _ in range(15):
-        for server in servers:
-            ask(server, "CONFIG", "RESETSTAT")
-        await mesh.runs(**filters)
-        stats = "".join(ask(server, "INFO", "commandstats") for server in servers)
-        calls = sum(map(int, re.findall(r":calls=(\d+)", stats)))
-        costs.append((calls, sum(map(int, re.findall(r"evalsha_ro:calls=\d+,usec=(\d+)", stats)))))
-    return min(calls for calls, _ in costs), min(usec for _, usec in costs)
+async def page_cost(mesh: Mesh, servers: list[Server], filters: dict[str, Any]) -> int:
+    """Return the number of commands that a first page takes, including those inside scripts."""
+    # The first call may have to load the script.
+    await mesh.runs(**filters)
+    for server in servers:
+        ask(server, "CONFIG", "RESETSTAT")
+    await mesh.runs(**filters)
+    stats = "".join(ask(server, "INFO", "commandstats") for server in servers)
+    return sum(map(int, re.findall(r":calls=(\d+)", stats)))
 
 
-@pytest.mark.parametrize("topology", ["server", "cluster"])
+@pytest.fixture(params=["server", "cluster"])
+def host(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Server | Cluster]:
+    if request.param == "server":
+        server = request.getfixturevalue("server")
+        yield server
+        server.clear()
+    else:
+        # The shared cluster would fail over if a busy machine stalled a node for a second.
+        with Cluster("valkey", tmp_path / "nodes", replicas=0, timeout=60_000) as cluster:
+            yield cluster
+
+
 async def test_lists_are_exact_and_a_page_costs_the_same(
-    topology: str, request: pytest.FixtureRequest, namespace: str, monkeypatch: pytest.MonkeyPatch
+    host: Server | Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Query, "batches", lambda *_: pytest.fail("the list scanned the records"))
-    host: Server | Cluster = request.getfixturevalue(topology)
-    request.addfinalizer(host.clear)
     servers = [host.owner(slot) for slot in (0, 8000, 16000)] if isinstance(host, Cluster) else [host]
     runs: Runs = {}
     async with Mesh.connect(host.scratch, namespace=namespace, shards=len(servers)) as mesh:
@@ -110,8 +119,6 @@ async def test_lists_are_exact_and_a_page_costs_the_same(
         before = [await page_cost(mesh, servers, filters) for filters in queries]
         await add_runs(mesh, runs, "done", range(10_000, 100_000))
         for filters, small in zip(queries, before, strict=True):
-            large = await page_cost(mesh, servers, filters)
-            print(f"{topology} {filters}: (commands, µs) {small} -> {large}")  # noqa: T201
-            assert large[0] <= 2 * small[0], filters
+            assert 0 < await page_cost(mesh, servers, filters) <= 2 * small, filters
             assert await all_pages(mesh.runs, limit=5000, **filters) == expected(runs, filters), filters
         assert await all_pages(mesh.runs, state="open") == expected(runs, {"state": "open"})
