@@ -52,12 +52,13 @@ def _round(tree: Path, size: Size) -> list[tuple[str, str, float]]:
         env = {name: value for name, value in os.environ.items() if not name.startswith("STREAMMESH_")}
         env |= {"PYTHONPATH": str(tree), "STREAMMESH_REDIS_URL": server.url}
         sizes = json.dumps({"tasks": size.everyday_tasks, "turns": size.chat_turns, "steps": size.recorded_steps})
+        python = [sys.executable, "-P", script]
         agents = [
-            subprocess.Popen([sys.executable, script, role], env=env, cwd=server.folder, process_group=0)
+            subprocess.Popen([*python, role], env=env, cwd=server.folder, process_group=0)
             for role in ("agent", "isolated")
         ]
         try:
-            client = [sys.executable, script, "client", *(str(agent.pid) for agent in agents), sizes]
+            client = [*python, "client", *(str(agent.pid) for agent in agents), sizes]
             report = json.loads(subprocess.check_output(client, env=env, cwd=server.folder))
         finally:
             for agent in agents:

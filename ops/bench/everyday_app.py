@@ -132,7 +132,8 @@ class Client:
 
     async def tasks(self, mesh: Mesh, name: str, capability: str, payload: dict[str, Any], count: int) -> None:
         """Time ``count`` tasks from their enqueueing to the result of the last one."""
-        for handle in await mesh.enqueue_many(capability, [payload] * min(count // 10, 200)):
+        handles: list[Any] = await mesh.enqueue_many(capability, [payload] * min(count // 10, 200))
+        for handle in handles:
             await handle.result(timeout=TIMEOUT)
         with self.timed(name, count):
             handles = await mesh.enqueue_many(capability, [payload] * count)
