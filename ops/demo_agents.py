@@ -201,7 +201,7 @@ class Demo:
         if not self.stdin_open or not select.select([sys.stdin], [], [], 0)[0]:
             return
         # Unbuffered, so that `select` sees any further lines.
-        line = await asyncio.to_thread(sys.stdin.buffer.raw.readline)  # type: ignore[attr-defined]
+        line = await asyncio.to_thread(sys.stdin.buffer.raw.readline)  # type: ignore[union-attr]
         choice = line.decode(errors="replace").strip()
         self.stdin_open = bool(line) and choice not in tie.options
         if choice in tie.options:
