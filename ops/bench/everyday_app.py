@@ -132,11 +132,11 @@ class Client:
 
     async def tasks(self, mesh: Mesh, name: str, capability: str, payload: dict[str, Any], count: int) -> None:
         """Time ``count`` tasks from their enqueueing to the result of the last one."""
-        handles: list[Any] = await mesh.enqueue_many(capability, [payload] * min(count // 10, 200))
-        for handle in handles:
+        warm_up: list[Any] = await mesh.enqueue_many(capability, [payload] * min(count // 10, 200))
+        for handle in warm_up:
             await handle.result(timeout=TIMEOUT)
         with self.timed(name, count):
-            handles = await mesh.enqueue_many(capability, [payload] * count)
+            handles: list[Any] = await mesh.enqueue_many(capability, [payload] * count)
             await handles[-1].result(timeout=TIMEOUT)
         # Tasks finish out of order, and the rest must not overlap with the next workload.
         await asyncio.gather(*(handle.result(timeout=TIMEOUT) for handle in handles[-100:]))
