@@ -531,7 +531,34 @@ def documents_use_the_public_interface_only(root: Path) -> list[str]:
     return broken
 
 
+#: The only packages that may depend on interpreter internals.
+FENCED = ("runtime", "isolation", "runs.step_arguments", "runs.engine.cpython")
+INTERNALS = re.compile(r"ctypes\b|gc\.get_(referents|referrers|objects)\b|_asyncio\b|asyncio(\.\w+)*\._[a-zA-Z]")
+
+
+def interpreter_internals_are_fenced(root: Path) -> list[str]:
+    """Only the fenced packages use ctypes, heap walks or private names of asyncio."""
+    broken = []
+    for module, name, tree in modules(root):
+        if not within(module, FENCED):
+            used = [(node.lineno, ast.unparse(node)) for node in nodes(tree) if isinstance(node, ast.Attribute)]
+            broken += [f"{name}:{line}: {text}" for line, text in [*imports(tree), *used] if INTERNALS.match(text)]
+    return broken
+
+
+def class_names_are_unique(root: Path) -> list[str]:
+    """The synchronous client is exempt: its classes are named after their async twins."""
+    homes: dict[str, list[str]] = {}
+    for module, name, tree in modules(root):
+        for node in tree.body:
+            if isinstance(node, ast.ClassDef) and module not in ("sync.mesh", "sync.handles"):
+                homes.setdefault(node.name, []).append(name)
+    return [f"{cls} is defined in {' and '.join(files)}" for cls, files in homes.items() if len(files) > 1]
+
+
 RULES = (
+    interpreter_internals_are_fenced,
+    class_names_are_unique,
     imports_go_down_only,
     files_import_each_other_in_no_circle,
     pure_parts_know_no_server,

@@ -81,6 +81,12 @@ BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
         ("streammesh/integrations/django.py", "", "from streammesh.store.store import Store\n"),
         ("streammesh/integrations/django.py", "", "run._commands.path('step')\n"),
     ],
+    rules.interpreter_internals_are_fenced: [
+        ("streammesh/tasks/queue.py", "", "import ctypes\n"),
+        ("streammesh/tasks/queue.py", "", "gc.get_objects()\n"),
+        ("streammesh/tasks/queue.py", "", "asyncio.tasks._all_tasks\n"),
+    ],
+    rules.class_names_are_unique: [("streammesh/wire/keys.py", "", "class Tasks: ...\n")],
     rules.files_are_named_for_what_they_hold: [
         ("streammesh/tasks/utils.py", "", ""),
         ("tests/helpers/words.py", "", ""),
