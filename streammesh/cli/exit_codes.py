@@ -45,7 +45,7 @@ class Missing(Ended):
         super().__init__(message, 4)
 
 
-class Refused(Ended):
+class WrongState(Ended):
     """The object's state does not allow the operation."""
 
     def __init__(self, message: str) -> None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from streammesh.cli.exit_codes import Ended, Missing, Refused
+from streammesh.cli.exit_codes import Ended, Missing, WrongState
 from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, fields_argument, payload_of
@@ -227,4 +227,4 @@ async def cancel(mesh: Mesh, out: Output, id: str, by: str) -> None:
     elif verdict == "ok":
         out.line(f"{id} cancelled")
     if verdict.startswith("closed "):
-        raise Refused(f"auction {id} has already finished ({verdict.partition(' ')[2]})")
+        raise WrongState(f"auction {id} has already finished ({verdict.partition(' ')[2]})")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from streammesh.cli.exit_codes import Refused
+from streammesh.cli.exit_codes import WrongState
 from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, command
@@ -69,5 +69,5 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
 async def stop(mesh: Mesh, out: Output, id: str) -> None:
     """Stop a bulk operation, leaving the remaining items unchanged."""
     if not await mesh.bulk.stop(id, by="cli"):
-        raise Refused(f"bulk operation {id} has already finished")
+        raise WrongState(f"bulk operation {id} has already finished")
     out.line(id)

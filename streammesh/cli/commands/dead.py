@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from streammesh.cli.bulk_prompt_and_progress import BULK, confirmed, follow_act
-from streammesh.cli.exit_codes import Missing, Refused
+from streammesh.cli.exit_codes import Missing, WrongState
 from streammesh.cli.list_options import limit_option, since_option, start_of
 from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, command
@@ -232,7 +232,7 @@ async def replay(mesh: Mesh, out: Output, **choice: Any) -> None:
             }
             refused.append(f"{id} ({reasons.get(verdict, 'was removed in the meantime')})")
     if refused:
-        raise Refused(f"not replayed: {', '.join(refused)}")
+        raise WrongState(f"not replayed: {', '.join(refused)}")
     if letters:
         out.note(f"{done} replayed")
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from streammesh.cli.exit_codes import Ended, Refused
+from streammesh.cli.exit_codes import Ended, WrongState
 from streammesh.cli.input_files import read_json_records
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, MOMENT, UNTIL, fields_argument, header_pairs, payload_of
@@ -172,7 +172,7 @@ async def _enqueue_many(mesh: Mesh, out: Output, source: str, id_from: str | Non
     if bad:
         raise Ended(f"not enqueued: {bad_unit} {_ranges(bad)}; fix and resubmit only these", 2)
     if conflicts:
-        raise Refused(f"{conflicts} IDs already exist with a different payload; those tasks were not changed")
+        raise WrongState(f"{conflicts} IDs already exist with a different payload; those tasks were not changed")
     if total:
         await warn_if_unserved(mesh, out, capability, options["delay"] or options["at"])
     else:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from streammesh.cli.exit_codes import Missing, Refused
+from streammesh.cli.exit_codes import Missing, WrongState
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION
 from streammesh.cli.session import Noun, command
@@ -90,11 +90,11 @@ def _warn_unresponsive(out: Output, answers: Sequence[dict[str, Any]]) -> int:
 
 
 def _gossiping(answers: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the replies of agents that gossip. Raises Refused if gossip is off for every agent that replied."""
+    """Return the replies of agents that gossip. Raises WrongState if gossip is off for every agent that replied."""
     active = [reply for reply in answers if reply.get("active")]
     if not active and any("error" not in reply for reply in answers):
         off = ", ".join(reply["agent"] for reply in answers if "error" not in reply)
-        raise Refused(f"gossip is off at {off}: {ENABLE_HINT}")
+        raise WrongState(f"gossip is off at {off}: {ENABLE_HINT}")
     return active
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from streammesh.cli.exit_codes import Ended, Refused
+from streammesh.cli.exit_codes import Ended, WrongState
 from streammesh.cli.output import Output
 from streammesh.cli.session import Session, command
 
@@ -57,7 +57,7 @@ def migrate(session: Session, dry_run: bool, yes: bool) -> None:
             _confirm(namespace)
         left = asyncio.run(converted(plan))
     except AgentsAlive as error:
-        raise Refused(str(error)) from None
+        raise WrongState(str(error)) from None
     _report(out, namespace, "migrated", f"mesh {namespace} was migrated: you can start the new agents", plan)
     if left:
         raise Ended(

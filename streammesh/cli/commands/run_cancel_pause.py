@@ -11,7 +11,7 @@ import click
 
 from streammesh.cli.bulk_prompt_and_progress import confirmed
 from streammesh.cli.commands.runs import run_command as runs
-from streammesh.cli.exit_codes import Refused
+from streammesh.cli.exit_codes import WrongState
 from streammesh.cli.list_options import since_option, start_of, state_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import header_pairs
@@ -116,7 +116,7 @@ async def _apply_to_ids(
     perform: Callable[[RunHandle[Any]], Awaitable[str]],
     ids: tuple[str, ...],
 ) -> None:
-    """Print one line per run. Raise RunNotFound at the first unknown ID, and Refused if any run has finished."""
+    """Print one line per run. Raise RunNotFound at the first unknown ID, and WrongState if any run has finished."""
     refused = []
     for id in ids:
         verdict, _, state = (await perform(mesh.run(id))).partition(" ")
@@ -129,7 +129,7 @@ async def _apply_to_ids(
         if verdict == "unchanged":
             out.note(f"run {id} is {state}: {action.unchanged}")
     if refused:
-        raise Refused("; ".join(refused))
+        raise WrongState("; ".join(refused))
 
 
 async def _matching(
@@ -183,7 +183,7 @@ async def _apply_to_matches(
     if action is CANCEL and halted:
         out.note(f"{halted} of them are paused or stuck and stop only when resumed; `run terminate` ends them now")
     if refused:
-        raise Refused(f"{len(refused)} of {len(found)} runs could not be {action.done}")
+        raise WrongState(f"{len(refused)} of {len(found)} runs could not be {action.done}")
 
 
 @_action_command(CANCEL)

@@ -8,7 +8,7 @@ import click
 
 from streammesh.cli.commands.run_cancel_pause import run_command as runs
 from streammesh.cli.commands.runs import STATES
-from streammesh.cli.exit_codes import Ended, Refused
+from streammesh.cli.exit_codes import Ended, WrongState
 from streammesh.cli.input_files import read_text
 from streammesh.cli.list_options import since_option, state_option
 from streammesh.cli.output import Output
@@ -67,7 +67,7 @@ async def skip(mesh: Mesh, out: Output, id: str, path: str, result: str, by: str
             if state == "failed"
             else f"fork it: streammesh run fork {id} --from {path}"
         )
-        raise Refused(f"run {id} has already finished ({state}); {advice}")
+        raise WrongState(f"run {id} has already finished ({state}); {advice}")
     if not out.json:
         out.line(id)
     state = (await mesh.run(id).head()).state

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from streammesh.cli.exit_codes import Ended, Refused, code_of
+from streammesh.cli.exit_codes import Ended, WrongState, code_of
 from streammesh.cli.list_options import limit_option, search_options, since_option, start_of, state_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, UNTIL, fields_argument, header_pairs, json_of, payload_of
@@ -357,7 +357,7 @@ async def signal(
     if out.json:
         out.object({"id": id, "signal": name, "verdict": verdict})
     if verdict == "closed":
-        raise Refused(f"run {id} has already finished; the signal was not delivered")
+        raise WrongState(f"run {id} has already finished; the signal was not delivered")
     if not out.json:
         out.line(id)
     if verdict == "duplicate":

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from streammesh.cli.bulk_prompt_and_progress import BULK, confirmed, follow_act
-from streammesh.cli.exit_codes import Missing, Refused
+from streammesh.cli.exit_codes import Missing, WrongState
 from streammesh.cli.list_options import limit_option, search_options, since_option, start_of, state_option
 from streammesh.cli.output import Output, milliseconds
 from streammesh.cli.param_types import DURATION, header_pairs
@@ -255,7 +255,7 @@ async def tail(
 
 
 def _report_verdicts(out: Output, ids: tuple[str, ...], replies: list[str], meaning: dict[str, str]) -> None:
-    """Print one line per task. Raise Missing or Refused if the operation failed for any task."""
+    """Print one line per task. Raise Missing or WrongState if the operation failed for any task."""
     missing, refused = [], []
     for id, reply in zip(ids, replies, strict=True):
         verdict, _, detail = reply.partition(" ")
@@ -274,7 +274,7 @@ def _report_verdicts(out: Output, ids: tuple[str, ...], replies: list[str], mean
             f"there is no task {', '.join(missing)}: it was never enqueued in this mesh, or its retention has ended"
         )
     if refused:
-        raise Refused("; ".join(refused))
+        raise WrongState("; ".join(refused))
 
 
 @command(task_command)
