@@ -68,7 +68,7 @@ async def run_agent(
     """
     if current_run() is not run:
         raise ConfigError("run_agent must be called from workflow code; use Runner.run in a task or a step")
-    agent = _Copies().of(agent)
+    agent = _DurableClones().of(agent)
     config = _journaled_config(options.pop("run_config", None))
     if options.get("session") is not None:
         options["session"] = _Session(options["session"])
@@ -255,7 +255,7 @@ class _Session:
 # -- agents, handoffs and tools
 
 
-class _Copies:
+class _DurableClones:
     """Copies each agent once, with journaled models and tools. Handoffs may form cycles."""
 
     def __init__(self) -> None:

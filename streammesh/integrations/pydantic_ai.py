@@ -113,7 +113,7 @@ class MeshDurability(durable_exec.BaseDurabilityCapability[Any]):
         await asyncio.sleep(max(seconds, 0))
 
     def external_event_waiter(self) -> ExternalEventWaiter:
-        return _SignalWaiter()
+        return _EventWaiter()
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
         if (run := current_run()) is None:
@@ -236,7 +236,7 @@ class _Backend(durable_exec.JournalCallableOperationBackend[dict[str, Any]]):
             attempt += 1
 
 
-class _SignalWaiter(ExternalEventWaiter):
+class _EventWaiter(ExternalEventWaiter):
     """Waits for a signal. The resume token is ``<run ID>/<signal name>``."""
 
     async def wait(

@@ -23,7 +23,7 @@ Offer = tuple[str, bool]
 
 
 @dataclass(slots=True)
-class Card:
+class MapCard:
     """The agents with one name. The card for clients has an empty name and no agents."""
 
     name: str
@@ -72,7 +72,7 @@ class Arrow:
 class MeshMap:
     """The cards and arrows, busiest arrow first. `hidden` counts the agent names that did not fit."""
 
-    cards: Sequence[Card] = field(default_factory=list)
+    cards: Sequence[MapCard] = field(default_factory=list)
     arrows: Sequence[Arrow] = field(default_factory=list)
     width: int = 0
     height: int = 0
@@ -90,12 +90,12 @@ def mesh_map(agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic]) -> Mesh
     drawn = [call for call in calls if call.agent in cards and (not call.caller or call.caller in cards)]
     drawn = sorted(drawn, key=lambda call: -calls[call].per_minute)[:MAX_ARROWS]
     if any(not call.caller for call in drawn):
-        cards[""] = Card("")
+        cards[""] = MapCard("")
     left = MARGIN + (CLIENTS_WIDTH + COLUMN_GAP if "" in cards else 0)
     columns = _columns(drawn)
     bottoms = [MARGIN] * COLUMNS
 
-    def place(card: Card, column: int) -> None:
+    def place(card: MapCard, column: int) -> None:
         card.x, card.y = left + column * (CARD_WIDTH + COLUMN_GAP), bottoms[column]
         bottoms[column] += card.height + ROW_GAP
 
@@ -120,13 +120,13 @@ def mesh_map(agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic]) -> Mesh
     return MeshMap(list(cards.values()), arrows, width, max(bottoms) - ROW_GAP + MARGIN, len(by_name) - len(names))
 
 
-def _card(name: str, agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic]) -> Card:
+def _card(name: str, agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic]) -> MapCard:
     offers = sorted({(workflow, True) for agent in agents for workflow in offered_by(agent)})
     offers += sorted({(capability, False) for agent in agents for capability in agent.capabilities})
     used = {(call.target, call.is_run) for call in calls if call.agent == name}
     used |= {(call.workflow, True) for call in calls if call.caller == name}
     shown = sorted(offers, key=lambda offer: offer not in used)[:MAX_ROWS]
-    return Card(name, agents, [offer for offer in offers if offer in shown], len(offers) - len(shown))
+    return MapCard(name, agents, [offer for offer in offers if offer in shown], len(offers) - len(shown))
 
 
 def _columns(calls: Sequence[Call]) -> dict[str, int]:
@@ -149,7 +149,7 @@ def _columns(calls: Sequence[Call]) -> dict[str, int]:
     return columns
 
 
-def _arrow(call: Call, traffic: Traffic, source: Card, target: Card) -> Arrow:
+def _arrow(call: Call, traffic: Traffic, source: MapCard, target: MapCard) -> Arrow:
     y1, y2 = source.port((call.workflow, True)), target.port((call.target, call.is_run))
     if target.x > source.x:
         x1, x2 = source.x + source.width, target.x

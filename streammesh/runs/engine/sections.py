@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from streammesh.errors import ConfigError
 
@@ -26,7 +26,7 @@ current_section: ContextVar[Section | None] = ContextVar("streammesh_section", d
 
 
 @contextmanager
-def open_section(name: str, inline_threads: bool) -> Iterator[None]:
+def open_section(name: Any, inline_threads: bool) -> Iterator[None]:
     """Make ``name`` the current section. Raises ConfigError for an invalid name."""
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise ConfigError(
