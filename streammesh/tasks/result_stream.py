@@ -138,6 +138,10 @@ class Chunks:
                 raise run_not_found(id.removeprefix("run ")) if id.startswith("run ") else task_not_found(id)
             while True:
                 wakeup.clear()
+                if ended.done() and not ended.exception() and await self._results.may_precede_retry(ended.result()):
+                    ended = self._replies.expect(id)
+                    ended.add_done_callback(lambda _: wakeup.set())
+                    state = (await self._results.ask(id)).state
                 finished = ended.done() or not is_open(state)
                 page = await self._pages.put((id, reader.entry))
                 if isinstance(page, Exception):

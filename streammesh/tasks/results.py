@@ -49,7 +49,7 @@ _OPEN = frozenset(
 
 _FAILURE_STATES = frozenset((TaskState.FAILED, TaskState.DEAD))
 _STOP_ERRORS = {"cancelled": TaskCancelled, "expired": TaskExpired}
-_DETAIL_FIELDS = ("reason", "attempt", "error_detail")
+_DETAIL_FIELDS = ("reason", "attempt", "error_detail", "retried")
 #: Dead-letter reasons whose error text starts with an exception class name.
 _EXCEPTION_REASONS = frozenset(("failed", "attempts", "boundary", "unperformable"))
 _STILL_OPEN_HINT = "; it was not cancelled, so you can wait for it again by its ID"
@@ -159,6 +159,11 @@ class Results:
                     answer = await self.ask(id)
                 if answer is None or answer.state in _OPEN:
                     answer = await future
+                    while await self.may_precede_retry(answer):
+                        future = self._replies.expect(id)
+                        if (answer := await self.ask(id)).state not in _OPEN:
+                            break
+                        answer = await future
                 if answer.value is None:
                     answer = await self.ask(id)
         except TimeoutError:
@@ -174,6 +179,12 @@ class Results:
             attempts, detail = whole(details.get("attempt")), details.get("error_detail", "")
             raise _STOP_ERRORS[answer.state](answer.value or answer.state, id=id, attempts=attempts, detail=detail)
         return _outcome(answer)
+
+    async def may_precede_retry(self, pushed: Answer) -> bool:
+        """Return whether a pushed reply may be outdated. Replies stay unread while the client waits for nothing."""
+        if pushed.state not in ("failed", "cancelled") or not pushed.id.startswith("run "):
+            return False
+        return "retried" in await self._read_details(pushed.id)
 
     @staticmethod
     def _timeout_error(id: str, waited: float, explanation: str) -> ResultTimeout:

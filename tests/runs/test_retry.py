@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
-from streammesh import Agent, Mesh, Run, RunHandle, TaskContext
-from streammesh.errors import RunConflict, RunFailed, StepFailed
+from streammesh import Agent, Idle, Mesh, Run, RunHandle, TaskContext
+from streammesh.errors import ResultTimeout, RunConflict, RunFailed, StepFailed
 from streammesh.inspection.run_history import RunHistory
+from streammesh.store.reply_listener import Answer
 from streammesh.testing import assert_replays
 from tests.support.eventually import eventually
 from tests.support.library import reaches
@@ -169,6 +170,77 @@ async def test_a_question_that_timed_out_is_asked_again(mesh: Mesh, serve: Serve
     (question,) = await eventually(mesh.inbox.questions)
     await mesh.inbox.answer(question.id, "yes")
     assert (await run.result(WAIT), shop.done) == ("yes", {1: 1})
+
+
+async def test_a_new_question_at_the_path_of_an_answered_one_can_be_answered(mesh: Mesh, serve: Serve) -> None:
+    shop = Shop(1)
+
+    @shop.agent.workflow("flow")
+    async def flow(run: Run) -> Any:
+        try:
+            await run.call("work", n=1)
+        except StepFailed:
+            await run.ask("Give up?")
+            raise
+        return await run.ask("Ship it?")
+
+    async def answer(text: str) -> None:
+        (question,) = await eventually(mesh.inbox.questions)
+        await mesh.inbox.answer(question.id, text)
+
+    await serve(shop.agent)
+    run = await mesh.start("flow", id="r")
+    await answer("give up")
+    await reaches(run, "failed")
+    shop.broken.clear()
+    await run.retry()
+    await answer("ship")
+    assert await run.result(WAIT) == "ship"
+
+
+async def test_a_pause_in_an_error_handler_does_not_end_a_later_sleep(mesh: Mesh, serve: Serve) -> None:
+    async def flow(run: Run) -> None:
+        try:
+            await run.call("work", n=1)
+        except StepFailed:
+            await run.sleep(0.001)
+            raise
+        await run.sleep(86_400)
+
+    async def sleeps() -> bool:
+        return any(target.startswith("timer") for target in (await run.head()).open.values())
+
+    shop = Shop(1)
+    run = await shop.failed(mesh, serve, flow)
+    shop.broken.clear()
+    await run.retry()
+    await eventually(sleeps)
+    await run.terminate()
+
+
+async def test_waiting_ignores_an_unread_reply_from_before_the_retry(mesh: Mesh, serve: Serve) -> None:
+    async def flow(run: Run) -> Any:
+        await run.call("work", n=1)
+        return await run.signal("go")
+
+    shop = Shop(1)
+    run = await shop.failed(mesh, serve, flow)
+    await run.retry()
+    await reaches(run, "failed")
+    shop.broken.clear()
+    await run.retry()
+    await reaches(run, "parked")
+    # Whether the real reply is still unread depends on timing, so deliver it here.
+    deliver = partial(asyncio.get_running_loop().call_soon, mesh.replies.resolve, Answer("run r", "failed", "old"))
+    deliver()
+    with pytest.raises(ResultTimeout):
+        await run.result(0.2)
+    deliver()
+    chunks = run.stream(idle=0.05)
+    assert isinstance(await anext(chunks, None), Idle)
+    await chunks.aclose()
+    await run.signal("go", 7)
+    assert await run.result(WAIT) == 7
 
 
 async def test_a_bug_in_the_workflow_is_retried_with_the_fixed_code(mesh: Mesh, serve: Serve) -> None:

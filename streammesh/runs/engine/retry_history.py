@@ -88,7 +88,8 @@ class RetryHistory:
 
     def outcome(self, path: str, what: str, name: str, fields: Mapping[str, Any], after: int) -> dict[str, Any] | None:
         """Return a record that gives a new command the outcome of the superseded command that it repeats, or None."""
-        if path not in self._outcomes or not self._repeats(path, what, name, fields):
+        # A timer's record has no duration, so a short pause in an error handler would pass for any later sleep.
+        if what == "timer" or path not in self._outcomes or not self._repeats(path, what, name, fields):
             return None
         record = dict(self._outcomes[path])
         record["what"] = record.pop("was")
