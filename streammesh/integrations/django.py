@@ -8,6 +8,7 @@ It uses ``django.tasks`` on Django 6 and later, and the ``django-tasks`` backpor
 
 from __future__ import annotations
 
+import inspect
 import logging
 import re
 import sys
@@ -261,7 +262,7 @@ def _find_task(payload: Mapping[str, Any], alias: str, queue: str) -> Any:
     module, _, name = path.rpartition(".")
     # A task that was declared for another backend is not in `_declared`. Neither getattr nor isinstance is safe here,
     # because lazy modules and objects import when they are touched.
-    task: Any = _declared.get(path) or getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    task: Any = _declared.get(path) or inspect.getattr_static(sys.modules.get(module), name, None)
     if not issubclass(type(task), base.Task):
         raise LookupError(
             f"{path!r} is not a known task; define it in the tasks.py of an installed application, or add its module "

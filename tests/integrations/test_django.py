@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import signal
 import sqlite3
 import subprocess
@@ -122,6 +123,18 @@ async def test_a_payload_cannot_import_or_call_anything_else(shop: SimpleNamespa
         with pytest.raises(shop.adapter.TaskResultDoesNotExist, match="IMPORTS"):
             await shop.backend.aget_result(task.id)
     assert f"{APP}.never_imported" not in sys.modules
+
+
+def test_a_payload_cannot_load_a_lazy_module(
+    shop: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (source := tmp_path / "lazy.py").write_text("raise AssertionError('imported')")
+    spec: Any = importlib.util.spec_from_file_location("lazy", source)
+    module = importlib.util.module_from_spec(spec)
+    importlib.util.LazyLoader(spec.loader).exec_module(module)
+    monkeypatch.setitem(sys.modules, "lazy", module)
+    with pytest.raises(LookupError, match="is not a known task"):
+        shop.adapter._find_task({"task": "lazy.anything"}, "default", "default")
 
 
 async def test_unknown_results_do_not_exist(shop: SimpleNamespace, mesh: Mesh) -> None:
