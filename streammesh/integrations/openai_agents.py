@@ -136,13 +136,13 @@ def _unsupported(feature: str, fix: str = "call Runner.run in a task instead") -
 # -- steps and their errors
 
 
-async def _step(name: str, function: Callable[[], Awaitable[Any]], fingerprint: Any = None) -> Any:
+async def _step(name: str, function: Callable[[], Awaitable[Any]], fingerprint: Any = None, key: str = "") -> Any:
     run = current_run()
     if run is None:
         # The inner run of Agent.as_tool inherits the wrapped provider, and is already part of a step.
         return await function()
     try:
-        return await run.library_step(name, function, fingerprint=fingerprint, error_data=_dump_error)
+        return await run.library_step(name, function, fingerprint=fingerprint, retry_key=key, error_data=_dump_error)
     except StepFailed as failure:
         if failure.data is None:
             raise
@@ -210,7 +210,10 @@ class _Model(_Proxy):
             # Without exclude_unset, the next request would gain fields such as "status": null.
             return _RESPONSE.dump_python(response, mode="json", exclude_unset=True, by_alias=True, warnings=False)
 
-        return _RESPONSE.validate_python(await _step("model", request))
+        # The SDK passes keywords. The last item is the prompt, or a tool result with the ID of its call.
+        items = kwargs.get("input", args[:2])
+        key = repr((kwargs.get("system_instructions"), len(items), items[:1], items[-1:]))
+        return _RESPONSE.validate_python(await _step("model", request, key=key))
 
 
 @agents.ModelProvider.register
@@ -243,11 +246,10 @@ class _Session:
         for name in ("get_items", "add_items", "pop_item", "clear_session"):
             setattr(self, name, self._journaled(f"session.{name}", getattr(session, name)))
 
-    @staticmethod
-    def _journaled(name: str, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+    def _journaled(self, name: str, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         @functools.wraps(method)  # the SDK inspects the signature
         async def call(*args: Any, **kwargs: Any) -> Any:
-            return await _step(name, lambda: method(*args, **kwargs))
+            return await _step(name, lambda: method(*args, **kwargs), key=repr((self.session_id, args)))
 
         return call
 

@@ -28,7 +28,15 @@ from pydantic_ai.capabilities import HandleDeferredToolCalls, WrapRunHandler
 # This codec is private. A test round-trips every error class through it, so a release that moves it fails that test.
 from pydantic_ai.durable_exec._model_error_codec import decode_model_error, encode_model_error
 from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
-from pydantic_ai.messages import AgentStreamEvent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta, ToolCallPart
+from pydantic_ai.messages import (
+    AgentStreamEvent,
+    ModelResponse,
+    PartDeltaEvent,
+    PartStartEvent,
+    TextPart,
+    TextPartDelta,
+    ToolCallPart,
+)
 from pydantic_ai.models import Model
 from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, ToolDenied
 
@@ -48,6 +56,8 @@ _REBUILT_ERRORS = (
     exceptions.UsageLimitExceeded,
     exceptions.UserError,
 )
+#: The response headers that help with retries and support requests. Others, such as cookies, stay out of the journal.
+_ERROR_HEADER = re.compile(r"retry|rate-?limit|request-?id")
 #: The run of the current step, for emitting tokens.
 _run_of_step: ContextVar[Run | None] = ContextVar("run_of_step", default=None)
 
@@ -209,16 +219,17 @@ class _Backend(durable_exec.JournalCallableOperationBackend[dict[str, Any]]):
             return None
         # Without the toolset in its name, a tool can move to another toolset while runs are open.
         name = re.sub(r"^.*?\.call_tool:", "tool.", name.removeprefix(f"{durability.name}__"))
+        key = _retry_key(cache_key)
         with _section(run, durability.name):
             if isinstance(operation_id, durable_exec.ModelRequestId):
-                return await self._request(run, name, body)
+                return await self._request(run, name, body, key)
             try:
-                return await _step(run, name, body)
+                return await _step(run, name, body, key)
             except StepFailed as failure:
                 _raise_original(failure)
                 raise
 
-    async def _request(self, run: Run, name: str, body: Callable[[], Awaitable[object]]) -> object:
+    async def _request(self, run: Run, name: str, body: Callable[[], Awaitable[object]], key: str) -> object:
         """Make a model request. Each attempt is a separate step, so the run can park between attempts."""
         durability = self._durability
         attempt = 0
@@ -226,7 +237,7 @@ class _Backend(durable_exec.JournalCallableOperationBackend[dict[str, Any]]):
             if durability.permit is not None:
                 await run.call(typing.cast(Any, durability.permit))
             try:
-                return await _step(run, name, body)
+                return await _step(run, name, body, key)
             except StepFailed as failure:
                 data = failure.data or {}
                 if attempt >= durability.retries or not data.get("retryable"):
@@ -268,7 +279,22 @@ def _now() -> datetime:
     return datetime.now(UTC) if run is None else run.now()
 
 
-async def _step(run: Run, name: str, body: Callable[[], Awaitable[object]]) -> object:
+def _retry_key(inputs: tuple[object, ...]) -> str:
+    """Identify an operation by its place in a conversation, using only values that a replay repeats."""
+    ctx = next((item for item in inputs if isinstance(item, RunContext)), None)
+    if ctx is None:
+        return ""
+    # A response keeps its recorded timestamp, so that stands for the whole conversation before it.
+    latest = [
+        message.timestamp.isoformat()
+        if isinstance(message, ModelResponse)
+        else (message.instructions, [getattr(part, "content", None) for part in message.parts])
+        for message in ctx.messages[-2:]
+    ]
+    return repr((ctx.prompt, ctx.tool_call_id, latest))
+
+
+async def _step(run: Run, name: str, body: Callable[[], Awaitable[object]], key: str = "") -> object:
     executed = False
 
     async def execute() -> object:
@@ -279,7 +305,7 @@ async def _step(run: Run, name: str, body: Callable[[], Awaitable[object]]) -> o
 
     # The framework's context variables hold objects of the workflow's event loop, which a step must not touch.
     try:
-        result = await run.library_step(name, execute, error_data=_error_data, inherit_context=False)
+        result = await run.library_step(name, execute, retry_key=key, error_data=_error_data, inherit_context=False)
     except StepFailed:
         durable_exec.record_durable_unit(executed=executed)
         raise
@@ -333,7 +359,10 @@ def _encoded(error: BaseException) -> dict[str, Any] | None:
     if isinstance(error, exceptions.FallbackExceptionGroup):
         return {"message": error.message, "members": [_encoded(member) for member in error.exceptions]}
     if isinstance(error, exceptions.ModelAPIError):
-        return {"model_error": encode_model_error(error)}
+        encoded = encode_model_error(error)
+        if encoded and (state := encoded["state"]) and state.get("headers"):
+            state["headers"] = {name: value for name, value in state["headers"].items() if _ERROR_HEADER.search(name)}
+        return {"model_error": encoded}
     for kind in _REBUILT_ERRORS:
         if isinstance(error, kind):
             return {"class": kind.__name__, "message": error.message}

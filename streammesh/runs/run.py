@@ -15,6 +15,7 @@ Workflows pass error texts on to steps, whose arguments are compared in a replay
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import random
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
@@ -368,6 +369,7 @@ class Run:
         function: Callable[[], Awaitable[Any]],
         *,
         fingerprint: Any = None,
+        retry_key: str = "",
         error_data: Callable[[BaseException], Any] | None = None,
         inherit_context: bool = True,
     ) -> Any:
@@ -377,6 +379,8 @@ class Run:
         workflow reads: a replay would not repeat the change. The step is not retried.
 
         - ``fingerprint``: a JSON value that identifies the call. A replay compares only the name and this value.
+        - ``retry_key``: describes the call's input. `RunHandle.retry` reuses a result from after the failure only if
+          this string is unchanged. A replay ignores it.
         - ``error_data``: converts the function's exception to a JSON value, which becomes ``StepFailed.data``.
         - ``inherit_context``: if False, the function sees none of the workflow's context variables except its span.
 
@@ -386,8 +390,11 @@ class Run:
         name = check_text(name, "the name of a step")
         codec.encode(fingerprint, what="fingerprint")
         options = LibraryStep(error_data, option_checks.switch(inherit_context, "inherit_context"))
+        fields = {} if fingerprint is None else digested(fingerprint)
+        if retry_key:
+            fields["retry_key"] = hashlib.sha256(str(retry_key).encode(errors="surrogatepass")).hexdigest()[:12]
         path = self._commands.path(name[:64])
-        self._commands.library_step(path, name, function, {} if fingerprint is None else digested(fingerprint), options)
+        self._commands.library_step(path, name, function, fields, options)
         return await self._commands.outcome(path)
 
     def section(self, name: str, *, inline_threads: bool = False) -> AbstractContextManager[None]:

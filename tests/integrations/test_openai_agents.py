@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from streammesh import Agent, Mesh, Question, Run
-from streammesh.errors import ConfigError, RunCancelled, RunFailed
+from streammesh import Agent, Mesh, Question, Run, current_run
+from streammesh.errors import ConfigError, RunCancelled, RunFailed, StepFailed
 from streammesh.testing import assert_replays
 from tests.integrations.kills import results_despite_kills
 from tests.support.eventually import eventually
@@ -169,6 +169,44 @@ async def test_the_retry_and_timeout_settings_of_the_sdk_work(kit: Any, sdk: Any
 
     assert await execute(flow) == "done"
     assert len(provider.requests) == 3
+
+
+async def test_a_retried_run_reuses_only_answers_to_the_same_prompt(
+    kit: Any, sdk: Any, mesh: Mesh, serve: Serve
+) -> None:
+    host, effects = Agent("host"), []
+
+    @host.capability("charge", retries=0)
+    async def charge() -> None:
+        if not effects:
+            raise ConnectionError
+
+    def echo(request: dict[str, Any]) -> list[Any]:
+        effects.append(request["input"][0]["content"])
+        return [kit.say(effects[-1])]
+
+    llm, config = sdk.Agent("writer"), kit.Provider(echo).config
+
+    async def say(prompt: str) -> str:
+        return (await kit.run_agent(current_run(), llm, prompt, run_config=config)).final_output
+
+    @host.workflow("ticket")
+    async def ticket(run: Run) -> list[str]:
+        try:
+            await run.call("charge")
+        except StepFailed:
+            await say("audit")
+            await say("apologize")
+            raise
+        return [await say("audit"), await say("confirm")]
+
+    await serve(host)
+    handle = await mesh.start("ticket")
+    with pytest.raises(RunFailed):
+        await handle.result(30)
+    await handle.retry()
+    assert await handle.result(30) == ["audit", "confirm"]
+    assert effects == ["audit", "apologize", "confirm"]
 
 
 async def test_a_session_is_read_and_written_once(kit: Any, sdk: Any, execute: Execute) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Chunk, Mesh, Restarted, Run, TaskContext
-from streammesh.errors import ConfigError, RunFailed
+from streammesh.errors import ConfigError, RunFailed, StepFailed
 from streammesh.testing import assert_replays
 from tests.support.eventually import eventually
 from tests.support.library import reaches
@@ -198,6 +198,54 @@ async def test_a_model_error_keeps_its_class_live_and_in_a_replay(
     await handle.result(30)
     assert caught == [(status, {"reason": "busy"})] * 2
     assert len(requests) == attempts
+
+
+def test_cookies_of_a_model_error_are_not_journaled() -> None:
+    from pydantic_ai.exceptions import ModelHTTPError
+
+    from streammesh.integrations.pydantic_ai import _decoded, _encoded
+
+    encoded = _encoded(ModelHTTPError(429, "scripted", headers={"Set-Cookie": "secret", "Retry-After": "2"}))
+    assert "secret" not in str(encoded)
+    assert _decoded(encoded).headers == {"retry-after": "2"}
+
+
+async def test_a_retried_run_reuses_only_answers_to_the_same_prompt(apps: Any, mesh: Mesh, serve: Serve) -> None:
+    from pydantic_ai import RunContext
+
+    host, effects = Agent("host"), []
+
+    @host.capability("charge", retries=0)
+    async def charge() -> None:
+        if not effects:
+            raise ConnectionError
+
+    async def send(ctx: RunContext[None]) -> str:
+        effects.append(ctx.prompt)
+        return str(ctx.prompt)
+
+    llm = llm_with(apps.scripted([("send", {})]), send)
+
+    async def say(prompt: str) -> str:
+        return (await llm.run(prompt)).output
+
+    @host.workflow("ticket")
+    async def ticket(run: Run) -> list[str]:
+        try:
+            await run.call("charge")
+        except StepFailed:
+            await say("audit")
+            await say("apologize")
+            raise
+        return [await say("audit"), await say("confirm")]
+
+    await serve(host)
+    handle = await mesh.start("ticket")
+    with pytest.raises(RunFailed):
+        await handle.result(30)
+    await handle.retry()
+    assert await handle.result(30) == ["audit", "confirm"]
+    assert effects == ["audit", "apologize", "confirm"]
 
 
 def test_framework_errors_survive_the_journal() -> None:

@@ -75,7 +75,9 @@ class RetryHistory:
 
     def _repeats(self, path: str, what: str, name: str, fields: Mapping[str, Any]) -> bool:
         former = self._commands.get(path)
-        return former is not None and (former["was"], former["name"]) == (what, name) and not difference(former, fields)
+        if former is None or former.get("retry_key") != fields.get("retry_key"):
+            return False
+        return (former["was"], former["name"]) == (what, name) and not difference(former, fields)
 
     def number(self, path: str, what: str, name: str, fields: Mapping[str, Any]) -> int:
         """Return the retry number in the ID of a new task or child.
