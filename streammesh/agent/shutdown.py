@@ -19,7 +19,7 @@ from streammesh.registry.registry import Card
 from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.reply_listener import ended
-from streammesh.store.store import BLOCK
+from streammesh.store.store import LONGEST_READ_S
 from streammesh.wire.error_text import error_text
 
 #: The claim loops of each claimer.
@@ -121,7 +121,7 @@ async def _stop_claiming(claimers: Sequence[Claimer], loops: Loops) -> None:
     for claimer in claimers:
         claimer.slots.draining = True
         claimer.wake()
-    await asyncio.wait(ending, timeout=BLOCK + 1)
+    await asyncio.wait(ending, timeout=LONGEST_READ_S + 1)
     for loop in ending:
         loop.cancel()
     for claimer in claimers:

@@ -23,7 +23,7 @@ from streammesh.messaging.message import Message
 from streammesh.messaging.messages import Messages
 from streammesh.runtime.protected_tasks import background_task, run_to_completion
 from streammesh.store.lenient_replies import list_of
-from streammesh.store.store import BLOCK, Store
+from streammesh.store.store import LONGEST_READ_S, Store
 from streammesh.store.stream_tail import Tail
 from streammesh.wire.error_text import error_text
 from streammesh.wire.keys import Keys
@@ -271,11 +271,11 @@ class Subscription:
             except InvalidPayload as error:
                 await self._done(entry, str(error))
         if not items:
-            await self._wait(newest, min(BLOCK, self._lease / 3))
+            await self._wait(newest, min(LONGEST_READ_S, self._lease / 3))
 
     async def _read(self) -> None:
         """Read the next messages by cursor, without a consumer group."""
-        entries = await self._wait(self._read_cursor, BLOCK)
+        entries = await self._wait(self._read_cursor, LONGEST_READ_S)
         # The tail may have rewound its cursor.
         (self._read_cursor,) = self._tail.cursors.values()
         for _, entry, flat in entries:

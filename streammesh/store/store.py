@@ -44,7 +44,7 @@ PERMISSION_CHECK_INTERVAL_S = 30.0
 #: Pooled connections, divided among the servers. Each server gets at least one.
 POOL_SIZE = 6
 #: The longest blocking read, in seconds. Its connection times out 3 s later.
-BLOCK = 2.0
+LONGEST_READ_S = 2.0
 
 _log = logger("streammesh.store")
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterable
 from itertools import takewhile
 
-from streammesh.store.store import BLOCK, Store
+from streammesh.store.store import LONGEST_READ_S, Store
 
 #: If a failover loses more entries than this, the reader can miss new ones.
 REMEMBERED_IDS = 100
@@ -32,7 +32,7 @@ class Tail:
         self._checked = 0.0
 
     async def next(
-        self, count: int = 100, seconds: float = BLOCK, streams: Iterable[str] | None = None
+        self, count: int = 100, seconds: float = LONGEST_READ_S, streams: Iterable[str] | None = None
     ) -> list[tuple[str, str, list[str]]]:
         """Return up to ``count`` new entries per stream as (stream, ID, flat fields), waiting up to ``seconds``.
 

@@ -22,7 +22,7 @@ from streammesh.agent.claiming.streams import MailStreams, ReadOrder, RunStreams
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
 from streammesh.store.link import ServerLinks
-from streammesh.store.store import BLOCK
+from streammesh.store.store import LONGEST_READ_S
 from streammesh.tasks.record import POISON
 from streammesh.wire.retention import TASK_RETENTION
 
@@ -215,7 +215,7 @@ class ShardClaimer:
         settler.empty[shard] = True
 
     async def _read(self) -> bool:
-        """Block until an entry arrives, BLOCK passes or `wake` is called. Return whether a claim may find work."""
+        """Block until an entry arrives, LONGEST_READ_S passes or `wake` is called. Return whether a claim may find work."""
         streams = self._claimer.lanes.peek(self._shard).streams
         if self.look or self._slots.draining:
             return self.look
@@ -223,7 +223,7 @@ class ShardClaimer:
             # This batch claimer's only capability is paused. Resuming it wakes the loop.
             self._slots.changed.clear()
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._slots.changed.wait(), BLOCK)
+                await asyncio.wait_for(self._slots.changed.wait(), LONGEST_READ_S)
             return self.look
         try:
             entries = await self.reader.read(self, streams, lambda: not (self.look or self._slots.draining))

@@ -15,7 +15,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
 from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.reply_listener import ended
-from streammesh.store.store import BLOCK
+from streammesh.store.store import LONGEST_READ_S
 from streammesh.wire.keys import GROUP
 
 #: How long a read waits for loops that are still processing the last one. Interrupting a read costs two more calls.
@@ -58,7 +58,7 @@ class ShardReader:
     async def read(self, owner: object, streams: Sequence[str], wants: Callable[[], bool]) -> list[tuple[str, str]]:
         """Return at most one new (stream, entry) per stream. Raises MeshError.
 
-        The result is empty after BLOCK seconds, or once ``wants()`` is false.
+        The result is empty after LONGEST_READ_S seconds, or once ``wants()`` is false.
         """
         waiter = _Waiter(owner, streams, wants)
         self._waiting.append(waiter)
@@ -108,10 +108,10 @@ class ShardReader:
             self._end.set()
 
     async def _read(self, streams: Sequence[str]) -> None:
-        block = BLOCK if self._store.can_unblock else SHORT_BLOCK_S
+        block = LONGEST_READ_S if self._store.can_unblock else SHORT_BLOCK_S
         command = ["XREADGROUP", "GROUP", GROUP, self._me, "COUNT", 1, "BLOCK", int(block * 1000), "STREAMS"]
         reply = await self._store.command(
-            *command, *streams, *([">"] * len(streams)), link=self.link, timeout=BLOCK + 3
+            *command, *streams, *([">"] * len(streams)), link=self.link, timeout=LONGEST_READ_S + 3
         )
         for stream, entries in reply or ():
             for waiter in self._served or ():

@@ -14,7 +14,7 @@ from streammesh.registry.membership_events import Membership
 from streammesh.runtime.guarded_call import in_own_task
 from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.serialization import codec
-from streammesh.store.store import BLOCK
+from streammesh.store.store import LONGEST_READ_S
 from streammesh.store.stream_tail import Tail
 
 #: The prefix of the highest possible stream entry IDs. A stream that reaches them has exhausted its IDs.
@@ -74,7 +74,7 @@ class FeedReader:
             if time.monotonic() >= recheck_at:
                 readable, recheck_at = await self._readable_streams(names)
             if not readable:
-                await asyncio.sleep(BLOCK)
+                await asyncio.sleep(LONGEST_READ_S)
                 continue
             tail.cursors.update(zip(names, cursors, strict=True))
             try:
