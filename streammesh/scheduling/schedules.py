@@ -260,14 +260,14 @@ class Schedules:
             datetime.fromtimestamp(at / 1000, UTC).astimezone(zone) for at in islice(record.rhythm.after(since), count)
         ]
 
-    async def act(self, name: str, action: str, by: str) -> str:
+    async def act(self, name: str, verb: str, by: str) -> str:
         """Pause or resume a schedule. Returns 'ok' or 'unchanged <state>'. Raises ScheduleNotFound."""
         while True:
             now, record = await self.read(name)
-            first = record.rhythm.first_after(now) if action == "resume" else None
+            first = record.rhythm.first_after(now) if verb == "resume" else None
             args = [
                 name,
-                action,
+                verb,
                 by,
                 record.fields.get("revision", ""),
                 *_occurrence_args(name, first, _jitter(record)),
