@@ -215,7 +215,7 @@ class ShardClaimer:
         settler.empty[shard] = True
 
     async def _read(self) -> bool:
-        """Block until an entry arrives, LONGEST_READ_S passes or `wake` is called. Return whether a claim may find work."""
+        """Block until an entry arrives, the read times out or `wake` is called. Return whether work may be waiting."""
         streams = self._claimer.lanes.peek(self._shard).streams
         if self.look or self._slots.draining:
             return self.look
