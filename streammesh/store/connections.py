@@ -102,11 +102,37 @@ class _ThreadResolver:
         return {**arguments, "host": self._address}
 
 
-class _TCPConnection(_ThreadResolver, aconn.Connection):
+class _Handshake:
+    """Authenticates and names a new async connection.
+
+    redis-py's ``client_name`` fails on a server without CLIENT, and its ``redis_connect_func`` warns on Python 3.14.
+    """
+
+    def __init__(self, name: str, credentials: Credentials | None, **options: Any) -> None:
+        super().__init__(**options)
+        self._name, self._credentials = name, credentials
+
+    async def on_connect_check_health(self: Any, check_health: bool = True) -> None:
+        if self._credentials is not None:
+            _set_auth(self, await in_own_thread(partial(self._credentials.fetch, CALL_TIMEOUT - 1)))
+        await super().on_connect_check_health(check_health=False)  # type: ignore[misc]
+        await self.send_command("CLIENT", "SETNAME", self._name, check_health=False)
+        try:
+            await self.read_response()
+        except ResponseError as error:
+            if is_transient(error):
+                raise
+
+
+class _UnixConnection(_Handshake, aconn.UnixDomainSocketConnection):
+    """A ``unix://`` connection."""
+
+
+class _TCPConnection(_Handshake, _ThreadResolver, aconn.Connection):
     """A ``redis://`` connection."""
 
 
-class _TLSConnection(_ThreadResolver, aconn.SSLConnection):
+class _TLSConnection(_Handshake, _ThreadResolver, aconn.SSLConnection):
     """A ``rediss://`` connection."""
 
     async def disconnect(self, nowait: bool = False, *args: Any, **more: Any) -> None:
@@ -173,14 +199,13 @@ class _Sockets:
             return {}
         return {name: value for name, value in parsed.items() if name in ("username", "password")}
 
-    def _options(self, parsed: dict[str, Any], default: Any, retry: Any, handshake: Callable[[Any], Any]) -> Any:
+    def _options(self, parsed: dict[str, Any], default: Any, retry: Any) -> Any:
         options = dict(parsed) | self._credentials_from_file()
         kind = options.pop("connection_class", default)
         options.update(
             protocol=2,
             decode_responses=True,
             encoding_errors="surrogateescape",
-            redis_connect_func=handshake,
             # Saves the round trip of CLIENT SETINFO.
             driver_info=None,
             retry=retry,
@@ -191,29 +216,17 @@ class _Sockets:
         return kind, options
 
     def asynchronous(self, name: str, to: Address | None = None) -> Any:
-        kind, options = self._options(
-            self._async, _TCPConnection, AsyncRetry(NoBackoff(), 0), partial(self._handshake, name)
-        )
-        return (_TLSConnection if kind is aconn.SSLConnection else kind)(**options | _address_options(to))
+        kind, options = self._options(self._async, _TCPConnection, AsyncRetry(NoBackoff(), 0))
+        kind = {aconn.SSLConnection: _TLSConnection, aconn.UnixDomainSocketConnection: _UnixConnection}.get(kind, kind)
+        return kind(name, self.credentials, **options | _address_options(to))
 
     def synchronous(self, name: str, to: Address | None = None, timeout: float = CALL_TIMEOUT) -> Any:
-        handshake = partial(self._handshake_sync, name, timeout)
-        kind, options = self._options(self._sync, sconn.Connection, SyncRetry(NoBackoff(), 0), handshake)
+        kind, options = self._options(self._sync, sconn.Connection, SyncRetry(NoBackoff(), 0))
+        options["redis_connect_func"] = partial(self._handshake_sync, name, timeout)
         return kind(**options | _address_options(to) | {"socket_timeout": timeout, "socket_connect_timeout": timeout})
 
-    async def _handshake(self, name: str, connection: Any) -> None:
-        """Authenticate and name a new connection. redis-py's ``client_name`` would fail on a server without CLIENT."""
-        if self.credentials is not None:
-            _set_auth(connection, await in_own_thread(partial(self.credentials.fetch, CALL_TIMEOUT - 1)))
-        await connection.on_connect_check_health(check_health=False)
-        await connection.send_command("CLIENT", "SETNAME", name, check_health=False)
-        try:
-            await connection.read_response()
-        except ResponseError as error:
-            if is_transient(error):
-                raise
-
     def _handshake_sync(self, name: str, timeout: float, connection: Any) -> None:
+        """Do the same as `_Handshake` on a blocking connection."""
         if self.credentials is not None:
             _set_auth(connection, self.credentials.fetch(timeout))
         connection.on_connect_check_health(check_health=False)
