@@ -27,7 +27,7 @@ def batches(
     id_count, payload_count, sent, valid = length(ids), length(payloads), 0, 0
     if id_count is not None and payload_count is not None and id_count != payload_count:
         raise InvalidPayload(
-            f"got {id_count} IDs for {payload_count} payloads; pass one ID per payload. Nothing was enqueued"
+            f"got {id_count} IDs for {payload_count} payloads; ids= needs one per payload. Nothing was enqueued"
         )
     while True:
         batch: list[tuple[str, bytes] | MeshError] = []
