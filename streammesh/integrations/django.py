@@ -45,7 +45,7 @@ else:
 
 __all__ = ["Backend", "create_agent"]
 
-_log = logging.getLogger("streammesh.django")
+_log = logging.getLogger("streammesh.agent")
 _OPTIONS = ("URL", "NAMESPACE", "RETRIES", "RETENTION", "IMPORTS")
 _STATUSES = {
     TaskState.QUEUED: "READY",
