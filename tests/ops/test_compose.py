@@ -97,7 +97,7 @@ def test_there_is_one_service_for_each_agent_in_workers(agents: dict[str, dict[s
         path.stem
         for path in (ROOT / "workers").glob("*.py")
         if re.search(r"@agent\.(capability|workflow)\(", path.read_text())
-    }
+    } - {"panel"}  # an example for `ops/demo --agents`, which needs an extra that the image lacks
     assert {option(service, "--app") for service in agents.values()} == {f"workers.{name}:agent" for name in in_workers}
     assert set(agents) == in_workers
 

@@ -59,6 +59,7 @@ HANDLES: dict[tuple[type, str], tuple[tuple[Any, ...], dict[str, Any]]] = {
     (RunHandle, "terminate"): ((), {"by": "me"}),
     (RunHandle, "pause"): ((), {"by": "me"}),
     (RunHandle, "resume"): ((), {"by": "me"}),
+    (RunHandle, "retry"): ((), {"by": "me"}),
     (RunHandle, "skip"): (("x.0", 1), {"by": "me"}),
     (RunHandle, "fork"): (("x.0",), {"id": "r-2", "input": {"a": 1}}),
     (Schedule, "pause"): ((), {"by": "me"}),
