@@ -10,6 +10,8 @@ from streammesh.errors import InvalidPayload, PayloadTooLarge
 from streammesh.gossip.protocol import Frame, Gossip
 from tests.gossip.network import Network
 
+pytestmark = pytest.mark.full
+
 SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 100))]
 
 

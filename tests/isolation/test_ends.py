@@ -15,6 +15,8 @@ import pytest
 from streammesh import sync
 from tests.isolation.conftest import ROOT
 
+pytestmark = pytest.mark.full
+
 SCRIPT = """
 import atexit, logging, sys, threading, time
 from streammesh import Agent, TaskContext

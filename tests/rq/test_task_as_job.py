@@ -26,6 +26,8 @@ from tests.support.eventually import eventually, eventually_sync
 from tests.support.servers import Server
 from tests.support.serving import serving
 
+pytestmark = pytest.mark.full
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 Workers = Callable[..., subprocess.Popen[bytes]]
 

@@ -11,6 +11,8 @@ import pytest
 from streammesh import Mesh
 from tests.conftest import ended
 
+pytestmark = pytest.mark.full
+
 SCRIPT = """
 import anyio, asyncio, sys, time, uvloop
 from streammesh import Agent, Mesh

@@ -20,6 +20,8 @@ from tests.conftest import PATIENCE, ended
 from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually, eventually_sync
 
+pytestmark = pytest.mark.full
+
 # -- forks
 
 FORK = """

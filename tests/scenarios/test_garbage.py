@@ -19,6 +19,8 @@ from redis.asyncio import Redis
 from streammesh import Agent, Mesh, Message, Run, TaskContext
 from tests.support.eventually import eventually
 
+pytestmark = pytest.mark.full
+
 LAST = "18446744073709551615-18446744073709551615"
 BYTES = b"\xff\xfe"
 MEMBERS: tuple[Any, ...] = (
