@@ -152,6 +152,8 @@ def test_a_workflow_that_is_ended_while_the_collector_is_at_work_leaves_nothing_
     journal = World(Shape("makes", makes_much)).journal
     unseen: list[Any] = []
     monkeypatch.setattr(sys, "unraisablehook", unseen.append)
+    # Garbage from earlier tests can release the GIL in a finalizer. An interrupt sent then is dropped by design.
+    gc.collect()
     with watched():
         for _ in range(10):
             with pytest.raises(WorkflowRunaway, match="blocked the event loop"):
