@@ -178,6 +178,7 @@ class Attempt:
         """Flush what the handler emitted and spent, and hold the slot while its abandoned thread runs."""
         if context.emitted:
             await self._services.chunks.finish(context)
+        await self._services.flush_progress(self._claim.id)
         if context.spent:
             await self._record_tokens(context.spent)
         if call.abandoned is not None and not call.abandoned.done():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import Any
@@ -39,6 +39,7 @@ class AttemptServices:
     around: Around
     threads: Executor
     report_progress: Callable[[TaskContext, Any], None]
+    flush_progress: Callable[[str], Awaitable[None]]
     chunks: ChunkWriter
     loop: asyncio.AbstractEventLoop
     #: None on a mesh with one shard.

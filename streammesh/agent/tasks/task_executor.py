@@ -64,7 +64,7 @@ class TaskExecutor:
         self.horses = RqWorkers(mesh, me, self._slots.count)
         self._progress: dict[str, tuple[TaskContext, Any]] = {}
         self._reporting: set[str] = set()
-        self._reports: set[asyncio.Task[None]] = set()
+        self._reports: dict[asyncio.Task[None], str] = {}
         self._chunks = ChunkWriter(mesh, me)
         self._forwarded = ForwardedTasks(mesh, wakeup) if mesh.keys.shards > 1 else None
         hooks, tracing = around.thread_hooks, mesh.spans is not None
@@ -87,6 +87,7 @@ class TaskExecutor:
             around=around,
             threads=self._threads,
             report_progress=self._report,
+            flush_progress=self._flush_progress,
             chunks=self._chunks,
             loop=asyncio.get_running_loop(),
             forwarded=self._forwarded,
@@ -113,8 +114,15 @@ class TaskExecutor:
         self._progress[context.id] = (context, value)
         if fresh and context.id not in self._reporting:
             report = unlisted(self._write_progress(context.id))
-            self._reports.add(report)
-            report.add_done_callback(self._reports.discard)
+            self._reports[report] = context.id
+            report.add_done_callback(self._reports.pop)
+
+    async def _flush_progress(self, id: str) -> None:
+        """Wait briefly for the task's progress writes, because Redis ignores them once the task has settled."""
+        if id in self._progress or id in self._reporting:
+            writes = [report for report, task_id in self._reports.items() if task_id == id]
+            if writes:
+                await asyncio.wait(writes, timeout=1.0)
 
     async def _write_progress(self, id: str) -> None:
         self._reporting.add(id)
