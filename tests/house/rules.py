@@ -104,7 +104,8 @@ def sources(root: Path, *folders: str, suffix: str = ".py") -> Iterator[tuple[Pa
     """Every source file under these folders with its path inside the checkout."""
     for folder in folders:
         for path in sorted((root / folder).rglob(f"*{suffix}")):
-            yield path, path.relative_to(root).as_posix()
+            if "node_modules" not in path.parts:
+                yield path, path.relative_to(root).as_posix()
 
 
 def module_of(name: str) -> str:
