@@ -6,6 +6,7 @@ import argparse
 import dataclasses
 import json
 import platform
+import shutil
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -26,6 +27,7 @@ from ops.bench import (
     llm_agents,
     machine,
     parked_runs,
+    peers,
     room,
     runs,
     streams,
@@ -50,6 +52,7 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "parked": runs.parked,
     "timers": runs.timers,
     "takeover": runs.takeover,
+    "peers": peers.measure,
     "dbos": beside.measure,
     "streams": streams.measure,
     "auctions": auctions.measure,
@@ -87,6 +90,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--against", default="", metavar="COMMIT", help="measure the everyday group on this commit too, and show ratios"
     )
+    parser.add_argument(
+        "--install-peers", metavar="PYTHON", help="first install the peers group's task queues with this interpreter"
+    )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there as well")
     parser.add_argument("--slow", action="store_true", help=f"with the slow groups: {', '.join(sorted(SLOW))}")
     parser.add_argument(
@@ -105,6 +111,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("--against applies only to the everyday group; add `everyday` to the groups")
     if chosen.against and not everyday.has_commit(chosen.against):
         parser.error(f"--against {chosen.against!r} is not a commit of this repository; see `git log`")
+    if chosen.install_peers and not shutil.which(chosen.install_peers):
+        parser.error(f"--install-peers {chosen.install_peers!r} is not a program; give a Python interpreter")
     groups = GROUPS | {"everyday": partial(everyday.measure, against=chosen.against)}
     setup = machine.describe()
     began = time.monotonic()
@@ -112,6 +120,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     def say(line: str) -> None:
         print(f"{time.monotonic() - began:7.1f} s  {line}", file=sys.stderr, flush=True)
 
+    if chosen.install_peers:
+        peers.install(chosen.install_peers, say)
     figures, spins = {}, []
     for name in names:
         spins.append(spin())

@@ -10,6 +10,7 @@ import pytest
 from ops.bench.__main__ import GROUPS, main
 from ops.bench.everyday import has_commit
 from ops.bench.figures import Figure, as_json, table
+from ops.bench.peers import PEERS
 from ops.bench.workload_size import TINY
 
 #: The groups that are tried each time; the others with --slow.
@@ -23,6 +24,8 @@ FIRST = frozenset(("throughput", "latency", "runs"))
 def test_every_group_runs_on_real_processes_and_loses_nothing(group: str) -> None:
     if group == "dbos":
         pytest.importorskip("dbos", reason="DBOS is not installed: then the group says so, and has no figures")
+    if group == "peers" and not any(peer.python.exists() for peer in PEERS):
+        pytest.skip("no peer is installed; see `ops/bench/run --help`")
     figures = GROUPS[group](TINY, lambda line: None)
     assert figures
     for figure in figures:
@@ -62,6 +65,14 @@ def test_what_is_not_installed_is_left_out_and_said(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("ops.bench.beside.find_spec", lambda name: None)
     assert GROUPS["dbos"](TINY, said.append) == []
     assert "pip install '/path/to/streammesh[bench]'" in said[0]
+
+
+def test_missing_peers_are_named_with_the_command_that_installs_them(monkeypatch, tmp_path):
+    said = []
+    monkeypatch.setattr("ops.bench.peers.ENVIRONMENTS", tmp_path)
+    assert GROUPS["peers"](TINY, said.append) == []
+    assert "chasquimq, ardiq, celery" in said[0]
+    assert "--install-peers" in said[0]
 
 
 def test_a_ratio_is_the_median_of_the_rounds_own_ratios() -> None:
