@@ -126,8 +126,10 @@ def test_a_folder_is_digested_while_a_container_is_killed_and_down_drains(projec
     assert "NOAUTH" in docker("exec", server, "valkey-cli", "ping")
     ask = "REDISCLI_AUTH=$(cat /run/streammesh/password) valkey-cli --user streammesh"
     assert "NOPERM" in docker("exec", server, "sh", "-c", f"{ask} flushall")
-    reach = "import socket; socket.create_connection(('1.1.1.1', 53), 3)"
-    project("exec", "-T", "critic", "python", "-c", reach, good=(1,))
+    _, *routes = project("exec", "-T", "critic", "cat", "/proc/net/route").splitlines()
+    destinations = [route.split()[1] for route in routes]
+    assert destinations
+    assert "00000000" not in destinations, "the container has a default route"
 
     project("stop", "--timeout", "60")
     ended = project.containers()

@@ -14,10 +14,13 @@ import pytest
 from streammesh.runs.run import Run
 from tests.runs.shapes import SHAPES, Function, Shape
 from tests.runs.world import World, execute
+from tests.support.closed_port import CLOSED
+
+PORT = int(CLOSED.rpartition(":")[2])
 
 
 async def connects(run: Run) -> Any:
-    await asyncio.open_connection("127.0.0.1", 9)
+    await asyncio.open_connection("127.0.0.1", PORT)
 
 
 async def serves(run: Run) -> Any:
@@ -45,7 +48,7 @@ async def blocks_on_a_process(run: Run) -> Any:
 
 
 async def opens_a_socket(run: Run) -> Any:
-    socket.create_connection(("127.0.0.1", 9))
+    socket.create_connection(("127.0.0.1", PORT))
 
 
 async def starts_a_thread(run: Run) -> Any:
