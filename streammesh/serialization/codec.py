@@ -29,6 +29,7 @@ from uuid import UUID
 import orjson
 
 from streammesh.errors import InvalidPayload, PayloadTooLarge
+from streammesh.serialization.plain_models import is_plain
 from streammesh.serialization.pydantic_models import ARRAYS, check_secret, has_non_finite, round_trip_options
 from streammesh.wire.error_text import message_of
 from streammesh.wire.text_checks import is_text
@@ -147,6 +148,8 @@ def _convert(value: Any) -> Any:
     serializer = getattr(kind, "__pydantic_serializer__", None)
     if serializer is not None:
         check_secret(value)
+        if is_plain(value):
+            return serializer.to_python(value, mode="json")
         options = round_trip_options(value) if hasattr(kind, "__pydantic_validator__") else {"by_alias": True}
         written = serializer.to_python(value, mode="json", **options)
         return _sort_sets(written, _as_python(value, options)) if _may_hold_sets(kind) else written
@@ -423,6 +426,8 @@ def _has_nan(value: Any, text: bytes) -> bool:
         elif isinstance(item, Enum):
             pending.append(item.value)
         elif item is not None and not isinstance(item, str | int | UUID):
+            if hasattr(type(item), "__pydantic_serializer__") and is_plain(item):
+                continue
             # A model field may have a type that only Pydantic can serialize, such as a URL.
             with suppress(TypeError):
                 pending.append(_convert(item))

@@ -1,7 +1,8 @@
 """Round-trip checks for Pydantic models and dataclasses. This module does not import Pydantic.
 
 Pydantic's default output is lossy. It masks secrets, drops subclass fields and `exclude=True` fields, and writes some
-values in a form that it cannot parse. Each model is therefore serialized, parsed again and compared.
+values in a form that it cannot parse. A model is therefore serialized, parsed again and compared, unless
+`plain_models` shows that it cannot change.
 """
 
 from __future__ import annotations
