@@ -18,6 +18,7 @@ The packages, lowest layer first. A package imports only from those above it in 
     agent                             the worker: claiming/, tasks/, runs/, messages/, liveness/, collaboration/
     web                               the web console
     integrations                      adapters for other frameworks, built on the public API
+    gateway                           calls from outside the mesh
     testing cli                       the pytest plugin; the command line
 
 Public names are imported on first use, so that `streammesh --version` does not have to load the Redis client.
@@ -52,6 +53,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.runtime.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
     from streammesh.scheduling.record import ScheduleRecord
     from streammesh.scheduling.schedules import Schedule
+    from streammesh.serialization.content import Content
     from streammesh.tasks.dead_letters import DeadLetter
     from streammesh.tasks.handle import Task
     from streammesh.tasks.record import TaskRecord, TaskState
@@ -75,6 +77,7 @@ __all__ = [
     "CallForBids",
     "Chunk",
     "Collected",
+    "Content",
     "DeadLetter",
     "Debounce",
     "Decision",
@@ -133,6 +136,7 @@ _HOMES = {
     "CallForBids": "auctions.bid",
     "Chunk": "tasks.result_stream",
     "Collected": "voting.scatter_gather",
+    "Content": "serialization.content",
     "DeadLetter": "tasks.dead_letters",
     "Debounce": "wire.deduplication",
     "Decision": "voting.decision",

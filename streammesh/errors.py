@@ -27,6 +27,7 @@ __all__ = [
     "ConfigError",
     "Cycle",
     "DeadlinePassed",
+    "Declined",
     "Forbidden",
     "HistoryFull",
     "HopLimit",
@@ -259,6 +260,9 @@ class StepFailed(RunError):
     of its traceback. ``data`` is the JSON value that `Run.library_step` recorded with the error, or None.
     """
 
+    #: The text of the `Reject` that caused the failure. Unlike other error texts, a gateway shows it to its caller.
+    _rejection: str | None = None
+
     def __init__(
         self,
         message: str,
@@ -273,6 +277,16 @@ class StepFailed(RunError):
         self.attempts = attempts
         self.path = path
         self.data: Any = data
+
+
+class Declined(StepFailed):
+    """The question of `Run.ask` was declined instead of answered. ``by`` is who declined it, with a ``note``."""
+
+    _rejection = "a question was declined"
+
+    def __init__(self, message: str, *, path: str = "", by: str = "", note: str = "") -> None:
+        super().__init__(message, path=path)
+        self.by, self.note = by, note
 
 
 class StepInDoubt(RunError):

@@ -16,7 +16,7 @@ from threading import Event
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.streams import TaskStreams
 from streammesh.client.mesh import Mesh
-from streammesh.declarations.input_schema import input_schema
+from streammesh.declarations.input_schema import input_schema, output_schema
 from streammesh.errors import ConfigError, ServerFull
 from streammesh.handlers.handler import Handler
 from streammesh.limits.limit import Limit, gates_word
@@ -29,7 +29,10 @@ _log = logging.getLogger("streammesh.agent")
 
 def _interface(kind: Kind, name: str, declared: Handler | Workflow) -> Interface:
     function, takes = declared.function, declared.takes
-    return Interface(kind, name, input_schema(function, takes), inspect.getdoc(function) or "", takes.usage())
+    # The annotation describes a different value if `result=` combines the chunks, or if the handler is a batch.
+    combined = isinstance(declared, Handler) and (declared.result is not None or declared.slots > 0)
+    output = None if combined else output_schema(function)
+    return Interface(kind, name, input_schema(function, takes), inspect.getdoc(function) or "", takes.usage(), output)
 
 
 class OfferedCapabilities:
@@ -67,7 +70,7 @@ class OfferedCapabilities:
         self._beat.set()
 
     async def describe(self, workflows: Iterable[Workflow] = ()) -> None:
-        """Publish the descriptions and input schemas of the capabilities and of ``workflows``."""
+        """Publish the descriptions and schemas of the capabilities and of ``workflows``."""
         interfaces = [_interface("capability", name, handler) for name, handler in self._handlers.items()]
         interfaces += (_interface("workflow", workflow.stream, workflow) for workflow in workflows)
         # Descriptions are informational, so they must not keep an agent from starting on a full server.

@@ -1,14 +1,15 @@
-"""Builds the JSON Schema of a capability's payload or a workflow's input."""
+"""Builds the JSON Schemas of a capability's or workflow's input and result."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, get_args
 
 from streammesh.declarations.declaration_checks import signature_of
-from streammesh.declarations.signature import Arguments, annotation_of
+from streammesh.declarations.signature import Arguments, _result_annotation, annotation_of
 from streammesh.serialization import codec
+from streammesh.serialization.content import Content
 from streammesh.serialization.json_schema import schema_of
 
 
@@ -38,6 +39,21 @@ def input_schema(function: Callable[..., Any], takes: Arguments) -> dict[str, An
     }
     _drop_private_defaults(schema)
     return schema
+
+
+def output_schema(function: Callable[..., Any]) -> dict[str, Any] | None:
+    """Return the schema of the result, or None if it may be any value or is sent as `Content`."""
+    with suppress(Exception):
+        annotation = _result_annotation(function)
+        if not _holds_content(annotation):
+            schema = schema_of(annotation)
+            _drop_private_defaults(schema)
+            return schema or None
+    return None
+
+
+def _holds_content(annotation: Any) -> bool:
+    return annotation is Content or any(map(_holds_content, get_args(annotation)))
 
 
 def _drop_private_defaults(schema: Any) -> None:

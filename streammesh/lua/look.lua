@@ -12,6 +12,7 @@
 --        tasks     most, limit, names, capability, since, states, fields: see list_tasks
 --        run_search, task_search  most, limit, before, name, prefix, since, states, header count, headers, fields: see
 --          index_search
+--        header_count  record field, value, most: see count_with_header
 --        letters   max dead letters, '1' to include payloads: see newest_letters
 --        each      argument count of a command that lists members, that command, then the commands that read each
 --          member, separated by ';': see read_each
@@ -90,6 +91,7 @@ local VIEWS = {
     return list_tasks({most = tonumber(most), limit = tonumber(limit), names = tonumber(names), capability = capability,
       since = since, states = states, fields = {...}})
   end,
+  header_count = function(...) return count_with_header(...) end,
   workflow_counts = function() return count_by_workflow() end,
   run_search = function(...) return search_runs(parse_search(...)) end,
   task_search = function(...) return search_tasks(parse_search(...)) end,

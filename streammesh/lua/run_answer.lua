@@ -1,8 +1,8 @@
 #!lua flags=allow-oom
--- Answers a run's question and wakes the run. The first answer wins.
+-- Answers or declines a run's question, and wakes the run. The first answer wins.
 -- Uses journal, questions
 -- KEYS 1 prefix of the shard
--- ARGV 1 run ID  2 question path  3 answer (JSON)  4 who answers  5 channel  6 note, or ''
+-- ARGV 1 run ID  2 question path  3 answer (JSON), or '' to decline  4 who answers  5 channel  6 note, or ''
 --      7 unique call token, which makes a retry after a lost reply idempotent
 -- Returns 'ok' | 'answered <who>' (already answered) | 'expired' | 'not_an_option' | 'closed <state>' (the run has
 --      ended) | 'not_open' | 'missing'
@@ -25,14 +25,16 @@ if due ~= '0' and tonumber(due) <= now then return 'expired' end
 local type_error = check_types('journal:' .. id, 'list')
 if type_error then return type_error end
 local options = cjson.decode(body).options
-if options then
+if options and answer ~= '' then
   local given, known = cjson.decode('[' .. answer .. ']')[1], false
   for _, option in ipairs(options) do known = known or option == given end
   if not known then return 'not_an_option' end
 end
 redis.call('HSET', key, 'answered', path .. ' ' .. ARGV[7] .. ' ' .. by)
-tell_run(id, path, '{"what":"done","of":' .. cjson.encode(path) .. ',"result":' .. answer .. ',"by":' ..
+local kind, value = 'done', ',"result":' .. answer
+if answer == '' then kind, value = 'failed', ',"state":"declined","error":"the question was declined"' end
+tell_run(id, path, '{"what":"' .. kind .. '","of":' .. cjson.encode(path) .. value .. ',"by":' ..
   cjson.encode(by) .. ',"via":' .. cjson.encode(ARGV[5]) .. (ARGV[6] ~= '' and ',"note":' .. cjson.encode(ARGV[6]) or
   '') .. ',"at":"' .. iso(now) .. '"}', now)
-close_question(id, path, 'answered', by, now)
+close_question(id, path, answer == '' and 'declined' or 'answered', by, now)
 return 'ok'

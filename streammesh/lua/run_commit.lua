@@ -3,6 +3,7 @@
 -- commit is atomic.
 -- Uses streams, list_updates, journal, questions, runaway_limits, deduplication, votes, auctions, runs, chunks
 -- Uses record_index
+-- Uses gateway_calls
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
 -- ARGV 1 agent  2 number of items, then for each item:
 --      run ID, attempt, commit token (unique within the attempt), seen (number of journal records already read), the
@@ -31,7 +32,8 @@
 --        reread   a record count. Validation marks for later records are not committed, so the next executor treats
 --          those records as new.
 --        detail   file and line of the run's failure, traceback
---        ending   the steps that made the run fail, and whether compensations ran (JSON, see runs/retry_plan.py)
+--        ending   the steps that made the run fail, whether compensations ran (JSON, see runs/retry_plan.py), and the
+--          text of the `Reject` that caused the failure
 --        reuse    the outcome that the command had before the run was retried (a journal record)
 --        ask      timeout ms (0 for none), recipient, question (JSON)
 --        auction  auction ID, number of terms, the terms (see auction_open), then the bidders
@@ -135,7 +137,7 @@ end
 local TRACE_HEADERS = {'header.tracestate', 'header.baggage'}
 
 -- Applies one effect and returns the ARGV index of the next. `flow` holds the run's hops, bounds and traceparent,
--- followed by its TRACE_HEADERS.
+-- followed by its TRACE_HEADERS and its waiters.
 local function apply_effect(id, key, effect_at, flow)
   local effect_type, path, count = ARGV[effect_at], ARGV[effect_at + 1], tonumber(ARGV[effect_at + 2])
   local arg = effect_at + 3
@@ -262,6 +264,7 @@ local function apply_effect(id, key, effect_at, flow)
     answer_update(id, ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], now)
   elseif effect_type == 'status' or effect_type == 'unread' or effect_type == 'rested' or effect_type == 'ending' then
     redis.call('HSET', key, effect_type, ARGV[arg])
+    if effect_type == 'status' and flow[6] then note_call_change(id, flow[6], now) end
   elseif effect_type == 'emit' then
     -- Replay emits the chunks after the last command again. A commit includes every chunk up to its last notification,
     -- so lower sequence numbers are duplicates.
@@ -329,7 +332,8 @@ local function commit_item()
       reply = tail
     else
       for j = item_at + 9, item_at + 8 + records do append_journal(id, ARGV[j]) end
-      local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent', unpack(TRACE_HEADERS))
+      local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent', TRACE_HEADERS[1],
+        TRACE_HEADERS[2], 'waiters')
       unstarted, emitted, suspect, reread = nil, nil, nil, nil
       for _ = 1, effects do effect_at = apply_effect(id, key, effect_at, flow) end
       local progressed = records > 0 or seen + #tail > (tonumber(run[5]) or 0) and (effects > 0 or next_state == 'park')

@@ -3,6 +3,7 @@
 -- read, then new entries. Each entry starts a new attempt for this agent, or is dropped if it is no longer needed.
 -- Uses streams, dead_letters, list_updates, journal, replies, deadlines, limits, next_in_line, tasks, chunks
 -- Uses progress_watchers, statistics, record_index
+-- Uses gateway_calls
 -- KEYS 1 prefix of the shard  2.. streams, in priority order
 -- ARGV 1 agent  2 count  3 lease ms  4 retention ms for tasks found expired or cancelled
 --      5 number of agent deaths that marks a task as poison
@@ -144,6 +145,8 @@ local function take_run(s, entry, id, values, dead_agent, client, workflow)
   for j = 1, #head, 2 do
     if string.sub(head[j], 1, 7) == 'header.' then
       headers[#headers + 1], headers[#headers + 2] = string.sub(head[j], 8), head[j + 1]
+    elseif head[j] == 'waiters' and not run[5] then
+      note_call_change(id, head[j + 1], now)
     end
   end
   items[#items + 1] = {s, entry, 'run ' .. id, attempt, (run[6] or '0') .. ' ' .. (run[7] or ''), deaths, journal,

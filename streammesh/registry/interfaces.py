@@ -1,4 +1,4 @@
-"""Publishes and reads the input schemas and docstrings of capabilities and workflows.
+"""Publishes and reads the schemas and docstrings of capabilities and workflows.
 
 Agents write them at startup, in separate keys, so heartbeats and capability lists never carry them. If agents disagree,
 the one that started last wins.
@@ -6,7 +6,7 @@ the one that started last wins.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -21,7 +21,7 @@ from streammesh.wire.text_checks import truncated
 Kind = Literal["capability", "workflow"]
 #: A larger schema is not published.
 MAX_SCHEMA_BYTES = 16 * 1024
-MAX_DESCRIPTION_CHARS = 4000
+MAX_DESCRIPTION_CHARS = 16_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,29 +33,51 @@ class Interface:
     input: dict[str, Any] | None = None
     description: str = ""
     takes: str = ""
+    output: dict[str, Any] | None = None
+    #: Whether a reader found the name published, even if its schemas are missing.
+    published: bool = False
 
 
 async def publish(store: Store, keys: Keys, interfaces: Iterable[Interface]) -> None:
     """Store the interfaces in one round trip. If Redis is out of memory, the old ones remain."""
     commands = []
     for interface in interfaces:
-        schema = b""
-        with suppress(PayloadError):
-            schema = codec.encode(interface.input, limit=MAX_SCHEMA_BYTES)
+        schemas = ("input", _encoded(interface.input), "output", _encoded(interface.output))
         description = truncated(interface.description, MAX_DESCRIPTION_CHARS)
         key = keys.interface(interface.kind, interface.name)
-        commands.append(("HSET", key, "input", schema, "description", description, "takes", interface.takes))
+        commands.append(("HSET", key, *schemas, "description", description, "takes", interface.takes))
     await store.commands(commands)
 
 
 async def read_interface(store: Store, keys: Keys, kind: Kind, name: str) -> Interface:
     """Return the published interface. Its ``input`` is None if the schema is missing, too large or outdated."""
-    stored, card = await store.commands([("HGETALL", keys.interface(kind, name)), ("HMGET", keys.cap(name), "takes")])
-    fields = fields_of(stored)
-    # After a rollback, an older release updates the capability's parameter names but not its schema.
-    if kind == "capability" and list_of(card) != [fields.get("takes")]:
-        return Interface(kind, name)
-    schema = None
+    return (await read_interfaces(store, keys, [(kind, name)]))[0]
+
+
+async def read_interfaces(store: Store, keys: Keys, names: Sequence[tuple[Kind, str]]) -> list[Interface]:
+    """Read several interfaces in one round trip."""
+    reads = [(("HGETALL", keys.interface(kind, name)), ("HMGET", keys.cap(name), "takes")) for kind, name in names]
+    replies = await store.commands([command for pair in reads for command in pair])
+    interfaces = []
+    for (kind, name), stored, card in zip(names, replies[::2], replies[1::2], strict=True):
+        fields = fields_of(stored)
+        published = bool(fields)
+        # After a rollback, an older release updates the capability's parameter names but not its schema.
+        if kind == "capability" and list_of(card) != [fields.get("takes")]:
+            fields = {}
+        input, output = _decoded(fields.get("input", "")), _decoded(fields.get("output", ""))
+        description, takes = fields.get("description", ""), fields.get("takes", "")
+        interfaces.append(Interface(kind, name, input, description, takes, output, published))
+    return interfaces
+
+
+def _encoded(schema: dict[str, Any] | None) -> bytes:
     with suppress(PayloadError):
-        schema = codec.decode_object(fields.get("input", "")) or None
-    return Interface(kind, name, schema, fields.get("description", ""), fields.get("takes", ""))
+        return codec.encode(schema, limit=MAX_SCHEMA_BYTES) if schema else b""
+    return b""
+
+
+def _decoded(text: str) -> dict[str, Any] | None:
+    with suppress(PayloadError):
+        return codec.decode_object(text) or None
+    return None

@@ -17,6 +17,7 @@ from streammesh.serialization.json_schema import schema_of
 from streammesh.serialization.value_builders import Shape
 from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.wire import option_checks
+from streammesh.wire.names import check_name
 from streammesh.wire.text_checks import check_text, truncated
 
 #: Includes the options or schema. An open question is stored in the run's record.
@@ -32,9 +33,12 @@ async def ask(
     schema: Any,
     to: str,
     timeout: float | timedelta | None,
+    label: str = "",
 ) -> Any:
-    """Ask a question, wait for the answer, and deserialize it. See `Run.ask`."""
+    """Ask a question, wait for the answer, and deserialize it. See `Run.ask`, whose ``name`` is ``label``."""
     body, shape = _checked(question, options, schema, to)
+    if label != "":
+        body["name"] = check_name(label, "question name")
     # Each generation has its own paths, so a late answer cannot reach a later question.
     path_name = f"ask-{commands.cursor.start.generation}" if commands.cursor.start.generation else "ask"
     path, name = commands.path(path_name), truncated(question.strip().partition("\n")[0], MAX_NAME_CHARS)
@@ -43,6 +47,10 @@ async def ask(
     while True:
         left = max(1, int((end - commands.loop.now) * 1000)) if end is not None else 0
         given = {**({"to": to} if to else {}), **digested([question, body.get("options")])}
+        if label in commands.asked or (label and commands.cursor.start.generation):
+            body["repeated"] = True
+        elif label:
+            commands.asked += (label,)
         text = codec.encode(body, limit=MAX_QUESTION_BYTES, what="question")
         reworded = _check_wording(commands, path, name, given.get("digest"))
         effect = Effect("ask", path, (left, to, text))

@@ -43,6 +43,7 @@ class Question:
     - ``schema``: the JSON Schema of the answer, or None. Without options or a schema, any JSON value is accepted.
     - ``problem``: why the workflow rejected the previous answer, or ''.
     - ``since``, ``deadline``: when the question was asked, and when it times out (None for never).
+    - ``name``: the name given to `Run.ask`, or ''.
     """
 
     run: str
@@ -54,6 +55,7 @@ class Question:
     problem: str
     since: datetime
     deadline: datetime | None
+    name: str = ""
 
     @property
     def id(self) -> str:
@@ -132,7 +134,7 @@ class Inbox:
                     continue
                 # A corrupt question must not hide the others. `question` reports its error.
                 with suppress(MeshError):
-                    question = _parse_question(run, path, text, since)
+                    question = parse_question(run, path, text, since)
                     found += [question] if to in (None, question.to) else []
             at += PAGE_QUESTIONS
             if len(places) < PAGE_QUESTIONS:
@@ -168,7 +170,7 @@ class Inbox:
                 # The question was asked after the first read.
                 return await self.question(id)
             raise closed
-        return _parse_question(run, path, text, since or 0)
+        return parse_question(run, path, text, since or 0)
 
     async def _only_question(self, run: str) -> Question:
         """Return a run's only open question. Raises QuestionNotFound."""
@@ -199,13 +201,29 @@ class Inbox:
         answered, ``QuestionClosed.by`` names who answered it.
         """
         attribution = [check_text(by, "by"), check_text(via, "via"), check_text(note, "note")]
+        question = await self._still_open(id)
+        body = codec.encode(answer, what="answer")
+        question.check(codec.decode(body))
+        await self._close(question, body, attribution)
+
+    async def decline(self, id: str | Question, *, by: str = "client", note: str = "", via: str = "code") -> None:
+        """Close a question without an answer. `Run.ask` raises `Declined` in the workflow.
+
+        The arguments are those of `answer`. Raises QuestionNotFound or QuestionClosed.
+        """
+        attribution = [check_text(by, "by"), check_text(via, "via"), check_text(note, "note")]
+        await self._close(await self._still_open(id), b"", attribution)
+
+    async def _still_open(self, id: str | Question) -> Question:
         question = await self.question(id.id if isinstance(id, Question) else id)
         if isinstance(id, Question) and id.since != question.since:
             raise QuestionClosed(
                 f"{id.id} is now a different question, because its run was restarted; see streammesh inbox ls"
             )
-        body = codec.encode(answer, what="answer")
-        question.check(codec.decode(body))
+        return question
+
+    async def _close(self, question: Question, body: bytes, attribution: list[str]) -> None:
+        """Send the answer ``body``, or decline the question if it is empty."""
         run, path = question.run, question.path
         reply: str = await self._store.run(
             "run_answer", [self._keys.prefix(self._keys.shard_of(run))], [run, path, body, *attribution, new_id()]
@@ -218,7 +236,7 @@ class Inbox:
         id = f"{run}/{path}"
         records = [] if reply.startswith(("answered", "expired")) else await self._journal.history(run)
         outcome = next((record for record in records if record.get("of") == path), {})
-        if reply.startswith("answered") or outcome.get("what") == "done":
+        if reply.startswith("answered") or outcome.get("what") == "done" or outcome.get("state") == "declined":
             by = reply.partition(" ")[2] or outcome.get("by", "")
             return QuestionClosed(
                 f"{by or 'someone'} has already answered question {id}; see the answer: streammesh run show {run}",
@@ -233,7 +251,7 @@ class Inbox:
         )
 
 
-def _parse_question(run: str, path: str, text: str, since: Any) -> Question:
+def parse_question(run: str, path: str, text: str, since: Any) -> Question:
     """Parse a question from its field in the run's record: ``ask <due> <duration> <JSON>``."""
     with legible(f"question {run}/{path}"):
         _, due, _, body = text.split(" ", 3)
@@ -248,6 +266,7 @@ def _parse_question(run: str, path: str, text: str, since: Any) -> Question:
             fields.get("problem", ""),
             _from_ms(since),
             _from_ms(due) if due != "0" else None,
+            fields.get("name", ""),
         )
 
 

@@ -52,6 +52,7 @@ from streammesh.voting.motion import Motion, VoteOptions, Voters
 from streammesh.voting.scatter_gather import Collected, Collection, collected
 from streammesh.wire import option_checks
 from streammesh.wire.deduplication import Debounce, Deduplication, Unique, deduplication
+from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import Keys
 from streammesh.wire.limit_options import TaskKey, gate_pairs
 from streammesh.wire.names import check_id, check_name
@@ -102,7 +103,8 @@ class Run:
     @property
     def headers(self) -> Mapping[str, str]:
         """The headers with which the run was started. Its tasks and child runs inherit them."""
-        return MappingProxyType(dict(sorted(self._commands.cursor.headers.items())))
+        headers = self._commands.cursor.headers
+        return MappingProxyType({name: headers[name] for name in sorted(headers.keys() - UNINHERITED_HEADERS)})
 
     @property
     def replaying(self) -> bool:
@@ -117,7 +119,7 @@ class Run:
         headers = self._commands.cursor.headers
         if not headers:
             return own
-        merged = {f"header.{name}": value for name, value in headers.items()}
+        merged = {f"header.{name}": value for name, value in headers.items() if name not in UNINHERITED_HEADERS}
         merged.update(zip(own[::2], own[1::2], strict=True))
         return tuple(item for pair in merged.items() for item in pair)
 
@@ -485,17 +487,19 @@ class Run:
         schema: Any = None,
         to: str = "",
         timeout: float | timedelta | None = None,
+        name: str = "",
     ) -> Any:
-        """Ask a person and return the first valid answer. Raises TimeoutError after ``timeout``.
+        """Ask a person and return the first valid answer. Raises Declined, or TimeoutError after ``timeout``.
 
         The answer is one of ``options``, or a value of the type ``schema``, such as a dataclass, a Pydantic model or
         ``bool``. If you pass neither, any JSON value is accepted. ``to`` is a label, such as a team name, by which
-        people filter their inbox. It does not restrict who can answer.
+        people filter their inbox. It does not restrict who can answer. A gateway shows its caller only the questions
+        with ``to="caller"``, and uses ``name``, such as "confirm", as their key.
 
         People answer through `Inbox`, the CLI or the console, and the journal records who answered. You can reword a
         question while runs are waiting for it.
         """
-        return await ask(self._commands, question, options, schema, to, timeout)
+        return await ask(self._commands, question, options, schema, to, timeout, name)
 
     def update(self, name: str) -> Callable[[F], F]:
         """Declare the handler of the updates called ``name``: ``@run.update("add")``.

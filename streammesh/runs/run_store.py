@@ -30,6 +30,7 @@ from streammesh.store.batcher import Batch
 from streammesh.store.confirmations import Unsure
 from streammesh.store.store import Store
 from streammesh.wire.durability import Durability
+from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import Lineage, lineage
 from streammesh.wire.names import check_id, check_name, check_run_id, known_id, new_id
@@ -229,7 +230,8 @@ class Journal:
         first, places = opening(records, of, path, input)
         start = records[0]
         fields = (await self.head(of)).fields
-        headers = [item for name, value in fields.items() if name.startswith("header.") for item in (name, value)]
+        copied = (name for name in fields if name.startswith("header.") and name[7:] not in UNINHERITED_HEADERS)
+        headers = [item for name in copied for item in (name, fields[name])]
         reply: str = await self._store.run(
             "run_fork",
             [self._keys.prefix(self._keys.shard_of(id))],

@@ -340,6 +340,10 @@ class Inbox:
         """Answer a question, which resumes its run. See `streammesh.runs.inbox.Inbox.answer` for errors."""
         return self._portal.ask(lambda m: m.inbox.answer(id, answer, by=by, note=note, via=via))
 
+    def decline(self, id: str | Question, *, by: str = "client", note: str = "", via: str = "code") -> None:
+        """Close a question without an answer. `Run.ask` raises `Declined` in the workflow."""
+        return self._portal.ask(lambda m: m.inbox.decline(id, by=by, note=note, via=via))
+
 
 class Message(AsyncMessage):
     """A `streammesh.Message` whose `done` method blocks. A `Subscription` yields these."""

@@ -120,9 +120,12 @@ class Chunks:
         return written
 
     async def read(
-        self, id: str, after: str = "", idle: float | timedelta | None = None
+        self, id: str, after: str = "", idle: float | timedelta | None = None, *, follow: bool = True
     ) -> AsyncIterator[Chunk | Restarted | Idle]:
-        """Yield the chunks after the cursor ``after`` until the task or run finishes. See `Task.stream`."""
+        """Yield the chunks after the cursor ``after`` until the task or run finishes. See `Task.stream`.
+
+        Without ``follow``, stop after the chunks that exist now.
+        """
         idle_s = math.inf if idle is None else seconds(idle, "idle", least=0.001, error=InvalidPayload)
         now = asyncio.get_running_loop().time
         tick_at = now() + idle_s
@@ -151,7 +154,7 @@ class Chunks:
                     tick_at = now() + idle_s
                 if len(page) == PAGE_SIZE:
                     continue
-                if finished:
+                if finished or not follow:
                     return
                 poll_at = now() + POLL_INTERVAL_S
                 while not await _is_set_by(wakeup, min(poll_at, tick_at)):

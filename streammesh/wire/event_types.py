@@ -12,6 +12,7 @@ EVENTS = {
     "agents.held": "most agents missed their heartbeats at the same time, so none was declared dead",
     "ask.opened": "a run asked a question",
     "ask.answered": "a question was answered",
+    "ask.declined": "a question was declined",
     "ask.expired": "a question expired without an answer",
     "ask.withdrawn": "a run withdrew its question",
     "auction.opened": "an auction called for bids",

@@ -37,6 +37,7 @@ LEVELS: tuple[frozenset[str], ...] = tuple(
         "agent",
         "__init__",  # the front door: what is above it may go through it
         "web integrations",
+        "gateway",
         "testing cli",
         "__main__",
     )

@@ -22,6 +22,7 @@ from streammesh.handlers.around import Around, Work
 from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.journal_records import rejection_of
 from streammesh.runs.engine.outbox import StepStart, step_emitter
 from streammesh.runs.step_arguments.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
@@ -354,6 +355,7 @@ class LocalSteps:
                     await (stream.flush() if last and not start.library else stream.restart())
                 if last:
                     details = {"detail": end_of_traceback(error, MAX_TRACEBACK_CHARS), **self._error_data(start, error)}
+                    details |= rejection_of(error)
                     self._outbox.step_done(start, None, error_text(error), self._now(), attempts=attempt, **details)
                     break
         self._moved()

@@ -12,7 +12,7 @@ from streammesh.agent.claiming.claimed_entry import RunClaim
 from streammesh.errors import HistoryFull, ServerFull, StepFailed
 from streammesh.runs.engine.code_location import raised_at
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.engine.journal_records import read_record, rejection_of
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.replay_cursor import RestingPlace
 from streammesh.runs.engine.retry_history import failed_steps
@@ -65,7 +65,7 @@ def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: b
     if then in ("failed", "cancelled"):
         # A retry needs these facts, and the journal alone does not show them.
         ending = {"steps": failed_steps(failure), "compensated": execution.lifecycle.compensated}
-        notes.append(Effect("ending", "", (json.dumps(ending),)))
+        notes.append(Effect("ending", "", (json.dumps(ending | rejection_of(failure)),)))
     if then == "failed" and failure is not None:
         inner = (
             f"\nTraceback of the step {failure.path}:\n{failure.detail}"

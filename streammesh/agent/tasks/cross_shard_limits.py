@@ -19,6 +19,7 @@ from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.reply_listener import ended
 from streammesh.tasks.record import TaskRecord, TaskState
+from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import LANES
 from streammesh.wire.printable import logger
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
@@ -90,7 +91,7 @@ class ForwardedTasks:
         extra = ["correlation", fields.get("correlation") or claim.id, "causation", claim.id]
         extra += ("waiters", f"forwarded={claim.id}")
         for name, value in fields.items():
-            if name in FORWARDED_FIELDS or name not in HEADERS_TAKEN:
+            if name in FORWARDED_FIELDS or not (name in HEADERS_TAKEN or name in UNINHERITED_HEADERS):
                 extra += (name if name in FORWARDED_FIELDS else f"header.{name}", value)
         streams = {self._keys.tasks(claim.capability, lane, claim.shard): lane for lane in LANES}
         lane = streams.get(claim.stream, "normal")

@@ -124,6 +124,18 @@ local function search_index(kind, query, sources)
   return rows, bound
 end
 
+-- Counts the index entries of tasks and runs with a header, up to `most` of each kind. Entries of expired records count
+-- until they are swept.
+local function count_with_header(field, value, most)
+  local digest, count = header_digest(field, value), 0
+  for _, kind in ipairs({'task', 'run'}) do
+    -- Client roles may not call ZLEXCOUNT.
+    count = count + #(see('ZRANGE', index_key(kind, 'headers'), '[' .. digest .. ' ', '(' .. digest .. '!', 'BYLEX',
+      'LIMIT', 0, most) or {})
+  end
+  return count
+end
+
 -- Searches the tasks by header. Returns {1 if tasks of earlier releases are indexed, rows, next bound, {}}.
 local function search_tasks(query)
   local rows, bound = search_index('task', query, {})

@@ -1,5 +1,6 @@
 -- Questions that runs ask people. An open question is listed in `{mesh}:asks` and stored in the run's head, where `open
 -- <path>` is `ask <due ms> <timeout ms> <JSON>`. Both numbers are 0 if the question has no timeout.
+-- Uses gateway_calls
 
 -- Opens the question `body` at `path`. `timeout_ms` is '0' for no timeout. `to` is the recipient, or ''.
 local function open_question(id, path, timeout_ms, to, body, now)
@@ -8,13 +9,15 @@ local function open_question(id, path, timeout_ms, to, body, now)
   if due ~= '0' then soft('ZADD', TAG .. 'due', due, 'run ' .. id .. ' ' .. path) end
   soft('ZADD', TAG .. 'asks', text(now), id .. ' ' .. path)
   event('ask.opened', 'run', id, 'question', id .. '/' .. path, 'to', to, 'at', iso(now))
+  if to == 'caller' then note_caller_question(id, true, now) end
 end
 
--- Closes the question at `path`. `resolution` is answered, expired or withdrawn.
+-- Closes the question at `path`. `resolution` is answered, declined, expired or withdrawn.
 local function close_question(id, path, resolution, by, now)
   soft('ZREM', TAG .. 'due', 'run ' .. id .. ' ' .. path)
   -- Emit only one event: skipping the step both answers and withdraws the question.
   if soft('ZREM', TAG .. 'asks', id .. ' ' .. path) == 1 then
     event('ask.' .. resolution, 'run', id, 'question', id .. '/' .. path, 'by', by, 'at', iso(now))
+    note_caller_question(id, false, now)
   end
 end

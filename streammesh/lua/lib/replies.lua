@@ -1,5 +1,5 @@
 -- Delivers outcomes to waiting runs, clients and auctions.
--- Uses journal, debounce_order
+-- Uses journal, debounce_order, gateway_calls
 -- Ends with auction_endings
 
 -- Returns a record's key. `id` is 'run <id>', 'auction <id>', 'vote <id>', 'update <id>' or a plain task ID.
@@ -35,6 +35,7 @@ local ENDINGS = {}
 
 -- Releases a unique key, unless the task succeeded and keeps the key for a while.
 function ENDINGS.unique(id, key, state, value, now)
+  if string.sub(key, 1, 1) == '~' then return end_marked(id, key, now) end
   local name = TAG .. 'unique:' .. key
   local holder, kept = string.match(soft('GET', name) or '', '^(%S+) (%d+)$')
   if holder ~= id then return end

@@ -127,14 +127,19 @@ end
 
 -- Notifies the parent of the run `id`, if the run has finished.
 local function notify_parent(id, now)
-  local run = redis.call('HMGET', TAG .. 'run:' .. id, 'state', 'parent', 'path', 'result', 'error', 'error_detail')
+  local run = redis.call('HMGET', TAG .. 'run:' .. id, 'state', 'parent', 'path', 'result', 'error', 'error_detail',
+    'ending')
   if not run[2] then return end
   local final = run[1] == 'succeeded' or run[1] == 'failed' or run[1] == 'cancelled'
   for path in string.gmatch(final and run[3] or '', '%S+') do
     local open = soft('HGET', TAG .. 'run:' .. run[2], 'open ' .. path)
     if open and string.sub(open, 1, #id + 7) == 'child ' .. id .. ' ' then
       local record = outcome(path, run[1], run[1] == 'succeeded' and (run[4] or 'null') or run[5] or '', iso(now))
-      tell_run(run[2], path, run[1] == 'failed' and run[6] and with_detail(record, '', run[6]) or record, now)
+      if run[1] == 'failed' and run[6] then
+        -- The text of a `Reject` is the last member of `ending`.
+        record = with_detail(record, string.match(run[7] or '', '(, "rejected": ".*")}$') or '', run[6])
+      end
+      tell_run(run[2], path, record, now)
     end
   end
 end

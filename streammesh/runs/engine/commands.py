@@ -46,6 +46,8 @@ class Commands:
         #: The update handlers by name.
         self.updates: dict[str, Any] = {}
         self.status = Status()
+        #: The names of the questions asked so far.
+        self.asked: tuple[str, ...] = ()
         #: The first mismatch. It is raised again outside the workflow, which may have caught it.
         self.broken: NonDeterminism | None = None
         #: Returns whether an invalid value that no execution has read should be left to agents with other code.

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Mapping
 from typing import Any
 
 from streammesh.errors import (
+    Declined,
     InvalidPayload,
     NoBids,
     NonDeterminism,
@@ -19,8 +20,9 @@ from streammesh.errors import (
     TaskCancelled,
     TaskExpired,
 )
+from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.serialization import codec
-from streammesh.wire.error_text import error_type_of
+from streammesh.wire.error_text import error_type_of, leaves_of, reason_text
 from streammesh.wire.text_checks import check_text, is_text
 
 #: The journal length, in commands, at which a run gets a warning, and the limit.
@@ -62,9 +64,13 @@ def error_of(record: Mapping[str, Any]) -> BaseException:
             return TaskExpired(message, id=record["of"])
         case "no_bids" | "all_refused":
             return NoBids(message, id=record["of"])
+        case "declined":
+            return Declined(message, path=record["of"], by=record.get("by", ""), note=record.get("note", ""))
         case "failed":
             # A task's handler rejected it with its own reason. For other commands, see `with_type`.
-            return StepFailed(message, path=record["of"], **_about(record))
+            error = StepFailed(message, path=record["of"], **_about(record))
+            # Only the record of a task has an attempt count.
+            return _rejected(error, message if "attempts" in record else record.get("rejected"))
         case _:
             return StepFailed(message, path=record["of"], error_type=error_type_of(message), **_about(record))
 
@@ -84,7 +90,26 @@ def error_of_step(record: Mapping[str, Any]) -> BaseException | None:
         return StepInDoubt(record["error"])
     if "error" not in record:
         return None
-    return StepFailed(record["error"], path=record["path"], error_type=error_type_of(record["error"]), **_about(record))
+    message = record["error"]
+    error = StepFailed(message, path=record["path"], error_type=error_type_of(message), **_about(record))
+    return _rejected(error, record.get("rejected"))
+
+
+def _rejected(error: StepFailed, rejection: str | None) -> StepFailed:
+    if rejection is not None:
+        error._rejection = rejection
+    return error
+
+
+def rejection_of(error: BaseException | None) -> dict[str, str]:
+    """Return the record field ``rejected`` if ``error`` is a `Reject` or the failure of a step that raised one."""
+    # A TaskGroup wraps the failures of its tasks.
+    first, *others = leaves_of(error) if isinstance(error, BaseExceptionGroup) else [error]
+    if not all(map(rejection_of, others)):
+        return {}
+    if isinstance(first, Reject):
+        return {"rejected": reason_text(getattr(first, "reason", first))}
+    return {"rejected": first._rejection} if isinstance(first, StepFailed) and first._rejection is not None else {}
 
 
 def _about(record: Mapping[str, Any]) -> dict[str, Any]:

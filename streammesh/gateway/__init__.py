@@ -1,0 +1,1 @@
+"""Serves the capabilities and workflows of a mesh to outside callers."""

@@ -1,0 +1,101 @@
+"""Describes a task or run to its outside caller. Exception texts are not part of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from hashlib import sha256
+from typing import Any, Literal
+
+from streammesh.runs.inbox import Question
+from streammesh.serialization import codec
+from streammesh.tasks.results import is_open
+from streammesh.wire.gateway_calls import CALL_HEADER, UNINHERITED_HEADERS, call_retention
+
+_TIMES = ("enqueued_at", "started_at", "changed_at", "finished_at")
+#: The record fields that a listing reads, in addition to those that every index search returns.
+LISTED_FIELDS = (
+    *_TIMES,
+    "waiters",
+    "agent",
+    "error",
+    "reason",
+    "ending",
+    "progress",
+    "status",
+    f"header.{CALL_HEADER}",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class CallRecord:
+    """A snapshot of a call.
+
+    - ``state``: the value of a `TaskState` or `RunState`.
+    - ``started``: whether an agent has ever claimed the call.
+    - ``rejection``: the text of the `Reject` that failed the call, which is meant for the caller.
+    - ``reason``: the reason code of a dead task.
+    - ``retention``: the seconds for which the call is kept after its end.
+    - ``questions``: the open questions to the caller, oldest first, by a key that no later question has.
+    """
+
+    id: str
+    kind: Literal["task", "run"]
+    name: str
+    owner: str
+    state: str
+    final: bool
+    started: bool
+    result: Any
+    rejection: str | None
+    reason: str
+    progress: dict[str, Any] | None
+    status: dict[str, Any]
+    headers: dict[str, str]
+    created_at: datetime
+    changed_at: datetime
+    retention: float
+    questions: dict[str, Question]
+
+
+def is_call_of(fields: Mapping[str, str], owner: str | None) -> bool:
+    """Return whether a record is a call of ``owner``, or of anyone for None. Copied headers do not make it a call."""
+    return call_retention(fields) is not None and owner in (None, fields.get(f"header.{CALL_HEADER}"))
+
+
+def call_record(id: str, fields: Mapping[str, str], questions: Iterable[tuple[Question, bool]] = ()) -> CallRecord:
+    """Build the snapshot from the stored ``fields``. Each question is paired with whether its name was used before."""
+    state, is_run = fields["state"], id.startswith("r-")
+    rejection = None
+    if state == "failed":
+        # Only `Reject` fails a task. Other exceptions make it dead.
+        rejection = codec.decode(fields.get("ending", "{}")).get("rejected") if is_run else fields.get("error", "")
+    times = [datetime.fromisoformat(fields[name]) for name in _TIMES if name in fields]
+    headers = {name[7:]: value for name, value in fields.items() if name.startswith("header.")}
+    return CallRecord(
+        id=id,
+        kind="run" if is_run else "task",
+        name=fields.get("capability", ""),
+        owner=headers.get(CALL_HEADER, ""),
+        state=state,
+        final=not is_open(state),
+        started="agent" in fields,
+        result=codec.decode(fields["result"], what="result") if state == "succeeded" and "result" in fields else None,
+        rejection=rejection,
+        reason=fields.get("reason", "") if state == "dead" else "",
+        progress=codec.decode(fields["progress"]) if "progress" in fields else None,
+        status=codec.decode(fields.get("status", "{}")),
+        headers={name: value for name, value in headers.items() if name not in UNINHERITED_HEADERS},
+        created_at=times[0],
+        changed_at=max(times),
+        retention=call_retention(fields) or 0.0,
+        questions={_key(id, question, repeated): question for question, repeated in questions},
+    )
+
+
+def _key(call: str, question: Question, repeated: bool) -> str:
+    if question.run == call and question.name and not repeated:
+        return question.name
+    # Clients may remember the keys that they have answered, so another question must never reuse one.
+    return f"{question.name or 'ask'}.{sha256(question.id.encode()).hexdigest()[:10]}"

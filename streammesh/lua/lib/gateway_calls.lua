@@ -1,0 +1,54 @@
+-- Tasks and runs that a gateway started for an outside caller.
+-- Uses streams, enqueue, record_index, progress_watchers
+--
+-- The marks are entries of `waiters`, which every script that ends a task or run reads anyway. Agents of earlier
+-- releases fail on a new kind of waiter, but they read these as unique keys that no task holds.
+--   unique=~call/<ms>  the record is a call, and is kept for at least that long after its end
+--   unique=~notify     enqueue a delivery when the call ends or asks its caller a question
+
+local function is_gateway_call(waiters) return string.find(waiters or '', 'unique=~call/', 1, true) end
+
+-- Enqueues the task that sends the push notifications of `call`. `happened` is 'ended' or 'asked'.
+local function enqueue_delivery(call, happened, now)
+  local stream = TAG .. 'tasks:streammesh.push'
+  enqueue(stream, stream_kind(stream), 'streammesh.push', call .. '~push/' .. happened .. '.' .. text(now),
+    '{"id":"' .. call .. '","event":"' .. happened .. '"}', '', {'key', call, 'deadline', '+86400000'}, now, iso(now))
+end
+
+-- Extends the retention of a call that has ended, and stops counting it as open. `id` is 'run <id>' or a task ID.
+local function end_call(id, retention_ms, now)
+  local run = string.match(id, '^run (.+)$')
+  if run then
+    -- finish_run sets the expiry.
+    if redis.call('HDEL', TAG .. 'run:' .. run, 'header.gateway.open') == 1 then index_run(run, now) end
+  else
+    redis.call('PEXPIRE', TAG .. 'task:' .. id, retention_ms, 'GT')
+    if redis.call('HDEL', TAG .. 'task:' .. id, 'header.gateway.open') == 1 then reindex_task(id, now) end
+  end
+end
+
+-- Acts on the waiter `unique=<mark>` of a task or run that has ended.
+local function end_marked(id, mark, now)
+  if mark == '~notify' then return enqueue_delivery(string.match(id, '%S+$'), 'ended', now) end
+  local retention_ms = string.match(mark, '^~call/(%d+)$')
+  if retention_ms then end_call(id, retention_ms, now) end
+end
+
+-- If the run `id` is a call, records the time of a change and notifies its watchers. The notification has a separate
+-- ID, because 'run <id>' addresses the agent that executes the run.
+local function note_call_change(id, waiters, now)
+  if not is_gateway_call(waiters) then return end
+  redis.call('HSET', TAG .. 'run:' .. id, 'changed_at', iso(now))
+  tell_watchers('run ' .. id .. '/~changes', waiters, 'changed')
+end
+
+-- Notes that the run `id`, which may be a call or its descendant, has opened a question to the caller or has closed any
+-- question.
+local function note_caller_question(id, opened, now)
+  if string.sub(id, 1, 2) ~= 'r-' then return end
+  -- The ID of a child starts with the ID of its parent.
+  local call = string.match(id, '^[^:~/]*')
+  local waiters = soft('HGET', TAG .. 'run:' .. call, 'waiters')
+  note_call_change(call, waiters, now)
+  if opened and string.find(waiters or '', 'unique=~notify', 1, true) then enqueue_delivery(call, 'asked', now) end
+end
