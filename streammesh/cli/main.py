@@ -46,6 +46,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "Agents and development": {
         "agent": ("agent", "Run an agent (worker)."),
+        "serve": ("serve", "Serve capabilities and workflows over HTTP, MCP and A2A."),
         "dev": ("dev", "Run a server, agents and the console for development."),
         "agents": ("agents", "List, inspect, drain and evict agents."),
         "caps": ("caps", "List, pause and resume capabilities (task types)."),

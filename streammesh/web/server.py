@@ -24,14 +24,14 @@ class _Server(uvicorn.Server):
         yield
 
 
-def listen(host: str, port: int) -> socket.socket:
+def listen(host: str, port: int, what: str = "console") -> socket.socket:
     """Open a listening socket. Port 0 picks a free port. Raises `ConfigError`."""
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         return socket.create_server((host, port), family=family)
     except OSError as error:
         raise ConfigError(
-            f"the console cannot listen on {host} port {port}: {error.strerror}; use --port 0 to pick a free port"
+            f"the {what} cannot listen on {host} port {port}: {error.strerror}; use --port 0 to pick a free port"
         ) from None
 
 

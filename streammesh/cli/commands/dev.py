@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     show_default=True,
     help="Serve the web console on port 8080 or a free port, if streammesh[web] is installed.",
 )
+@click.option("--expose", multiple=True, metavar="PATTERN", help="Serve these names on a local gateway. Repeatable.")
 def dev(
     session: Session,
     apps: tuple[str, ...],
@@ -58,6 +59,7 @@ def dev(
     ephemeral: bool,
     port: int,
     web: bool,
+    expose: tuple[str, ...],
     reload: bool,
     **options: Any,
 ) -> int:
@@ -76,8 +78,8 @@ def dev(
 
     async def main() -> int:
         # The embedded server stops when its last client leaves, so keep this client open.
-        async with session.mesh() as mesh, _console(mesh, web, folder) as link:
-            _announce(session.output, mesh.url, namespace, folder, port, link)
+        async with session.mesh() as mesh, _console(mesh, web, folder) as link, _gateway(mesh, expose) as gateway:
+            _announce(session.output, mesh.url, namespace, folder, port, link, gateway)
             children = [child_of(session, app, mesh.url, namespace, options) for app in apps for _ in range(count)]
             return await Supervisor(children, reload=reload).supervise()
 
@@ -114,7 +116,27 @@ async def _console(mesh: Mesh, wanted: bool, folder: Path) -> AsyncIterator[str]
             yield link
 
 
-def _announce(out: Output, url: str, namespace: str, folder: Path, port: int, link: str) -> None:
+@asynccontextmanager
+async def _gateway(mesh: Mesh, expose: tuple[str, ...]) -> AsyncIterator[str]:
+    """Serve a gateway without tokens on loopback and yield its URL, or an empty string if nothing is exposed."""
+    if not expose:
+        yield ""
+        return
+    from streammesh.cli.commands.serve import gateway, require_gateway
+
+    require_gateway()
+    from streammesh.web.server import listen
+
+    try:
+        listening = listen("127.0.0.1", 8000, "gateway")
+    except ConfigError:
+        listening = listen("127.0.0.1", 0, "gateway")
+    with listening:
+        async with gateway(mesh, listening, expose=expose) as url:
+            yield url
+
+
+def _announce(out: Output, url: str, namespace: str, folder: Path, port: int, link: str, gateway: str) -> None:
     from streammesh.inspection.redis_cli_call import redis_cli
     from streammesh.store.connections import redacted
 
@@ -127,6 +149,7 @@ def _announce(out: Output, url: str, namespace: str, folder: Path, port: int, li
                 "redis_cli": redis_cli(url),
                 "pid": os.getpid(),
                 **({"console": link} if link else {}),
+                **({"gateway": gateway} if gateway else {}),
             }
         )
         return
@@ -135,6 +158,7 @@ def _announce(out: Output, url: str, namespace: str, folder: Path, port: int, li
     elsewhere = shlex.quote(f"embedded://{folder.absolute()}" if secret else url)
     rows = [
         ("console", link),
+        *([("gateway", gateway)] if gateway else []),
         ("server", f"redis://127.0.0.1:{port}" if port else redacted(url)),
         ("data", str(folder)),
         ("inspect", f"REDISCLI_AUTH=$(cat {password}) {redis_cli(url)}" if secret else redis_cli(url)),

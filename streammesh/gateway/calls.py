@@ -1,0 +1,295 @@
+"""The call layer under all protocols. It checks owners, input and quotas, and stores nothing itself."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager, suppress
+from fnmatch import fnmatchcase
+from hashlib import sha256
+from typing import Any
+
+from streammesh import errors
+from streammesh.client.mesh import Mesh
+from streammesh.gateway import problems
+from streammesh.gateway.call_record import CallRecord
+from streammesh.gateway.callers import NOBODY, Caller
+from streammesh.gateway.catalog import Catalog, Exposed, validate
+from streammesh.gateway.offers import Offer
+from streammesh.gateway.records import CallRecords
+from streammesh.gateway.views import CallView, ChunksLost, view_of
+from streammesh.inspection.paging import Page
+from streammesh.runs.inbox import Question
+from streammesh.serialization import codec
+from streammesh.tasks.result_stream import Chunk, Idle, Restarted
+from streammesh.wire.option_checks import whole
+from streammesh.wire.printable import logger
+
+#: How long a finished call is kept, and how long a task may stay unfinished.
+RETENTION_S = TASK_DEADLINE_S = 86400.0
+#: Larger values are validated in a thread, so that they do not block other requests.
+INLINE_VALIDATION_BYTES = 8192
+
+StreamItem = Chunk | Restarted | ChunksLost | CallView | Idle
+_log = logger("streammesh.gateway")
+
+
+@contextmanager
+def _public_errors() -> Iterator[None]:
+    """Replace the errors of the mesh, whose texts may name servers, people and commands."""
+    try:
+        yield
+    except (errors.TaskNotFound, errors.RunNotFound):
+        raise problems.UnknownCall from None
+    except (errors.PayloadConflict, errors.RunConflict):
+        raise problems.KeyConflict("the idempotency key was already used for a different request") from None
+    except (errors.QuestionClosed, errors.QuestionNotFound):
+        raise problems.NotAsked("the question is no longer open") from None
+    except errors.HistoryFull:
+        raise problems.NotAsked("the call accepts no more signals") from None
+    except (errors.PayloadError, errors.InvalidName):
+        raise problems.InvalidInput("a value or cursor in the request is invalid or too large") from None
+    except errors.MeshError as error:
+        _log.warning("a gateway request failed: %s", error)
+        raise problems.Unavailable("the mesh is unavailable; retry with the same idempotency key") from None
+
+
+def _digest(caller: Caller, key: str) -> str:
+    return sha256(f"{caller.name} {key}".encode(errors="surrogatepass")).hexdigest()[:32]
+
+
+async def _check(value: Any, schema: Mapping[str, Any], what: str) -> None:
+    if len(codec.encode(value)) > INLINE_VALIDATION_BYTES:
+        await asyncio.to_thread(validate, value, schema, what)
+    else:
+        validate(value, schema, what)
+
+
+class Calls:
+    """The operations of callers. Each method raises only `CallError`. Set ``stopping`` to end all waits."""
+
+    def __init__(self, mesh: Mesh, expose: Iterable[str], *, max_calls: int = 1000, max_streams: int = 100) -> None:
+        self.mesh = mesh
+        self.records = CallRecords(mesh)
+        self.stopping = asyncio.Event()
+        self._catalog = Catalog(mesh, expose)
+        self._max_calls = whole(max_calls, "max_calls", least=1)
+        self._max_streams = whole(max_streams, "max_streams", least=1)
+        self._streams: Counter[str] = Counter()
+
+    async def offers(self, caller: Caller) -> Sequence[Exposed]:
+        """Return what the caller may start, sorted by name."""
+        with _public_errors():
+            exposed = await self._catalog.exposed()
+        if caller is NOBODY:
+            return [offer for offer in exposed.values() if offer.public]
+        return [offer for name, offer in exposed.items() if any(fnmatchcase(name, p) for p in caller.patterns)]
+
+    async def offer(self, caller: Caller, name: str) -> Exposed:
+        for offer in await self.offers(caller):
+            if offer.name == name:
+                return offer
+        raise problems.UnknownName("no capability or workflow of this name is exposed to you")
+
+    def call_id(self, caller: Caller, offer: Exposed, key: str | None) -> str:
+        """Return the ID of the call with this idempotency key, or a random ID for None."""
+        prefix = "t-" if offer.kind == "capability" else "r-"
+        return prefix + (secrets.token_hex(16) if key is None else _digest(caller, key))
+
+    async def submit(
+        self,
+        caller: Caller,
+        name: str,
+        payload: Any,
+        *,
+        key: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        notify: bool = False,
+    ) -> CallView:
+        """Start a call. A repeat with the same ``key`` returns the first call, even if the caller is over quota."""
+        if caller is NOBODY:
+            raise problems.UnknownName("send a token to start a call")
+        exposed = await self.offer(caller, name)
+        id, version = self.call_id(caller, exposed, key), exposed.version
+        with _public_errors():
+            await _check(payload, exposed.input, "input")
+            earlier = await self.records.read(id, caller.name) if key is not None else None
+            if earlier is None and await self.records.has_open(caller.name, self._max_calls):
+                raise problems.OverQuota(f"you have {self._max_calls} open calls; wait for one to end, or cancel one")
+            is_task = exposed.kind == "capability"
+            if earlier is not None and not is_task:
+                # A retry must not conflict because a newer version was deployed in between.
+                version = int((await self.mesh.run(id).head()).fields.get("version", 1))
+            created = await self.records.submit(
+                Offer("task" if is_task else "run", name, version),
+                payload,
+                id=id,
+                owner=caller.name,
+                headers=headers,
+                retention=RETENTION_S,
+                deadline=TASK_DEADLINE_S if is_task else None,
+                notify=notify,
+            )
+        return view_of(await self._record(caller, id), created=created)
+
+    async def _record(self, caller: Caller, id: str) -> CallRecord:
+        with _public_errors():
+            record = await self.records.read(id, caller.name)
+        if record is None or caller is NOBODY:
+            raise problems.UnknownCall
+        return record
+
+    async def view(self, caller: Caller, id: str) -> CallView:
+        return view_of(await self._record(caller, id))
+
+    async def wait(
+        self, caller: Caller, id: str, timeout: float | None, *, until: Callable[[CallView], bool] | None = None
+    ) -> CallView:
+        """Return the view once ``until`` holds (default: the call ends or asks), at the timeout, or at shutdown."""
+        view = None
+        if timeout != 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout), aclosing(self.changes(caller, id)) as views:
+                    async for view in views:
+                        if until(view) if until else view.state == "asking":
+                            break
+        return view or await self.view(caller, id)
+
+    async def changes(self, caller: Caller, id: str) -> AsyncGenerator[CallView]:
+        """Yield the view now and after each change, until the call ends or the gateway stops."""
+        async with aclosing(self._merged(self._views(caller, id))) as views:
+            async for view in views:
+                yield view
+
+    async def _views(self, caller: Caller, id: str) -> AsyncGenerator[CallView]:
+        with _public_errors():
+            async with aclosing(self.records.watch(id, caller.name)) as records:
+                async for record in records:
+                    if caller is NOBODY:
+                        break
+                    yield view_of(record)
+                    if record.final:
+                        return
+        raise problems.UnknownCall
+
+    async def _merged(self, *sources: AsyncGenerator[Any]) -> AsyncGenerator[Any]:
+        """Yield the items of all sources as they arrive, until all are exhausted or the gateway stops."""
+        stop = asyncio.create_task(self.stopping.wait())
+        pending: dict[asyncio.Future[Any], AsyncGenerator[Any]] = {
+            asyncio.ensure_future(anext(source, None)): source for source in sources
+        }
+        try:
+            while pending and not stop.done():
+                await asyncio.wait([stop, *pending], return_when=asyncio.FIRST_COMPLETED)
+                for step in [step for step in pending if step.done()]:
+                    source = pending.pop(step)
+                    if (item := step.result()) is not None:
+                        pending[asyncio.ensure_future(anext(source, None))] = source
+                        yield item
+        finally:
+            for unfinished in (stop, *pending):
+                unfinished.cancel()
+            await asyncio.gather(stop, *pending, return_exceptions=True)
+            for source in sources:
+                await source.aclose()
+
+    async def stream(
+        self, caller: Caller, id: str, after: str = "", *, follow: bool = True, idle: float | None = None
+    ) -> AsyncGenerator[StreamItem]:
+        """Yield a view, then the chunks after the cursor and the changed views. The final view follows all chunks.
+
+        Without ``follow``, yield only the chunks so far.
+        """
+        first = last = await self.view(caller, id)
+        chunks = self._chunks(id, after, idle, follow)
+        if not follow:
+            async for chunk in chunks:
+                yield chunk
+            return
+        if after:
+            # Report an invalid cursor before the response starts.
+            async with aclosing(self._chunks(id, after, None, False)) as probe:
+                await anext(probe, None)
+        if self._streams[caller.name] >= self._max_streams:
+            raise problems.OverQuota(f"you have {self._max_streams} open streams; close one first")
+        self._streams[caller.name] += 1
+        try:
+            yield first
+            async with aclosing(self._merged(chunks, self._views(caller, id))) as items:
+                async for item in items:
+                    if isinstance(item, CallView):
+                        last, unchanged = item, item == last
+                        if unchanged or item.final:
+                            continue
+                    yield item
+            if last.final and not self.stopping.is_set():
+                yield last
+        finally:
+            self._streams -= Counter([caller.name])
+
+    async def _chunks(self, id: str, after: str, idle: float | None, follow: bool) -> AsyncGenerator[StreamItem]:
+        with _public_errors():
+            while True:
+                source: Any = self.records.stream(id, after, idle=idle, follow=follow)
+                try:
+                    async with aclosing(source):
+                        async for item in source:
+                            yield item
+                    return
+                except errors.StreamGap as gap:
+                    after = gap.cursor
+                yield ChunksLost(after)
+
+    async def _question(self, caller: Caller, id: str, key: str) -> Question:
+        questions = (await self._record(caller, id)).questions
+        if key not in questions:
+            raise problems.NotAsked("the call has no open question with this key")
+        return questions[key]
+
+    async def answer(self, caller: Caller, id: str, key: str, value: Any, *, via: str = "http") -> None:
+        """Answer a question to the caller. An invalid answer leaves the question open."""
+        question = await self._question(caller, id, key)
+        with _public_errors():
+            await _check(
+                value, question.schema or ({"enum": [*question.options]} if question.options else {}), "answer"
+            )
+            await self.mesh.inbox.answer(question, value, by=caller.name, via=via)
+
+    async def decline(self, caller: Caller, id: str, key: str, *, via: str = "http") -> None:
+        """Decline a question, which raises `Declined` in the run."""
+        question = await self._question(caller, id, key)
+        with _public_errors():
+            await self.mesh.inbox.decline(question, by=caller.name, via=via)
+
+    async def cancel(self, caller: Caller, id: str) -> CallView:
+        """Request cancellation. A running call may still be working in the returned view."""
+        if not (await self._record(caller, id)).final:
+            with _public_errors():
+                await self.records.cancel(id, caller.name)
+        return await self.view(caller, id)
+
+    async def signal(self, caller: Caller, id: str, name: str, value: Any, *, key: str = "") -> None:
+        """Send a signal to a run. The adapter decides which names a caller may send."""
+        record = await self._record(caller, id)
+        with _public_errors():
+            once = key and _digest(caller, key)
+            if record.kind != "run" or await self.mesh.run(id).signal(name, value, id=once) == "closed":
+                raise problems.NotAsked("only a workflow that has not ended accepts signals")
+
+    async def list(
+        self,
+        caller: Caller,
+        *,
+        limit: int = 50,
+        cursor: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        **filters: Any,
+    ) -> Page[CallView]:
+        """List the caller's calls, newest first, without results. ``filters`` are those of `CallRecords.page`."""
+        if caller is NOBODY:
+            return Page()
+        with _public_errors():
+            page = await self.records.page(caller.name, limit=limit, cursor=cursor, headers=headers, **filters)
+        return Page(map(view_of, page), page.cursor)

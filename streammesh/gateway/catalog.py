@@ -1,0 +1,114 @@
+"""Selects the capabilities and workflows that a gateway exposes, and validates their input."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Any, Literal
+
+from jsonschema import Draft202012Validator, FormatChecker, validators
+from referencing import Registry
+from referencing.exceptions import Unresolvable
+
+from streammesh.client.mesh import Mesh
+from streammesh.errors import ConfigError
+from streammesh.gateway.offers import read_offers
+from streammesh.gateway.problems import InvalidInput
+from streammesh.serialization.json_schema import schema_of
+from streammesh.serialization.scalar_builders import SIMPLE
+from streammesh.serialization.value_errors import ValueMismatch
+
+CACHE_S = 1.0
+_RULE = re.compile(r"([a-z0-9._*?-]+)(?::(auto|inline|task|required))?(:public)?")
+
+
+@dataclass(frozen=True, slots=True)
+class Exposed:
+    """A capability or workflow that callers may start. ``input`` and ``output`` are JSON Schemas."""
+
+    name: str
+    kind: Literal["capability", "workflow"]
+    description: str
+    input: dict[str, Any]
+    output: dict[str, Any] | None
+    mode: str = "auto"
+    public: bool = False
+    version: int = 1
+
+
+class Catalog:
+    """The offers that match the rules in ``expose``, each of the form ``PATTERN[:MODE][:public]``."""
+
+    def __init__(self, mesh: Mesh, expose: Iterable[str]) -> None:
+        self._mesh = mesh
+        self._rules = []
+        for rule in [expose] if isinstance(expose, str) else expose:
+            if not (parts := _RULE.fullmatch(rule)):
+                raise ConfigError(
+                    f"cannot expose {rule!r}: expected PATTERN[:auto|inline|task|required][:public], such as 'digest*'"
+                )
+            self._rules.append((parts[1], parts[2] or "auto", bool(parts[3])))
+        # An exact name overrides a wildcard.
+        self._rules.sort(key=lambda rule: "*" in rule[0] or "?" in rule[0])
+        self._cached: dict[str, Exposed] = {}
+        self._read_at = float("-inf")
+        self._reading: asyncio.Task[None] | None = None
+
+    async def exposed(self) -> Mapping[str, Exposed]:
+        """Return the exposed offers by name. Concurrent requests share one read, and also its failure."""
+        if time.monotonic() - self._read_at > CACHE_S:
+            if self._reading is None or self._reading.done():
+                self._reading = asyncio.create_task(self._read())
+                self._reading.add_done_callback(lambda done: done.cancelled() or done.exception())
+            await asyncio.shield(self._reading)
+        return self._cached
+
+    async def _read(self) -> None:
+        found: dict[str, Exposed] = {}
+        for offer in await read_offers(self._mesh):
+            rule = next((rule for rule in self._rules if fnmatchcase(offer.name, rule[0])), None)
+            # A workflow hides a capability of the same name, which it may guard with an approval.
+            if rule is None or offer.name.startswith("streammesh.") or (offer.name in found and offer.kind == "task"):
+                continue
+            kind: Literal["capability", "workflow"] = "capability" if offer.kind == "task" else "workflow"
+            schema = offer.input or {"type": "object"}
+            found[offer.name] = Exposed(
+                offer.name, kind, offer.description, schema, offer.output, rule[1], rule[2], offer.version
+            )
+        self._cached, self._read_at = found, time.monotonic()
+
+
+def _formats() -> FormatChecker:
+    """Check string formats with the parsers that agents use."""
+    checker = FormatChecker(())
+    for kind, parse in SIMPLE.items():
+        if name := schema_of(kind).get("format"):
+
+            def parses(value: object, parse: Any = parse) -> bool:
+                return not isinstance(value, str) or parse(value) is not None
+
+            checker.checks(name, raises=ValueMismatch)(parses)
+    return checker
+
+
+_FORMATS = _formats()
+# Agents reject 7.0 for an `int`. They deduplicate sets themselves, and `uniqueItems` takes quadratic time.
+_Validator = validators.extend(  # type: ignore[no-untyped-call]
+    Draft202012Validator,
+    {"uniqueItems": lambda *_: None},
+    type_checker=Draft202012Validator.TYPE_CHECKER.redefine("integer", lambda _, value: type(value) is int),
+)
+
+
+def validate(value: Any, schema: Mapping[str, Any], what: str) -> None:
+    """Raise InvalidInput if ``value`` does not match ``schema``. The empty registry never fetches a reference."""
+    # The agent still validates what a remote reference or a pattern in another dialect describes.
+    with suppress(Unresolvable, re.error):
+        for error in _Validator(schema, registry=Registry(), format_checker=_FORMATS).iter_errors(value):
+            message = error.message if len(error.message) < 300 else f"{error.message[:100]}…{error.message[-200:]}"
+            raise InvalidInput(f"invalid {what} at {error.json_path:.200}: {message}")
