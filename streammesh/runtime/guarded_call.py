@@ -179,8 +179,8 @@ async def in_thread(
     context = contextvars.copy_context()
     loop = asyncio.get_running_loop()
     if threads is None:
-        return await loop.run_in_executor(None, context.run, _call_guarded, work)
-    call = ThreadCall(partial(_call_guarded, work))
+        return await loop.run_in_executor(None, context.run, call_guarded, work)
+    call = ThreadCall(partial(call_guarded, work))
     try:
         future = threads.submit(context.run, call)
     except RuntimeError as error:
@@ -188,9 +188,7 @@ async def in_thread(
             raise
         # The call is still in the pool's queue, and must not start later.
         call.abandon()
-        raise Raised(
-            Refuse(f"{error}: this process or machine has too many threads", retry_after=EXHAUSTED_RETRY_S)
-        ) from None
+        raise too_many_threads(error) from None
     try:
         result = asyncio.wrap_future(future)
         if result.done():
@@ -205,7 +203,13 @@ async def in_thread(
         raise
 
 
-def _call_guarded(work: Callable[[], Any]) -> Any:
+def too_many_threads(error: RuntimeError) -> Raised:
+    """Return the refusal of a call for which no thread could be started."""
+    return Raised(Refuse(f"{error}: this process or machine has too many threads", retry_after=EXHAUSTED_RETRY_S))
+
+
+def call_guarded(work: Callable[[], Any]) -> Any:
+    """Call ``work`` in the current thread, which must have its own context. Raises Raised."""
     pid = os.getpid()
     isolate_decimal_context()
     try:

@@ -18,7 +18,7 @@ from streammesh.agent.tasks.runners import HandlerCall, Runner
 from streammesh.errors import MeshError, PayloadError
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
-from streammesh.runtime.guarded_call import Raised, end_of
+from streammesh.runtime.guarded_call import Raised
 from streammesh.wire.error_text import error_text
 from streammesh.wire.lineage import lineage
 from streammesh.wire.log_fields import current_fields
@@ -59,8 +59,11 @@ class Attempt:
         outcome: Outcome | None = None
         try:
             outcome = await self._execute()
-            if self._call is not None and self._call.context is not None:
-                await self._finish_call(self._call, self._call.context, outcome)
+            if (call := self._call) is not None:
+                if call.context is not None:
+                    await self._flush(call.context)
+                if call.abandoned is not None and not call.abandoned.done():
+                    await self._outwait_thread(call.abandoned, outcome)
         except (asyncio.CancelledError, GeneratorExit):
             self.request_stop()
             raise
@@ -148,7 +151,7 @@ class Attempt:
         lineage.set(claim.lineage)
         call = self._call = HandlerCall(handler, claim, self._slots, self._started, arguments)
         try:
-            if handler.takes.context or handler.isolation == "thread" or handler.yields:
+            if handler.takes.context or handler.yields:
                 call.context = self._make_context()
                 if handler.takes.context:
                     call.provided[handler.takes.context] = call.context
@@ -174,18 +177,20 @@ class Attempt:
             raise asyncio.CancelledError("the code was asked to stop, and returned")
         return result
 
-    async def _finish_call(self, call: HandlerCall, context: TaskContext, outcome: Outcome) -> None:
-        """Flush what the handler emitted and spent, and hold the slot while its abandoned thread runs."""
+    async def _flush(self, context: TaskContext) -> None:
+        """Write what the handler emitted, reported and spent."""
         if context.emitted:
             await self._services.chunks.finish(context)
         await self._services.flush_progress(self._claim.id)
         if context.spent:
             await self._record_tokens(context.spent)
-        if call.abandoned is not None and not call.abandoned.done():
-            self._claim.stopping = self._claim.stopping or StopReason.MIDDLEWARE
-            self._claim.on_give_up = partial(self.give_up, outcome)
-            self._slots.give_up(self._claim)
-            await end_of(call.abandoned)
+
+    async def _outwait_thread(self, ended: asyncio.Future[None], outcome: Outcome) -> None:
+        """Settle the outcome, and hold the slot until the thread that middleware abandoned has ended."""
+        self._claim.stopping = self._claim.stopping or StopReason.MIDDLEWARE
+        self._claim.on_give_up = partial(self.give_up, outcome)
+        self._slots.give_up(self._claim)
+        await asyncio.wait({ended})
 
     async def _record_tokens(self, spent: Mapping[str, float]) -> None:
         claim = self._claim

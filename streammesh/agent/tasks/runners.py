@@ -7,7 +7,7 @@ import inspect
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor
 from dataclasses import astuple, dataclass, replace
 from datetime import datetime
 from functools import partial
@@ -27,6 +27,7 @@ from streammesh.isolation.process_pool import Workers, result_of_parts
 from streammesh.rq.worker_pool import RqWorkers
 from streammesh.runtime.call_timeout import CallTimeout
 from streammesh.runtime.guarded_call import Raised, in_thread, on_loop
+from streammesh.runtime.thread_queue import ThreadQueue
 from streammesh.runtime.trace_context import export_trace
 
 
@@ -46,8 +47,8 @@ class HandlerCall:
         #: Arguments that do not come from the payload: the context and injected resources.
         self.provided: dict[str, Any] = {}
         self.context: TaskContext | None = None
-        #: The handler's thread, if middleware stopped waiting for it.
-        self.abandoned: Future[Any] | None = None
+        #: The end of the handler's thread, if middleware stopped waiting for it.
+        self.abandoned: asyncio.Future[None] | None = None
         self._slots = slots
         self._timer: asyncio.TimerHandle | CallTimeout | None = None
 
@@ -87,7 +88,7 @@ class HandlerCall:
             for wait in self.context.waits:
                 wait.cancel()
 
-    def abandon_thread(self, thread: Future[Any]) -> bool:
+    def abandon_thread(self, thread: asyncio.Future[None]) -> bool:
         """Stop waiting for the handler's thread, which keeps its slot. Return whether the attempt was settled."""
         if not self.claim.stopping:
             # A timeout in middleware cancelled the call, and that middleware still decides the outcome.
@@ -144,7 +145,7 @@ class ThreadRunner(Runner):
     """Runs ``def`` handlers in the agent's thread pool."""
 
     def __init__(self, threads: Executor, hooks: tuple[ThreadHook, ...]) -> None:
-        self._threads = threads
+        self._threads = ThreadQueue(threads)
         self._hooks = hooks
 
     async def run(self, call: HandlerCall) -> bytes:
@@ -152,11 +153,11 @@ class ThreadRunner(Runner):
         function = partial(self._call_handler, call)
         if self._hooks:
             function = partial(call_with_hooks, self._hooks, call.describe(), function)
-        result = await in_thread(function, self._threads, call.abandon_thread)
-        if inspect.isawaitable(result):
-            # The handler is a plain wrapper around an async function.
-            return _serialize(call.handler, await on_loop(lambda: result))
-        return cast(bytes, result)
+        result = await self._threads.call(function, call.abandon_thread)
+        if isinstance(result, bytes):
+            return result
+        # The handler is a plain wrapper around an async function.
+        return _serialize(call.handler, await on_loop(lambda: result))
 
     @staticmethod
     def _call_handler(call: HandlerCall) -> bytes | Awaitable[Any]:
