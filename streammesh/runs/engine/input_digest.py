@@ -162,8 +162,13 @@ def _sketch(value: Any, level: int) -> Any:
     if isinstance(value, (list, tuple)):
         return [len(value), *[_sketch(item, level + 1) for item in value[:SKETCH_ITEMS]]]
     if isinstance(value, dict):
-        items = value.items() if len(value) <= SKETCH_ITEMS else ()
-        return [len(value), sorted(ascii((_sketch(key, level + 1), _sketch(item, level + 1))) for key, item in items)]
+        pairs = []
+        for key, item in value.items() if len(value) <= SKETCH_ITEMS else ():
+            # Most keys and values are short strings, which need no call.
+            key = key if type(key) is str and len(key) <= SKETCH_CHARS else _sketch(key, level + 1)
+            item = item if type(item) is str and len(item) <= SKETCH_CHARS else _sketch(item, level + 1)
+            pairs.append(f"({key!a}, {item!a})")
+        return [len(value), sorted(pairs)]
     return kind.__name__
 
 

@@ -398,24 +398,30 @@ class _Copies:
         return self._copy_parts(value, pure)
 
     def _copy_plain(self, value: Any, pure: bool) -> Any:
-        """Copy a list, or a dict with scalar keys. Most arguments consist of these, so this path must stay short."""
-        # Call `id` only once, because each call runs the process's audit hooks.
-        key, known = id(value), self._known
-        if key in known:
-            self._aliased.add(key)
-            return known[key][1]
-        if key in self.kept or self._owners.container_outlives(key):
-            self.kept.add(key)
-            return value
-        if len(value) >= LARGE_ITEMS and (clone := self._tables.flat_copy(value)) is not None:
-            known[key] = value, clone
-            return clone
-        clone = value.copy()
-        known[key] = value, clone
-        for place, item in enumerate(value) if type(value) is list else value.items():
-            if type(item) not in _SCALARS:
-                clone[place] = self._copy(item, pure)
-        return clone
+        """Copy a list or dict. Most arguments are nested lists and dicts, so one loop handles them all."""
+        known, kept, outlives = self._known, self.kept, self._owners.container_outlives
+        root = [value]
+        #: Shallow copies, whose items are still the originals.
+        unfinished: list[Any] = [root]
+        while unfinished:
+            parent = unfinished.pop()
+            for place, item in parent.items() if type(parent) is dict else enumerate(parent):
+                if (kind := type(item)) in _SCALARS:
+                    continue
+                if kind is not list and (kind is not dict or not _SCALARS.issuperset(map(type, item))):
+                    parent[place] = self._copy(item, pure)
+                # Call `id` only once, because each call runs the process's audit hooks.
+                elif (key := id(item)) in known:
+                    self._aliased.add(key)
+                    parent[place] = known[key][1]
+                elif key in kept or outlives(key):
+                    kept.add(key)
+                else:
+                    if len(item) < LARGE_ITEMS or (clone := self._tables.flat_copy(item)) is None:
+                        unfinished.append(clone := item.copy())
+                    known[key] = item, clone
+                    parent[place] = clone
+        return root[0]
 
     def _copy_parts(self, value: Any, pure: bool) -> Any:
         """Copy a collection, object or function that has no copy yet."""

@@ -100,7 +100,6 @@ class OwnerSearch:
         #: The workflow's code objects with their globals, and the other objects from which its names are followed.
         self._codes = [(frame.f_code, frame.f_globals) for frame in self._frames]
         self._starts: list[Any] = []
-        self._named: dict[int, set[int]] = {}
         self._method_of = id(getattr(function.func if type(function) is partial else function, "__self__", None))
         if type(function) is FunctionType:
             self._lasting.update(map(id, getattr(function, LASTING, ())))
@@ -176,17 +175,26 @@ class OwnerSearch:
             if type(holder) is CACHE:
                 # An unbounded cache keeps its results in a dict.
                 self._collections += [obj for obj in items if type(obj) is dict and len(obj) <= self._max_items]
-        return key in self._lasting or key in self._imported_variables or self._is_named(key, MAX_GETTERS)
+        return key in self._lasting or key in self._imported_variables or key in self._named_with_getters
 
     def container_outlives(self, key: int) -> bool:
         """Do the same as `outlives` for the list or dict whose ID is ``key``."""
-        return key in self._lasting or self._is_named(key, MAX_GETTERS if key == self._method_of else 0)
+        if key in self._lasting:
+            return True
+        return key in (self._named_with_getters if key == self._method_of else self._named)
 
-    def _is_named(self, key: int, calls: int) -> bool:
-        if calls not in self._named:
-            self._named[calls], complete = named_objects(self._codes, self._starts, calls, self._max_items)
-            self.inconclusive |= not complete
-        return key in self._named[calls]
+    @cached_property
+    def _named(self) -> set[int]:
+        return self._follow_names(0)
+
+    @cached_property
+    def _named_with_getters(self) -> set[int]:
+        return self._follow_names(MAX_GETTERS)
+
+    def _follow_names(self, calls: int) -> set[int]:
+        found, complete = named_objects(self._codes, self._starts, calls, self._max_items)
+        self.inconclusive |= not complete
+        return found
 
     @cached_property
     def _imported_variables(self) -> set[int]:
