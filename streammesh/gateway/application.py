@@ -34,7 +34,7 @@ HEALTH_TIMEOUT_S = 2.0
 
 @dataclass
 class Adapter:
-    """What the function ``adapter(gateway)`` of a protocol's module adds to a gateway.
+    """The parts that the function ``adapter(gateway)`` of a protocol's module adds to a gateway.
 
     ``well_known`` routes belong at the root of the host. ``public(method, path)`` selects requests that need no token.
     ``refuse`` formats the guard's rejections for paths below ``/<protocol>``.

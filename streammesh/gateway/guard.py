@@ -19,7 +19,7 @@ MAX_BODY_BYTES = 1024 * 1024
 _JSON = re.compile(r"application/([\w.-]+\+)?json\s*(;.*)?", re.IGNORECASE)
 
 
-class Rejection(CallError):
+class BadRequest(CallError):
     """An HTTP request is rejected before it reaches the call layer."""
 
     def __init__(self, status: int, detail: str) -> None:
@@ -63,7 +63,7 @@ class GatewayGuard:
             unread = [await _body(request)]
         except ClientDisconnect:
             return
-        except Rejection as rejection:
+        except BadRequest as rejection:
             response = self._refuse(request, rejection.status, str(rejection))
             if rejection.status == 401:
                 response.headers["www-authenticate"] = "Bearer"
@@ -82,9 +82,9 @@ class GatewayGuard:
             # Probes have no token and connect by IP address.
             return NOBODY
         if _host_name(request.headers.get("host", "")) not in self._hosts and "*" not in self._hosts:
-            raise Rejection(421, "this host name is not allowed; an operator can add it with --allow-host")
+            raise BadRequest(421, "this host name is not allowed; an operator can add it with --allow-host")
         if origin is not None and _host_name(origin.partition("://")[2]) not in self._hosts:
-            raise Rejection(403, "this origin is not allowed; an operator can add its host with --allow-host")
+            raise BadRequest(403, "this origin is not allowed; an operator can add its host with --allow-host")
         who = self._identify(request)
         who = await who if isinstance(who, Awaitable) else who
         if isinstance(who, Caller):
@@ -93,7 +93,7 @@ class GatewayGuard:
             return Caller(who)
         if self._public(request.method, path):
             return NOBODY
-        raise Rejection(401, "send a valid token in the header Authorization: Bearer TOKEN")
+        raise BadRequest(401, "send a valid token in the header Authorization: Bearer TOKEN")
 
 
 async def _body(request: Request) -> bytes:
@@ -101,7 +101,7 @@ async def _body(request: Request) -> bytes:
     async for part in request.stream():
         body += part
         if len(body) > MAX_BODY_BYTES:
-            raise Rejection(413, f"a request body may have at most {MAX_BODY_BYTES} bytes")
+            raise BadRequest(413, f"a request body may have at most {MAX_BODY_BYTES} bytes")
     if body and not _JSON.fullmatch(request.headers.get("content-type", "")):
-        raise Rejection(415, "send the body as JSON, with the header Content-Type: application/json")
+        raise BadRequest(415, "send the body as JSON, with the header Content-Type: application/json")
     return bytes(body)

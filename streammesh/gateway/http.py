@@ -18,7 +18,7 @@ from streammesh.errors import ConfigError, PayloadError
 from streammesh.gateway.application import Adapter, Gateway
 from streammesh.gateway.callers import Caller, caller_of
 from streammesh.gateway.calls import StreamItem
-from streammesh.gateway.guard import Rejection
+from streammesh.gateway.guard import BadRequest
 from streammesh.gateway.openapi import MAX_PAGE, MAX_WAIT_S, openapi_document
 from streammesh.gateway.problems import CallError, InvalidInput, UnknownName
 from streammesh.gateway.views import CallView, ChunksLost
@@ -78,7 +78,7 @@ class HttpApi:
         expected = hmac.new(self._hooks.get(name, "").encode(), body, sha256).hexdigest()
         valid = hmac.compare_digest(signature.removeprefix("sha256=").lower().encode(), expected.encode())
         if not valid or name not in self._hooks:
-            raise Rejection(403, "send the body's HMAC-SHA256 in the header X-Signature-256: sha256=HEX")
+            raise BadRequest(403, "send the body's HMAC-SHA256 in the header X-Signature-256: sha256=HEX")
         # A delivery ID in a header is not signed, so a replay could change it.
         key = sha256(body).hexdigest()
         view = await self._calls.submit(Caller(f"hook:{name}"), name, {"event": await _body(request, None)}, key=key)
@@ -105,7 +105,7 @@ class HttpApi:
 
     async def answer(self, request: Request) -> Response:
         if not await request.body():
-            raise Rejection(400, 'send the answer as a JSON value, such as "yes"')
+            raise BadRequest(400, 'send the answer as a JSON value, such as "yes"')
         await self._calls.answer(*_target(request), request.path_params["key"], await _body(request, None))
         return Response(status_code=204)
 
@@ -137,7 +137,7 @@ async def _body(request: Request, default: Any) -> Any:
     try:
         return codec.decode(body, what="body") if body else default
     except PayloadError as error:
-        raise Rejection(400, str(error)) from None
+        raise BadRequest(400, str(error)) from None
 
 
 def _shown(view: CallView) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""What a caller may see of a call, in terms that all protocols share."""
+"""The view that a caller gets of a call, in terms that all protocols share."""
 
 from __future__ import annotations
 

@@ -31,12 +31,12 @@ def example_agent() -> Agent:
         for number in range(n):
             if number == hold_at:
                 await released()
-            await ctx.emit(f"{number} ")
+            ctx.emit(f"{number} ")
         return n
 
     @agent.capability("slow")
     async def slow(ctx: TaskContext) -> str:
-        await ctx.progress(1, 2, "halfway")
+        ctx.progress(1, 2, "halfway")
         await released()
         return "done"
 
