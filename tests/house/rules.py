@@ -77,7 +77,7 @@ DOORS: dict[str, frozenset[str]] = {
         "pytest": "testing.plugin testing.replay",
         "starlette": "web gateway",
         **dict.fromkeys(("jsonschema", "referencing", "mcp", "mcp_types", "a2a", "google"), "gateway"),
-        **dict.fromkeys(("httpx", "httpx2", "sse_starlette"), "gateway"),
+        "httpx": "gateway",
         "uvicorn": "web.server",
         "jinja2": "web.console",
         "rq": "rq",
