@@ -61,7 +61,7 @@ async def test_sigterm_ends_waits_and_calls_outlast_all_processes(gateways, mesh
     assert await mesh.task(call["id"]).result(30) == 3
 
 
-@pytest.mark.full
+@pytest.mark.slow
 async def test_generated_requests_cause_no_server_error(gateways, tmp_path):
     await gateways.agent()
     url = await gateways.serve(expose=["add", "echo", "approve"], signals=["go"])
