@@ -130,8 +130,8 @@ async def test_the_typescript_clients_answer_a_question(shop):
 @pytest.mark.full
 @pytest.mark.every_case
 @pytest.mark.parametrize("mode", ["legacy", "auto"])
-async def test_a_host_answers_a_question_over_stdio(shop, mesh, redis_url, mode):
-    arguments = ["-m", "streammesh", "--url", redis_url, "--mesh", mesh.name, "mcp", "--expose", "order"]
+async def test_a_host_answers_a_question_over_stdio(shop, url, namespace, mode):
+    arguments = ["-m", "streammesh", "--url", url, "--namespace", namespace, "mcp", "--expose", "order"]
     host = StdioServerParameters(command=sys.executable, args=arguments)
     async with Client(host, mode=mode, elicitation_callback=choose_large) as mcp:
         assert (await mcp.call_tool("order")).structured_content == {"result": "large"}
