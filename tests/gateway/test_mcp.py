@@ -15,6 +15,7 @@ from streammesh import Agent, Run, TaskContext
 from streammesh.errors import Declined
 from streammesh.gateway.mcp import server
 from tests.gateway.gateways import ADA, BOB
+from tests.support.eventually import eventually
 from tests.support.node import SCRIPTS, run_script
 
 FORMS = {"elicitation": {}}
@@ -96,10 +97,11 @@ async def call(http, name, declared=FORMS, arguments=None, **params):
 
 
 async def task_in(http, id, status):
-    async with asyncio.timeout(30):
-        while (task := await rpc(http, "tasks/get", TASKS, taskId=id))["status"] != status:
-            await asyncio.sleep(0.02)
-    return task
+    async def reached():
+        return (await rpc(http, "tasks/get", TASKS, taskId=id))["status"] == status
+
+    await eventually(reached)
+    return await rpc(http, "tasks/get", TASKS, taskId=id)
 
 
 def accept(**content):
@@ -205,9 +207,7 @@ async def test_a_stranger_cannot_tell_a_call_from_an_unknown_id(shop, gateways):
 async def test_exceptions_and_questions_to_others_stay_inside(shop, mesh):
     crashed = await call(shop.http, "crash")
     id = (await call(shop.http, "review", TASKS))["taskId"]
-    async with asyncio.timeout(30):
-        while not await mesh.inbox.count():
-            await asyncio.sleep(0.02)
+    await eventually(mesh.inbox.count)
     await rpc(shop.http, "tasks/update", TASKS, taskId=id, inputResponses={"audit": accept(answer="yes")})
     task = await rpc(shop.http, "tasks/get", TASKS, taskId=id)
     assert (crashed["isError"], task["status"], await mesh.inbox.count()) == (True, "working", 1)
