@@ -47,6 +47,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Agents and development": {
         "agent": ("agent", "Run an agent (worker)."),
         "serve": ("serve", "Serve capabilities and workflows over HTTP, MCP and A2A."),
+        "mcp": ("mcp", "Serve MCP tools over standard input and output."),
         "dev": ("dev", "Run a server, agents and the console for development."),
         "agents": ("agents", "List, inspect, drain and evict agents."),
         "caps": ("caps", "List, pause and resume capabilities (task types)."),
