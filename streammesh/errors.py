@@ -66,6 +66,7 @@ __all__ = [
     "StepFailed",
     "StepInDoubt",
     "StepNotFound",
+    "StorageUnavailable",
     "StoreUnavailable",
     "StreamGap",
     "TaskCancelled",
@@ -159,6 +160,10 @@ class Unconfirmed(StoreUnavailable):
 
 class ServerFull(StoreUnavailable):
     """Redis is out of memory (``OOM``). The call wrote nothing."""
+
+
+class StorageUnavailable(StoreUnavailable):
+    """The external storage is unreachable, full or denies access. The message gives the cause, without secrets."""
 
 
 class PayloadError(MeshError):

@@ -25,6 +25,7 @@ from streammesh.testing import plugin
 from streammesh.testing.leaks import leaked_keys
 from tests.support import programs
 from tests.support.eventually import eventually
+from tests.support.external_storage import directory_url, s3_url, seaweedfs, storage_url  # noqa: F401 (fixtures)
 from tests.support.servers import FLAVOURS, Server, find_binary
 from tests.support.serving import Serve
 from tests.support.topologies import Cluster

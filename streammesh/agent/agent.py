@@ -666,6 +666,7 @@ class Agent:
         ready_file: Path | str | None = None,
         unsafe: bool = False,
         credential_provider: CredentialProvider | None = None,
+        storage: str | None = None,
     ) -> int:
         """Connect to Redis and run the agent until SIGTERM or SIGINT. Return the exit code.
 
@@ -694,6 +695,7 @@ class Agent:
                 name=name,
                 unsafe=unsafe,
                 credential_provider=credential_provider,
+                storage=storage,
             ) as mesh:
                 await self.serve(mesh, burst=burst, ready_file=ready_file)
 

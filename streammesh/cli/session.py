@@ -83,9 +83,16 @@ class Session:
         from streammesh.client.settings import from_env
 
         url, namespace = self.settings()
-        unsafe = unsafe or from_env(os.environ).unsafe
+        environment = from_env(os.environ)
         return Mesh(
-            url, namespace, shards=None, patience=RETRY_TIMEOUT_S, name="streammesh:cli", unsafe=unsafe, looking=looking
+            url,
+            namespace,
+            shards=None,
+            patience=RETRY_TIMEOUT_S,
+            name="streammesh:cli",
+            unsafe=unsafe or environment.unsafe,
+            looking=looking,
+            storage=environment.storage,
         )
 
     def run(self, work: Callable[[Mesh], Awaitable[T]], *, unsafe: bool = True, looking: bool = False) -> T:

@@ -23,6 +23,7 @@ from streammesh.store.embedded import Embedded
 from streammesh.store.fork_and_loop_guard import uncopied
 from streammesh.store.lenient_replies import whole
 from streammesh.store.reply_listener import Replies
+from streammesh.store.storage_url import open_storage
 from streammesh.store.store import Store
 from streammesh.tasks.queue import Tasks
 from streammesh.wire.hash_slots import shard_tags
@@ -92,6 +93,7 @@ class Services:
         looking: bool = False,
         durability: str | None = None,
         tracing: bool = False,
+        storage: str | None = None,
     ) -> None:
         self.namespace = check_name(namespace, "namespace")
         self._configured_url = url
@@ -106,6 +108,7 @@ class Services:
         self._name = name
         self._patience = patience
         self._durability = durability
+        self._external = open_storage(storage, self.namespace) if storage else None
         #: None if tracing is disabled.
         self.spans = Spans() if tracing else None
         self._opened = False
@@ -127,6 +130,7 @@ class Services:
             prefix=Keys(self.namespace).prefix(),
             durability=self._durability,
         )
+        self.store.external = self._external  # type: ignore[attr-defined]
 
     @classmethod
     def connect(
@@ -141,6 +145,7 @@ class Services:
         durability: str | None = None,
         tracing: bool = False,
         credential_provider: CredentialProvider | None = None,
+        storage: str | None = None,
     ) -> Self:
         """Create a client. It connects when you enter ``async with`` or call `open`.
 
@@ -157,6 +162,8 @@ class Services:
           extra. ``STREAMMESH_TRACING=1`` enables it for the whole process.
         - ``credential_provider``: A redis-py credential provider, for IAM or Entra ID tokens. It replaces the password
           in the URL. ``?credential_provider=myapp.auth:provider`` in the URL does the same, also for the CLI.
+        - ``storage``: The URL of the external storage for large values and archived runs, such as
+          ``file:///var/lib/streammesh`` or ``s3://bucket/prefix``. The default is ``$STREAMMESH_STORAGE_URL``.
 
         ``durability`` sets where a write must be stored before the call returns. You can also set it in the URL, with
         ``?durability=…``.
@@ -179,6 +186,7 @@ class Services:
             unsafe=switch(unsafe, "unsafe") or settings.unsafe,
             durability=durability,
             tracing=switch(tracing or False, "tracing") or settings.tracing,
+            storage=storage or settings.storage,
         )
         mesh._implied = settings.implied and not url
         return mesh

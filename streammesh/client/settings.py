@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from streammesh.errors import ConfigError
@@ -32,6 +32,8 @@ class Settings:
     unsafe: bool = False
     #: Whether the default log handler prints JSON.
     json_logs: bool = False
+    #: The URL of the external storage, or '' if there is none.
+    storage: str = field(default="", repr=False)
 
     def server(self, url: str | None = None) -> str:
         """Return ``url`` or the configured URL. Raises ConfigError if that needs the disabled embedded server."""
@@ -63,6 +65,7 @@ def from_env(environ: Mapping[str, str] | None = None) -> Settings:
         unsafe=(environ.get("STREAMMESH_UNSAFE") or "0").strip().lower() not in _FALSE_VALUES,
         tracing=(environ.get("STREAMMESH_TRACING") or "0").strip().lower() not in _FALSE_VALUES,
         json_logs=environ.get("STREAMMESH_LOG_FORMAT") == "json",
+        storage=environ.get("STREAMMESH_STORAGE_URL", ""),
     )
 
 

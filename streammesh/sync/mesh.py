@@ -65,6 +65,7 @@ class Mesh:
         durability: str | None = None,
         tracing: bool = False,
         credential_provider: CredentialProvider | None = None,
+        storage: str | None = None,
     ) -> Self:
         """Create a client. It connects when you enter ``with``, call `open` or make the first call.
 
@@ -81,6 +82,7 @@ class Mesh:
                 durability=durability,
                 tracing=tracing,
                 credential_provider=credential_provider,
+                storage=storage,
             )
         )
 

@@ -62,6 +62,7 @@ DOORS: dict[str, frozenset[str]] = {
         "redis": "store.sync_redis_client store.confirmations store.connections store.link store.server_errors "
         "store.store store.thread_link",
         "hiredis": "store.link",
+        "obstore": "store.s3_storage",
         "orjson": "serialization.codec",
         "pydantic": "serialization.pydantic_builder gateway",
         "pydantic_core": "serialization.pydantic_builder",

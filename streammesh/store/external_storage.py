@@ -1,0 +1,158 @@
+"""External storage for large values and archived runs: a directory, or an S3-compatible bucket."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import secrets
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Iterable, MutableSequence
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+from urllib.parse import unquote
+
+from streammesh.errors import StorageUnavailable
+from streammesh.store.call_in_thread import in_own_thread
+
+_T = TypeVar("_T")
+_KEY = re.compile(r"[\w~-][\w.~-]*(/[\w~-][\w.~-]*)*", re.ASCII)
+_SAFE_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,99}")
+
+
+class StoredObject(NamedTuple):
+    key: str
+    size: int
+    #: Seconds since the epoch, by the storage's clock.
+    modified: float
+
+
+def safe_name(text: str) -> str:
+    """Return a path segment for ``text``. Different texts get different segments, even if the disk ignores case."""
+    if _SAFE_NAME.fullmatch(text):
+        return text
+    digest = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:32]
+    return f"{re.sub(r'[^a-z0-9_-]', '_', text.lower())[:100]}~{digest}"
+
+
+class ExternalStorage(ABC):
+    """The objects of one mesh. Every method raises `StorageUnavailable` if the storage cannot be used."""
+
+    def __init__(self, url: str, where: str, namespace: str) -> None:
+        #: The configured URL, which may contain a secret. Messages use ``where``.
+        self.url = url
+        self.where = where
+        self._mesh = safe_name(namespace)
+
+    @abstractmethod
+    async def put(self, key: str, data: bytes | Iterable[bytes]) -> None:
+        """Write or replace an object, atomically and durably."""
+
+    @abstractmethod
+    async def get(self, key: str) -> bytes | None:
+        """Return an object, or None if it does not exist."""
+
+    @abstractmethod
+    async def delete(self, key: str) -> None:
+        """Delete an object if it exists."""
+
+    @abstractmethod
+    def list(self, folder: str) -> AsyncIterator[StoredObject]:
+        """Yield the objects in ``folder`` and its subfolders, in any order."""
+
+    def _path(self, key: str) -> str:
+        if not _KEY.fullmatch(key):
+            raise ValueError(f"invalid storage key {key!r}")
+        return f"{self._mesh}/{key}"
+
+    def _unavailable(self, cause: str) -> StorageUnavailable:
+        return StorageUnavailable(f"the external storage at {self.where} is unavailable: {cause}")
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.where})"
+
+
+class DirectoryStorage(ExternalStorage):
+    """Objects as files. The root is never created, so an unmounted volume is not mistaken for an empty one."""
+
+    def __init__(self, url: str, namespace: str) -> None:
+        self._root = Path(unquote(url.removeprefix("file://")))
+        super().__init__(url, url, namespace)
+
+    async def put(self, key: str, data: bytes | Iterable[bytes]) -> None:
+        path = self._root / self._path(key)
+        await self._call(lambda: self._write(path, [data] if isinstance(data, bytes) else data))
+
+    async def get(self, key: str) -> bytes | None:
+        path = self._root / self._path(key)
+
+        def read() -> bytes | None:
+            try:
+                return path.read_bytes()
+            except FileNotFoundError:
+                return None
+
+        return await self._call(read)
+
+    async def delete(self, key: str) -> None:
+        path = self._root / self._path(key)
+        await self._call(lambda: path.unlink(missing_ok=True))
+
+    async def list(self, folder: str) -> AsyncIterator[StoredObject]:
+        folders = [self._root / self._path(folder)]
+        while folders:
+            for found in await self._call(lambda: self._scan(folders)):
+                yield found
+
+    async def _call(self, work: Callable[[], _T]) -> _T:
+        def checked() -> _T:
+            if not self._root.is_dir():
+                raise self._unavailable("the directory does not exist; create or mount it")
+            return work()
+
+        try:
+            return await in_own_thread(checked)
+        except OSError as error:
+            raise self._unavailable(str(error)) from None
+
+    def _write(self, path: Path, pieces: Iterable[bytes]) -> None:
+        self._make(path.parent)
+        # No key starts with a dot, so a file that a crashed writer leaves behind is never listed.
+        unfinished = path.with_name(f".{secrets.token_hex(8)}.tmp")
+        try:
+            with unfinished.open("xb") as file:
+                file.writelines(pieces)
+                file.flush()
+                os.fsync(file.fileno())
+            unfinished.replace(path)
+        finally:
+            unfinished.unlink(missing_ok=True)
+        _sync(path.parent)
+
+    def _make(self, folder: Path) -> None:
+        if folder != self._root and not folder.is_dir():
+            self._make(folder.parent)
+            folder.mkdir(exist_ok=True)
+            _sync(folder.parent)
+
+    def _scan(self, folders: MutableSequence[Path]) -> Iterable[StoredObject]:
+        """Return the files of the last of ``folders``, and replace that folder with its subfolders."""
+        folder, found = folders.pop(), []
+        for path in folder.iterdir() if folder.is_dir() else ():
+            try:
+                if path.is_dir():
+                    folders.append(path)
+                elif _KEY.fullmatch(key := path.relative_to(self._root / self._mesh).as_posix()):
+                    status = path.stat()
+                    found.append(StoredObject(key, status.st_size, status.st_mtime))
+            except FileNotFoundError:
+                continue
+        return found
+
+
+def _sync(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

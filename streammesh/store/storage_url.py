@@ -1,0 +1,19 @@
+"""Chooses the external storage for a URL."""
+
+from __future__ import annotations
+
+from streammesh.errors import ConfigError
+from streammesh.store.external_storage import DirectoryStorage, ExternalStorage
+
+
+def open_storage(url: object, namespace: str) -> ExternalStorage:
+    """Return the storage of a mesh, without doing I/O. Raises ConfigError."""
+    if isinstance(url, str) and url.startswith("file:///"):
+        return DirectoryStorage(url, namespace)
+    if not isinstance(url, str) or not url.startswith("s3://"):
+        raise ConfigError("the storage URL must be a string such as file:///absolute/directory or s3://bucket/prefix")
+    try:
+        from streammesh.store.s3_storage import S3Storage
+    except ModuleNotFoundError as error:
+        raise ConfigError(f"S3 storage needs {error.name}; install it with: pip install 'streammesh[s3]'") from None
+    return S3Storage(url, namespace)

@@ -1,0 +1,116 @@
+"""The directory and S3 backends of the external storage."""
+
+from __future__ import annotations
+
+import time
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from streammesh import Mesh, sync
+from streammesh.errors import ConfigError, StorageUnavailable
+from streammesh.store.external_storage import ExternalStorage, safe_name
+from streammesh.store.storage_url import open_storage
+from tests.support.closed_port import CLOSED
+from tests.support.external_storage import KEY, SECRET, s3_url_at
+
+
+async def keys(storage: ExternalStorage, folder: str) -> list[str]:
+    return sorted([found.key async for found in storage.list(folder)])
+
+
+async def test_objects_are_written_read_listed_and_deleted(storage_url: str) -> None:
+    storage, other = open_storage(storage_url, "shop"), open_storage(storage_url, "Shop")
+    assert await storage.get("runs/a") is None
+    assert await keys(storage, "runs") == []
+    await storage.put("runs/a", b"old")
+    await storage.put("runs/a", iter([b"ne", b"w"]))
+    await storage.put("runs/deep/er/b~1.jsonl", b"x" * 6_000_000)
+    await storage.put("runs-2/c", b"")
+    assert await storage.get("runs/a") == b"new"
+    assert await storage.get("runs-2/c") == b""
+    assert await keys(storage, "runs") == ["runs/a", "runs/deep/er/b~1.jsonl"]
+    (found,) = [found async for found in storage.list("runs/deep")]
+    assert (found.size, found.modified) == (6_000_000, pytest.approx(time.time(), abs=600))
+    assert (await other.get("runs/a"), await keys(other, "runs")) == (None, [])
+    await storage.delete("runs/a")
+    await storage.delete("runs/a")
+    assert await storage.get("runs/a") is None
+
+
+async def test_any_id_has_its_own_key(storage_url: str) -> None:
+    storage = open_storage(storage_url, "shop")
+    ids = ["a", "A", ".", "..", "a/b", "a_b", "a%2Fb", "é", "", "x" * 900, "x" * 901, safe_name("A")]
+    assert len({safe_name(id).lower() for id in ids}) == len(ids)
+    for id in ids:
+        await storage.put(f"runs/{safe_name(id)}", id.encode())
+    assert [await storage.get(f"runs/{safe_name(id)}") for id in ids] == [id.encode() for id in ids]
+    for key in ("../a", "/a", "a//b", "a/.", "", "a\n"):
+        with pytest.raises(ValueError, match="invalid storage key"):
+            await storage.get(key)
+
+
+async def test_a_failed_write_keeps_the_old_file(directory_url: str, tmp_path: Path) -> None:
+    def pieces() -> Iterator[bytes]:
+        yield b"half"
+        raise OSError(28, "No space left on device")
+
+    storage = open_storage(directory_url, "shop")
+    await storage.put("a", b"old")
+    with pytest.raises(StorageUnavailable, match="No space left"):
+        await storage.put("a", pieces())
+    assert [path.read_bytes() for path in (tmp_path / "storage/shop").iterdir()] == [b"old"]
+
+
+async def assert_unavailable(url: str, cause: str) -> None:
+    storage = open_storage(url, "shop")
+    for call in (lambda: storage.get("a"), lambda: storage.delete("a"), lambda: keys(storage, "a")):
+        with pytest.raises(StorageUnavailable, match=cause) as caught:
+            await call()
+        text = "".join(traceback.format_exception(caught.value)) + repr(storage)
+        assert SECRET not in text
+        assert KEY not in text
+
+
+async def test_a_missing_directory_is_unavailable_and_is_not_created(tmp_path: Path) -> None:
+    url = (tmp_path / "not mounted").as_uri()
+    await assert_unavailable(url, "create or mount it")
+    with pytest.raises(StorageUnavailable):
+        await open_storage(url, "shop").put("a", b"")
+    assert not (tmp_path / "not mounted").exists()
+
+
+@pytest.mark.full
+async def test_an_unusable_bucket_is_unavailable(seaweedfs: str) -> None:
+    await assert_unavailable(s3_url_at(CLOSED), "Connection refused")
+    await assert_unavailable(s3_url_at(seaweedfs, secret=SECRET + "-wrong"), "SignatureDoesNotMatch")
+    with pytest.raises(StorageUnavailable, match="NoSuchBucket"):
+        await open_storage(s3_url_at(seaweedfs, "absent"), "shop").get("a")
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "/var/lib/archive",
+        "file://relative",
+        f"ftp://{KEY}:{SECRET}@{CLOSED}",
+        s3_url_at(CLOSED, secret=f"a/{SECRET}"),
+        s3_url_at(CLOSED, path=""),
+        s3_url_at(CLOSED) + f"&secret={SECRET}",
+    ],
+    ids=range(6),
+)
+def test_a_malformed_url_is_rejected_without_its_secret(url: str) -> None:
+    with pytest.raises(ConfigError, match="the storage URL must") as caught:
+        Mesh.connect(f"redis://{CLOSED}", storage=url)
+    assert SECRET not in str(caught.value)
+
+
+def test_the_argument_overrides_the_variable(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    url, first, second = f"redis://{CLOSED}", (tmp_path / "a").as_uri(), (tmp_path / "b").as_uri()
+    assert Mesh.connect(url).store.external is None
+    monkeypatch.setenv("STREAMMESH_STORAGE_URL", first)
+    meshes = [Mesh.connect(url), sync.Mesh.connect(url, storage=second)._mesh]
+    assert [mesh.store.external and mesh.store.external.where for mesh in meshes] == [first, second]

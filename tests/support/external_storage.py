@@ -1,0 +1,92 @@
+"""Fixtures for external storage: a directory, and a SeaweedFS server on loopback.
+
+Every S3 URL has explicit credentials and a loopback endpoint, so the client never contacts a cloud service.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from streammesh.errors import StorageUnavailable
+from streammesh.store.storage_url import open_storage
+from tests.support.servers import free_port
+
+KEY, SECRET = "test-key", "test-secret-7f3a"
+
+
+def s3_url_at(address: str, path: str = "bucket/prefix", secret: str = SECRET) -> str:
+    assert address.startswith("127.0.0.1:")
+    return f"s3://{KEY}:{secret}@{path}?endpoint=http://{address}&region=us-east-1"
+
+
+@pytest.fixture(scope="session")
+def seaweedfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The ``host:port`` of an S3 server that has a bucket named ``bucket``."""
+    pytest.importorskip("obstore")
+    if not (weed := shutil.which("weed")):
+        pytest.skip("SeaweedFS (weed) is not on the PATH")
+    folder = tmp_path_factory.mktemp("s3")
+    user = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}], "actions": ["Admin"]}
+    (folder / "s3.json").write_text(json.dumps({"identities": [user]}))
+    ports: set[int] = set()
+    while len(ports) < 8:
+        ports.add(free_port())
+    names = [f"-{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
+    options = dict(zip(names, ports, strict=True))
+    command = [weed, "server", "-s3", f"-dir={folder}", f"-s3.config={folder}/s3.json", "-master.telemetry=false"]
+    command += ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.ip.bind=127.0.0.1", "-s3.port.iceberg=0", "-s3.iam=false"]
+    command += [f"-filer.localSocket={folder}/filer.sock", f"-s3.localSocket={folder}/s3.sock"]
+    command += ["-master.volumeSizeLimitMB=1024", "-volume.max=32", "-volume.minFreeSpace=0", "-master.peers=none"]
+    command += [f"{name}={port}" for name, port in options.items()]
+    address = f"127.0.0.1:{options['-s3.port']}"
+    with (folder / "log").open("wb") as log, subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as server:
+        try:
+            _wait_for_bucket(server, address, options["-filer.port"], folder / "log")
+            yield address
+        finally:
+            server.kill()
+
+
+def _wait_for_bucket(server: subprocess.Popen[bytes], address: str, filer_port: int, log: Path) -> None:
+    from http.client import HTTPConnection
+
+    deadline = time.monotonic() + 50
+    while True:
+        filer = HTTPConnection("127.0.0.1", filer_port, timeout=5)
+        try:
+            # A bucket is a directory of the filer.
+            filer.request("POST", "/buckets/bucket/")
+            filer.getresponse().read()
+            asyncio.run(open_storage(s3_url_at(address), "ready").put("probe", b"x" * 4096))
+            return
+        except (OSError, StorageUnavailable):
+            assert server.poll() is None, log.read_text()[-2000:]
+            assert time.monotonic() < deadline, log.read_text()[-2000:]
+            time.sleep(0.1)
+        finally:
+            filer.close()
+
+
+@pytest.fixture
+def s3_url(seaweedfs: str) -> str:
+    return s3_url_at(seaweedfs, f"bucket/{secrets.token_hex(4)}")
+
+
+@pytest.fixture
+def directory_url(tmp_path: Path) -> str:
+    (tmp_path / "storage").mkdir()
+    return (tmp_path / "storage").as_uri()
+
+
+@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.full)])
+def storage_url(request: pytest.FixtureRequest) -> str:
+    return str(request.getfixturevalue(f"{request.param}_url"))
