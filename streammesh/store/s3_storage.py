@@ -72,10 +72,10 @@ class S3Storage(ExternalStorage):
             await in_own_thread(lambda: self._bucket.put(path, body, use_multipart=False))
 
     async def get(self, key: str) -> bytes | None:
-        path = self._path(key)
+        path, data = self._path(key), None
         with self._reporting(missing_ok=True):
-            return await in_own_thread(lambda: self._bucket.get(path).bytes().to_bytes())
-        return None
+            data = await in_own_thread(lambda: self._bucket.get(path).bytes().to_bytes())
+        return data  # noqa: RET504 (None if the object is missing)
 
     async def delete(self, key: str) -> None:
         path = self._path(key)
