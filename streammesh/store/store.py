@@ -64,6 +64,7 @@ _FROM_CLIENTS = frozenset(
         "schedule_put",
         "task_cancel",
         "task_enqueue",
+        "task_enqueue_many",
         "task_progress",
         "topic_open",
         "vote_cast",

@@ -1,21 +1,27 @@
-"""Splits the payloads of a bulk enqueue into batches of one round trip each."""
+"""Sends the payloads of a bulk enqueue in batches of one round trip each."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 from streammesh.errors import InvalidName, InvalidPayload, MeshError, PayloadError
+from streammesh.runtime.callers_thread import draw
+from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import ids_in_order, length, several
 
+#: Each item is (ID, JSON payload), or the error of an invalid ID or payload.
+EncodedBatch = list[tuple[str, bytes] | MeshError]
+
 
 def batches(
     payloads: Iterable[Mapping[str, Any] | PayloadError], ids: Iterable[str] | None, new_id: Callable[[], str]
-) -> Iterator[list[tuple[str, bytes] | MeshError]]:
+) -> Iterator[EncodedBatch]:
     """Yield batches of (ID, JSON payload). An invalid ID or payload is replaced by its error.
 
     ``new_id`` generates IDs if ``ids`` is None. Raises InvalidPayload if the numbers of IDs and payloads differ. If
@@ -30,7 +36,7 @@ def batches(
             f"got {id_count} IDs for {payload_count} payloads; ids= needs one per payload. Nothing was enqueued"
         )
     while True:
-        batch: list[tuple[str, bytes] | MeshError] = []
+        batch: EncodedBatch = []
         size = 0
         for payload in islice(source, 1000):
             try:
@@ -64,6 +70,28 @@ def batches(
         raise InvalidPayload(
             f"got {id_count} IDs for {sent} payloads; pass one ID per payload. The payloads were already enqueued"
         )
+
+
+async def send_in_order(
+    source: Iterator[EncodedBatch], send: Callable[[EncodedBatch], Coroutine[Any, Any, None]], *, overlap: bool
+) -> None:
+    """Send one batch at a time. With ``overlap``, encode the next batch while Redis writes the current one.
+
+    Use ``overlap`` only for data in memory. A slow iterator would block the event loop until the call timed out.
+    """
+    batch = await draw(lambda: next(source, None))
+    while batch:
+        sending = background_task(send(batch))
+        try:
+            # The short wait lets the request reach the socket.
+            await asyncio.wait([sending], timeout=0.001 if overlap else None)
+            failed = sending.done() and sending.exception()
+            batch = None if failed else await draw(lambda: next(source, None))
+        except asyncio.CancelledError:
+            sending.cancel()
+            raise
+        finally:
+            await sending
 
 
 def _until_error(payloads: Iterable[Any], raised: list[Exception]) -> Iterator[Any]:

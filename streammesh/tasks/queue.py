@@ -22,7 +22,7 @@ from streammesh.errors import (
     TaskError,
     Unconfirmed,
 )
-from streammesh.runtime.callers_thread import draw, draw_some
+from streammesh.runtime.callers_thread import draw_some
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.store.batcher import Batch
@@ -34,7 +34,7 @@ from streammesh.tasks.changes import changes
 from streammesh.tasks.chosen_agent import Chosen
 from streammesh.tasks.handle import Task
 from streammesh.tasks.limited_capabilities import LimitedCapabilities
-from streammesh.tasks.payload_batches import batches
+from streammesh.tasks.payload_batches import EncodedBatch, batches, send_in_order
 from streammesh.tasks.record import TaskRecord
 from streammesh.tasks.result_stream import Chunks
 from streammesh.tasks.results import LOOKUP_TIMEOUT_S, Results, task_not_found
@@ -102,8 +102,11 @@ class Tasks:
                 at = index[stream] = len(keys)
             args += (at, capability, id, payload, due, len(extra) // 2)
             args += extra
+        return await self._run_enqueue(script, keys, args, durability)
+
+    async def _run_enqueue(self, script: str, keys: list[str], args: list[Any], level: Durability | None) -> list[str]:
         try:
-            verdicts: list[str] = await self._store.run(script, keys, args, self._store.writes, durability)
+            verdicts: list[str] = await self._store.run(script, keys, args, self._store.writes, level)
         except Unconfirmed as error:
             return [Unsure(verdict) for verdict in error.written]
         return verdicts
@@ -119,8 +122,10 @@ class Tasks:
         extra: tuple[Any, ...],
     ) -> tuple[int, _Submission]:
         shard = self._keys.shard_of(id)
-        stream = self._keys.inbox(to, shard) if to else self._keys.tasks(capability, priority, shard)
-        return shard, (stream, capability, id, payload, when, extra)
+        return shard, (self._stream(capability, priority, to, shard), capability, id, payload, when, extra)
+
+    def _stream(self, capability: str, priority: str, to: str | None, shard: int) -> str:
+        return self._keys.inbox(to, shard) if to else self._keys.tasks(capability, priority, shard)
 
     def _extra(
         self,
@@ -333,37 +338,58 @@ class Tasks:
         extra = self._extra(deadline, priority, to, headers, wait, key, cost)
         due = when(delay, at)
         level = Durability.named(durability) if durability is not None else None
+        streams = [self._stream(capability, priority, to, shard) for shard in range(self._keys.shards)]
+        shared = (capability, due, len(extra) // 2, *extra)
         unsure = 0
         outcomes: list[Any] = []
-        source = batches(payloads, ids, await self._id_factory(capability))
-        while batch := await draw(lambda: next(source, None)):
-            items: list[list[_Submission]] = [[] for _ in range(self._keys.shards)]
-            order: list[tuple[int, str, bytes, int, asyncio.Future[Answer] | None]] = []
+
+        async def send(batch: EncodedBatch) -> None:
+            nonlocal unsure
+            tasks = [entry for entry in batch if isinstance(entry, tuple)]
+            pushes = [self._replies.expect(id) if wait else None for id, _ in tasks]
+            replies = zip(await self._send_many(streams, shared, tasks, level), pushes, strict=True)
             for entry in batch:
-                if not isinstance(entry, MeshError):
-                    shard, item = self._prepare(capability, *entry, due, priority, to, extra)
-                    items[shard].append(item)
-                    order.append((len(outcomes), *entry, shard, self._replies.expect(entry[0]) if wait else None))
-                outcomes.append(entry)
-            sends = (
-                self._send(shard, shard_items, level) if shard_items else asyncio.sleep(0, [])
-                for shard, shard_items in enumerate(items)
-            )
-            verdicts: list[Any] = await asyncio.gather(*map(background_task, sends))
-            unsure += sum(isinstance(verdict, Unsure) for replies in verdicts for verdict in replies)
-            streams = [iter(replies) for replies in verdicts]
-            for index, id, body, shard, pushed in order:
-                verdict = await self._recheck_conflict(id, body, next(streams[shard]))
-                try:
-                    outcomes[index] = self._handle_or_raise(id, verdict, ids is not None, pushed)
-                except PayloadConflict as conflict:
-                    outcomes[index] = conflict
+                if isinstance(entry, tuple):
+                    verdict, pushed = next(replies)
+                    unsure += isinstance(verdict, Unsure)
+                    if verdict == "ok":
+                        outcomes.append(Task(self, entry[0], True, pushed))
+                    else:
+                        outcomes.append(await self._handle_or_conflict(*entry, verdict, ids is not None, pushed))
+                else:
+                    outcomes.append(entry)
+
+        in_memory = isinstance(payloads, list | tuple) and isinstance(ids, list | tuple | None)
+        await send_in_order(batches(payloads, ids, await self._id_factory(capability)), send, overlap=in_memory)
         for task in outcomes:
             if isinstance(task, Task):
                 task.confirmed = "primary" if unsure else (level or self._store.confirmations.own).name
         if unsure:
             raise unconfirmed(outcomes, f"{unsure} of {len(outcomes)} tasks")
         return outcomes
+
+    async def _send_many(
+        self, streams: Sequence[str], shared: Sequence[Any], tasks: list[tuple[str, bytes]], level: Durability | None
+    ) -> list[str]:
+        """Send each shard its ``tasks`` after the ``shared`` arguments, and return the statuses in task order."""
+        shards = [self._keys.shard_of(id) for id, _ in tasks]
+        args = {shard: [*shared] for shard in set(shards)}
+        for shard, task in zip(shards, tasks, strict=True):
+            args[shard] += task
+        sends = (
+            self._run_enqueue("task_enqueue_many", [self._keys.prefix(shard), streams[shard]], args[shard], level)
+            for shard in args
+        )
+        replies = dict(zip(args, map(iter, await asyncio.gather(*map(background_task, sends))), strict=True))
+        return [next(replies[shard]) for shard in shards]
+
+    async def _handle_or_conflict(
+        self, id: str, body: bytes, verdict: str, explicit_id: bool, pushed: asyncio.Future[Answer] | None
+    ) -> Task[Any] | PayloadConflict:
+        try:
+            return self._handle_or_raise(id, await self._recheck_conflict(id, body, verdict), explicit_id, pushed)
+        except PayloadConflict as conflict:
+            return conflict
 
     # -- wait
 

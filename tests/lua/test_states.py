@@ -141,6 +141,14 @@ def replay_all(shard: Shard) -> None:
 WALKS: dict[Arrow, tuple[Step, Step]] = {
     ("gone", "queued", "task_enqueue"): (lambda shard: None, lambda shard: shard.new("a")),
     ("gone", "delayed", "task_enqueue"): (lambda shard: None, lambda shard: shard.new("a", when="+5000")),
+    ("gone", "queued", "task_enqueue_many"): (
+        lambda shard: None,
+        lambda shard: shard.run("task_enqueue_many", "x", "", 0, "a", "{}", streams=["tasks:x"]),
+    ),
+    ("gone", "delayed", "task_enqueue_many"): (
+        lambda shard: None,
+        lambda shard: shard.run("task_enqueue_many", "x", "+5000", 0, "a", "{}", streams=["tasks:x"]),
+    ),
     ("gone", "queued", "task_deduplicate"): (
         lambda shard: None,
         lambda shard: shard.deduplicate("a", "finished 0 keep k"),
