@@ -1,0 +1,198 @@
+"""A2A through the official Python client and raw requests, on in-process and killed gateways."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from typing import Any
+from uuid import uuid4
+
+import httpx
+import pytest
+from a2a.client import ClientConfig, ClientFactory
+from a2a.types import a2a_pb2 as a2a
+from google.protobuf.json_format import ParseDict
+
+from streammesh import Agent, Mesh
+from streammesh.gateway.push import push_agent
+from tests.gateway.gateways import ADA, BOB, Gateways, on_both
+from tests.gateway.push_receiver import Receiver
+from tests.support.eventually import eventually
+
+pytestmark = pytest.mark.anyio
+VERSION = {"A2A-Version": "1.0"}
+NOW = {"returnImmediately": True}
+HOOK = {"url": "https://hooks.example.test/events", "token": "hush-1"}
+
+
+def message(skill: str = "", data: Any = None, *, text: str | None = None, **fields: Any) -> dict[str, Any]:
+    part = {"data": data or {}} if text is None else {"text": text}
+    return {"messageId": str(uuid4()), "role": "ROLE_USER", "parts": [part], "metadata": {"skill": skill}, **fields}
+
+
+async def rpc(http: httpx.AsyncClient, method: str, **params: Any) -> Any:
+    body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
+    reply = (await http.post("/a2a", json=body, headers=VERSION)).json()
+    return reply.get("result", reply.get("error"))
+
+
+async def send(http: httpx.AsyncClient, sent: dict[str, Any], **configuration: Any) -> Any:
+    reply = await rpc(http, "SendMessage", message=sent, configuration=configuration)
+    return reply.get("task", reply)
+
+
+async def subscribe(http: httpx.AsyncClient, id: str, cursor: str = "") -> AsyncIterator[dict[str, Any]]:
+    headers = {**VERSION, **({"Last-Event-ID": cursor} if cursor else {})}
+    async with http.stream("GET", f"/a2a/tasks/{id}:subscribe", headers=headers) as response:
+        async for line in response.aiter_lines():
+            if line.startswith("data:"):
+                yield json.loads(line[5:])
+
+
+def extend(text: str, event: dict[str, Any]) -> str:
+    update = event.get("artifactUpdate")
+    if not update or update["artifact"]["name"] != "stream":
+        return text
+    return (text if update.get("append") else "") + str(update["artifact"]["parts"][0]["text"])
+
+
+@pytest.mark.parametrize("binding", ["JSONRPC", "HTTP+JSON"])
+async def test_the_python_client_answers_a_question(gateways: Gateways, binding: str) -> None:
+    await gateways.agent()
+    url = await gateways.serve(protocols=["a2a"])
+    config = ClientConfig(httpx_client=gateways.client(url, ADA), supported_protocol_bindings=[binding])
+    client = await ClientFactory(config).create_from_url(url)
+
+    async def last_status(sent: dict[str, Any]) -> tuple[str, int]:
+        events = [event async for event in client.send_message(ParseDict({"message": sent}, a2a.SendMessageRequest()))]
+        return events[0].task.id, events[-1].status_update.status.state or events[-1].task.status.state
+
+    id, state = await last_status(message("approve", {"amount": 7}))
+    assert state == a2a.TASK_STATE_INPUT_REQUIRED
+    assert await last_status(message(text="yes", taskId=id)) == (id, a2a.TASK_STATE_COMPLETED)
+    task = await client.get_task(a2a.GetTaskRequest(id=id))
+    assert [one.role for one in task.history] == [a2a.ROLE_USER, a2a.ROLE_AGENT, a2a.ROLE_USER]
+    assert [one.id for one in (await client.list_tasks(a2a.ListTasksRequest(context_id=task.context_id))).tasks] == [id]
+    id = (await send(gateways.client(url, ADA), message("gated"), **NOW))["id"]
+    assert (await client.cancel_task(a2a.CancelTaskRequest(id=id))).status.state == a2a.TASK_STATE_CANCELED
+
+
+@pytest.mark.sharded
+async def test_one_message_id_on_two_gateways_runs_once(gateways: Gateways) -> None:
+    agent, runs = Agent("once"), []
+
+    @agent.capability("add")
+    async def add(a: int, b: int) -> int:
+        runs.append(a)
+        return a + b
+
+    await gateways.agent(agent)
+    both = [gateways.client(await gateways.serve(protocols=["a2a"]), ADA) for _ in range(2)]
+    sent = message("add", {"a": 3, "b": 4})
+    tasks = await asyncio.gather(*(send(both[number % 2], sent) for number in range(100)))
+    assert len({task["id"] for task in tasks}) == 1
+    assert runs == [3]
+    assert all(len(task["history"]) == 1 and task["artifacts"][0]["parts"] == [{"data": 7}] for task in tasks)
+
+
+async def test_bad_requests_get_protocol_errors_and_enqueue_nothing(gateways: Gateways, mesh: Mesh) -> None:
+    await gateways.agent()
+    http = gateways.client(await gateways.serve(protocols=["a2a"]), ADA)
+    for sent in (
+        *(message("add", {"a": "x", "b": 1}), message("add", {"a": 2**53, "b": 1}), message("add", [1]), message()),
+        *(message("hidden"), message("echo", parts=[]), message("echo", parts=7), message("echo", text="x", role=2)),
+    ):
+        assert (await send(http, sent))["code"] == -32602, sent
+    assert (await send(http, message("echo", text="x"), taskPushNotificationConfig=HOOK))["code"] == -32003
+    for body, kind, status in (
+        (b"{", "application/json", 400),
+        (b"[]", "application/json", 400),
+        (b"{}", "text/plain", 415),
+        (b" " * (2**20 + 1), "application/json", 413),
+    ):
+        headers = {**VERSION, "Content-Type": kind}
+        assert (await http.post("/a2a", content=body, headers=headers)).json()["error"]["code"] < 0
+        assert (await http.post("/a2a/message:send", content=body, headers=headers)).json()["error"]["code"] == status
+    assert (await rpc(http, "ListTasks"))["tasks"] == []
+
+
+async def test_a_stranger_and_an_unknown_id_get_equal_replies(gateways: Gateways) -> None:
+    await gateways.agent()
+    async with Receiver() as receiver:
+        url = await gateways.serve(protocols=["a2a"], push_to=receiver.targets())
+        ada, bob = gateways.client(url, ADA), gateways.client(url, BOB)
+        id = (await send(ada, message("approve", {"amount": 7})))["id"]
+
+        async def replies(id: str) -> list[Any]:
+            found = [await rpc(bob, method, id=id) for method in ("GetTask", "CancelTask", "SubscribeToTask")]
+            for verb in ("Create", "Get", "Delete"):
+                found.append(await rpc(bob, f"{verb}TaskPushNotificationConfig", taskId=id, id="a", **HOOK))
+            found.append(await rpc(bob, "ListTaskPushNotificationConfigs", taskId=id))
+            for method in ("SendMessage", "SendStreamingMessage"):
+                found.append(await rpc(bob, method, message=message(text="yes", taskId=id)))
+            return found
+
+        assert await replies(id) == await replies("r-" + "0" * 32)
+        assert {reply["code"] for reply in await replies(id)} == {-32001}
+    assert (await rpc(bob, "ListTasks"))["tasks"] == []
+    assert "hidden" not in str(await rpc(ada, "GetExtendedAgentCard"))
+    assert (await send(ada, message("crash")))["status"]["message"]["parts"] == [{"text": "failed"}]
+    await rpc(ada, "CancelTask", id=id)
+
+
+@pytest.mark.sharded
+async def test_push_notifies_of_a_question_and_the_end_without_showing_credentials(gateways: Gateways) -> None:
+    await gateways.agent()
+    async with Receiver() as receiver:
+        await gateways.agent(push_agent(receiver.targets()))
+        http = gateways.client(await gateways.serve(protocols=["a2a"], push_to=receiver.targets()), ADA)
+        id = (await send(http, message("approve", {"amount": 7}), taskPushNotificationConfig=HOOK))["id"]
+        await eventually(lambda: receiver.received)
+        await send(http, message(text="yes", taskId=id))
+        await eventually(lambda: receiver.states() == ["TASK_STATE_INPUT_REQUIRED", "TASK_STATE_COMPLETED"])
+        assert receiver.received[1][0]["x-a2a-notification-token"] == "hush-1"
+        assert "hush" not in str(await rpc(http, "ListTaskPushNotificationConfigs", taskId=id))
+        bad = await rpc(http, "CreateTaskPushNotificationConfig", taskId=id, **{**HOOK, "token": "hush\r\nX: y"})
+        assert bad["code"] == -32602
+        assert "hush" not in str(bad)
+
+        async def idle() -> bool:
+            return await gateways.mesh.unfinished() == 0
+
+        await eventually(idle)
+
+
+@on_both
+@pytest.mark.full
+async def test_questions_streams_and_push_survive_a_killed_gateway(gateways: Gateways) -> None:
+    await gateways.agent()
+    async with Receiver(statuses=[500, 503, 500]) as receiver:
+        # The list names only this test's receiver, by its address.
+        own = f"http://127.0.0.1:{receiver.port}"
+        first = await gateways.process("--protocols", "a2a", "--push-to", own)
+        http = gateways.client(first.url, ADA)
+        asked = await asyncio.gather(*(send(http, message("approve", {"amount": n})) for n in range(100)))
+        sent = message("count", {"n": 200, "hold_at": 50})
+        id = (await send(http, sent, **NOW, taskPushNotificationConfig={"url": own}))["id"]
+        text = cursor = ""
+        async with aclosing(subscribe(http, id)) as events:
+            async for event in events:
+                if (text := extend(text, event)).endswith("49 "):
+                    cursor = event["artifactUpdate"]["metadata"]["cursor"]
+                    first.kill()
+                    break
+        http = gateways.client(await gateways.serve(protocols=["a2a"]), ADA)
+        replay, replayed = subscribe(http, id), ""
+        await anext(replay)
+        await gateways.release()
+        async for event in replay:
+            replayed = extend(replayed, event)
+        async for event in subscribe(http, id, cursor):
+            text = extend(text, event)
+        assert text == replayed == "".join(f"{n} " for n in range(200))
+        done = await asyncio.gather(*(send(http, message(text="yes", taskId=task["id"])) for task in asked))
+        assert {task["status"]["state"] for task in done} == {"TASK_STATE_COMPLETED"}
+        await gateways.agent(push_agent(receiver.targets(own)))
+        await eventually(lambda: receiver.states() == ["TASK_STATE_COMPLETED"] * 4)
