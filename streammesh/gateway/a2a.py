@@ -46,15 +46,22 @@ def adapter(gateway: Gateway) -> Adapter:
         except CallError as error:
             return _refuse(request, error.status, str(error))
         # The SDK's route adds the ETag and answers conditional requests.
-        response: Response = await create_agent_card_routes(built, cache_control="private, no-cache")[0].endpoint(request)
+        response: Response = await create_agent_card_routes(built, cache_control="private, no-cache")[0].endpoint(
+            request
+        )
         return response
 
     routes = []
     for prefix in ("/a2a", "/a2a/{skill}"):
         routes.append(Route(prefix + AGENT_CARD_WELL_KNOWN_PATH, card))
-        bindings = [*create_jsonrpc_routes(handler, prefix, builder), *create_rest_routes(handler, builder, False, prefix)]
+        bindings = [
+            *create_jsonrpc_routes(handler, prefix, builder),
+            *create_rest_routes(handler, builder, False, prefix),
+        ]
         # Leave out the SDK's mount at /{tenant}, which matches every path.
-        routes += [Route(one.path, _quiet(one.endpoint), methods=one.methods) for one in bindings if isinstance(one, Route)]
+        routes += [
+            Route(one.path, _quiet(one.endpoint), methods=one.methods) for one in bindings if isinstance(one, Route)
+        ]
     return Adapter(
         routes,
         well_known=[Route(AGENT_CARD_WELL_KNOWN_PATH, card)],

@@ -14,9 +14,10 @@ from streammesh.gateway.a2a_messages import notification_of
 from streammesh.gateway.attachments import Attachments, PushConfig, digest
 from streammesh.gateway.problems import InvalidInput, UnknownCall
 from streammesh.gateway.push_guard import TIMEOUT_S, PushTargets, host_of, no_public_address
-from streammesh.gateway.records import PUSH_CAPABILITY, CallRecords
+from streammesh.gateway.records import CallRecords
 from streammesh.gateway.views import view_of
 from streammesh.serialization import codec
+from streammesh.wire.gateway_calls import PUSH_CAPABILITY
 
 MAX_CONFIGS = 5
 _DELIVER = "streammesh.push.deliver"
@@ -57,7 +58,9 @@ async def register(mesh: Mesh, id: str, config: PushConfig) -> None:
 
 
 async def _enqueue_delivery(mesh: Mesh, id: str, config: PushConfig) -> None:
-    await mesh.enqueue(_DELIVER, {"call": id, "config": config.id}, key=digest(host_of(config.url)), deadline=_DEADLINE_S)
+    await mesh.enqueue(
+        _DELIVER, {"call": id, "config": config.id}, key=digest(host_of(config.url)), deadline=_DEADLINE_S
+    )
 
 
 def push_agent(push_to: str | Iterable[str] | PushTargets) -> Agent:
@@ -68,7 +71,9 @@ def push_agent(push_to: str | Iterable[str] | PushTargets) -> Agent:
     targets = push_to if isinstance(push_to, PushTargets) else PushTargets(push_to)
     agent = Agent("push")
     agent.limit("streammesh.push.host", concurrency=4, each="key")
-    retry = tenacity.Retrying(wait=tenacity.wait_random_exponential(0.5, max=3600), stop=tenacity.stop_after_attempt(40))
+    retry = tenacity.Retrying(
+        wait=tenacity.wait_random_exponential(0.5, max=3600), stop=tenacity.stop_after_attempt(40)
+    )
 
     @agent.capability(PUSH_CAPABILITY, retries=10)
     async def fan_out(ctx: TaskContext, id: str, event: str = "") -> None:

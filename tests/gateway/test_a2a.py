@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -17,9 +18,11 @@ from google.protobuf.json_format import ParseDict
 
 from streammesh import Agent, Mesh
 from streammesh.gateway.push import push_agent
+from streammesh.testing.leaks import leaked_keys
 from tests.gateway.gateways import ADA, BOB, Gateways, on_both
 from tests.gateway.push_receiver import Receiver
 from tests.support.eventually import eventually
+from tests.support.node import run_script
 
 pytestmark = pytest.mark.anyio
 VERSION = {"A2A-Version": "1.0"}
@@ -97,7 +100,7 @@ async def test_one_message_id_on_two_gateways_runs_once(gateways: Gateways) -> N
     assert all(len(task["history"]) == 1 and task["artifacts"][0]["parts"] == [{"data": 7}] for task in tasks)
 
 
-async def test_bad_requests_get_protocol_errors_and_enqueue_nothing(gateways: Gateways, mesh: Mesh) -> None:
+async def test_bad_requests_get_protocol_errors_and_enqueue_nothing(gateways: Gateways) -> None:
     await gateways.agent()
     http = gateways.client(await gateways.serve(protocols=["a2a"]), ADA)
     for sent in (
@@ -159,7 +162,7 @@ async def test_push_notifies_of_a_question_and_the_end_without_showing_credentia
         assert "hush" not in str(bad)
 
         async def idle() -> bool:
-            return await gateways.mesh.unfinished() == 0
+            return not await leaked_keys(gateways.mesh)
 
         await eventually(idle)
 
@@ -196,3 +199,11 @@ async def test_questions_streams_and_push_survive_a_killed_gateway(gateways: Gat
         assert {task["status"]["state"] for task in done} == {"TASK_STATE_COMPLETED"}
         await gateways.agent(push_agent(receiver.targets(own)))
         await eventually(lambda: receiver.states() == ["TASK_STATE_COMPLETED"] * 4)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("binding", ["JSONRPC", "HTTP+JSON"])
+async def test_the_typescript_client_in_the_docs_answers_a_question(gateways: Gateways, binding: str) -> None:
+    source = (Path(__file__).parents[2] / "docs/gateway/a2a.md").read_text().split("```ts\n")[1].split("```")[0]
+    await gateways.agent()
+    assert "yes" in await run_script(source, await gateways.serve(protocols=["a2a"]), ADA, binding)
