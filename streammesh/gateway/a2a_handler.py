@@ -122,7 +122,13 @@ class A2aHandler(RequestHandler):
             headers = {convert.CONTEXT_HEADER: params.context_id} if params.context_id else None
             cursor, views = params.page_token or None, list[CallView]()
             for _ in range(LIST_PAGES):
-                page = await self._calls.list(caller, limit=size - len(views), cursor=cursor, headers=headers)
+                page = await self._calls.list(
+                    caller,
+                    limit=size - len(views),
+                    cursor=cursor,
+                    headers=headers,
+                    with_headers=[convert.CONTEXT_HEADER],
+                )
                 views += [view for view in page if _matches(view, params)]
                 if not (cursor := page.cursor) or len(views) == size:
                     break

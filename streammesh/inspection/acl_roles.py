@@ -47,16 +47,17 @@ pexpire rpop rpush sadd smembers srem time type xack xadd xdel xgroup|create xle
 zrange zrangebylex zrem zscore
 """
 _PRODUCER_KEYS = """
+attached:*
 arrivals asks auction-audit:* auction:* auctions bids:* caps chunks:* confirmed corr:* debounce:* due ended:* events
 failed-runs flow:* gated halted-runs history:* hour:* inbox:* inboxes journal:* large:* mail:* refused replies:* run:*
 runs:* slots:* started:* tally:* task:* tasks:* totals:* turns:* unique:* update:* vote:* wait:* workflows
 """
 _CALLER_SCRIPTS = (
     *("agent_list", "message_send", "topic_open", "topic_take", "topic_done", "topic_leave", "run_answer"),
-    *("vote_open", "vote_close", "auction_open", "auction_cancel"),
+    *("vote_open", "vote_close", "auction_open", "auction_cancel", "call_attach"),
 )
 _CALLER_COMMANDS = """
-hlen scard sismember srandmember xclaim xgroup|delconsumer xinfo|consumers xinfo|groups xreadgroup xtrim zcount
+hlen pttl scard sismember srandmember xclaim xgroup|delconsumer xinfo|consumers xinfo|groups xreadgroup xtrim zcount
 zremrangebyscore
 """
 _CALLER_KEYS = "ballots:* broadcast dead:* letters sent:* topic:* topics vote-audit:* votes"

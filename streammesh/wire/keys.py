@@ -26,6 +26,7 @@ and build the same names.
     {mesh}:task:<id>               HASH    the task record; TTL once the task has finished
     {mesh}:ended:<state>:<capability>  LIST  IDs of at least the last 200 tasks that ended in this state
     {mesh}:chunks:<id>             STREAM  streamed chunks of a task or of `run <id>`, bounded; TTL
+    {mesh}:attached:<call>         HASH    a gateway call's message history and push configurations; TTL as its record
     {mesh}:inboxes                 ZSET    agent ID -> ms at which its inbox or mail stream in this shard was created
     {mesh}:runs:<workflow>         STREAM  group `agents`: wake-ups of its runs; `<workflow>@2` for version 2
     {mesh}:run:<id>                HASH    the metadata of a run; TTL once it has ended
@@ -207,6 +208,9 @@ class Keys:
 
     def task(self, id: str) -> str:
         return f"{self.prefix(self.shard_of(id))}task:{id}"
+
+    def attached(self, call: str) -> str:
+        return f"{self.prefix(self.shard_of(call))}attached:{call}"
 
     def chunks(self, id: str) -> str:
         return f"{self.prefix(self.shard_of(id))}chunks:{id}"

@@ -16,7 +16,7 @@ from a2a.client import ClientConfig, ClientFactory
 from a2a.types import a2a_pb2 as a2a
 from google.protobuf.json_format import ParseDict
 
-from streammesh import Agent, Mesh
+from streammesh import Agent
 from streammesh.gateway.push import push_agent
 from streammesh.testing.leaks import leaked_keys
 from tests.gateway.gateways import ADA, BOB, Gateways, on_both
@@ -189,7 +189,7 @@ async def test_questions_streams_and_push_survive_a_killed_gateway(gateways: Gat
         http = gateways.client(await gateways.serve(protocols=["a2a"]), ADA)
         replay, replayed = subscribe(http, id), ""
         await anext(replay)
-        await gateways.release()
+        gateways.release()
         async for event in replay:
             replayed = extend(replayed, event)
         async for event in subscribe(http, id, cursor):

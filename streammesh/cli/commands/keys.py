@@ -22,6 +22,7 @@ _ROW = re.compile(r"^ {4}(\{mesh\}:\S+) +(STREAM|HASH|ZSET|SET|LIST) +(.+)$", re
 READ_COMMANDS = {
     "meta": ["HGETALL {key}"],
     "journal": ["LRANGE {key} 0 -1"],
+    "attached": ["HKEYS {key}", "TTL {key}"],
     "large": ["HKEYS {key}"],
     "update": ["HGETALL {key}", "TTL {key}"],
     "bids": ["HGETALL {key}"],

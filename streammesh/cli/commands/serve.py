@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 @click.option("--secret-file", metavar="FILE", help="File with a secret that all replicas share, for MCP.")
 @click.option("--signal", "signals", multiple=True, metavar="NAME", help="Let callers send this signal. Repeatable.")
 @click.option("--hook", "hooks", multiple=True, metavar="NAME=FILE", help="Accept webhooks signed with FILE's secret.")
+@click.option("--push-to", multiple=True, metavar="PATTERN", help="Allow A2A push to these hosts. Repeatable.")
 @click.option("--max-calls", type=click.IntRange(1), default=1000, show_default=True, help="Open calls per caller.")
 @click.option("--max-streams", type=click.IntRange(1), default=100, show_default=True, help="Streams per caller.")
 def serve(

@@ -18,6 +18,7 @@ end
 -- Extends the retention of a call that has ended, and stops counting it as open. `id` is 'run <id>' or a task ID.
 local function end_call(id, retention_ms, now)
   local run = string.match(id, '^run (.+)$')
+  redis.call('PEXPIRE', TAG .. 'attached:' .. (run or id), retention_ms)
   if run then
     -- finish_run sets the expiry.
     if redis.call('HDEL', TAG .. 'run:' .. run, 'header.gateway.open') == 1 then index_run(run, now) end
