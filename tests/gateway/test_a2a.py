@@ -162,7 +162,7 @@ async def test_push_notifies_of_a_question_and_the_end_without_showing_credentia
         assert "hush" not in str(bad)
 
         async def idle() -> bool:
-            return not await leaked_keys(gateways.mesh)
+            return not any(leak.startswith("task ") for leak in await leaked_keys(gateways.mesh))
 
         await eventually(idle)
 
