@@ -66,7 +66,7 @@ DOORS: dict[str, frozenset[str]] = {
         "orjson": "serialization.codec",
         "pydantic": "serialization.pydantic_builder gateway",
         "pydantic_core": "serialization.pydantic_builder",
-        "tenacity": "store.store handlers.handler handlers.retry_delay agent.agent",
+        "tenacity": "store.store handlers.handler handlers.retry_delay agent.agent gateway.push",
         "anyio": "sync runtime.protected_tasks gateway",
         "click": "cli",
         "rich": "cli",
@@ -427,6 +427,7 @@ MAX_FUNCTION, MAX_PARAMETERS, MAX_WIDTH = 60, 10, 120
 PRAGMA = re.compile(r"  # (type: ignore|noqa).*")
 #: The names that users may import, and where: everything else may change.
 PUBLIC_MODULES = (
+    "streammesh.gateway.push",
     *("streammesh", "streammesh.errors", "streammesh.sync", "streammesh.testing", "streammesh.web"),
     *(f"streammesh.integrations.{name}" for name in ADAPTERS),
 )
