@@ -9,7 +9,7 @@ from typing import Any
 
 from a2a.types import a2a_pb2 as a2a
 from a2a.utils.errors import ContentTypeNotSupportedError
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import MessageToDict, ParseDict  # type: ignore[import-untyped]
 
 from streammesh.gateway.catalog import Exposed
 from streammesh.gateway.problems import InvalidInput
@@ -108,7 +108,8 @@ def _part_of(content: Content) -> a2a.Part:
 
 def _data_part(value: Any) -> a2a.Part:
     if _fits_protobuf(value):
-        return ParseDict({"data": value}, a2a.Part())
+        part: a2a.Part = ParseDict({"data": value}, a2a.Part())
+        return part
     return a2a.Part(text=json.dumps(value), media_type="application/json")
 
 

@@ -145,7 +145,7 @@ def no_public_address(url: str) -> InvalidInput:
 
 
 def _parse_pattern(pattern: str) -> _Origin:
-    match = _PATTERN.fullmatch(pattern.lower()) if isinstance(pattern, str) else None
+    match = _PATTERN.fullmatch(pattern.lower())
     if not match or (match[1] == "http" and "*" in pattern) or not 0 < int(match[3] or 1) < 65536:
         raise ValueError(pattern)
     scheme = match[1] or "https"

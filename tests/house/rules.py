@@ -427,7 +427,7 @@ MAX_FUNCTION, MAX_PARAMETERS, MAX_WIDTH = 60, 10, 120
 PRAGMA = re.compile(r"  # (type: ignore|noqa).*")
 #: The names that users may import, and where: everything else may change.
 PUBLIC_MODULES = (
-    "streammesh.gateway.push",
+    *("streammesh.gateway", "streammesh.gateway.push"),
     *("streammesh", "streammesh.errors", "streammesh.sync", "streammesh.testing", "streammesh.web"),
     *(f"streammesh.integrations.{name}" for name in ADAPTERS),
 )
