@@ -41,7 +41,7 @@ class RunCopy(NamedTuple):
     @property
     def key(self) -> str:
         """The object key. A later run with this ID, or this run after a retry, has a key that sorts later."""
-        return f"{folder_of(self.head.id)}/{self.life:0>9}-{len(self.texts):07}.jsonl"
+        return f"{folder_of(self.head.id)}/{self.life:0>9}-{self.head.fields.get('retries', ''):0>4}.jsonl"
 
     async def inlined(self, inline: Callable[[str], Awaitable[str]]) -> RunCopy:
         """Return a copy with large values in place of their references. A missing value keeps its reference."""
