@@ -6,8 +6,10 @@ import hashlib
 import os
 import re
 import secrets
+import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, MutableSequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 from urllib.parse import unquote
@@ -18,6 +20,8 @@ from streammesh.store.call_in_thread import in_own_thread
 _T = TypeVar("_T")
 _KEY = re.compile(r"[\w~-][\w.~-]*(/[\w~-][\w.~-]*)*", re.ASCII)
 _SAFE_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,99}")
+#: A temporary file that has not changed for this many seconds was left by a crashed writer.
+STALE_AFTER_S = 3600.0
 
 
 class StoredObject(NamedTuple):
@@ -78,6 +82,9 @@ class DirectoryStorage(ExternalStorage):
     def __init__(self, url: str, namespace: str) -> None:
         self._root = Path(unquote(url.removeprefix("file://")))
         super().__init__(url, url, namespace)
+        # No key starts with a dot, so temporary files are never listed.
+        self._temporary = self._root / self._mesh / ".tmp"
+        self._next_cleanup = 0.0
 
     async def put(self, key: str, data: bytes | Iterable[bytes]) -> None:
         path = self._root / self._path(key)
@@ -117,8 +124,9 @@ class DirectoryStorage(ExternalStorage):
 
     def _write(self, path: Path, pieces: Iterable[bytes]) -> None:
         self._make(path.parent)
-        # No key starts with a dot, so a file that a crashed writer leaves behind is never listed.
-        unfinished = path.with_name(f".{secrets.token_hex(8)}.tmp")
+        self._make(self._temporary)
+        self._remove_stale_files()
+        unfinished = self._temporary / f"{secrets.token_hex(8)}.tmp"
         try:
             with unfinished.open("xb") as file:
                 file.writelines(pieces)
@@ -128,6 +136,14 @@ class DirectoryStorage(ExternalStorage):
         finally:
             unfinished.unlink(missing_ok=True)
         _sync(path.parent)
+
+    def _remove_stale_files(self) -> None:
+        if time.monotonic() >= self._next_cleanup:
+            self._next_cleanup = time.monotonic() + STALE_AFTER_S
+            for path in self._temporary.iterdir():
+                with suppress(OSError):
+                    if time.time() - path.stat().st_mtime > STALE_AFTER_S:
+                        path.unlink()
 
     def _make(self, folder: Path) -> None:
         if folder != self._root and not folder.is_dir():

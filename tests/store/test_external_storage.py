@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 import traceback
 from collections.abc import Iterator
@@ -61,7 +62,17 @@ async def test_a_failed_write_keeps_the_old_file(directory_url: str, tmp_path: P
     await storage.put("a", b"old")
     with pytest.raises(StorageUnavailable, match="No space left"):
         await storage.put("a", pieces())
-    assert [path.read_bytes() for path in (tmp_path / "storage/shop").iterdir()] == [b"old"]
+    assert [path.read_bytes() for path in (tmp_path / "storage").rglob("*") if path.is_file()] == [b"old"]
+
+
+async def test_a_write_removes_the_stale_files_of_crashed_writers(directory_url: str, tmp_path: Path) -> None:
+    folder = tmp_path / "storage/shop/.tmp"
+    folder.mkdir(parents=True)
+    for name in ("stale.tmp", "in-progress.tmp"):
+        (folder / name).write_bytes(b"half")
+    os.utime(folder / "stale.tmp", (0, 0))
+    await open_storage(directory_url, "shop").put("runs/a", b"whole")
+    assert [path.name for path in folder.iterdir()] == ["in-progress.tmp"]
 
 
 async def assert_unavailable(url: str, cause: str) -> None:
