@@ -266,8 +266,7 @@ class Calls:
     async def cancel(self, caller: Caller, id: str) -> CallView:
         """Request cancellation. A running call may still be working in the returned view."""
         if not (await self._record(caller, id)).final:
-            # The role caller may store the request but not notify the agent, which finds it at its next heartbeat.
-            with _public_errors(), suppress(errors.Forbidden):
+            with _public_errors():
                 await self.records.cancel(id, caller.name)
         return await self.view(caller, id)
 

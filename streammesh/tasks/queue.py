@@ -484,13 +484,14 @@ class Tasks:
     async def _notify_cancelled(self, id: str, agent: str, by: str) -> None:
         """Notify the agent that its task is cancelled, so that it need not wait for its next heartbeat."""
         fields = ("type", "cancel", "task", id, "agent", agent, "by", by, "at", iso_now())
-        await self._store.command("XADD", self._keys.control, "MAXLEN", "~", 1000, "*", *fields)
+        # The cancellation is already stored. The roles producer and caller may not write to the control stream.
+        await self._store.commands([("XADD", self._keys.control, "MAXLEN", "~", 1000, "*", *fields)], strict=False)
 
     async def retry(self, ids: Sequence[str]) -> list[str]:
         """Enqueue finished tasks again with a fresh retry budget.
 
         Returns 'ok <id>', 'open <state>' or 'missing' for each ID, or 'unwanted <run> <path>' for a workflow step that
-        its run no longer needs.
+        its run no longer needs, or 'gateway' for a gateway call, whose end is final.
         """
         ids = list(several(ids, "ids"))
         out: dict[str, str] = {}
