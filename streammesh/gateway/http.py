@@ -24,6 +24,7 @@ from streammesh.gateway.problems import CallError, InvalidInput, UnknownName
 from streammesh.gateway.views import CallView, ChunksLost
 from streammesh.serialization import codec
 from streammesh.tasks.result_stream import Chunk, Restarted
+from streammesh.wire.gateway_calls import HOOK_OWNER
 from streammesh.wire.names import check_name
 
 KEEP_ALIVE_S = 15.0
@@ -81,7 +82,7 @@ class HttpApi:
             raise BadRequest(403, "send the body's HMAC-SHA256 in the header X-Signature-256: sha256=HEX")
         # A delivery ID in a header is not signed, so a replay could change it.
         key = sha256(body).hexdigest()
-        view = await self._calls.submit(Caller(f"hook:{name}"), name, {"event": await _body(request, None)}, key=key)
+        view = await self._calls.submit(Caller(HOOK_OWNER + name), name, {"event": await _body(request, None)}, key=key)
         return _json({"id": view.id}, 202)
 
     async def list(self, request: Request) -> Response:

@@ -18,6 +18,7 @@ from streammesh.serialization import codec
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskRecord, TaskState
+from streammesh.wire.gateway_calls import FINAL_CALL, end_is_final
 from streammesh.wire.keys import GROUP, LANES, Keys
 from streammesh.wire.names import known_id, raw_tag
 from streammesh.wire.times import duration
@@ -111,6 +112,8 @@ class TaskExplainer:
 
     async def _replay_hint(self, record: TaskRecord) -> str:
         """Suggest the command that reruns a dead task, which depends on whether its dead letter still exists."""
+        if end_is_final(record.fields):
+            return f"; it {FINAL_CALL}"
         entry, letters = record.fields.get("letter"), self._keys.dead(record.capability, self._keys.shard_of(record.id))
         if entry and list_of(await self._store.look("XRANGE", letters, entry, entry)):
             return f", kept for `streammesh dead replay {record.id}`"

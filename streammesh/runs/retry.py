@@ -14,6 +14,7 @@ from streammesh.runs.record import RunRecord
 from streammesh.runs.retry_plan import plan_retry
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
+from streammesh.wire.gateway_calls import end_is_final
 from streammesh.wire.names import new_id
 from streammesh.wire.text_checks import check_text
 
@@ -33,6 +34,11 @@ async def retry_run(journal: Journal, id: str, by: str) -> str:
         head = await journal.head(id)
         if head.state != "failed":
             return f"{'closed' if head.state == 'cancelled' else 'unchanged'} {head.state}"
+        if end_is_final(head.fields):
+            raise RunConflict(
+                f"run {id} cannot be retried: it is a gateway call, whose end is final; its caller can start a new "
+                f"call, or you can continue in a new run: streammesh run fork {id} --from STEP"
+            )
         try:
             reply = await journal.reopen(id, by, token, await _reopenings(journal, head, await journal.history(id)))
         except _Stopping as error:

@@ -309,7 +309,7 @@ class DeadLetters:
         """Enqueue a dead task again with the same ID and a fresh retry budget.
 
         Returns ``"ok <id>"``, ``"open <state>"``, ``"missing"``, ``"message"``, or ``"unwanted <run> <path>"`` if the
-        task is a workflow step that its run no longer needs.
+        task is a workflow step that its run no longer needs, or ``"gateway"`` for a gateway call, whose end is final.
         """
         return self._portal.ask(lambda m: m.dead.replay(letter))
 

@@ -183,7 +183,7 @@ class DeadLetters:
         """Enqueue a dead task again with the same ID and a fresh retry budget, and remove its dead letter.
 
         Returns ``"ok <id>"``, ``"open <state>"``, ``"missing"``, ``"message"``, or ``"unwanted <run> <path>"`` if the
-        task is a workflow step that its run no longer needs.
+        task is a workflow step that its run no longer needs, or ``"gateway"`` for a gateway call, whose end is final.
         """
         replies: list[str] = await self._store.run(
             "task_retry", [self._keys.prefix(letter.shard)], [new_id(), letter.id, letter.capability, letter.entry]

@@ -34,6 +34,7 @@ from streammesh.web.access import Access
 from streammesh.web.guard import base_of, current_user, is_viewer
 from streammesh.web.redaction import redacted
 from streammesh.web.shared_looks import SharedLooks
+from streammesh.wire.gateway_calls import FINAL_CALL
 from streammesh.wire.printable import clean, json_text
 from streammesh.wire.text_checks import truncated
 from streammesh.wire.times import duration, iso
@@ -60,6 +61,7 @@ DONE = {
     "closed": "Nothing was changed: it has already ended.",
     "draining": "The agent is draining. It will exit after finishing its running tasks.",
     "duplicate": "Nothing was changed: this was already done.",
+    "gateway": f"Nothing was changed: this task {FINAL_CALL}.",
     "missing": "Nothing was changed: it no longer exists.",
     "open": "Nothing was changed: it has not ended.",
     "partly": "Some items could not be processed. They are still listed, or were removed in the meantime.",

@@ -15,6 +15,13 @@ UNINHERITED_HEADERS = frozenset((CALL_HEADER, OPEN_HEADER))
 CALL_WAITER, NOTIFY_WAITER = "unique=~call/", "unique=~notify"
 #: The capability of the tasks that deliver the notifications of a call with `NOTIFY_WAITER`.
 PUSH_CAPABILITY = "streammesh.push"
+#: Starts the owner's name of a call that a webhook started.
+HOOK_OWNER = "hook:"
+#: Explains why a task cannot run again.
+FINAL_CALL = (
+    "is a gateway call, whose end is final; "
+    "its caller can start a new call, or you can enqueue its payload as a new task"
+)
 
 
 def call_retention(fields: Mapping[str, str]) -> float | None:
@@ -23,3 +30,8 @@ def call_retention(fields: Mapping[str, str]) -> float | None:
         if waiter.startswith(CALL_WAITER):
             return int(waiter.removeprefix(CALL_WAITER)) / 1000
     return None
+
+
+def end_is_final(fields: Mapping[str, str]) -> bool:
+    """Return whether the record is a call whose caller may have seen its end, which MCP and A2A define as final."""
+    return call_retention(fields) is not None and not fields.get(f"header.{CALL_HEADER}", "").startswith(HOOK_OWNER)

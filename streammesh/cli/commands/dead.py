@@ -15,6 +15,7 @@ from streammesh.cli.list_options import limit_option, since_option, start_of
 from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, command
 from streammesh.cli.views.causes import unwanted
+from streammesh.wire.gateway_calls import FINAL_CALL
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -229,6 +230,7 @@ async def replay(mesh: Mesh, out: Output, **choice: Any) -> None:
                 "open": f"is {detail}",
                 "message": "is a message, which only its sender can resend",
                 "unwanted": unwanted(detail),
+                "gateway": FINAL_CALL,
             }
             refused.append(f"{id} ({reasons.get(verdict, 'was removed in the meantime')})")
     if refused:

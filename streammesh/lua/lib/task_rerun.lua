@@ -1,5 +1,5 @@
 -- Reruns finished tasks.
--- Uses tasks, record_index
+-- Uses tasks, record_index, gateway_calls
 
 -- Requeues a finished task with a fresh retry budget, and removes its dead letter. `letter` is the dead letter's entry
 -- ID, or '' to read it from the record. `token` makes a repeated call idempotent. task_retry lists the statuses.
@@ -21,6 +21,10 @@ local function retry_task(id, capability, letter, token, now)
   if task.retried == token then return 'ok ' .. id end
   if not task.state or (letter ~= '' and not dead_letter) then return 'missing' end
   if task.state == 'queued' or task.state == 'delayed' or task.state == 'running' then return 'open ' .. task.state end
+  -- The sender of a webhook never sees the outcome, so its call may run again.
+  if is_gateway_call(task.waiters) and not string.find(task['header.gateway.call'] or '', '^hook:') then
+    return 'gateway'
+  end
   if task.run and task.step
     and redis.pcall('HGET', TAG .. 'run:' .. task.run, 'open ' .. task.step) ~= 'task ' .. id then
     -- The next claim would cancel the task, and its current outcome would be lost.
