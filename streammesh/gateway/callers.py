@@ -64,8 +64,8 @@ def parse_tokens(text: str) -> dict[str, Caller]:
     """Parse lines of the form ``NAME TOKEN [PATTERN ...]``. Errors never quote a line, because it holds a secret."""
     tokens: dict[str, Caller] = {}
     for number, line in enumerate(text.splitlines(), 1):
-        words = line.partition(" #")[0].split()
-        if not words or words[0].startswith("#"):
+        words = re.sub(r"(^|\s)#.*", "", line).split()
+        if not words:
             continue
         if len(words) < 2 or not _NAME.fullmatch(words[0]) or not _TOKEN.fullmatch(words[1]):
             raise ConfigError(
@@ -74,7 +74,7 @@ def parse_tokens(text: str) -> dict[str, Caller]:
             )
         if words[1] in tokens:
             raise ConfigError(f"line {number} of the tokens file repeats a token; give each caller a different token")
-        tokens[words[1]] = Caller(words[0], tuple(words[2:]) or ("*",))
+        tokens[words[1]] = Caller(words[0], tuple(" ".join(words[2:]).replace(",", " ").split()) or ("*",))
     if not tokens:
         raise ConfigError("the tokens file lists no callers; add a line of the form NAME TOKEN")
     return tokens

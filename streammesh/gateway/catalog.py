@@ -22,9 +22,11 @@ from streammesh.gateway.problems import InvalidInput
 from streammesh.serialization.json_schema import schema_of
 from streammesh.serialization.scalar_builders import SIMPLE
 from streammesh.serialization.value_errors import ValueMismatch
+from streammesh.wire.printable import logger
 
 CACHE_S = 1.0
 _RULE = re.compile(r"([a-z0-9._*?-]+)(?::(auto|inline|task|required))?(:public)?")
+_log = logger("streammesh.gateway")
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +57,7 @@ class Catalog:
             self._rules.append((parts[1], parts[2] or "auto", bool(parts[3])))
         # An exact name overrides a wildcard.
         self._rules.sort(key=lambda rule: "*" in rule[0] or "?" in rule[0])
+        self._unchecked = {rule[0] for rule in self._rules}
         self._cached: dict[str, Exposed] = {}
         self._read_at = float("-inf")
         self._reading: asyncio.Task[None] | None = None
@@ -70,7 +73,12 @@ class Catalog:
 
     async def _read(self) -> None:
         found: dict[str, Exposed] = {}
-        for offer in await read_offers(self._mesh):
+        offers = await read_offers(self._mesh)
+        while self._unchecked:
+            pattern = self._unchecked.pop()
+            if not any(fnmatchcase(offer.name, pattern) for offer in offers):
+                _log.warning("nothing matches the exposed name %r yet; check its spelling, or start its agent", pattern)
+        for offer in offers:
             rule = next((rule for rule in self._rules if fnmatchcase(offer.name, rule[0])), None)
             # A workflow hides a capability of the same name, which it may guard with an approval.
             if rule is None or offer.name.startswith("streammesh.") or (offer.name in found and offer.kind == "task"):

@@ -102,7 +102,8 @@ def openapi_document(offers: Iterable[Exposed], signals: Sequence[str], url: str
         replies = dict.fromkeys(("200", "202"), _content(_ref(f"{name}.call")))
         start = _operation(f"start_{name}", offer.description, [wait, once], replies, _ref(f"{name}.input"))
         paths[f"/v1/start/{name}"] = {"post": start}
-    call, events = {"200": _content(_ref("Call"))}, {"200": _content(_TEXT, "text/event-stream")}
+    # Validators apply a stream's schema to each event, and client generators to the whole body.
+    call, events = {"200": _content(_ref("Call"))}, {"200": _content({}, "text/event-stream")}
     empty: Schema = {"204": {}}
     paging = [_parameter("limit", "query", {"type": "integer", "minimum": 1, "maximum": MAX_PAGE})]
     paging.append(_parameter("cursor", "query"))
