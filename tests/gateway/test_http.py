@@ -3,11 +3,17 @@
 import asyncio
 import hmac
 import json
+import subprocess
+import sys
 
+import httpx
 import pytest
 from openapi_spec_validator import validate
+from starlette.applications import Starlette
+from starlette.routing import Mount
 
-from tests.gateway.gateways import BOB, on_both
+from streammesh.gateway import Gateway
+from tests.gateway.gateways import ADA, BOB, on_both
 from tests.support.eventually import eventually
 
 JSON = {"content-type": "application/json"}
@@ -23,6 +29,7 @@ async def start(http, name, wait=30, **payload):
     return (await http.post(f"/v1/start/{name}?wait={wait}", json=payload)).json()
 
 
+@on_both
 async def test_results_and_public_errors(http):
     assert (await start(http, "add", a=1, b=2))["result"] == 3
     assert (await start(http, "reject"))["error"] == "out of stock"
@@ -51,6 +58,7 @@ async def test_bad_requests_enqueue_nothing(http, mesh):
     assert await mesh.tasks() == []
 
 
+@on_both
 async def test_a_stranger_gets_the_reply_for_an_unknown_id(http, gateways):
     call, bob = await start(http, "approve", amount=5), gateways.client(str(http.base_url), BOB)
     answer = f"/answers/{call['questions'][0]['key']}"
@@ -65,6 +73,7 @@ async def test_a_stranger_gets_the_reply_for_an_unknown_id(http, gateways):
     assert (await http.post(f"/v1/calls/{call['id']}{answer}", json="yes")).status_code == 204
 
 
+@on_both
 async def test_questions_to_others_stay_inside(http, mesh):
     id = (await start(http, "escalate", wait=0))["id"]
     (question,) = await eventually(mesh.inbox.questions)
@@ -81,12 +90,39 @@ async def test_the_quota_counts_open_calls(http):
     assert (await start(http, "add", a=1, b=2))["result"] == 3
 
 
+async def test_a_closed_stream_frees_its_place_in_the_quota(gateways):
+    await gateways.agent()
+    http = gateways.client(await gateways.serve(max_streams=1))
+    path = f"/v1/calls/{(await start(http, 'gated', wait=0))['id']}/stream"
+
+    async def opens():
+        async with http.stream("GET", path) as reply:
+            return reply.status_code == 200
+
+    async with http.stream("GET", path):
+        assert (await http.get(path)).status_code == 429
+    await eventually(opens)
+
+
+async def test_a_mounted_gateway_identifies_callers_and_links_below_its_path(gateways, mesh):
+    await gateways.agent()
+    gateway = Gateway(mesh, expose=["add"], identify=lambda request: request.headers.get("x-user"))
+    transport = httpx.ASGITransport(Starlette(routes=[*gateway.well_known, Mount("/mesh", gateway)]))
+    async with gateway, httpx.AsyncClient(transport=transport, base_url="http://localhost/mesh") as http:
+        assert (await http.get("/healthz")).status_code == 200
+        assert (await http.get("/v1/calls")).status_code == 401
+        http.headers["x-user"] = "ada"
+        location = (await http.post("/v1/start/add", json={"a": 1, "b": 2})).headers["location"]
+        assert (await http.get(f"{location}?wait=30")).json()["result"] == 3
+
+
 async def test_a_webhook_needs_its_signature_and_runs_once(http, gateways, mesh):
     sender, body = gateways.client(str(http.base_url), None), b'{"ref":"main"}'
     signed = {**JSON, "x-signature-256": "sha256=" + hmac.new(b"s" * 16, body, "sha256").hexdigest()}
     assert (await sender.post("/v1/hooks/on_event", content=body + b" ", headers=signed)).status_code == 403
     (id,) = {(await sender.post("/v1/hooks/on_event", content=body, headers=signed)).json()["id"] for _ in range(2)}
     assert await mesh.task(id).result(30) == {"ref": "main"}
+    assert await mesh.queue.retry([id]) == [f"ok {id}"]
 
 
 @pytest.mark.full
@@ -121,3 +157,44 @@ async def test_calls_and_streams_survive_their_gateway(gateways, mesh):
     for amount, call in enumerate(calls):
         await b.post(f"/v1/calls/{call['id']}/answers/{call['questions'][0]['key']}", json="yes")
         assert (await b.get(f"/v1/calls/{call['id']}?wait=30")).json()["result"] == {"amount": amount, "answer": "yes"}
+
+
+@pytest.mark.full
+async def test_a_stream_restarts_when_its_agent_is_killed(gateways):
+    agent = await gateways.agent_process()
+    http = gateways.client(await gateways.serve())
+    values, events = [], []
+    path = f"/v1/calls/{(await start(http, 'count', wait=0, n=200, hold_at=50))['id']}/stream"
+    async with http.stream("GET", path) as reply:
+        async for line in reply.aiter_lines():
+            events += [line[7:]] if line.startswith("event: ") else []
+            if line == "event: restarted":
+                values.clear()
+            elif line.startswith('data: {"value"'):
+                values.append(json.loads(line[6:])["value"])
+                if len(values) == 50 and "restarted" not in events:
+                    agent.kill()
+                    gateways.release()
+                    await gateways.agent()
+    assert values == [f"{n} " for n in range(200)]
+    assert (events.count("restarted"), events[-1]) == (1, "end")
+
+
+@pytest.mark.full
+async def test_a_generated_client_runs_a_workflow(http, tmp_path):
+    (tmp_path / "openapi.json").write_bytes((await http.get("/openapi.json")).content)
+    (tmp_path / "config.json").write_text('{"post_hooks": []}')
+    generate = "generate --path openapi.json --config config.json --meta none --output-path shop --fail-on-warning"
+    program = f"""
+from shop import AuthenticatedClient, models
+from shop.api.default import answer, get_call, start_approve
+client = AuthenticatedClient("{http.base_url}", "{ADA}", httpx_args={{"trust_env": False}})
+call = start_approve.sync(client=client, body=models.ApproveInput(amount=5), wait=30)
+answer.sync(call.id, call.questions[0].key, client=client, body="yes")
+print(get_call.sync(call.id, client=client, wait=30).result)
+"""
+    for words in (["-m", "openapi_python_client", *generate.split()], ["-c", program]):
+        command = [sys.executable, *words]
+        done = await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout == "{'amount': 5, 'answer': 'yes'}\n"

@@ -3,17 +3,32 @@
 import asyncio
 import subprocess
 import sys
+from contextlib import suppress
+from datetime import date
 
 import pytest
 
-from streammesh import Mesh
+from streammesh import Agent, Mesh, Run
+from streammesh.errors import RunConflict
+from streammesh.gateway.callers import Caller, parse_tokens
 from streammesh.inspection.acl_roles import acl_rule
 from tests.gateway.gateways import ADA
 from tests.support.eventually import eventually
 from tests.support.servers import Server
 
 
-async def test_the_role_caller_is_enough(gateways, mesh, redis):
+def test_a_tokens_file_may_have_comments_after_tabs_and_commas_between_patterns():
+    text = f"# callers\nada {ADA}\t# ops\nbob {ADA}#2 add*, echo # sales\n"
+    assert parse_tokens(text) == {ADA: Caller("ada"), f"{ADA}#2": Caller("bob", ("add*", "echo"))}
+
+
+async def test_a_pattern_that_matches_nothing_is_logged(gateways, caplog):
+    await gateways.agent()
+    await gateways.client(await gateways.serve(expose=["add", "ecko"])).get("/openapi.json")
+    assert [record.args for record in caplog.records if "nothing matches" in record.msg] == [("ecko",)]
+
+
+async def test_the_role_caller_is_enough(gateways, mesh, redis, caplog):
     await gateways.agent()
     await redis.execute_command("ACL", "SETUSER", "gate", "on", ">pw", *acl_rule("caller", mesh.namespace).split())
     try:
@@ -27,9 +42,31 @@ async def test_the_role_caller_is_enough(gateways, mesh, redis):
             slow = (await http.post("/v1/start/slow")).json()["id"]
             await eventually(lambda: redis.hget(mesh.keys.task(slow), "progress"))
             assert (await http.post(f"/v1/calls/{slow}/cancel")).status_code == 200
-            assert len((await http.get("/v1/calls")).json()["calls"]) == 2
+            assert await redis.hget(mesh.keys.task(slow), "cancel")
+            gated = (await http.post("/v1/start/gated")).json()["id"]
+            assert (await http.post(f"/v1/calls/{gated}/cancel")).status_code == 200
+            assert (await http.get(f"/v1/calls/{gated}?wait=30")).json()["state"] == "cancelled"
+            assert len((await http.get("/v1/calls")).json()["calls"]) == 3
+            assert not [record for record in caplog.records if record.levelname == "ERROR"]
+            await redis.execute_command("ACL", "SETUSER", "gate", "-evalsha", "-eval")
+            gated = (await gateways.client(await gateways.serve()).post("/v1/start/gated")).json()["id"]
+            assert (await http.post(f"/v1/calls/{gated}/cancel")).status_code == 503
     finally:
         await redis.execute_command("ACL", "DELUSER", "gate")
+
+
+async def test_an_operator_cannot_reopen_an_ended_call(gateways, mesh):
+    await gateways.agent()
+    http = gateways.client(await gateways.serve())
+    task = (await http.post("/v1/start/crash?wait=30")).json()["id"]
+    letter = await mesh.dead.letter(task)
+    assert [*await mesh.queue.retry([task]), await mesh.dead.replay(letter)] == ["gateway"] * 2
+    call = (await http.post("/v1/start/approve?wait=30", json={"amount": 1})).json()
+    await http.post(f"/v1/calls/{call['id']}/answers/{call['questions'][0]['key']}/decline")
+    assert (await http.get(f"/v1/calls/{call['id']}?wait=30")).json()["state"] == "failed"
+    with pytest.raises(RunConflict, match="run fork"):
+        await mesh.run(call["id"]).retry()
+    assert [call["state"] for call in (await http.get("/v1/calls")).json()["calls"]] == ["failed"] * 2
 
 
 async def test_requests_get_503_while_redis_is_down(gateways, tmp_path):
@@ -61,12 +98,25 @@ async def test_sigterm_ends_waits_and_calls_outlast_all_processes(gateways, mesh
     assert await mesh.task(call["id"]).result(30) == 3
 
 
-@pytest.mark.slow
+@pytest.mark.full
 async def test_generated_requests_cause_no_server_error(gateways, tmp_path):
-    await gateways.agent()
-    url = await gateways.serve(expose=["add", "echo", "approve"], signals=["go"])
-    command = [sys.executable, "-m", "schemathesis.cli", "run", f"{url}/openapi.json", "--seed=1", "--max-examples=10"]
-    options = ["--checks=not_a_server_error", "--phases=fuzzing", "-H", f"Authorization: Bearer {ADA}"]
-    done = await asyncio.to_thread(subprocess.run, [*command, *options], cwd=tmp_path, capture_output=True, text=True)
+    agent = Agent("generated")
+
+    @agent.capability("book")
+    async def book(seats: list[int], day: date, note: str | None = None) -> str:
+        return f"{seats} {day} {note}"
+
+    @agent.workflow("confirm")
+    async def confirm(run: Run, amount: float) -> str | None:
+        # schemathesis reuses IDs and reads each stream to its end, so every call must end by itself.
+        with suppress(TimeoutError):
+            return await run.ask(f"Pay {amount}?", options=["yes", "no"], to="caller", name="pay", timeout=0.1)
+
+    await gateways.agent(agent)
+    url = await gateways.serve(expose=["book", "confirm"], signals=["go"])
+    command = [sys.executable, "-m", "schemathesis.cli", "run", f"{url}/openapi.json", "--generation-deterministic"]
+    command += ["--checks=not_a_server_error,response_schema_conformance", "--phases=coverage,fuzzing"]
+    command += ["--max-examples=15", "--no-shrink", "-H", f"Authorization: Bearer {ADA}"]
+    done = await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "passed" in done.stdout
+    assert "Tested: 9" in done.stdout, done.stdout

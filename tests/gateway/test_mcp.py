@@ -169,6 +169,16 @@ async def test_a_client_without_tasks_continues_a_slow_call(shop, monkeypatch):
     assert (await call(shop.http, "mesh_continue", {}, {"id": id}))["structuredContent"] == {"result": "released"}
 
 
+async def test_a_client_without_tasks_cancels_a_running_call(shop, monkeypatch):
+    monkeypatch.setattr(server, "PENDING_AFTER_S", 0.01)
+    monkeypatch.setattr(server, "TASK_AFTER_S", 30)
+    id = (await call(shop.http, "hold", {}))["structuredContent"]["pending"]["id"]
+    await asyncio.wait_for(shop.started.wait(), 30)
+    reply = await call(shop.http, "mesh_continue", {}, {"id": id, "cancel": True})
+    assert "cancelled" in reply["content"][0]["text"]
+    assert shop.cancelled.is_set()
+
+
 async def test_a_client_that_leaves_without_an_id_cancels_its_call(shop):
     request = asyncio.create_task(call(shop.http, "hold"))
     await asyncio.wait_for(shop.started.wait(), 30)

@@ -186,6 +186,23 @@ async def test_a_handle_refuses_it(url: str, namespace: str, dump: Dump, kind: t
             await refused(getattr(handle, kind[1]), some, more, dump, before)
 
 
+@pytest.mark.parametrize(("name", "values"), [("answer", (1,)), ("decline", ())])
+async def test_the_inbox_refuses_it(mesh: Mesh, dump: Dump, name: str, values: tuple[Any, ...]) -> None:
+    agent = Agent("asker")
+
+    @agent.workflow("asks")
+    async def asks(run: Run) -> Any:
+        return await run.ask("Which?")
+
+    await mesh.start("asks", id="r-1")
+    await run_until_idle(mesh, agent)
+    (question,) = await mesh.inbox.questions()
+    before = await dump()
+    for some, more in ways((question.id, *values), {"by": "me", "note": "why", "via": "chat"}):
+        await refused(getattr(mesh.inbox, name), some, more, dump, before)
+    await mesh.run("r-1").terminate()
+
+
 # -- in workflows
 
 
