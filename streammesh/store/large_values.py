@@ -1,0 +1,219 @@
+"""Stores values over 1 MiB outside their records: compressed, in pieces in Redis or in the external storage.
+
+A writer stores the value first, and then writes its reference. The script that writes the reference registers the task,
+run, dead letter or auction as a holder (`lua/lib/large_values.lua`). Agents delete the values that have no holder left.
+A value is in the shard of its holders, and each write gets a new ID, so a deletion never races with a later write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import math
+import time
+import zlib
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from hashlib import sha256
+from itertools import count
+from typing import Any, TypeVar
+
+from streammesh.errors import InvalidPayload, MeshError, ServerFull, StorageUnavailable
+from streammesh.serialization import codec
+from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, reference_in
+from streammesh.store.call_in_thread import in_own_thread
+from streammesh.store.store import Store
+from streammesh.wire.keys import Keys
+from streammesh.wire.printable import logger
+
+#: The size of a piece. It fits an allocation of 256 KiB in Redis.
+PIECE_BYTES = 250_000
+#: A value whose reference was never written is deleted after this many seconds. Its writer has crashed.
+ABANDONED_AFTER_S = 3600.0
+#: How long an agent retries a read before it returns the work to the queue and frees the slot.
+AGENT_READ_PATIENCE_S = 3.0
+_GZIP = 31
+
+_Result = TypeVar("_Result")
+_log = logger("streammesh.store")
+
+
+class LargeValues:
+    """The large values of one mesh.
+
+    Reads raise InvalidPayload if a value is missing or corrupt, and StoreUnavailable if its store cannot be reached.
+    """
+
+    def __init__(self, store: Store, keys: Keys) -> None:
+        self._store = store
+        self._keys = keys
+        self._warned_at = -math.inf
+
+    # -- write
+
+    async def stored(self, body: bytes, shard: int) -> bytes:
+        """Return the JSON ``body`` if it fits in a record. Otherwise store it in ``shard`` and return its reference."""
+        return body if len(body) <= codec.MAX_BYTES else (await self.put(body, shard)).text.encode()
+
+    async def put(self, body: bytes, shard: int, known: dict[str, LargeValue] | None = None) -> LargeValue:
+        """Store the JSON ``body``, unless it is among the ``known`` values, which are listed by SHA-256.
+
+        An agent retries until it succeeds, because repeating the work that produced the value would be worse.
+        """
+        digest = await in_own_thread(lambda: sha256(body).hexdigest())
+        if known and digest in known:
+            return known[digest]
+        pieces = await in_own_thread(partial(_packed, body))
+        large = await self._retrying(partial(self._write, pieces, len(body), digest, shard), self._store.patience)
+        if known is not None:
+            known[digest] = large
+        return large
+
+    async def _write(self, pieces: list[bytes], size: int, digest: str, shard: int) -> LargeValue:
+        external, prefix = self._store.external, [self._keys.prefix(shard)]
+        large = LargeValue.of(self._keys.new_id(shard), size, digest, "redis" if external is None else "storage")
+        try:
+            if external is None:
+                for number, piece in enumerate(pieces):
+                    await self._store.run("value_put", prefix, [large.id, "redis", number, piece])
+            else:
+                # Register the value first, so that the sweep finds the object if this process crashes.
+                await self._store.run("value_put", prefix, [large.id, "storage"])
+                await external.put(_object_key(large.id), pieces)
+        except (StorageUnavailable, ServerFull):
+            await self.release(large.text.encode())
+            raise
+        return large
+
+    async def release(self, *bodies: bytes) -> None:
+        """Let the next sweep delete the values in ``bodies``, unless they have a holder. Call it for unused writes."""
+        for body in bodies:
+            if large := reference_in(body.decode()):
+                with suppress(MeshError):
+                    await self._store.run(
+                        "value_release", [self._keys.prefix(self._keys.shard_of(large.id))], [large.id]
+                    )
+
+    async def moved(self, text: str, shard: int) -> str:
+        """Return a field or journal record for use in ``shard``. A value in another shard is copied."""
+        large = reference_in(text)
+        if large is None or self._keys.shard_of(large.id) == shard:
+            return text
+        return text.replace(large.text, (await self.put(await self.read(large), shard)).text, 1)
+
+    # -- read
+
+    async def read(self, large: LargeValue) -> bytes:
+        """Return the JSON of a value, checked against its size and SHA-256."""
+        if large.size > codec.MAX_VALUE_BYTES:
+            raise InvalidPayload(f"large value {large.id} has {large.size} bytes, {codec.MAX_VALUE_BYTES} are allowed")
+        patience = AGENT_READ_PATIENCE_S if self._store.patience is None else self._store.patience
+        where, pieces = await self._retrying(partial(self._fetch, large), patience)
+        body = await in_own_thread(partial(_unpacked, pieces, large)) if pieces else None
+        if body is None:
+            problem = "does not match its size and SHA-256 in" if pieces else "is missing from"
+            raise InvalidPayload(
+                f"the large value {large.id} ({large.size} bytes) {problem} {where}; restore it from a backup"
+            )
+        return body
+
+    async def _fetch(self, large: LargeValue) -> tuple[str, list[bytes]]:
+        """Return the place of a value and its compressed pieces."""
+        if large["stored_in"] == "redis":
+            key, pieces = self._keys.value_pieces(large.id), list[bytes]()
+            for number in count():
+                piece = await self._store.look("HGET", key, number)
+                if piece is None:
+                    break
+                pieces.append(piece.encode(errors="surrogateescape"))
+            return f"the Redis key {key}", pieces
+        external = self._store.external
+        if external is None:
+            raise InvalidPayload(
+                f"the large value {large.id} is in external storage, but this process has none; set "
+                "STREAMMESH_STORAGE_URL for every agent and client of the mesh"
+            )
+        data = await external.get(_object_key(large.id))
+        return f"{external.where} ({_object_key(large.id)})", [] if data is None else [data]
+
+    async def load(self, large: LargeValue) -> Any:
+        """Return a decoded value."""
+        return codec.decode_own(await self.read(large))
+
+    async def inline(self, text: str) -> str:
+        """Return a field or journal record with the value's JSON in place of its reference."""
+        large = reference_in(text)
+        return text if large is None else text.replace(large.text, (await self.read(large)).decode(), 1)
+
+    async def fill(self, records: Iterable[dict[str, Any]], known: dict[str, LargeValue] | None = None) -> None:
+        """Replace each `LargeValue` in parsed journal records with its value, and add it to ``known``."""
+        for record in records:
+            for name in VALUE_FIELDS:
+                if isinstance(large := record.get(name), LargeValue):
+                    record[name] = await self.load(large)
+                    if known is not None:
+                        known[large["sha256"]] = large
+
+    async def _retrying(self, call: Callable[[], Awaitable[_Result]], patience: float | None) -> _Result:
+        """Repeat ``call`` for ``patience`` seconds while the storage is unavailable. None also waits for memory."""
+        until, pause = time.monotonic() + (math.inf if patience is None else patience), 0.1
+        while True:
+            try:
+                return await call()
+            except (StorageUnavailable, ServerFull) as error:
+                now = time.monotonic()
+                if now >= until or self._store.closed or (patience is not None and isinstance(error, ServerFull)):
+                    raise
+                if now - self._warned_at > 10.0:
+                    self._warned_at = now
+                    _log.warning("a large value has to wait: %s; trying again", error)
+            await asyncio.sleep(min(pause, until - now))
+            pause = min(2 * pause, 5.0)
+
+    # -- delete
+
+    async def sweep(self, shard: int) -> None:
+        """Check the values that are due, and delete those without a holder."""
+        external, more = self._store.external, True
+        while more:
+            args = [int(ABANDONED_AFTER_S * 1000), int(external is not None)]
+            more, *unheld = await self._store.run("value_sweep", [self._keys.prefix(shard)], args)
+            for id in unheld:
+                assert external is not None
+                # After a failure, the script returns the value again later.
+                await external.delete(_object_key(id))
+                await self._store.command("DEL", self._keys.value(id))
+                await self._store.command("ZREM", self._keys.values(shard), id)
+
+
+def _object_key(id: str) -> str:
+    return f"values/{id}.json.gz"
+
+
+def _packed(body: bytes) -> list[bytes]:
+    """Compress ``body`` to gzip format, in pieces."""
+    packer, view, pending, pieces = zlib.compressobj(1, wbits=_GZIP), memoryview(body), b"", []
+    for at in range(0, len(body), PIECE_BYTES):
+        pending += packer.compress(view[at : at + PIECE_BYTES])
+        if at + PIECE_BYTES >= len(body):
+            pending += packer.flush()
+        while len(pending) >= PIECE_BYTES:
+            pieces.append(pending[:PIECE_BYTES])
+            pending = pending[PIECE_BYTES:]
+    return [*pieces, pending] if pending else pieces
+
+
+def _unpacked(pieces: list[bytes], large: LargeValue) -> bytes | None:
+    """Decompress a value, or return None if it is corrupt. Never produce much more than the size in the reference."""
+    unpacker, body = zlib.decompressobj(_GZIP), io.BytesIO()
+    try:
+        for piece in pieces:
+            for at in range(0, len(piece), PIECE_BYTES):
+                body.write(unpacker.decompress(piece[at : at + PIECE_BYTES], large.size + 1 - body.tell()))
+                if body.tell() > large.size or unpacker.unused_data:
+                    return None
+    except zlib.error:
+        return None
+    text = body.getvalue()
+    return text if len(text) == large.size and sha256(text).hexdigest() == large["sha256"] else None
