@@ -129,8 +129,8 @@ class Services:
             patience=self._patience,
             prefix=Keys(self.namespace).prefix(),
             durability=self._durability,
+            external=self._external,
         )
-        self.store.external = self._external  # type: ignore[attr-defined]
 
     @classmethod
     def connect(

@@ -22,6 +22,7 @@ from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, w
 from streammesh.errors import ConfigError, Forbidden, MeshError, ServerUnfit, Unconfirmed
 from streammesh.store.confirmations import CONFIRM_TIMEOUT_S, Confirmations
 from streammesh.store.connections import CALL_TIMEOUT
+from streammesh.store.external_storage import ExternalStorage
 from streammesh.store.fork_and_loop_guard import ProcessGuard, uncopied
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.link import Link, Reply, ServerLinks
@@ -100,10 +101,13 @@ class Store:
         patience: float | None = 10.0,
         prefix: str = "",
         durability: str | None = None,
+        external: ExternalStorage | None = None,
     ) -> None:
         self.servers = Servers(url, prefix, self._follow_switch)
         self.name = name
         self.patience = patience
+        #: The storage for large values and archived runs, if one is configured.
+        self.external = external
         #: Set when the store is closed, so that background tasks can stop.
         self.over = asyncio.Event()
         #: Set briefly after a failover.
