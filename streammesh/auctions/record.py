@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from streammesh.auctions.bid import BidderAnswer
-from streammesh.serialization import codec
+from streammesh.serialization.large_reference import decode_field
 
 #: The final states of an auction.
 ENDED = frozenset(("done", "failed", "cancelled", "expired", "no_bids", "all_refused"))
@@ -58,7 +58,7 @@ class AuctionRecord:
     @property
     def result(self) -> Any:
         """The task's result, or None if there is no result yet."""
-        return codec.decode(self.fields["result"], what="result") if "result" in self.fields else None
+        return decode_field(self.fields["result"], "result", "Auction.result()") if "result" in self.fields else None
 
     @property
     def error(self) -> str:

@@ -91,7 +91,7 @@ def json_of(given: str, what: str) -> Any:
     """Parse an option that takes JSON, ``@file`` or ``-`` (stdin). Raises UsageError or InvalidPayload."""
     from streammesh.serialization import codec
 
-    return codec.decode(read_json_text(given, what), what=what)
+    return codec.decode(read_json_text(given, what), what=what, limit=codec.MAX_VALUE_BYTES)
 
 
 def payload_of(payload: str | None, fields: Sequence[str]) -> dict[str, Any]:
@@ -101,7 +101,7 @@ def payload_of(payload: str | None, fields: Sequence[str]) -> dict[str, Any]:
     value: dict[str, Any] = {}
     seen: set[str] = set()
     if payload is not None:
-        value = codec.decode_object(read_json_text(payload, "payload"))
+        value = codec.decode_object(read_json_text(payload, "payload"), limit=codec.MAX_VALUE_BYTES)
     for field in fields:
         match = _FIELD.fullmatch(field)
         if not match:

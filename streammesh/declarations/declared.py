@@ -110,7 +110,8 @@ class Declaration:
     def payload(self, args: tuple[Any, ...], fields: dict[str, Any]) -> dict[str, Any]:
         """Build the payload for a call. Raises InvalidPayload if the agent would reject it later."""
         if self.whole is not None and len(args) == 1 and not fields:
-            fields = codec.decode_object(codec.encode(args[0]))
+            body = codec.encode(args[0], limit=codec.MAX_VALUE_BYTES)
+            fields = codec.decode_object(body, limit=codec.MAX_VALUE_BYTES)
             if problem := self.whole(args[0], fields):
                 raise InvalidPayload(f"the payload of {self.name}: {problem}")
         elif args:

@@ -158,7 +158,7 @@ class Arguments:
             if custom_serializer or shape.unsure or holds_classes(value):
                 try:
                     problem = describe_mismatch(
-                        value, shape.build(codec.decode(codec.encode(value))), custom_serializer, shape.unsure
+                        value, shape.build(_decode(_encode(value))), custom_serializer, shape.unsure
                     )
                 except (ValueMismatch, PayloadError):
                     # Validation errors are reported when the payload is sent or received.
@@ -293,6 +293,14 @@ def _shape_by_code(function: FunctionType) -> Shape | None:
     return _returns[key]
 
 
+def _encode(value: Any, what: str = "payload") -> bytes:
+    return codec.encode(value, what=what, limit=codec.MAX_VALUE_BYTES)
+
+
+def _decode(body: bytes) -> Any:
+    return codec.decode(body, limit=codec.MAX_VALUE_BYTES)
+
+
 def written(
     function: Callable[..., Any], result: Any, what: str = "result", *, strict: bool = False, shape: Shape | None = None
 ) -> bytes:
@@ -309,27 +317,25 @@ def written(
         # Use an `Annotated` serializer only if the plain form does not round-trip. Many are meant for display.
         for by_serializer in (False, True):
             with suppress(ValueMismatch, PayloadError):
-                body = codec.encode(
-                    serialized(_result_annotation(function), result) if by_serializer else result, what=what
-                )
-                if not describe_mismatch(result, shape.build(codec.decode(body)), values=True):
+                body = _encode(serialized(_result_annotation(function), result) if by_serializer else result, what=what)
+                if not describe_mismatch(result, shape.build(_decode(body)), values=True):
                     return body
     try:
-        body = codec.encode(_as_declared(function, result), what=what)
+        body = codec.encode(_as_declared(function, result), what=what, limit=codec.MAX_VALUE_BYTES)
     except InvalidPayload as error:
         if strict:
             raise
         # Not in the codec: what it accepts also decides the fingerprints of steps in existing journals.
         with suppress(RecursionError):
             if (converted := without_numpy(result)) is not result:
-                return codec.encode(converted, what=what)
+                return _encode(converted, what=what)
         return _as_shown(function, result, what, error)
     if shape is None or type(result) is shape.model:
         return body
     # The caller reports validation errors when it deserializes the result.
     if custom_serializer or shape.unsure or holds_classes(result):
         with suppress(ValueMismatch):
-            if problem := describe_mismatch(result, shape.build(codec.decode(body)), custom_serializer, shape.unsure):
+            if problem := describe_mismatch(result, shape.build(_decode(body)), custom_serializer, shape.unsure):
                 if strict:
                     raise InvalidPayload(f"the {what} cannot be built again: {problem}")
                 name = getattr(function, "__name__", "a function")
@@ -340,7 +346,7 @@ def written(
 def _as_shown(function: Callable[..., Any], result: Any, what: str, error: InvalidPayload) -> bytes:
     """Fall back to Pydantic's dump of a result that the codec rejected. Re-raise ``error`` if data would be lost."""
     try:
-        body = codec.encode(as_shown(result), what=what)
+        body = _encode(as_shown(result), what=what)
     except Exception:
         raise error from None
     message = str(error).replace(" is not JSON", " is recorded as pydantic shows it", 1)

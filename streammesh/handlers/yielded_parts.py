@@ -37,7 +37,7 @@ def made_of(handler: Handler, parts: list[Any], *, built: bool = False) -> Any:
         return parts
     with suppress(ValueMismatch, Unbuildable, PayloadError):
         if shape := returned(handler.function):
-            parts = shape.build(codec.decode(written(handler.function, parts)) if built else parts)
+            parts = shape.build(codec.decode(written(handler.function, parts), limit=PARTS) if built else parts)
     return handler.result(parts)
 
 

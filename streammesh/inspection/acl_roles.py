@@ -40,7 +40,17 @@ _DURABILITY = ("set", "wait", "waitaof")
 #: Servers older than 7.2 reject a rule that names these commands.
 _SINCE_7_2 = ("client|setinfo", "waitaof")
 
-_PRODUCER_SCRIPTS = ("task_enqueue", "task_deduplicate", "task_cancel", "task_wait", "run_start", "run_deliver")
+_PRODUCER_SCRIPTS = (
+    "task_enqueue",
+    "task_enqueue_many",
+    "task_deduplicate",
+    "task_cancel",
+    "task_wait",
+    "run_start",
+    "run_deliver",
+    "value_put",
+    "value_release",
+)
 _PRODUCER_COMMANDS = """
 del eval evalsha exists get hdel hexists hget hgetall hincrby hmget hset hsetnx incr lindex llen lrange ltrim persist
 pexpire rpop rpush sadd smembers srem time type xack xadd xdel xgroup|create xlen xpending xrange xread xrevrange zadd

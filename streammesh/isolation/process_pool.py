@@ -95,7 +95,7 @@ class Workers:
         self,
         handler: Handler,
         task: str,
-        payload: str,
+        payload: str | bytes,
         failures: int,
         elapsed: float,
         begun: Callable[..., None],
@@ -120,7 +120,7 @@ class Workers:
         for again in reversed(range(MAX_STARTS)):
             worker = await self._ready(handler, key, fresh=fresh)
             try:
-                await worker.begin(order, payload.encode())
+                await worker.begin(order, payload.encode() if isinstance(payload, str) else payload)
                 begun()
                 head, body = await worker.receive()
                 while context is not None and head["end"] in ("chunk", "progress", "spent"):
@@ -481,7 +481,9 @@ def _control_exception(head: Mapping[str, Any]) -> BaseException:
 def result_of_parts(handler: Handler, parts: bytes) -> bytes:
     """Combine the chunks that a worker yielded into the serialized result. Raises Unfit."""
     try:
-        return codec.encode(made_of(handler, codec.decode(parts, limit=PARTS)), what="result")
+        return codec.encode(
+            made_of(handler, codec.decode(parts, limit=PARTS)), what="result", limit=codec.MAX_VALUE_BYTES
+        )
     except PayloadError as error:
         raise Unfit(truncated(str(error)), "invalid_result") from None
 

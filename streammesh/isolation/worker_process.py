@@ -202,7 +202,7 @@ def _perform(
         if scope.get("trace"):
             continue_trace(scope["trace"])
         try:
-            arguments = handler.bind(codec.decode_object(payload))
+            arguments = handler.bind(codec.decode_object(payload, limit=codec.MAX_VALUE_BYTES))
         except PayloadError as error:
             raised = None if error.__cause__ is None else _raised(None, error.__cause__, 0, 0.0)
             return {"end": "unfit", "reason": "invalid_payload", "said": truncated(str(error)), "cause": raised}, b""
@@ -211,7 +211,10 @@ def _perform(
             call = partial(call_with_hooks, handler.thread_hooks, Work(*scope["work"]), call)
         result = _within_memory(handler.memory, call)
         try:
-            return {"end": "done"}, for_the_agent(handler, result)
+            body = for_the_agent(handler, result)
+            # Agents of earlier releases would write a large result into the task record.
+            combined = handler.result is not None
+            return {"end": "done"}, body if combined or scope.get("large") else codec.fitting(body, "result")
         except PayloadError as error:
             return {"end": "unfit", "reason": "invalid_result", "said": forgotten(result) or truncated(str(error))}, b""
     except BaseException as error:

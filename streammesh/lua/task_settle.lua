@@ -2,7 +2,7 @@
 -- Atomically settles a batch of attempts: records each outcome, acknowledges and deletes its entry, sets the retention
 -- and notifies the waiters.
 -- Uses streams, dead_letters, list_updates, journal, replies, deadlines, limits, tasks, runaway_limits
--- Uses progress_watchers, statistics
+-- Uses large_values, progress_watchers, statistics
 -- KEYS 1 prefix of the shard  2.. streams that the items name
 -- ARGV 1 agent  2 number of items, then eight values per item: index into KEYS, entry, ID ('' for a message), attempt,
 --      action, value, option, detail
@@ -87,6 +87,7 @@ for n = 1, tonumber(ARGV[2]) do
       redis.call('HSET', key, 'state', state, action == 'complete' and 'result' or 'error', value, 'finished_at', at)
       if detail ~= '' and action == 'reject' then redis.call('HSET', key, 'reason', detail) end
       redis.call('PEXPIRE', key, option)
+      if #value > 100 and action == 'complete' then hold_value('task', id, value) end
       if state ~= same_state or task[4] ~= same_capability then
         same_state, same_capability = state, task[4]
         local group = state .. ':' .. (task[4] or 'inbox')

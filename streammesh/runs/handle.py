@@ -77,7 +77,9 @@ class RunHandle(Generic[R]):
 
     async def history(self) -> list[dict[str, Any]]:
         """Return the journal's records, oldest first. The list is empty if the run does not exist."""
-        return await self._journal.history(self.id)
+        records = await self._journal.history(self.id)
+        await self._journal.values.fill(records)
+        return records
 
     async def signal(self, name: str, payload: Any = None, *, id: str = "") -> str:
         """Send a signal, which the workflow receives with `Run.signal`.

@@ -35,6 +35,7 @@ async def read_run(journal: Journal, id: str) -> StoredRun:
     records = await journal.history(id)
     if not records:
         raise RunNotFound(f"run {id} has no journal: its retention has ended, or it was deleted")
+    await journal.values.fill(records)
     if head.headers:
         # Earlier releases stored headers only in the run's record.
         records[0]["headers"] = head.headers

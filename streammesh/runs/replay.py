@@ -187,7 +187,7 @@ def _remark(last: Mapping[str, Any], ended: str, value: Any) -> str:
         return ""
     if last["state"] != ended:
         return f"the journal ends as {last['state']}, the code as {ended}"
-    actual = codec.decode(value, what="result", limit=1 << 26) if ended == "succeeded" else value
+    actual = codec.decode(value, what="result", limit=codec.MAX_VALUE_BYTES) if ended == "succeeded" else value
     expected = last.get("result") if ended == "succeeded" else last.get("error")
     return "" if actual == expected else f"the journal ends with {_brief(expected)}, the code with {_brief(actual)}"
 

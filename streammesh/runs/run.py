@@ -90,7 +90,7 @@ class Run:
     ) -> None:
         self._commands = execution.commands
         self._keys = keys
-        self._calls = TaskCalls(keys, execution.id)
+        self._calls = TaskCalls(keys, execution.id, execution.commands.encode)
         self._eligible = eligible
         self._electorate = electorate
         self._resolve = resolve
@@ -638,8 +638,9 @@ class Run:
             child = self._child_id(path, retry=commands.retry_number(path, "child", workflow, record))
         else:
             child = named_child(self.id, id, commands.cursor.start.life)
+        body = commands.encode(fields)
         # Equal inputs must have equal digests, whatever the order of their fields.
-        digest = codec.digest(codec.encode(fields, sort=True)) if id else ""
+        digest = codec.digest(codec.encode(fields, sort=True, limit=codec.MAX_VALUE_BYTES)) if id else ""
         commands.issue(
             "child",
             workflow,
@@ -651,7 +652,7 @@ class Run:
                     child,
                     workflow,
                     version,
-                    codec.encode(fields),
+                    body,
                     close_policy,
                     "" if wait else "detached",
                     digest,
@@ -675,7 +676,7 @@ class Run:
         # Validate now, while the workflow can still handle the error.
         if self._takes is not None:
             self._takes.check_classes(input, self._commands.cursor.start.workflow)
-        fields: dict[str, Any] = codec.decode(codec.encode(input, what="input"), what="input")
+        fields: dict[str, Any] = codec.decode_own(self._commands.encode(input, "input"))
         if not self._commands.loop.scope.path and self._commands.mark("keeps-signals"):
             self._commands.signals.keep(self._commands.loop.next_number())
         self._commands.lifecycle.continued_at = self._commands.lifecycle.where()
@@ -782,6 +783,7 @@ class TaskCalls(NamedTuple):
 
     keys: Keys
     run: str
+    encode: Callable[[Any], bytes]
 
     def checked(
         self,
@@ -802,7 +804,7 @@ class TaskCalls(NamedTuple):
     ) -> TaskCall:
         """Validate a call without sending it. Raises ConfigError, InvalidName, InvalidPayload or PayloadTooLarge."""
         values = codec.fields_of(codec.either(payload, fields))
-        body = codec.encode(values)
+        body = self.encode(values)
         capability, level = check_name(capability, "capability"), option_checks.priority_of(priority)
         options: list[Any] = []
         if unique is not None or debounce is not None:

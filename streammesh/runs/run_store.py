@@ -23,11 +23,14 @@ from streammesh.errors import (
 from streammesh.registry.registry import Registry
 from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.engine.outbox import Effect
-from streammesh.runs.engine.run_fork import opening
+from streammesh.runs.engine.run_fork import opening, taken_over
+from streammesh.runs.large_records import record_text
 from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec
+from streammesh.serialization.large_reference import LargeValue, reference_in
 from streammesh.store.batcher import Batch
 from streammesh.store.confirmations import Unsure
+from streammesh.store.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.wire.durability import Durability
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
@@ -85,6 +88,7 @@ class Journal:
         self.boundaries = boundaries or FlowLimits()
         self._store = store
         self._keys = keys
+        self.values = LargeValues(store, keys)
         self._registry = Registry(store, keys)
         self._commits: dict[str, list[Batch[Commit, list[str]]]] = {}
         self._starts = [self._start_batch(shard) for shard in range(keys.shards)]
@@ -127,19 +131,22 @@ class Journal:
         version = whole(version, "version", least=1)
         on_conflict = one_of(on_conflict, "on_conflict", ("attach", "fail", "replace", "again"))
         fields = codec.fields_of(input)
-        body = codec.encode(fields, what="input of the run")
+        body = codec.encode(fields, what="input of the run", limit=codec.MAX_VALUE_BYTES)
         if not isinstance(signals, Iterable):
             raise InvalidPayload(
                 f"invalid signals={signals!r:.80}: expected a list of pairs, such as [('approved', True)]"
             )
-        records = [_signal_record(signal) for signal in signals]
+        shard = self._keys.shard_of(id)
+        records = [await record_text(self.values, _signal_record(signal), shard) for signal in signals]
+        if len(body) > codec.MAX_BYTES:
+            body = await self.values.stored(body, shard)
         flat: list[Any] = [item for pair in (pairs or {}).items() for item in pair]
         origin = lineage.get()
         if origin is not None:
             flat += (*origin.pairs(), "by", origin.agent, "bounds", self.boundaries.for_task())
         if named:
             # Equal inputs must have equal digests, whatever the order of their fields.
-            flat += ("input", codec.digest(codec.encode(fields, sort=True)))
+            flat += ("input", _digest_of(fields))
         if on_conflict != "attach":
             # If the reply is lost, this token lets the retry recognize the run that it created.
             flat += ("made", new_id())
@@ -151,12 +158,12 @@ class Journal:
             # This token keeps a retried start from delivering the signals twice.
             flat += (f"signal {new_id()}", "1")
         item = [id, workflow, version, body, on_conflict, len(records), *records, len(flat) // 2, *flat]
-        shard = self._keys.shard_of(id)
         if durability is None:
             reply = await self._starts[shard].put(item)
         else:
             (reply,) = await self._start(shard, [item], durability=Durability.named(durability))
         if reply != "ok":
+            await self.values.release(body, *records)
             _check_started(reply, id, workflow, origin)
         return reply == "ok", not isinstance(reply, Unsure)
 
@@ -179,20 +186,26 @@ class Journal:
         name = check_text(name, "the name of a signal" if what == "signal" else "by")
         signal_id = check_id(signal_id, "signal id") if signal_id != "" else ""
         digest = codec.digest(codec.encode([name, payload], sort=True)) if again else ""
+        shard = self._keys.shard_of(known_id(id, "run id"))
+        # Scripts read an update's ID from its record, so an update cannot be a large value.
+        body = codec.encode(payload, limit=codec.MAX_BYTES if update else codec.MAX_VALUE_BYTES)
+        body = await self.values.stored(body, shard)
         reply: str = await self._store.run(
             "run_deliver",
-            [self._keys.prefix(self._keys.shard_of(known_id(id, "run id")))],
+            [self._keys.prefix(shard)],
             [
                 id,
                 what,
                 name,
-                codec.encode(payload),
+                body,
                 signal_id,
                 MAX_RECORDS_FOR_SIGNALS,
                 update,
                 *([digest] if digest else []),
             ],
         )
+        if reply != "ok":
+            await self.values.release(body)
         if reply == "conflict":
             raise PayloadConflict(
                 f"run {id} already has an update {update} with a different name or arguments; give each update a "
@@ -227,7 +240,7 @@ class Journal:
         if not texts:
             self._check_found(of, "missing")
         records = [read_record(text) for text in texts]
-        first, places = opening(records, of, path, input)
+        first, inherited = await self._fork_records(records, texts, of, path, input, self._keys.shard_of(id))
         start = records[0]
         fields = (await self.head(of)).fields
         copied = (name for name in fields if name.startswith("header.") and name[7:] not in UNINHERITED_HEADERS)
@@ -235,9 +248,9 @@ class Journal:
         reply: str = await self._store.run(
             "run_fork",
             [self._keys.prefix(self._keys.shard_of(id))],
-            [id, start["workflow"], start["version"], start.get("generation", ""), of, path, first, len(places)]
-            + [texts[place] for place in places]
-            + ([] if input is None else ["input", codec.digest(codec.encode(input, sort=True))])
+            [id, start["workflow"], start["version"], start.get("generation", ""), of, path, first, len(inherited)]
+            + inherited
+            + ([] if input is None else ["input", _digest_of(input)])
             + headers,
         )
         if reply.startswith("conflict"):
@@ -246,6 +259,34 @@ class Journal:
         with suppress(MeshError):
             await self._store.run("run_note_fork", [self._keys.prefix(self._keys.shard_of(of))], [of, id])
         return reply == "ok"
+
+    async def _fork_records(
+        self,
+        records: list[dict[str, Any]],
+        texts: list[str],
+        of: str,
+        path: str,
+        input: Mapping[str, Any] | None,
+        shard: int,
+    ) -> tuple[bytes, list[str | bytes]]:
+        """Return a fork's first record and its inherited records. Their large values are stored in ``shard``."""
+        taken_over(records, path)  # Reject an unknown path before anything is stored.
+        given = records[0]["input"] if input is None else input
+        if isinstance(given, LargeValue):
+            given = reference_in(await self.values.moved(given.text, shard))
+        elif len(body := codec.encode(given, what="input of the run", limit=codec.MAX_VALUE_BYTES)) > codec.MAX_BYTES:
+            given = await self.values.put(body, shard)
+        if input is None:
+            records[0]["input"] = given
+        first, places = opening(records, of, path, None if input is None else given)
+        inherited: list[str | bytes] = []
+        for place in places:
+            # The records of an archived run contain their large values.
+            if len(texts[place].encode(errors="surrogateescape")) > codec.MAX_BYTES:
+                inherited.append(await record_text(self.values, records[place], shard))
+            else:
+                inherited.append(await self.values.moved(texts[place], shard))
+        return first, inherited
 
     async def reopen(self, id: str, by: str, token: str, runs: Sequence[Mapping[str, Any]]) -> str:
         """Apply a retry that `runs.retry` has planned, and return the reply of `run_retry.lua`."""
@@ -256,11 +297,11 @@ class Journal:
     async def skip(self, id: str, path: str, result: Any = None, *, by: str = "operator") -> str:
         """Complete the open command at ``path`` with ``result``. See `RunHandle.skip`."""
         path, by = check_text(path, "path"), check_text(by, "by")
-        reply: str = await self._store.run(
-            "run_skip_step",
-            [self._keys.prefix(self._keys.shard_of(known_id(id, "run id")))],
-            [id, path, codec.encode(result, what="result of the step"), by, new_id()],
+        shard = self._keys.shard_of(known_id(id, "run id"))
+        body = await self.values.stored(
+            codec.encode(result, what="result of the step", limit=codec.MAX_VALUE_BYTES), shard
         )
+        reply: str = await self._store.run("run_skip_step", [self._keys.prefix(shard)], [id, path, body, by, new_id()])
         if reply == "not_open":
             open_paths = ", ".join(sorted((await self.head(id)).open)) or "nothing"
             raise StepNotFound(f"run {id} has no open step at path {path!r}; open: {open_paths}")
@@ -462,7 +503,11 @@ def _check_started(reply: str, id: str, workflow: str, origin: Lineage | None) -
         raise refusal(reply, f"run {id} of {workflow!r}", origin)
 
 
-def _signal_record(signal: object) -> bytes:
+def _digest_of(input: Mapping[str, Any]) -> str:
+    return codec.digest(codec.encode(input, sort=True, limit=codec.MAX_VALUE_BYTES))
+
+
+def _signal_record(signal: object) -> dict[str, Any]:
     """Return the journal record of a signal that is sent with a start. Raises InvalidPayload."""
     if not isinstance(signal, tuple | list) or len(signal) != 2:
         raise InvalidPayload(
@@ -470,5 +515,5 @@ def _signal_record(signal: object) -> bytes:
         )
     name, payload = signal
     # Enforces the size limit of signals.
-    codec.encode(payload, what="payload of the signal")
-    return codec.encode_record({"what": "signal", "name": check_text(name, "the name of a signal"), "payload": payload})
+    codec.encode(payload, what="payload of the signal", limit=codec.MAX_VALUE_BYTES)
+    return {"what": "signal", "name": check_text(name, "the name of a signal"), "payload": payload}

@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import operator
-import re
 from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -34,8 +33,10 @@ from streammesh.serialization.pydantic_models import ARRAYS, check_secret, has_n
 from streammesh.wire.error_text import message_of
 from streammesh.wire.text_checks import is_text
 
-#: Maximum size of a payload, result or message.
+#: Maximum size of a message, and of a value that is stored inside its record.
 MAX_BYTES = 1024 * 1024
+#: Maximum size of a payload, result, signal or run input. See `large_reference`.
+MAX_VALUE_BYTES = 64 * 1024 * 1024
 #: Maximum size of a chunk that a task or run streams.
 CHUNK_BYTES = 64 * 1024
 #: Maximum nesting of arrays and objects.
@@ -43,11 +44,10 @@ MAX_DEPTH = 64
 #: Extra bytes and extra nesting levels allowed for a record that wraps a value.
 WRAPPING, DEEPER = 4096, 4
 #: Maximum size of a record when it is read. A record may hold the replies of many agents.
-MAX_RECORD = 64 * 1024 * 1024
+MAX_RECORD = MAX_VALUE_BYTES + WRAPPING
 
-_STRING = re.compile(rb'"(?:[^"\\]|\\.)*"', re.DOTALL)
 _BRACES_TO_BRACKETS = bytes.maketrans(b"{}", b"[]")
-_NON_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
+_NON_BRACKETS = bytes(set(range(256)) - set(b'[]{}"'))
 
 # These types bypass orjson's own conversion. It omits dataclass fields that start with an underscore, includes
 # attributes that are not fields, rounds UTC offsets to minutes, and ignores the order of an OrderedDict.
@@ -107,9 +107,16 @@ def is_json(value: object) -> bool:
     return True
 
 
-def encode_record(value: Any, what: str = "journal record") -> bytes:
+def encode_record(value: Any, what: str = "journal record", limit: int = MAX_VALUE_BYTES) -> bytes:
     """Encode a record that wraps a value. The limits leave room for the record's own fields."""
-    return encode(value, limit=MAX_BYTES + WRAPPING, depth=MAX_DEPTH + DEEPER, what=what)
+    return encode(value, limit=limit + WRAPPING, depth=MAX_DEPTH + DEEPER, what=what)
+
+
+def fitting(body: bytes, what: str) -> bytes:
+    """Return the JSON ``body`` for a place that takes no large values. Raises PayloadTooLarge."""
+    if len(body) > MAX_BYTES:
+        raise _too_large(what, str(len(body)), MAX_BYTES)
+    return body
 
 
 def _too_large(what: str, size: str, limit: int) -> PayloadTooLarge:
@@ -504,8 +511,11 @@ def _depth(text: bytes, limit: int) -> int:
 
     Each pass removes every `[]`, and with it the innermost level, without a Python loop over the text.
     """
-    bare = b"".join(text.split(b'"')[::2]) if b"\\" not in text else _STRING.sub(b"", text)
-    brackets = bare.translate(_BRACES_TO_BRACKETS, _NON_BRACKETS)
+    if b'\\"' in text:
+        text = text.replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Dropping adjacent quotes first keeps the split small. It moves no bracket into or out of a string.
+    marks = text.translate(_BRACES_TO_BRACKETS, _NON_BRACKETS).replace(b'""', b"")
+    brackets = b"".join(marks.split(b'"')[::2])
     levels = 0
     while brackets and levels <= limit:
         fewer = brackets.replace(b"[]", b"")
@@ -537,7 +547,8 @@ def _check_strictly(text: bytes, what: str) -> None:
 
 def same(text: str | bytes, other: str | bytes) -> bool:
     """Return whether two texts are the same JSON, ignoring key order."""
-    return encode(decode(text), sort=True) == encode(decode(other), sort=True)
+    first, second = (encode(decode(json, limit=MAX_RECORD), limit=MAX_RECORD, sort=True) for json in (text, other))
+    return first == second
 
 
 def digest(text: bytes) -> str:

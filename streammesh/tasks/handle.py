@@ -21,7 +21,7 @@ class _Queue(Protocol):
     chunks: Chunks
     results: Results
 
-    async def record(self, id: str) -> TaskRecord: ...
+    async def full_record(self, id: str) -> TaskRecord: ...
     def watch(self, id: str) -> AsyncIterator[TaskRecord]: ...
     async def cancel(self, ids: Sequence[str], *, by: str) -> list[str]: ...
 
@@ -109,8 +109,8 @@ class Task(Generic[R]):
         return self._tasks.watch(self.id)
 
     async def record(self) -> TaskRecord:
-        """Return the current task record. Raises `TaskNotFound`."""
-        return await self._tasks.record(self.id)
+        """Return the current task record, with its payload and result even if they are large. Raises `TaskNotFound`."""
+        return await self._tasks.full_record(self.id)
 
     async def cancel(self, *, by: str = "client") -> str:
         """Cancel the task. ``by`` records who cancelled it.

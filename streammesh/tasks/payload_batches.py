@@ -47,7 +47,7 @@ def batches(
             try:
                 if isinstance(payload, PayloadError):
                     raise payload
-                body = codec.encode(codec.fields_of(payload))
+                body = codec.encode(codec.fields_of(payload), limit=codec.MAX_VALUE_BYTES)
                 batch.append((id if id_iter is None else check_id(id, "task id"), body))
             except (InvalidName, PayloadError) as error:
                 # The traceback's frames would keep the payload in memory.

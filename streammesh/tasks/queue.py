@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Literal, cast
@@ -25,8 +26,10 @@ from streammesh.errors import (
 from streammesh.runtime.callers_thread import draw_some
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
+from streammesh.serialization.large_reference import reference_in
 from streammesh.store.batcher import Batch
 from streammesh.store.confirmations import Unsure
+from streammesh.store.large_values import LargeValues
 from streammesh.store.link import Reply
 from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
@@ -73,6 +76,7 @@ class Tasks:
         self._replies = replies
         self.boundaries = boundaries or FlowLimits()
         self.limited = LimitedCapabilities(store, keys)
+        self.values = LargeValues(store, keys)
         self.results = Results(store, keys, replies)
         self.result = self.results.result
         self.chunks = Chunks(store, keys, replies, self.results)
@@ -185,11 +189,12 @@ class Tasks:
             placed = explicit_id or delay is not None or at is not None
             dedup = deduplication(unique, debounce, capability, key, payload, placed=placed)
             id = self._id_in_key_shard(dedup.key, id, explicit_id)
-        body = codec.encode(codec.fields_of(payload))
+        body = codec.encode(codec.fields_of(payload), limit=codec.MAX_VALUE_BYTES)
+        if len(body) > codec.MAX_BYTES:
+            body = await self.values.stored(body, self._keys.shard_of(id))
         no_options = not (wait or to) and deadline is None and headers is None and key is None and cost is None
-        extra: tuple[Any, ...] = ()
-        if not no_options or priority != "normal" or lineage.get() is not None:
-            extra = self._extra(deadline, priority, to, headers, wait, key, cost)
+        plain = no_options and priority == "normal" and lineage.get() is None
+        extra = () if plain else self._extra(deadline, priority, to, headers, wait, key, cost)
         if dedup is not None:
             extra = (*dedup.pair, *extra)
         shard, item = self._prepare(capability, id, body, when(delay, at), priority, to, extra)
@@ -208,9 +213,8 @@ class Tasks:
             raise
         finally:
             self._replies.under_way.discard(id)
-        compared = await self._recheck_conflict(id, body, verdict)
         make_handle = self._handle_or_raise if dedup is None else self._deduplicated_handle
-        task = make_handle(id, compared, explicit_id, pushed)
+        task = make_handle(id, await self._recheck_conflict(id, body, verdict), explicit_id, pushed)
         task.confirmed = (level or self._store.confirmations.own).name
         if isinstance(verdict, Unsure):
             task.confirmed = "primary"
@@ -263,9 +267,19 @@ class Tasks:
         code, _, state = verdict.partition(" ")
         if code == "conflict" and state != "unusable" and " " not in state:
             stored = await self._store.command("HGET", self._keys.task(id), "payload")
-            if stored is not None and codec.same(stored, body):
-                return f"duplicate {state}"
+            if stored is not None and await self._same_payload(stored, body.decode()):
+                verdict = f"duplicate {state}"
+        if code != "ok":
+            await self.values.release(body)
         return verdict
+
+    async def _same_payload(self, stored: str, sent: str) -> bool:
+        old, new = reference_in(stored), reference_in(sent)
+        if old is None or new is None:
+            return old is new and codec.same(stored, sent)
+        if old["sha256"] == new["sha256"] or old.size != new.size:
+            return bool(old["sha256"] == new["sha256"])
+        return codec.same(await self.values.read(old), await self.values.read(new))
 
     def _handle_or_raise(
         self, id: str, verdict: str, explicit_id: bool, pushed: asyncio.Future[Answer] | None = None
@@ -340,11 +354,11 @@ class Tasks:
         level = Durability.named(durability) if durability is not None else None
         streams = [self._stream(capability, priority, to, shard) for shard in range(self._keys.shards)]
         shared = (capability, due, len(extra) // 2, *extra)
-        unsure = 0
-        outcomes: list[Any] = []
+        unsure, outcomes = 0, list[Any]()
 
         async def send(batch: EncodedBatch) -> None:
             nonlocal unsure
+            await self._store_large(batch)
             tasks = [entry for entry in batch if isinstance(entry, tuple)]
             pushes = [self._replies.expect(id) if wait else None for id, _ in tasks]
             replies = zip(await self._send_many(streams, shared, tasks, level), pushes, strict=True)
@@ -367,6 +381,12 @@ class Tasks:
         if unsure:
             raise unconfirmed(outcomes, f"{unsure} of {len(outcomes)} tasks")
         return outcomes
+
+    async def _store_large(self, batch: EncodedBatch) -> None:
+        """Replace each large payload in ``batch`` with a reference to its stored value."""
+        for index, entry in enumerate(batch):
+            if isinstance(entry, tuple) and len(entry[1]) > codec.MAX_BYTES:
+                batch[index] = entry[0], await self.values.stored(entry[1], self._keys.shard_of(entry[0]))
 
     async def _send_many(
         self, streams: Sequence[str], shared: Sequence[Any], tasks: list[tuple[str, bytes]], level: Durability | None
@@ -467,6 +487,14 @@ class Tasks:
         if not flat:
             raise task_not_found(id)
         return TaskRecord(id, dict(zip(flat[::2], flat[1::2], strict=True)))
+
+    async def full_record(self, id: str) -> TaskRecord:
+        """Return the task record with its large values. A missing value stays a reference, so the error is readable."""
+        fields = dict((await self.record(id)).fields)
+        for name in fields.keys() & {"payload", "result"}:
+            with suppress(InvalidPayload):
+                fields[name] = await self.values.inline(fields[name])
+        return TaskRecord(id, fields)
 
     def watch(self, id: str) -> AsyncIterator[TaskRecord]:
         """Yield the task record after each change. See `Task.watch`."""

@@ -9,6 +9,7 @@ from typing import Any
 
 from streammesh.errors import MeshError
 from streammesh.serialization import codec
+from streammesh.serialization.large_reference import decode_field
 from streammesh.store.lenient_replies import whole
 
 
@@ -59,12 +60,13 @@ class TaskRecord:
     @property
     def payload(self) -> Any:
         """The decoded payload."""
-        return codec.decode(self._full_fields["payload"])
+        return decode_field(self._full_fields["payload"], "payload", "Task.record()")
 
     @property
     def result(self) -> Any:
         """The decoded result, or None if there is no result yet."""
-        return codec.decode(self._full_fields["result"], what="result") if "result" in self._full_fields else None
+        fields = self._full_fields
+        return decode_field(fields["result"], "result", "Task.result()") if "result" in fields else None
 
     @property
     def headers(self) -> dict[str, str]:

@@ -32,7 +32,9 @@ from streammesh.errors import (
 )
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
+from streammesh.serialization.large_reference import reference_in
 from streammesh.store.batcher import Batch
+from streammesh.store.large_values import LargeValues
 from streammesh.store.lenient_replies import whole
 from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
@@ -65,6 +67,7 @@ class Results:
         self._store = store
         self._keys = keys
         self._replies = replies
+        self._values = LargeValues(store, keys)
         replies.look = self._poll
         self._state_batchers = [self._new_state_batcher(shard) for shard in range(keys.shards)]
         #: Capabilities already checked for live agents, so that each causes at most one warning.
@@ -178,6 +181,8 @@ class Results:
             details = await self._read_details(id)
             attempts, detail = whole(details.get("attempt")), details.get("error_detail", "")
             raise _STOP_ERRORS[answer.state](answer.value or answer.state, id=id, attempts=attempts, detail=detail)
+        if answer.state in ("succeeded", "done") and (large := reference_in(answer.value or "")):
+            return await self._values.load(large)
         return _outcome(answer)
 
     async def may_precede_retry(self, pushed: Answer) -> bool:

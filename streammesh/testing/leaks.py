@@ -50,6 +50,9 @@ async def leaked_keys(mesh: Mesh) -> list[str]:
         elif kind in ("inbox", "mail") and await mesh.store.command("ZSCORE", f"{mesh.keys.prefix()}vanished", rest):
             # The next sweep deletes the streams of a dead agent.
             continue
+        elif kind == "large" and rest.startswith("~"):
+            # Agents delete a large value after its last holder.
+            continue
         elif kind not in PERSISTENT_KINDS:
             leaks.append(f"{key} has no TTL")
         elif kind in ("tasks", "runs", "due"):

@@ -178,7 +178,7 @@ class Motion:
             "method": self.method,
             "payload": self.payload,
         }
-        return codec.encode_record(paper, "vote")
+        return codec.encode_record(paper, "vote", codec.MAX_BYTES)
 
     def _spec(self, barred: Sequence[str]) -> str:
         """Hash the question, payload and rules, to detect a different vote that reuses the ID."""

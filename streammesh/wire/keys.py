@@ -31,7 +31,10 @@ and build the same names.
     {mesh}:runs:<workflow>         STREAM  group `agents`: wake-ups of its runs; `<workflow>@2` for version 2
     {mesh}:run:<id>                HASH    the metadata of a run; TTL once it has ended
     {mesh}:journal:<run>           LIST    the run's history, as JSON records; TTL once it has ended
-    {mesh}:large:<run>             HASH    journal position -> a record over 16 KiB; same TTL as the journal
+    {mesh}:large:<run>             HASH    journal position -> a record over 16 KiB; its large values; the journal's TTL
+    {mesh}:large:~<value>          HASH    the tasks, runs, dead letters and auctions that hold a value over 1 MiB
+    {mesh}:large:~<value>:pieces   HASH    number -> a piece of the compressed value, unless it is in external storage
+    {mesh}:large:~                 ZSET    value -> ms at which an agent next checks whether it still has a holder
     {mesh}:update:<run>/<id>       HASH    a pending update of a run, or its answer; TTL
     {mesh}:vote:<id>               HASH    a vote, or a collection of answers; TTL once it is closed
     {mesh}:ballots:<vote>          HASH    agent -> its ballot; TTL once it is closed
@@ -193,6 +196,16 @@ class Keys:
 
     def large(self, id: str) -> str:
         return f"{self.prefix(self.shard_of(id))}large:{id}"
+
+    def values(self, shard: int = 0) -> str:
+        """The keys of large values start with `large:`, so that existing ACL rules cover them."""
+        return f"{self.prefix(shard)}large:~"
+
+    def value(self, id: str) -> str:
+        return f"{self.values(self.shard_of(id))}{id}"
+
+    def value_pieces(self, id: str) -> str:
+        return f"{self.value(id)}:pieces"
 
     def ballots(self, vote: str) -> str:
         return f"{self.prefix(self.shard_of(vote))}ballots:{vote}"

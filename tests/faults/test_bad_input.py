@@ -228,7 +228,7 @@ REFUSED: dict[str, tuple[dict[str, Any], type[Exception], str]] = {
     "a lone surrogate as key": ({"payload": {"\ud800": 1}}, InvalidPayload, "not JSON"),
     "65 levels": ({"payload": {"n": DEEP}}, InvalidPayload, "deeper than 64 levels"),
     "endless levels": ({"payload": {"n": ENDLESS}}, InvalidPayload, "not JSON|deeper"),
-    "over a MiB": ({"payload": {"n": "x" * MIB}}, PayloadTooLarge, "store it elsewhere and pass a reference"),
+    "over 64 MiB": ({"payload": {"n": ["x" * MIB] * 64}}, PayloadTooLarge, "store it elsewhere and pass a reference"),
     "an unknown priority": ({"priority": "urgent"}, InvalidPayload, "expected one of high, normal, low"),
     "a negative delay": ({"delay": -1}, InvalidPayload, "delay=-1 is not usable"),
     "a delay that is NaN": ({"delay": float("nan")}, InvalidPayload, "delay=nan is not usable"),
@@ -313,7 +313,7 @@ RESULTS: dict[str, tuple[Any, str]] = {
     "NaN": ({"a": [float("nan")]}, "the result holds NaN"),
     "a lone surrogate": ("\udcff", "the result is not JSON"),
     "70 levels": (DEEP, "the result is nested deeper than 64 levels"),
-    "over a MiB": ("x" * MIB, "the result has 1048578 bytes"),
+    "over 64 MiB": (["x" * MIB] * 64, "67108864 are allowed"),
 }
 
 
@@ -323,7 +323,7 @@ RESULTS: dict[str, tuple[Any, str]] = {
 async def test_a_result_that_cannot_be_carried_is_a_dead_letter_and_no_retry(
     mesh: Mesh, case: str, isolation: Any
 ) -> None:
-    if isolation == "process" and (mesh.keys.shards > 1 or case not in ("bytes", "over a MiB")):
+    if isolation == "process" and (mesh.keys.shards > 1 or case not in ("bytes", "over 64 MiB")):
         pytest.skip("one way is enough")
     result, said = RESULTS[case]
     agent = Agent("giver")
@@ -347,7 +347,7 @@ def give_bytes() -> Any:
 
 
 def give_too_much() -> str:
-    return "x" * MIB
+    return "x" * 64 * MIB
 
 
 # -- capabilities that nobody has

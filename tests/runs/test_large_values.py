@@ -89,16 +89,16 @@ async def test_there_is_an_end_to_it(mesh: Mesh) -> None:
     @agent.workflow("huge")
     async def huge(run: Run) -> str:
         try:
-            await run.step(lambda: "x" * 2_000_000)
+            await run.step(lambda: "x" * 70_000_000)
         except StepFailed as failed:
             return str(failed)
         return "?"
 
     run = await mesh.start("huge")
     await run_until_idle(mesh, agent)
-    assert "1048576 are allowed; store it elsewhere and pass a reference" in await run.result(timeout=10)
+    assert "67108864 are allowed; store it elsewhere and pass a reference" in await run.result(timeout=10)
     with pytest.raises(PayloadTooLarge):
-        await mesh.start("press", manuscript="x" * 2_000_000)
+        await mesh.start("press", manuscript="x" * 70_000_000)
 
 
 async def test_it_is_redis_cli_that_shows_it(mesh: Mesh, redis: Redis) -> None:

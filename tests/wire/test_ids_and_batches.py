@@ -207,7 +207,7 @@ async def test_one_bad_item_of_a_batch_fails_alone(mesh: Mesh) -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("bad", [{"n": object()}, {"n": float("nan")}, {"n": "\ud800"}, {"n": "x" * 2**20}, 5])
+@pytest.mark.parametrize("bad", [{"n": object()}, {"n": float("nan")}, {"n": "\ud800"}, {"n": ["x" * 2**20] * 64}, 5])
 async def test_a_bad_payload_among_many_fails_alone(mesh: Mesh, bad: Any) -> None:
     payloads = [bad if n == 1500 else {"n": n} for n in range(2000)]
     ids = ("a b" if n == 1700 else f"t{n}" for n in range(2000))

@@ -10,6 +10,7 @@ from typing import Any
 
 from streammesh.errors import InvalidPayload, PayloadError
 from streammesh.serialization import codec
+from streammesh.serialization.large_reference import MARK, LargeValue, reference_in
 from streammesh.wire.lineage import Lineage
 from streammesh.wire.text_checks import check_entry
 from streammesh.wire.times import milliseconds
@@ -81,6 +82,9 @@ class TaskClaim(Claim):
     lineage: Lineage | None = None
     flaw: str = ""
     took: float = 0.0
+    #: The reference of a large payload, and its JSON once the attempt has fetched it.
+    large: LargeValue | None = None
+    fetched: bytes = b""
 
     def decode(self, me: str) -> TaskClaim:
         """Parse the entry's fields for the agent ``me``, and return self. A parsing error is stored in ``flaw``."""
@@ -93,7 +97,10 @@ class TaskClaim(Claim):
                 raise InvalidPayload(
                     f"the entry's id {given[:80]!r} is not usable; expected 1 to 128 of A-Z a-z 0-9 _ . : -"
                 )
-            self.payload = codec.decode_object(fields.get("payload", ""))
+            text = fields.get("payload", "")
+            self.large = reference_in(text) if text.startswith(MARK) else None
+            if self.large is None:
+                self.payload = codec.decode_object(text)
             self.deadline = milliseconds(fields["deadline"]) if "deadline" in fields else None
             self.lineage = Lineage.of(fields, self.id, me)
         except PayloadError as error:

@@ -98,6 +98,7 @@ class Maintenance:
                     self._next_audit = now + AUDIT_INTERVAL_S
                     await self._on_each_shard("check for lost waits", shards, self._audit)
                     await self._on_each_shard("update the indexes", shards, self._sweep_indexes)
+                    await self._on_each_shard("delete large values", shards, self._mesh.queue.values.sweep)
                 if time.monotonic() >= wakeup.due_at:
                     wakeup.due_at = float("inf")
                     await self._on_each_shard("fire due timers", shards, self._fire)

@@ -16,6 +16,7 @@ from streammesh.errors import BoundaryError, PayloadError
 from streammesh.messaging.message import FORWARDED, Message
 from streammesh.messaging.messages import RESERVED
 from streammesh.runtime.guarded_call import Raised
+from streammesh.serialization.codec import fitting
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.lineage import Lineage, lineage
 from streammesh.wire.text_checks import check_entry
@@ -106,4 +107,4 @@ def _encode_reply(listener: Callable[..., Any], answer: Any) -> str:
     """Encode a handler's return value as '<status> <body>'."""
     if answer is FORWARDED:
         return "forwarded to another agent"
-    return f"replied {written(listener, answer, 'answer').decode()}"
+    return f"replied {fitting(written(listener, answer, 'answer'), 'answer').decode()}"

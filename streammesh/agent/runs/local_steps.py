@@ -404,7 +404,7 @@ def blocking_step(frame: FrameType | None) -> tuple[str, str] | None:
 
 async def _as_json(function: Callable[[], Any]) -> Any:
     """Await a library step's function, and return its result as a replay would read it."""
-    return codec.decode_own(codec.encode(await function(), what="result of the step"))
+    return codec.decode_own(codec.encode(await function(), what="result of the step", limit=codec.MAX_VALUE_BYTES))
 
 
 def _as_replayed(start: StepStart, result: Any) -> Any:

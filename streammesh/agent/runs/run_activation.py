@@ -40,6 +40,7 @@ from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, UnreadInvalidValue, named, read_record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.replay_cursor import RestingPlace
+from streammesh.runs.large_records import store_large_values
 from streammesh.runs.run import Run
 from streammesh.runs.run_store import Commit
 from streammesh.runs.updates import unread_updates
@@ -47,6 +48,7 @@ from streammesh.runs.workflow import Workflow
 from streammesh.runtime.give_way import Pieces, give_way
 from streammesh.runtime.guarded_call import Raised
 from streammesh.serialization import codec
+from streammesh.serialization.large_reference import MARK, LargeValue
 from streammesh.store.reply_listener import Answer
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.log_fields import current_fields
@@ -180,6 +182,8 @@ class RunActivation:
         self._number = random.getrandbits(40)
         self._last = self._held_last = b""
         self._warned = False
+        #: The journal's large values by SHA-256, which need not be stored again.
+        self._large: dict[str, LargeValue] = {}
         #: The final commit, which the caller of `go` sends after closing the activation to free its memory early.
         self.last_commit: Commit | None = None
         #: Whether an operator has paused the run.
@@ -402,9 +406,12 @@ class RunActivation:
         texts, held.journal = held.journal, []
         last = texts[-1] if texts else ""
         replay = execution.loading(texts)
+        records: list[dict[str, Any]] = []
+        if MARK in "".join(texts):
+            records += map(read_record, texts)
+            replay = execution.replaying(records, is_text(texts[0]))
         if held.length:
             # Parse the records as they arrive. Keeping their JSON as well would double the memory.
-            records: list[dict[str, Any]] = []
             input_is_utf8, since = True, time.monotonic()
             async for last in self._mesh.journal.read(self._id, held.length):
                 input_is_utf8 = input_is_utf8 and (bool(records) or is_text(last))
@@ -417,6 +424,8 @@ class RunActivation:
         found = None if held.final else self._services.mismatches.find(self._id, self._last)
         if found is not None:
             return found
+        if records:
+            await self._mesh.journal.values.fill(records, self._large)
         await self._services.pieces.work(replay)
         return None
 
@@ -425,12 +434,12 @@ class RunActivation:
         execution = self._execution
         records, encoded, effects = execution.outbox.take_commit(COMMIT_PART_BYTES)
         effects += execution.signals.news()
+        written = records
         if part := bool(execution.outbox.records):
             then, value = "continue", ""
         if then == "again":
-            # Never go back before the last event, even if the Redis clock has jumped.
-            at = max(self._services.now_iso(), iso(execution.loop.now * 1000))
-            encoded, value = [codec.encode_record(record) for record in execution.next_generation(value, at)], ""
+            written, value = self._next_generation(value), ""
+            encoded = [*map(codec.encode_record, written)]
         suspected = self._steps.suspected(records)
         self._number += 1
         commit = Commit(
@@ -445,6 +454,8 @@ class RunActivation:
             [*effects, *notes_for_head(execution, then, alone=bool(effects) and not records, suspected=suspected)],
             self._workflow.retention,
         )
+        if commit.weight > codec.MAX_BYTES:
+            await self._store_large_values(commit, written)
         check_weight(commit)
         if then == "succeeded" and not self._services.around and not any(execution.signals.unread()):
             self.last_commit = commit
@@ -467,19 +478,30 @@ class RunActivation:
                 execution.cursor.seen += len(records)
                 raise
             if records:
-                self._last = known_by(encoded[-1])
+                self._last = known_by(commit.records[-1])
                 await self._services.pieces.work(execution.committing(records))
                 if not suspected:
                     self._services.turns.end(self._held)
         elif then == "failed":
-            _log.error(
-                "agent=%s run=%s failed: %s",
-                self._services.me,
-                self._id,
-                value,
-                exc_info=exc_info(execution.lifecycle.failure),
-            )
+            failure = exc_info(execution.lifecycle.failure)
+            _log.error("agent=%s run=%s failed: %s", self._services.me, self._id, value, exc_info=failure)
         return "part" if part else status, part or bool(tail) or any(record["what"] == "step" for record in records)
+
+    def _next_generation(self, input: dict[str, Any]) -> list[dict[str, Any]]:
+        # Never go back before the last event, even if the Redis clock has jumped.
+        at = max(self._services.now_iso(), iso(self._execution.loop.now * 1000))
+        return self._execution.next_generation(input, at)
+
+    async def _store_large_values(self, commit: Commit, records: list[dict[str, Any]]) -> None:
+        # As during the commit itself, a drain must wait instead of dropping the outcomes of finished steps.
+        self._held.settling = True
+        try:
+            values, pairs = self._mesh.journal.values, zip(records, commit.records, strict=True)
+            commit.value, commit.records, commit.effects = await store_large_values(
+                values, self._held.shard, self._large, commit.value, pairs, commit.effects
+            )
+        finally:
+            self._held.settling = False
 
     def _watch_timers(self, effects: list[Effect]) -> None:
         """Wake this agent for new timers, which its periodic sweep would find up to a second late."""
@@ -491,8 +513,11 @@ class RunActivation:
 
     async def _deliver(self, texts: list[str]) -> None:
         if texts:
+            records = [*map(read_record, texts)] if MARK in "".join(texts) else []
+            if records:
+                await self._mesh.journal.values.fill(records, self._large)
             self._last = known_by(texts[-1])
-            await self._services.pieces.work(self._execution.telling(texts))
+            await self._services.pieces.work(self._execution.telling(records or texts))
 
     def _check_length(self, then: str) -> None:
         """Reject commands beyond the journal's limit before they start, so that fixed code can resume the run."""

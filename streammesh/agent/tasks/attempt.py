@@ -15,10 +15,11 @@ from streammesh.agent.claiming.suspects import SUSPECT_DEATHS
 from streammesh.agent.tasks.attempt_services import AttemptServices
 from streammesh.agent.tasks.failure_outcomes import FailureOutcomes, retention_ms
 from streammesh.agent.tasks.runners import HandlerCall, Runner
-from streammesh.errors import MeshError, PayloadError
+from streammesh.errors import MeshError, PayloadError, StoreUnavailable
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
 from streammesh.runtime.guarded_call import Raised
+from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text
 from streammesh.wire.lineage import lineage
 from streammesh.wire.log_fields import current_fields
@@ -113,6 +114,8 @@ class Attempt:
                     outcome = await services.forwarded.outcome(claim, retention_ms(handler))
                     if outcome is not None:
                         return outcome
+                if claim.large and handler and (outcome := await self._fetch_payload(handler)):
+                    return outcome
                 if handler is None or claim.capability in services.refused:
                     await services.refused.ask(claim, handler, services.threads)
                 assert handler is not None
@@ -130,11 +133,30 @@ class Attempt:
                 raise
             return self._failures().failed(Raised(error).error)
 
+    async def _fetch_payload(self, handler: Handler) -> Outcome | None:
+        """Fetch a large payload into the claim. Return an outcome if the handler cannot run."""
+        claim = self._claim
+        assert claim.large is not None
+        if handler.isolation == "rq":
+            message = f"the payload has {claim.large.size} bytes, and isolation='rq' allows {codec.MAX_BYTES}"
+            return self._failures().dead(f"{message}; use isolation='process'", "invalid_payload")
+        try:
+            body = await self._services.mesh.queue.values.read(claim.large)
+        except PayloadError as error:
+            return self._failures().dead(str(error), "invalid_payload")
+        except StoreUnavailable as error:
+            return RetryLater(f"its payload cannot be fetched: {error}", 1000 * min(claim.attempt, 30))
+        if handler.isolation == "process" or claim.capability in self._services.refused:
+            claim.fetched = body
+        if handler.isolation != "process":
+            claim.payload = codec.decode_own(body)
+        return None
+
     async def _run_handler(self, handler: Handler) -> Outcome:
         """Run the handler within its middleware and its deadline. Raises Raised."""
         services, claim = self._services, self._claim
         for name in handler.takes.allowed & _AMBIGUOUS_OPTIONS:
-            if name in claim.fields and name not in claim.payload:
+            if name in claim.fields and name not in claim.payload and not claim.large:
                 _warn_of_option(claim.capability, name)
         runner = services.runners["batch" if handler.slots else handler.isolation]
         try:
@@ -163,6 +185,10 @@ class Attempt:
                 result = await services.around.call(call.describe(), inner, self._capture_context)
             else:
                 result = await self._invoke(runner, call)
+            if len(result) > codec.MAX_BYTES:
+                # Storing the result does not count toward the timeout.
+                call.stop_timeout()
+                result = await services.mesh.queue.values.stored(result, claim.shard)
             return Complete(result, retention_ms(handler))
         finally:
             call.stop_timeout()

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim
 from streammesh.agent.claiming.outcome import Cancel, Complete, Dead, Expire, Outcome, Rejection, RetryLater
 from streammesh.agent.claiming.timing import MaintenanceWakeup
 from streammesh.client.mesh import Mesh
-from streammesh.errors import MeshError
+from streammesh.errors import MeshError, PayloadError
 from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.reply_listener import ended
@@ -49,6 +50,8 @@ class ForwardedTasks:
         """Return the outcome if the task should not run here, and None otherwise. ``keep`` is in ms."""
         try:
             return await (self._forward(claim, keep) if claim.shard else self._check_origin(claim, keep))
+        except PayloadError as error:
+            return Dead(str(error), "invalid_result")
         except MeshError as error:
             return RetryLater(truncated(f"the shard that holds its limits is unavailable: {error}"), 1000)
 
@@ -65,15 +68,15 @@ class ForwardedTasks:
         flat = await self._mesh.store.command("HGETALL", self._keys.task(id))
         work = TaskRecord(id, fields_of(flat))
         if flat and work.state.final:
-            return await self._outcome_of(work, keep)
+            return await self._outcome_of(work, keep, claim.shard)
         # Enqueue the proxy only after this task is deferred. Otherwise its wakeup could come too early and be lost.
         claim.on_settled = lambda: self._run_in_background(self._send(claim, id))
         return RetryLater(marker, 1000 * (NEXT_CHECK_S if flat else FIRST_CHECK_S))
 
-    async def _outcome_of(self, work: TaskRecord, keep: int) -> Outcome:
+    async def _outcome_of(self, work: TaskRecord, keep: int, shard: int) -> Outcome:
         match work.state:
             case TaskState.SUCCEEDED:
-                return Complete(work.fields["result"].encode(), keep)
+                return Complete((await self._mesh.queue.values.moved(work.fields["result"], shard)).encode(), keep)
             case TaskState.FAILED:
                 return Rejection(work.error, keep)
             case TaskState.CANCELLED:
@@ -97,7 +100,13 @@ class ForwardedTasks:
         lane = streams.get(claim.stream, "normal")
         if lane != "normal":
             extra += ("priority", lane)
-        reply = await self._mesh.queue.put(claim.capability, id, fields.get("payload", "{}"), lane, tuple(extra))
+        payload = fields.get("payload", "{}")
+        # If the value is missing, the proxy fails with that cause.
+        with suppress(PayloadError):
+            payload = await self._mesh.queue.values.moved(payload, 0)
+        reply = await self._mesh.queue.put(claim.capability, id, payload, lane, tuple(extra))
+        if reply != "ok" and payload != fields.get("payload"):
+            await self._mesh.queue.values.release(payload.encode())
         if reply.rpartition(" ")[2] in _ENDED:
             await self._mesh.timers.resume(claim.id)
             self._wakeup.within(0.0)

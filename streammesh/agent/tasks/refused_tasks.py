@@ -102,7 +102,7 @@ class RefusedTasks:
         if predicate is None:
             return
         # Decode a separate copy, so that the predicate cannot modify the handler's payload.
-        payload = codec.decode_object(claim.fields.get("payload", ""))
+        payload = codec.decode_object(claim.fetched or claim.fields.get("payload", ""), limit=codec.MAX_VALUE_BYTES)
         load = Load(self._slots.count, self._slots.running)
         timer = CallTimeout(
             asyncio.get_running_loop(),

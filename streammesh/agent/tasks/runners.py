@@ -209,7 +209,8 @@ class ProcessRunner(_SubprocessRunner):
     threads: Executor
 
     async def _submit(self, handler: Handler, call: HandlerCall, elapsed_s: float, scope: dict[str, Any]) -> bytes:
-        claim, payload = call.claim, call.claim.fields.get("payload", "")
+        claim, payload = call.claim, call.claim.fetched or call.claim.fields.get("payload", "")
+        scope["large"] = True
         result = await self.workers.run(
             handler, claim.id, payload, claim.failures, elapsed_s, call.start_timeout, call.context, scope
         )

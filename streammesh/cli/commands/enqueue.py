@@ -196,7 +196,7 @@ def _payloads(
 
     for unit, number, line in read_json_records(source, "payloads"):
         try:
-            payload = codec.decode_object(line)
+            payload = codec.decode_object(line, limit=codec.MAX_VALUE_BYTES)
             id = None
             if id_from is not None:
                 id = payload.get(id_from)

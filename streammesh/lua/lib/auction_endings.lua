@@ -1,4 +1,5 @@
 -- Ends auctions, whether through their task, an operator or their run.
+-- Uses large_values
 -- Uses streams, journal, replies, tasks
 
 local AUCTION_ENDS = {done = true, failed = true, cancelled = true, expired = true, no_bids = true, all_refused = true}
@@ -47,6 +48,7 @@ local function end_auction(id, state, value, now, reason)
     notify_losers(id, '', final_state, now)
   end
   redis.call('HSET', key, 'state', final_state, succeeded and 'result' or 'error', value, 'finished_at', at)
+  if succeeded then hold_value('auction', id, value) end
   if reason then redis.call('HSET', key, 'reason', reason) end
   soft('XADD', TAG .. 'auction-audit:' .. id, 'MAXLEN', '~', 1000, '*', 'type', final_state, 'at', at)
   soft('ZREM', TAG .. 'due', 'auction ' .. id)

@@ -1,4 +1,5 @@
 -- Dead letters.
+-- Uses large_values
 
 -- {id, capability, attempts, reason, why} for each dead letter that this call wrote. The calling agent logs them.
 local LETTERS = {}
@@ -12,6 +13,7 @@ local function write_dead_letter(capability, id, payload, reason, why, attempts,
     'error', why, 'attempts', attempts or '0', 'agent', agent or '', 'at', at)
   if type(entry) ~= 'table' then
     soft('ZADD', TAG .. 'letters', string.match(entry, '%d+'), capability)
+    hold_value('dead', capability .. ' ' .. entry, payload)
     return entry
   end
   -- One unwritable dead letter must not block the rest of the batch. The task record still has the error.

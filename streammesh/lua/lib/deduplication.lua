@@ -1,4 +1,5 @@
 -- Unique and debounced tasks.
+-- Uses large_values
 -- Uses journal, deadlines, runaway_limits, tasks, enqueue, debounce_order, record_index
 
 -- `unique:<capability>:<key>` holds a task ID and the time until which a successful task keeps the key. The next
@@ -57,7 +58,7 @@ local function joined_lists(old, new)
   return head .. first .. (first ~= '' and second ~= '' and ',' or '') .. second .. ']}'
 end
 
--- The largest payload that an agent accepts, and room for about a thousand IDs of merged calls.
+-- The largest payload that a record holds, and room for about a thousand IDs of merged calls.
 local MAX_PAYLOAD_BYTES, MAX_JOINED_IDS_BYTES = 1048576, 24000
 
 -- Record fields that describe the call, apart from its headers.
@@ -91,6 +92,7 @@ local function merge_call(first, task, id, payload, extra, due, collect, now)
   redis.call('HSET', key, 'due', text(due), 'delay', text(due - now))
   if not fits then return nil end
   redis.call('HSET', key, 'payload', payload)
+  hold_value('task', first, payload)
   replace_call(key, task, extra)
   reindex_task(first, now)
   if collect then redis.call('HSET', key, 'joined', ids) end

@@ -1,5 +1,5 @@
 -- Enqueues new tasks.
--- Uses streams, deadlines, runaway_limits, limits, record_index
+-- Uses large_values, streams, deadlines, runaway_limits, limits, record_index
 
 -- Stream -> whether it has older tasks that have not moved to the wait queue yet.
 local BACKLOGS = {}
@@ -91,6 +91,7 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
     redis.call('HSET', key, unpack(record))
   end
   if headers then index_new_task(id, at, header_digests(extra, 1, #extra), now) end
+  hold_value('task', id, payload)
   watch_deadline(id, deadline)
   return 'ok', kind
 end

@@ -1,5 +1,5 @@
 -- Run journals, wake-ups and notifications.
--- Uses streams, list_updates
+-- Uses large_values, streams, list_updates
 
 -- Returns the key of the wake-up stream for a workflow version.
 local function runs_of(workflow, version)
@@ -47,6 +47,8 @@ local LARGE_RECORD_BYTES = 16384
 -- Appends a record to a run's journal. Returns the new length, or nil if the write failed.
 local function append_journal(id, record)
   local journal = TAG .. 'journal:' .. id
+  local held = #record > 200 and hold_value('run', id, record)
+  if held then soft('HSET', TAG .. 'large:' .. id, 'value ' .. held, '1') end
   if #record > LARGE_RECORD_BYTES then
     local index = soft('LLEN', journal)
     if not index then return nil end

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
 
-from streammesh.errors import NonDeterminism
+from streammesh.errors import NonDeterminism, PayloadTooLarge
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.input_digest import sketched
 from streammesh.runs.engine.journal_records import OLD_WAY, UnreadInvalidValue, named
@@ -18,6 +18,7 @@ from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.step_arguments.argument_copies import Tables, detached
 from streammesh.runs.step_arguments.shared_objects import OwnerSearch
+from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
 from streammesh.wire.error_text import error_text
 
@@ -213,6 +214,18 @@ class Commands:
                 self.issue("patched", id, {}, None, path)
             cursor.marks[id] = path is not None and not path.startswith(OLD_WAY)
         return cursor.marks[id]
+
+    def encode(self, value: Any, what: str = "payload") -> bytes:
+        """Serialize a payload or input. Raises PayloadError.
+
+        Earlier releases raised PayloadTooLarge above 1 MiB. A run that went past this point gets that error again.
+        """
+        try:
+            return codec.encode(value, what=what)
+        except PayloadTooLarge:
+            if not self.mark("large-values", passed=self.cursor.passed):
+                raise
+        return codec.encode(value, what=what, limit=codec.MAX_VALUE_BYTES)
 
     async def outcome(self, path: str, drop: tuple[Any, ...] | None = None) -> Any:
         """Wait for the outcome of the command at ``path``. If the wait is cancelled, ``drop`` cancels the command."""

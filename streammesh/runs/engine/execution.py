@@ -108,11 +108,11 @@ class Execution:
         if self.cursor.retry and (effects := self.cursor.retry.unsent()) is not None:
             self._reissue("resent", [] if self.done else effects)
 
-    def telling(self, texts: list[str]) -> Iterator[None]:
-        """Feed the records that others have appended since the last read."""
+    def telling(self, texts: list[str] | list[dict[str, Any]]) -> Iterator[None]:
+        """Feed the records that others have appended since the last read, as JSON or parsed."""
         self.cursor.seen += len(texts)
         for text in texts:
-            yield from self._feeding(read_record(text))
+            yield from self._feeding(read_record(text) if isinstance(text, str) else text)
 
     def committing(self, records: list[dict[str, Any]]) -> Iterator[None]:
         """Feed this execution's records after their commit. The outcome of a local step is a notification too."""

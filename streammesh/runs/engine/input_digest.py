@@ -44,6 +44,9 @@ def given(body: bytes, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the record fields for the payload ``body``, which is ``values`` as JSON."""
     if len(body) <= MAX_INLINE_BYTES:
         return {"payload": codec.decode_own(body), **_core(values)}
+    if len(body) > codec.MAX_BYTES:
+        # Decoding would cost two more copies of a large value.
+        return {"bytes": len(body), **digested(values), **_core(values)}
     # Equal payloads have equal digests, in whatever order their keys came.
     return {"bytes": len(body), **digested(codec.decode_own(body)), **_core(values)}
 
@@ -69,7 +72,7 @@ def _core_of(record: Mapping[str, Any]) -> str:
 def digested(value: Any) -> dict[str, str]:
     """Return the record fields for a JSON value."""
     try:
-        return {"digest": _digest(codec.encode(value, sort=True))}
+        return {"digest": _digest(codec.encode(value, sort=True, limit=codec.MAX_VALUE_BYTES))}
     except PayloadError:
         return {}
 

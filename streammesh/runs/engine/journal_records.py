@@ -22,6 +22,7 @@ from streammesh.errors import (
 )
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.serialization import codec
+from streammesh.serialization.large_reference import MARK, decode_with_reference
 from streammesh.wire.error_text import error_type_of, leaves_of, reason_text
 from streammesh.wire.text_checks import check_text, is_text
 
@@ -120,7 +121,7 @@ def _about(record: Mapping[str, Any]) -> dict[str, Any]:
 def read_record(text: str) -> dict[str, Any]:
     """Parse a journal record. A result that is not UTF-8, which another program may write, becomes a failure."""
     try:
-        record: dict[str, Any] = codec.decode_record(text)
+        record: dict[str, Any] = decode_with_reference(text) if MARK in text else codec.decode_record(text)
     except InvalidPayload:
         if is_text(text):
             raise

@@ -23,6 +23,7 @@ from streammesh.runs.engine.input_digest import fingerprint
 from streammesh.runs.engine.journal_records import COMMANDS, RETRY_MARK, is_told
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
+from streammesh.serialization.large_reference import LargeValue, encode_with_reference
 
 #: Effects that do not open a command.
 _NO_REPLY = frozenset(("drop", "redis", "status"))
@@ -77,7 +78,7 @@ def opening(
     indexes, after = taken_over(records, path)
     first = {name: value for name, value in records[0].items() if name not in ("fork", "clock", "seed", "life")}
     if input is not None:
-        first["input"] = dict(input)
+        first["input"] = input
     life = records[0].get("life", "")
     first["seed"] = records[0].get("seed", f"{of}~{life}" if life else of)
     first["fork"] = {"of": of, "from": path, "records": len(indexes) + 1, "life": life}
@@ -85,7 +86,7 @@ def opening(
         first["fork"]["new_input"] = True
         _note_old_input(first, records)
     clock = "".join(f"{codec.encode(entry).decode()}," for entry in records[0].get("clock", ()) if entry[0] <= after)
-    text = codec.encode_record(first, "first record of the fork").decode()
+    text = encode_with_reference(first, "first record of the fork").decode()
     return f'{text[:-1]},"clock":[{clock}[{after},"'.encode(), indexes
 
 
@@ -93,6 +94,8 @@ def _note_old_input(first: dict[str, Any], records: Sequence[Mapping[str, Any]])
     """Keep the original input, size permitting. It shows which generated fields were derived from the input."""
     earlier = records[0].get("fork", {})
     old = earlier.get("old_input") if "new_input" in earlier else records[0]["input"]
+    if isinstance(old, LargeValue):
+        return
     if old is not None and any(record["what"] == "patched" and record["name"] == "made" for record in records[1:]):
         with suppress(PayloadError):
             codec.encode([first, [old]])
