@@ -45,7 +45,13 @@ def test_every_distribution_that_is_imported_is_declared_and_the_other_way_round
         if extra not in {"all", "dev", *ADAPTER_EXTRAS}
     }
     declared = names(project["dependencies"]) | {name for wanted in extras.values() for name in names(wanted)}
-    declared = {name.removesuffix("-api") for name in declared}  # opentelemetry-api
+    imported_as = {
+        "opentelemetry-api": "opentelemetry",
+        "a2a-sdk": "a2a",
+        "protobuf": "google",
+        "mcp-types": "mcp_types",
+    }
+    declared = {imported_as.get(name, name) for name in declared}
     doors = set(architecture.DOORS) - {"pytest"}  # the plugin runs inside pytest
     assert doors <= declared
     assert declared - doors == set(NOT_IMPORTED)
