@@ -326,6 +326,8 @@ class AgentRuntime:
         await parts.offered.describe(self._declared.workflows.values())
         for schedule in self._declared.schedules.values():
             await schedule.put(self._mesh, self._declared.name)
+        if parts.maintenance.archiver:
+            await parts.maintenance.archiver.turn_on()
 
     async def _redeclare_after_data_loss(self, parts: Parts) -> None:
         """Recreate the mesh and the declarations if Redis has lost its data."""
@@ -402,6 +404,7 @@ class AgentRuntime:
                 for event in idle:
                     await event.wait()
                 await asyncio.sleep(0.01)
+            await parts.maintenance.finish_archiving()
             if lost() and await self._find_waiting(lost()):
                 raise MeshError(
                     f"agent {parts.id} ended its burst with work remaining, because handlers that ignored a "

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from itertools import zip_longest
 from typing import Any
 
+from streammesh.inspection.archive_check import examine_archive
 from streammesh.inspection.limit_explain import holders_of
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_listing import RunListing
@@ -76,10 +77,11 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
     `brief` skips the key scan and reads fewer events, for pages that refresh often.
     """
     overview = await MeshOverview(store, keys).overview()
-    sweep, incidents, runs, schedules, limits, topics, streams = await asyncio.gather(
+    sweep, incidents, runs, archive, schedules, limits, topics, streams = await asyncio.gather(
         _sweep(store, keys, overview),
         _incidents(store, keys, overview.now_ms, 1 if brief else MAX_EVENTS // 1000),
         _runs(store, keys),
+        examine_archive(store, keys, overview),
         _schedules(store, keys, overview),
         _limits(store, keys, overview.now_ms),
         _topics(store, keys),
@@ -92,6 +94,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
         *incidents,
         *_work(overview),
         *runs,
+        *archive,
         *schedules,
         *limits,
         *topics,

@@ -1,7 +1,7 @@
 #!lua flags=allow-oom
 -- Does a bounded amount of index maintenance: removes the entries of expired records, and indexes what earlier releases
--- wrote. `tally:~index` holds the progress.
--- Uses record_index, index_gaps, newest_entries
+-- wrote. It also queues finished runs that the archive has missed. `tally:~index` holds the progress.
+-- Uses record_index, index_gaps, newest_entries, archive_queue
 -- KEYS 1 prefix of the shard
 -- ARGV 1 approximate number of records for each job  2 minimum ms since any agent's last sweep
 -- Returns 1 if urgent work remains, otherwise 0
@@ -12,9 +12,11 @@ local progress = fields(redis.call('HGETALL', progress_key))
 if math.abs(now - (finite(progress.swept) or 0)) < tonumber(ARGV[2]) then return 0 end
 local batch = tonumber(ARGV[1])
 local urgent = false
+local archiving = redis.call('EXISTS', archive_state()) == 1
 
 -- Indexes a run unless it is in the right group already.
 local function check_run(id)
+  if archiving then queue_if_missed(id, now) end
   local run = see('HMGET', TAG .. 'run:' .. id, 'state', 'started_at', 'capability', 'version') or {}
   local group_key = index_key(index_group(run[1]), versioned_name(run[3], run[4]))
   if not run[1] or not see('ZSCORE', group_key, index_time(run[2]) .. ' ' .. id) then index_run(id, now) end
@@ -52,7 +54,10 @@ local function index_missed_starts(workflow, gap)
   end
   local list = TAG .. 'started:' .. workflow
   local ids = starts_left > 0 and see('LRANGE', list, gap.from, gap.from + starts_left - 1) or {}
-  for _, id in ipairs(ids) do index_run(id, now) end
+  for _, id in ipairs(ids) do
+    index_run(id, now)
+    if archiving then queue_if_missed(id, now) end
+  end
   starts_left = starts_left - #ids
   local tally = TAG .. 'tally:' .. workflow
   local stored = soft('HSET', tally, 'indexed_starts', text(gap.from + #ids), 'indexed_first', gap.first)

@@ -73,7 +73,7 @@ for _, run in ipairs(runs) do
     redis.call('HSET', key, 'open ~retry/' .. child[2], 'child ' .. child[1] .. ' cancel detached')
   end
   redis.call('HDEL', key, 'error', 'error_at', 'error_detail', 'ending', 'finished_at', 'commit', 'reread', 'rested',
-    'waits', 'paused', 'begins', 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried', 'answered')
+    'waits', 'paused', 'begins', 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried', 'answered', 'archive')
   redis.call('HSET', key, 'retried', token, 'committed_at', text(run.read))
   redis.call('HINCRBY', key, 'retries', 1)
   -- Chunks are numbered by notification (see run_commit), and those numbers are used again.

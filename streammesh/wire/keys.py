@@ -9,6 +9,7 @@ Keys cannot collide. The key's kind, such as ``journal``, always precedes the ID
 
     <run>~<generation>/<path>      a run's task, vote, auction or unnamed child; each start of an ID is a new generation
     <run>:<id>, <run>/<id>         a child with an explicit ID; the second form is for IDs that contain a colon
+    <run>~~<digest>                the copy of a replaced run, until it is archived
     <auction>/work                 the task that an auction awards
     <schedule>~<time>              the task or run of one occurrence
     work~<task>                    a task that does another task's work in shard 0, where all limits are
@@ -47,6 +48,8 @@ and build the same names.
     {mesh}:started:~<kind>:ids     ZSET    `<id> <time> …` of each run (kind `run`) or task with headers (`task`)
     {mesh}:started:~<kind>:headers ZSET    `<header digest> <time> <id>` for each header of a run or task
     {mesh}:started:~<kind>:expiry  ZSET    ID -> ms at which its index entries are next checked for removal
+    {mesh}:started:~archive:state  HASH    exists while the archive is on: its location, last pass and last error
+    {mesh}:started:~archive:queue  ZSET    finished run that is not archived yet -> ms from which an agent may take it
     {mesh}:tally:~index            HASH    the progress of the sweep that maintains these indexes
     {mesh}:tally:<workflow>        HASH    current counts (parked, paused, stuck) and totals (succeeded …) of runs
     {mesh}:halted-runs             ZSET    paused or stuck run -> ms at which it halted
@@ -330,6 +333,12 @@ class Keys:
 
     def started(self, workflow: str, shard: int = 0) -> str:
         return f"{self.prefix(shard)}started:{workflow}"
+
+    def archive_state(self, shard: int = 0) -> str:
+        return self.started("~archive:state", shard)
+
+    def archive_queue(self, shard: int = 0) -> str:
+        return self.started("~archive:queue", shard)
 
     def every(self, kind: str, shard: int = 0) -> str:
         """Return the pattern with which `Store.each` reads `task` or `run` records."""

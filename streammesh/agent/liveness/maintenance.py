@@ -20,6 +20,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
 from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.registry.peer_suspicion import SelfHealth
+from streammesh.runs.archiver import Archiver
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.reply_listener import ended
@@ -31,6 +32,7 @@ AUDIT_INTERVAL_S = 2.0
 MAX_SHARD_WAIT_S = 0.25
 #: A slower round trip means that the agent's event loop is busy.
 BUSY_ROUND_TRIP_S = 0.005
+ARCHIVE_JOB = "archive finished runs"
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -65,6 +67,8 @@ class Maintenance:
         self._on_death = on_death
         self._sweeper = Sweep(mesh.store, mesh.keys, mesh.registry, lease)
         self._auditor = LostWaits(mesh.store, mesh.keys)
+        storage = mesh.store.external
+        self.archiver = storage and Archiver(mesh.store, mesh.keys, mesh.journal, storage, lease)
         #: The running task for each (job, shard).
         self._in_progress: dict[tuple[str, int], asyncio.Task[None]] = {}
         #: The monotonic time of the loop's last progress.
@@ -98,6 +102,8 @@ class Maintenance:
                     self._next_audit = now + AUDIT_INTERVAL_S
                     await self._on_each_shard("check for lost waits", shards, self._audit)
                     await self._on_each_shard("update the indexes", shards, self._sweep_indexes)
+                    if self.archiver:
+                        await self._on_each_shard(ARCHIVE_JOB, shards, self.archiver.archive)
                     await self._on_each_shard("delete large values", shards, self._mesh.queue.values.sweep)
                 if time.monotonic() >= wakeup.due_at:
                     wakeup.due_at = float("inf")
@@ -211,6 +217,15 @@ class Maintenance:
                 with self._logging_errors(f"process {member}"):
                     if handler is not None:
                         await handler(id)
+
+    async def finish_archiving(self) -> None:
+        """Archive the waiting runs before a burst ends. A burst can be over before `loop` gets to them."""
+        for shard in range(self._mesh.keys.shards):
+            if self.archiver:
+                with self._logging_errors(ARCHIVE_JOB):
+                    await self.archiver.archive(shard)
+            if running := self._in_progress.get((ARCHIVE_JOB, shard)):
+                await asyncio.wait([running])
 
     def sweep_now(self) -> None:
         """Sweep soon because an agent is gone, with jitter so that agents do not all sweep together."""

@@ -98,6 +98,8 @@ READ_COMMANDS_BY_SUFFIX = {
     "~<kind>:ids": ["ZRANGE {key} 0 9"],
     "~<kind>:headers": ["ZRANGE {key} 0 9"],
     "~<kind>:expiry": ["ZRANGE {key} 0 9 WITHSCORES"],
+    "~archive:state": ["HGETALL {key}"],
+    "~archive:queue": ["ZRANGE {key} 0 9 WITHSCORES"],
     "<topic>:readers": ["ZRANGE {key} 0 -1 WITHSCORES"],
 }
 

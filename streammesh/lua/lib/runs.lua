@@ -1,5 +1,5 @@
 -- The run lifecycle: start, cancel, finish and release open commands.
--- Uses streams, list_updates, journal, questions, replies, tasks, auction_endings, record_index
+-- Uses streams, list_updates, journal, questions, replies, tasks, auction_endings, record_index, archive_queue
 
 -- Returns the run's life token (see `life_of`) from its first journal record.
 local function current_life(id)
@@ -51,7 +51,7 @@ end
 local finish_run
 local function start_run(id, workflow, version, input, policy, records_at, records, pairs_at, now, digest)
   local key = TAG .. 'run:' .. id
-  local existing = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability')
+  local existing = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability', 'archive')
   if existing.err then return 'unusable ' .. key end
   local state = existing[1]
   if existing[2] and existing[2] == pair_of('made', pairs_at) then return 'ok' end
@@ -75,13 +75,15 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
       return (records > 0 and deliver_start_signals(id, final, records_at, records, pairs_at, now) or 'attached ') ..
         state
     end
+    local unarchived = finite(existing[6])
     if not final then
       local old = redis.call('HMGET', key, 'capability', 'version', 'entry')
       if old[1] ~= workflow then return 'other workflow ' .. tostring(old[1]) end
       ack_and_delete(runs_of(old[1], old[2]), {old[3] or nil})
-      finish_run(id, 'cancelled', 'replaced by a new start', '1', now)
+      unarchived = finish_run(id, 'cancelled', 'replaced by a new start', '1', now)
     end
     former = current_life(id)
+    if unarchived then set_aside_for_archive(id, former, now) end
     generation = text((finite(existing[4]) or 0) + 1)
     redis.call('DEL', key, TAG .. 'journal:' .. id, TAG .. 'large:' .. id, TAG .. 'chunks:run ' .. id)
     -- The attempt number is the fencing token, so it must keep growing across a replacement.
@@ -240,7 +242,7 @@ local function fail_updates(id, head, why, kept, now)
 end
 
 -- Finishes a run: records the outcome, releases open commands, notifies the parent and waiters, and sets the expiry. A
--- retention given at the start overrides `retention_ms`.
+-- retention given at the start overrides `retention_ms`. Returns true if the expiry has to wait for the archive.
 finish_run = function(id, state, value, retention_ms, now)
   local key = TAG .. 'run:' .. id
   local head = fields(redis.call('HGETALL', key))
@@ -260,10 +262,16 @@ finish_run = function(id, state, value, retention_ms, now)
   notify_waiters('run ' .. id, {waiters = head.waiters}, state, value, now)
   event('run.' .. state, 'run', id, 'workflow', head.capability, 'at', at)
   retention_ms = finite(head.retention) and head.retention or retention_ms
-  index_finished_run(id, head, state, now + (finite(retention_ms) or 0), now)
+  local expires = now + (finite(retention_ms) or 0)
+  index_finished_run(id, head, state, expires, now)
+  -- Usually neither key exists. Checking both at once spares meshes without an archive an additional command.
+  local large = TAG .. 'large:' .. id
+  if redis.call('EXISTS', large, archive_state()) > 0 then
+    if redis.call('EXISTS', archive_state()) == 1 and queue_for_archive(id, expires, now) then return true end
+    redis.call('PEXPIRE', large, retention_ms)
+  end
   redis.call('PEXPIRE', key, retention_ms)
   redis.call('PEXPIRE', TAG .. 'journal:' .. id, retention_ms)
-  redis.call('PEXPIRE', TAG .. 'large:' .. id, retention_ms)
 end
 
 -- Requests cancellation of a run. The run ends immediately if none of its code has run, which means that its delayed

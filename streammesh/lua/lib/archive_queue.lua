@@ -1,0 +1,48 @@
+-- Keeps finished runs in Redis until an agent has archived them. See runs/archiver.py.
+-- Uses journal, large_values
+--
+-- The `archive` field of a finished run is 'done', or else the epoch ms at which its retention ends (-1 for never).
+-- The key names start with `started:`, and no further commands are used, so that existing ACL rules cover them.
+
+-- This hash exists while the archive is on.
+local function archive_state() return TAG .. 'started:~archive:state' end
+
+local function archive_queue() return TAG .. 'started:~archive:queue' end
+
+local function keys_of_run(id) return {TAG .. 'run:' .. id, TAG .. 'journal:' .. id, TAG .. 'large:' .. id} end
+
+-- Queues a finished run whose keys have no expiry. Returns whether that succeeded.
+local function queue_for_archive(id, expires, now)
+  if not soft('ZADD', archive_queue(), text(now), id) then return false end
+  redis.call('HSET', TAG .. 'run:' .. id, 'archive', text(expires))
+  return true
+end
+
+-- Queues a run that finished before the archive was on, or under an earlier release. Does nothing for other runs.
+local function queue_if_missed(id, now)
+  local key = TAG .. 'run:' .. id
+  local run = redis.pcall('HMGET', key, 'finished_at', 'archive')
+  if not run[1] or run[2] then return end
+  local ttl = redis.call('PTTL', key)
+  if not queue_for_archive(id, ttl < 0 and -1 or now + ttl, now) then return end
+  for _, kept in ipairs(keys_of_run(id)) do redis.call('PERSIST', kept) end
+end
+
+-- Copies an unarchived run whose ID is about to be reused. The copy has a journal, but no `run:` key, so no listing
+-- shows it. RENAME would be cheaper, but existing ACL rules do not allow it.
+local function set_aside_for_archive(id, life, now)
+  local copy = string.match(id, '^[^:~/]*') .. '~~' .. string.sub(redis.sha1hex(id .. ' ' .. (life or '')), 1, 24)
+  if not soft('ZADD', archive_queue(), text(now), 'replaced ' .. copy) then return end
+  local large = TAG .. 'large:' .. copy
+  redis.call('HSET', large, 'id', id, 'head', cjson.encode(fields(redis.call('HGETALL', TAG .. 'run:' .. id))))
+  for from = 0, (soft('LLEN', TAG .. 'journal:' .. id) or 0) - 1, 500 do
+    local records = redis.call('LRANGE', TAG .. 'journal:' .. id, text(from), text(from + 499))
+    redis.call('RPUSH', TAG .. 'journal:' .. copy, unpack(records))
+    for _, record in ipairs(records) do
+      local index = large_of(record)
+      local whole = index and soft('HGET', TAG .. 'large:' .. id, index)
+      if whole then redis.call('HSET', large, index, whole) end
+      hold_value('replaced', copy, whole or record)
+    end
+  end
+end
