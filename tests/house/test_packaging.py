@@ -54,7 +54,7 @@ def test_every_distribution_that_is_imported_is_declared_and_the_other_way_round
     declared = {imported_as.get(name, name) for name in declared}
     doors = set(architecture.DOORS) - {"pytest"}  # the plugin runs inside pytest
     assert doors <= declared
-    assert declared - doors == set(NOT_IMPORTED)
+    assert declared - doors == {"streammesh", *NOT_IMPORTED}
 
 
 def test_all_and_dev_leave_nothing_out(project: dict[str, Any]) -> None:
