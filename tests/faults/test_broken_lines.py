@@ -94,7 +94,7 @@ async def test_a_cut_enqueue_makes_exactly_one_task(mesh: Mesh, line: Line, way:
 @pytest.mark.parametrize("way", ["reply", "request"])
 async def test_a_cut_batch_is_there_once_and_whole(mesh: Mesh, line: Line, way: str) -> None:
     async with client(line, mesh) as far:
-        await (await far.enqueue("count", n=0)).cancel()
+        await (await far.enqueue_many("count", [{"n": 0}]))[0].cancel()
         (line.lose_reply_to if way == "reply" else line.tear)(digest("task_enqueue_many"))
         tasks = await far.enqueue_many("count", [{"n": n} for n in range(2500)])
         assert (line.cuts, len(tasks), await entries(mesh)) == (1, 2500, 2500)

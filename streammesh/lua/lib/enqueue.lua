@@ -30,6 +30,15 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
   end
   if not kind then return 'unusable ' .. stream, kind end
   local limits = gates_of(capability)
+  if #extra == 0 and when == '' and kind == 'stream' and not limits then
+    -- The most common case. Building the tables below would slow down bulk calls.
+    local place = soft('XADD', stream, '*', 'id', id, 'payload', payload, 'attempt', '1', 'at', at)
+    if not place then return 'unusable ' .. stream, kind end
+    redis.call('HSET', key, 'state', 'queued', 'capability', capability, 'payload', payload, 'enqueued_at', at,
+      'entry', place)
+    hold_value('task', id, payload)
+    return 'ok', kind
+  end
   local inbox = (limits or kind == 'none') and string.match(stream, '^inbox:(.+)$', #TAG + 1)
   if limits and inbox then return 'refused limits', kind end
   local flow, deadline, headers
