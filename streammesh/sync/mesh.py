@@ -18,6 +18,7 @@ from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.membership_events import Membership
 from streammesh.runs.record import RunRecord
 from streammesh.store.credentials import CredentialProvider
+from streammesh.sync.direct_enqueue import enqueue_from_thread
 from streammesh.sync.handles import Auction, DeadLetters, Inbox, RunHandle, Schedule, Subscription, Task
 from streammesh.sync.portal import Portal
 from streammesh.tasks.handle import Task as AsyncTask
@@ -154,7 +155,7 @@ class Mesh:
     ) -> Task[Any]: ...
     def enqueue(self, capability: Any, /, *args: Any, **fields: Any) -> Task[Any]:
         """Enqueue a task and return its `Task` handle. See `streammesh.Mesh.enqueue` for options and errors."""
-        return self._task(self._portal.wait(partial(self._mesh.enqueue, capability, *args, **fields)))
+        return self._task(enqueue_from_thread(self._portal, self._mesh, capability, args, fields))
 
     @overload
     def enqueue_many(

@@ -25,12 +25,15 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, MeshError
 from streammesh.runtime.callers_thread import wait_here
 from streammesh.runtime.protected_tasks import agent_loop, in_workflow, running_loop
+from streammesh.store.thread_link import ThreadLink
 from streammesh.sync.log_relay import relay_log
 
 _Result = TypeVar("_Result")
 
 #: How long to wait for an unclosed client at interpreter exit, and for pending imports before a fork.
 EXIT_TIMEOUT_S = 2.0
+#: How long a script may take on the calling thread before the loop thread repeats it.
+DIRECT_TIMEOUT_S = 1.0
 #: How long a call may block an event loop that runs an agent.
 MAX_AGENT_BLOCK_S = 3.0
 _BLOCKED_AGENT = (
@@ -108,6 +111,8 @@ class _Loop:
         self.finalized = False
         #: Whether ``opening`` succeeded. Cached because querying the future takes its lock; see `wait_here`.
         self.open = False
+        #: The connection for `Portal.run_script`, unless a thread is using it. A list, because `pop` needs no lock.
+        self.idle_link: list[ThreadLink] = []
         started: Future[BlockingPortal] = Future()
 
         async def serve() -> None:
@@ -249,10 +254,39 @@ class Portal:
             "".encode("idna")
             resources.files("streammesh")
             loop = _Loop(self)
-            loop.opening = loop.portal.start_task_soon(self._mesh.open)
+            loop.opening = loop.portal.start_task_soon(self._open, loop)
             self._finalizer = weakref.finalize(self, _end, loop, self._mesh)
             self._loop = loop
             return loop
+
+    async def _open(self, loop: _Loop) -> None:
+        await self._mesh.open()
+        store = self._mesh.store
+        # Only the loop thread follows failovers, chooses shards and waits for replicas.
+        single = store.genuine and store.servers.primaries is None and self._mesh.keys.shards == 1
+        if single and store.confirmations.own.name == "primary":
+            loop.idle_link.append(ThreadLink(store, "direct", timeout=DIRECT_TIMEOUT_S))
+
+    def can_run_script(self) -> bool:
+        """Return whether `run_script` is likely to avoid the loop thread. `wait` has the checks for all other cases."""
+        loop = self._current_loop()
+        return loop is not None and bool(loop.idle_link) and not _is_stopped(loop) and running_loop() is None
+
+    def run_script(self, name: str, keys: list[str], args: list[Any]) -> Any:
+        """Run an idempotent script on the calling thread. If that fails, repeat it on the loop, which has retries."""
+        with suppress(MeshError, IndexError):
+            idle = self.opened().idle_link
+            link = idle.pop()
+            try:
+                reply = link.run(name, keys, args)
+            except BaseException:
+                # After an interrupt, a late reply would be mistaken for the next one.
+                link.close()
+                idle.append(link)
+                raise
+            idle.append(link)
+            return reply
+        return self.wait(lambda: self._mesh.store.run(name, keys, args, self._mesh.store.writes))
 
     def _end(self, loop: _Loop) -> None:
         """Close the loop's client and stop its thread. Later calls do nothing."""
@@ -268,6 +302,8 @@ class Portal:
                 loop.portal.start_task_soon(self._mesh.close).result()
             finally:
                 loop.stop()
+                with suppress(IndexError):
+                    loop.idle_link.pop().close()
 
     def wait(self, function: Callable[..., Awaitable[_Result]], *args: Any) -> _Result:
         """Run ``function`` on the loop and return its result.

@@ -221,6 +221,24 @@ class Tasks:
             raise unconfirmed(task, f"task {id}")
         return task
 
+    def enqueue_blocking(
+        self, capability: str, payload: Mapping[str, Any], run_script: Callable[[str, list[str], list[Any]], Reply]
+    ) -> Task[Any] | None:
+        """Enqueue a task without options in a one-shard mesh, through the blocking function ``run_script``.
+
+        Returns None, and sends nothing, if the payload needs more than one call.
+        """
+        capability = check_name(capability, "capability")
+        body = codec.encode(codec.fields_of(payload), limit=codec.MAX_VALUE_BYTES)
+        if len(body) > codec.MAX_BYTES:
+            return None
+        id, extra = new_id(), self._extra(None, "normal", None, None, False)
+        keys = [self._keys.prefix(0), self._stream(capability, "normal", None, 0)]
+        (verdict,) = run_script("task_enqueue_many", keys, [capability, "", len(extra) // 2, *extra, id, body])
+        task = self._handle_or_raise(id, verdict, explicit_id=False)
+        task.confirmed = "primary"
+        return task
+
     async def _deduplicate(self, shard: int, item: _Submission, level: Durability | None) -> str:
         """Enqueue a unique or debounced task. If it replaces a running task, notify that task's agent."""
         if level is not None:
@@ -568,12 +586,12 @@ class Tasks:
         return bool(reply == "ok")
 
 
-_OPTIONS = [name for name in cast(Any, Tasks.enqueue).__kwdefaults__ if name != "wait"]
+OPTIONS = [name for name in cast(Any, Tasks.enqueue).__kwdefaults__ if name != "wait"]
 
 
 def options_among(fields: dict[str, Any]) -> dict[str, Any]:
     """Remove and return the task options in ``fields``. The remaining keys are the payload."""
-    return {name: fields.pop(name) for name in _OPTIONS if name in fields}
+    return {name: fields.pop(name) for name in OPTIONS if name in fields}
 
 
 def unconfirmed(task: object, what: str) -> Unconfirmed:

@@ -1,0 +1,104 @@
+"""A sync `enqueue` without options is sent from the calling thread, and stays exact when that fails."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from streammesh import Agent, Mesh, sync
+from streammesh.errors import ConfigError, InvalidName, InvalidPayload
+from streammesh.store.scripts import load_script
+from streammesh.store.thread_link import ThreadLink
+from tests.support.cut_line import Line
+
+agent = Agent("shop")
+
+
+@agent.capability("pair")
+async def pair(n: int) -> tuple[int, int]:
+    return n, n
+
+
+@pytest.fixture
+async def line(server):
+    async with Line(server.port) as line:
+        yield line
+
+
+@pytest.fixture
+async def client(line, namespace):
+    client = await asyncio.to_thread(sync.Mesh.connect(line.url, namespace=namespace).open)
+    # Loads the script.
+    await asyncio.to_thread(client.enqueue, "other")
+    yield client
+    await asyncio.to_thread(client.close)
+
+
+@pytest.fixture
+async def mesh(server, namespace):
+    async with Mesh.connect(f"redis://127.0.0.1:{server.port}/0", namespace=namespace) as mesh:
+        yield mesh
+
+
+async def queued(mesh):
+    return await mesh.store.command("XLEN", mesh.keys.tasks("pair", "normal", 0))
+
+
+async def test_the_task_is_stored_without_the_loop_thread(client, mesh, serve, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(client._portal, "wait", None)
+        by_name = await asyncio.to_thread(client.enqueue, "pair", n=1)
+        by_function = await asyncio.to_thread(client.enqueue, pair, 2)
+    assert by_name.created
+    await serve(agent)
+    assert await asyncio.to_thread(by_name.result, 10) == [1, 1]
+    assert await asyncio.to_thread(by_function.result, 10) == (2, 2)
+
+
+async def test_options_are_not_taken_for_payload_fields(client, mesh):
+    task = await asyncio.to_thread(client.enqueue, "pair", n=1, delay=60, id="later")
+    record = await mesh.task(task.id).record()
+    assert (task.id, record.state, record.payload) == ("later", "delayed", {"n": 1})
+
+
+@pytest.mark.parametrize("lost", ["reply", "request"])
+async def test_a_broken_connection_creates_one_task(client, mesh, line, lost):
+    (line.lose_reply_to if lost == "reply" else line.tear)(load_script("task_enqueue_many").digest)
+    task = await asyncio.to_thread(client.enqueue, "pair", n=1)
+    assert (line.cuts, task.created, await queued(mesh)) == (1, True, 1)
+
+
+async def test_the_reply_to_an_interrupted_call_is_discarded(client, mesh, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    def enqueue_twice():
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+            patch.setattr(ThreadLink, "_read", interrupt)
+            client.enqueue("other")
+        client.enqueue("pair", n=1)
+
+    await mesh.store.command("SET", mesh.keys.tasks("pair", "normal", 0), "not a stream")
+    with pytest.raises(Exception, match="WRONGTYPE"):
+        await asyncio.to_thread(enqueue_twice)
+
+
+async def test_threads_share_the_client(client, mesh):
+    def enqueue_all():
+        with ThreadPoolExecutor(8) as pool:
+            return list(pool.map(lambda n: client.enqueue("pair", n=n), range(100)))
+
+    tasks = await asyncio.to_thread(enqueue_all)
+    assert [(await mesh.task(task.id).record()).payload["n"] for task in tasks] == list(range(100))
+    assert await queued(mesh) == 100
+
+
+async def test_bad_calls_raise_the_usual_errors(client, mesh):
+    with pytest.raises(InvalidName):
+        await asyncio.to_thread(client.enqueue, "no spaces")
+    with pytest.raises(InvalidPayload):
+        await asyncio.to_thread(client.enqueue, "pair", n=object())
+    await asyncio.to_thread(client.close)
+    with pytest.raises(ConfigError, match="not open"):
+        await asyncio.to_thread(client.enqueue, "pair", n=1)
+    assert await queued(mesh) == 0
