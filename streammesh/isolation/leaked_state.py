@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]
 import faulthandler
 import gc
 import logging
@@ -44,9 +43,8 @@ def process_settings() -> list[object]:
     """Return the process settings that a task could change and that take only microseconds to read."""
     return [
         *map(resource.getrlimit, _LIMITS.values()),
-        # The wrappers in `signal` convert each value to an enum, which takes longer than the call.
-        *map(_signal.getsignal, _SIGNALS.values()),
-        _signal.pthread_sigmask(_signal.SIG_BLOCK, ()),
+        *map(signal.getsignal, _SIGNALS.values()),
+        signal.pthread_sigmask(signal.SIG_BLOCK, ()),
         (os.getuid(), os.geteuid()),
         (os.getgid(), os.getegid()),
     ]
@@ -96,7 +94,6 @@ class InterpreterState:
 
     def __init__(self) -> None:
         self.variables, self.path, self.recursion_limit = dict(os.environ), [*sys.path], sys.getrecursionlimit()
-        self._encoded_names = set(getattr(os.environ, "_data", ()))
         self.socket_timeout, self.gc_enabled, self.disabled_log_level = (
             socket.getdefaulttimeout(),
             gc.isenabled(),
@@ -105,12 +102,9 @@ class InterpreterState:
 
     def restore(self) -> None:
         """Undo a task's changes."""
-        # Iterating over `os.environ` decodes every name, so compare the encoded names first.
-        encoded = getattr(os.environ, "_data", None)
-        if encoded is None or self._encoded_names.difference(encoded):
-            for name in self.variables.keys() - os.environ.keys():
-                os.environ[name] = self.variables[name]
-        if sys.path != self.path and any(entry not in sys.path for entry in self.path):
+        for name in self.variables.keys() - os.environ.keys():
+            os.environ[name] = self.variables[name]
+        if any(entry not in sys.path for entry in self.path):
             sys.path[:] = [*self.path, *(entry for entry in sys.path if entry not in self.path)]
         if sys.getrecursionlimit() < self.recursion_limit:
             sys.setrecursionlimit(self.recursion_limit)

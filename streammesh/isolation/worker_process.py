@@ -9,7 +9,6 @@ An agent of an older release may start this module after an upgrade, so message 
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]
 import atexit
 import contextlib
 import contextvars
@@ -113,7 +112,7 @@ def receive(stream: BinaryIO) -> tuple[dict[str, Any], bytes] | None:
     if len(sizes) < SIZES.size:
         return None
     _, head, body = SIZES.unpack(sizes)
-    return json.loads(stream.read(head).decode()), stream.read(body)
+    return json.loads(stream.read(head)), stream.read(body)
 
 
 # -- finding a handler
@@ -327,8 +326,7 @@ reset_in_forks(_ignore_signal)
 def stay_at_signals() -> None:
     """Ignore the signals that drain the agent. Call this again after user code, which may install its own handlers."""
     for number in (signal.SIGINT, signal.SIGTERM):
-        # `signal.signal` would raise and catch two exceptions to find out that the handlers are not enums.
-        _signal.signal(number, _ignore_signal)
+        signal.signal(number, _ignore_signal)
 
 
 def _cwd() -> str:

@@ -8,9 +8,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-#: The entry fields that `Lineage.of` reads. Work that starts a flow usually has none.
-_INHERITED = frozenset(("correlation", "traceparent", "hops", "via", "deadline"))
-
 
 class Lineage(NamedTuple):
     """The fields that a task passes on to the tasks and messages that its handler sends."""
@@ -51,8 +48,6 @@ class Lineage(NamedTuple):
     @staticmethod
     def of(fields: Mapping[str, str], id: str, agent: str) -> Lineage:
         """Read the lineage from the entry ``fields`` of the task or message ``id``, which ``agent`` is handling."""
-        if _INHERITED.isdisjoint(fields):
-            return Lineage(id, id, "", 0, agent, None, agent)
         hops, deadline = fields.get("hops", ""), fields.get("deadline", "")
         return Lineage(
             fields.get("correlation") or id,
