@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 
+full_option = click.option("--full", is_flag=True, help="Fetch values over 1 MiB instead of showing their size.")
+
+
 def state_option(states: Sequence[str]) -> Callable[[F], F]:
     """Declare the repeatable ``--state`` option. ``open`` stands for every state that is not final."""
     return click.option(

@@ -119,7 +119,9 @@ def payload_of(payload: str | None, fields: Sequence[str]) -> dict[str, Any]:
                     f"{field!r}: there is no file {text[1:]}; for text that starts with @, use {name}:='\"{text}\"'"
                 )
             text = (read_json_text if operator == ":=" else read_text)(text, f"field {name}")
-        value[name] = codec.decode(text, what=f"value of {name!r}") if operator == ":=" else text
+        value[name] = (
+            codec.decode(text, what=f"value of {name!r}", limit=codec.MAX_VALUE_BYTES) if operator == ":=" else text
+        )
     return value
 
 

@@ -12,9 +12,10 @@ from datetime import datetime
 from typing import Any
 
 from streammesh.auctions.bid import LONGEST_ID
+from streammesh.inspection.large_value_sizes import fetched, sized_record, sized_result
 from streammesh.inspection.run_waits import Wait, asked_by_code, awaited, in_order
 from streammesh.runs.child_ids import child_id
-from streammesh.runs.engine.journal_records import OLD_WAY, RETRY_MARK, is_told
+from streammesh.runs.engine.journal_records import OLD_WAY, RETRY_MARK, is_told, read_record
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
@@ -72,6 +73,7 @@ class RunSteps:
     records: Sequence[Mapping[str, Any]]
     steps: Sequence[Step]
     waits: Sequence[Wait]
+    result: Any = None
 
     @property
     def input(self) -> Any:
@@ -91,13 +93,17 @@ class RunHistory:
         self._keys = keys
         self._journal = Journal(store, keys)
 
-    async def read(self, id: str) -> RunSteps:
-        """Return the run with all its steps. Raises `RunNotFound`."""
-        head = await self._journal.head(id)
+    async def read(self, id: str, *, full: bool = False) -> RunSteps:
+        """Return the run with all its steps. Large values are fetched only with ``full``. Raises `RunNotFound`."""
+        head, texts = await self._journal.copy(id)
         with legible(f"run {id}"):
-            records = await self._journal.history(id)
+            records = [read_record(text) if full else sized_record(text) for text in texts]
+            result = sized_result(head.fields.get("result", "null"))
+            if full:
+                await self._journal.values.fill(records)
+                result = await fetched(self._journal.values, result)
             steps = await self._join(head, _journal_steps(id, records, head))
-            return RunSteps(head, records, steps, _waits(head, steps, records))
+            return RunSteps(head, records, steps, _waits(head, steps, records), result)
 
     async def _join(self, head: RunRecord, steps: list[Step]) -> list[Step]:
         """Add details from task and child records to the steps."""

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any, Generic, TypeVar, overload
 
 from streammesh.declarations.declared import Given
-from streammesh.errors import UpdateFailed
+from streammesh.errors import RunNotFound, UpdateFailed
 from streammesh.runs.engine.journal_records import update_signal
 from streammesh.runs.record import RunRecord
 from streammesh.runs.retry import retry_run
@@ -15,6 +15,7 @@ from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.tasks.queue import Tasks
 from streammesh.tasks.result_stream import Chunk, Idle, Restarted
+from streammesh.tasks.results import archived_result
 from streammesh.wire.names import check_id, check_run_id, new_id
 
 R = TypeVar("R")
@@ -25,6 +26,9 @@ class RunHandle(Generic[R]):
 
     A handle holds no state of the run, so any process can get one from the run's ``id``, even after a restart.
     ``created`` is False if a run with that ID already existed.
+
+    If the mesh has external storage, a run that has left Redis is read from the archive. Such a read raises
+    StorageUnavailable if the storage cannot be reached.
     """
 
     __slots__ = ("_call", "_journal", "_tasks", "created", "id")
@@ -49,7 +53,14 @@ class RunHandle(Generic[R]):
         If the run was started by its function, the result is deserialized by the function's return annotation. Raises
         RunFailed, RunCancelled or RunNotFound. Raises ResultTimeout after ``timeout`` seconds, and the run continues.
         """
-        result: R = await self._tasks.results.result(f"run {self.id}", timeout)
+        try:
+            result: R = await self._tasks.results.result(f"run {self.id}", timeout)
+        except RunNotFound:
+            head = await self.head()
+            if not head.from_archive:
+                raise
+            fields = {**head.fields, "result": await self._journal.values.inline(head.fields.get("result", ""))}
+            result = archived_result(self.id, fields)
         return result if self._call is None else self._call.built(result)
 
     @overload

@@ -55,6 +55,11 @@ class RunRecord:
         return self.fields.get("capability", "")
 
     @property
+    def from_archive(self) -> bool:
+        """Whether the record was read from the archive, because Redis no longer has the run."""
+        return "from_archive" in self.fields
+
+    @property
     def status(self) -> Any:
         """The fields set by `Run.set_status`."""
         return codec.decode(self.fields["status"]) if "status" in self.fields else {}

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from streammesh.errors import MeshError, RunNotFound
+from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.replay import replay, replay_every_prefix
 from streammesh.runs.run_store import Journal
 from streammesh.runs.workflow import Workflow
@@ -31,8 +32,8 @@ class StoredRun(NamedTuple):
 
 async def read_run(journal: Journal, id: str) -> StoredRun:
     """Read what a replay of the run ``id`` needs. Raises RunNotFound."""
-    head = await journal.head(id)
-    records = await journal.history(id)
+    head, texts = await journal.copy(id)
+    records = [read_record(text) for text in texts]
     if not records:
         raise RunNotFound(f"run {id} has no journal: its retention has ended, or it was deleted")
     await journal.values.fill(records)

@@ -34,6 +34,10 @@ async def retry_run(journal: Journal, id: str, by: str) -> str:
         head = await journal.head(id)
         if head.state != "failed":
             return f"{'closed' if head.state == 'cancelled' else 'unchanged'} {head.state}"
+        if head.from_archive:
+            raise RunConflict(
+                f"run {id} is only in the archive and cannot be retried; fork it: streammesh run fork {id} --from STEP"
+            )
         if end_is_final(head.fields):
             raise RunConflict(
                 f"run {id} cannot be retried: it is a gateway call, whose end is final; its caller can start a new "
@@ -88,7 +92,7 @@ async def _reopenings(journal: Journal, head: RunRecord, records: Sequence[Mappi
 async def _child_reopenings(journal: Journal, parent: str, id: str, cancelled_since: str) -> list[dict[str, Any]]:
     """Return the items for a child, or [] if it stays as it is. ``cancelled_since`` is '' for a failed step's child."""
     try:
-        head = await journal.head(id)
+        head = await journal.head(id, archive=False)
     except RunNotFound:
         return []
     if head.state == "succeeded" or head.fields.get("parent") != parent:

@@ -21,6 +21,7 @@ from streammesh.errors import (
     Unconfirmed,
 )
 from streammesh.registry.registry import Registry
+from streammesh.runs.archive_format import RunCopy, fetch_run
 from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.run_fork import opening, taken_over
@@ -216,7 +217,7 @@ class Journal:
                 f"run {id} has {reply[5:]} in its journal and accepts no more signals until the workflow calls "
                 "run.continue_as_new"
             )
-        return self._check_found(id, reply)
+        return "closed" if reply == "missing" and await self._archived(id) else reply
 
     async def act(self, id: str, action: str, *, by: str = "client") -> str:
         """Terminate, pause or resume a run. Return 'ok', 'closed <state>' or 'unchanged <state>'."""
@@ -226,7 +227,7 @@ class Journal:
             [self._keys.prefix(self._keys.shard_of(known_id(id, "run id")))],
             [id, action, by, int(RUN_RETENTION * 1000)],
         )
-        return self._check_found(id, reply)
+        return await self._closed_if_archived(id, reply)
 
     async def fork(self, of: str, path: str, *, id: str, input: Mapping[str, Any] | None = None) -> bool:
         """Fork the run ``of`` at ``path`` into the run ``id``. Return False if this fork already exists.
@@ -236,13 +237,15 @@ class Journal:
         path, id = check_text(path, "from_step"), check_run_id(id)
         if input is not None:
             input = codec.fields_of(input)
-        texts = await self._texts(of)
+        head, texts = await self.copy(of)
         if not texts:
-            self._check_found(of, "missing")
+            raise self._not_found(of)
+        if id == of and head.from_archive:
+            raise RunConflict(f"run {id} already exists in the archive; give the fork a different ID")
         records = [read_record(text) for text in texts]
         first, inherited = await self._fork_records(records, texts, of, path, input, self._keys.shard_of(id))
         start = records[0]
-        fields = (await self.head(of)).fields
+        fields = head.fields
         copied = (name for name in fields if name.startswith("header.") and name[7:] not in UNINHERITED_HEADERS)
         headers = [item for name in copied for item in (name, fields[name])]
         reply: str = await self._store.run(
@@ -305,25 +308,47 @@ class Journal:
         if reply == "not_open":
             open_paths = ", ".join(sorted((await self.head(id)).open)) or "nothing"
             raise StepNotFound(f"run {id} has no open step at path {path!r}; open: {open_paths}")
-        return self._check_found(id, reply)
+        return await self._closed_if_archived(id, reply)
 
-    def _check_found(self, id: str, reply: str) -> str:
-        if reply == "missing":
-            raise RunNotFound(
-                f"there is no run {id}: it was never started in this mesh, or its retention period has expired"
-            )
-        return reply
+    async def _closed_if_archived(self, id: str, reply: str) -> str:
+        return f"closed {(await self._archived(id)).head.state}" if reply == "missing" else reply
 
-    async def head(self, id: str) -> RunRecord:
-        """Return a run's record. Raises RunNotFound."""
+    def _not_found(self, id: str) -> RunNotFound:
+        text = f"there is no run {id}: it was never started in this mesh, or its retention period has expired"
+        if self._store.external is None:
+            return RunNotFound(f"{text}; to open archived runs, set STREAMMESH_STORAGE_URL", id=id)
+        return RunNotFound(f"{text}; the archive in {self._store.external.where} does not have it", id=id)
+
+    async def _archived(self, id: str) -> RunCopy:
+        """Read a run that Redis does not have. Raises RunNotFound, StorageUnavailable or InvalidPayload."""
+        storage = self._store.external
+        if storage is None or (run := await fetch_run(storage, id)) is None:
+            raise self._not_found(id)
+        return RunCopy(RunRecord(id, {**run.head.fields, "from_archive": run.key}), run.texts)
+
+    async def copy(self, id: str) -> RunCopy:
+        """Return a run's record and journal, from Redis or else from the archive. Raises RunNotFound."""
+        with suppress(RunNotFound):
+            run = RunCopy(await self.head(id, archive=False), await self._texts(id))
+            # The run may have expired between the two reads.
+            if run.texts or await self._store.command("EXISTS", self._keys.run(id)):
+                return run
+        return await self._archived(id)
+
+    async def head(self, id: str, *, archive: bool = True) -> RunRecord:
+        """Return a run's record, from Redis or else from the ``archive``. Raises RunNotFound."""
         flat: list[str] = await self._store.command("HGETALL", self._keys.run(known_id(id, "run id")))
         if not flat:
-            self._check_found(id, "missing")
+            if not archive:
+                raise self._not_found(id)
+            return (await self._archived(id)).head
         return RunRecord(id, dict(zip(flat[::2], flat[1::2], strict=True)))
 
     async def history(self, id: str) -> list[dict[str, Any]]:
-        """Return a run's journal, oldest record first."""
-        return [read_record(text) for text in await self._texts(id)]
+        """Return a run's journal, oldest record first, from Redis or else from the archive."""
+        with suppress(RunNotFound):
+            return [read_record(text) for text in await self._texts(id) or (await self._archived(id)).texts]
+        return []
 
     async def _texts(self, id: str) -> list[str]:
         while True:

@@ -245,6 +245,15 @@ def run_not_found(id: str) -> RunNotFound:
     return RunNotFound(f"there is no run {id}: it was never started in this mesh, or its retention has ended", id=id)
 
 
+def archived_result(id: str, fields: dict[str, str]) -> Any:
+    """Return the result in the record ``fields`` of a finished run, or raise the run's error."""
+    state = fields.get("state", "")
+    answer = Answer(f"run {id}", state, fields.get("result" if state == "succeeded" else "error", ""))
+    if state == "failed":
+        raise _failure(answer, fields)
+    return _outcome(answer)
+
+
 def _failure(answer: Answer, details: dict[str, str]) -> Exception:
     """Build the error of a failed task or run from the ``details`` in its record."""
     text = answer.value or ""

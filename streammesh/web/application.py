@@ -25,6 +25,7 @@ from streammesh.errors import (
     RunNotFound,
     ScheduleNotFound,
     ServerFull,
+    StorageUnavailable,
     StoreUnavailable,
     TaskNotFound,
     Unconfirmed,
@@ -168,7 +169,8 @@ async def _fault(console: Console, request: Request, error: Exception) -> Respon
             return await console.page(request, "fault.html", title=title, message=message, status=status)
         except StoreUnavailable as unavailable:
             status, message = 503, str(unavailable)
-    return console.bare_page(request, "bare_fault.html", status, message=message, away=status == 503)
+    away = "The storage" if isinstance(error, StorageUnavailable) else "Redis"
+    return console.bare_page(request, "bare_fault.html", status, message=message, away=status == 503 and away)
 
 
 async def _find(console: Console, request: Request) -> Response:
@@ -185,9 +187,14 @@ async def _find(console: Console, request: Request) -> Response:
         return RedirectResponse(f"{base}/runs?workflow={url_part(id)}", 303)
     if any(limit.name == id for limit in await console.read("limits", mesh.limits.all)):
         return RedirectResponse(f"{base}/limits#limit-{url_part(id)}", 303)
+    outage: StorageUnavailable | None = None
     for section, lookup in (("tasks", mesh.queue.record), ("runs", mesh.journal.head), ("inbox", mesh.inbox.question)):
         try:
             await lookup(id)
+        except StorageUnavailable as error:
+            # The other searches do not need the archive.
+            outage = error
+            continue
         except StoreUnavailable:
             raise
         except MeshError:
@@ -199,4 +206,4 @@ async def _find(console: Console, request: Request) -> Response:
             return RedirectResponse(f"{base}/runs?{filters.link()}", 303)
         if (await mesh.tasklist.tasks(set(TaskState), limit=1, **filters.arguments())).records:
             return RedirectResponse(f"{base}/tasks?{filters.link()}", 303)
-    raise TaskNotFound(f"nothing in this mesh has the ID, ID prefix, name or header {id!r:.80}", id=id)
+    raise outage or TaskNotFound(f"nothing in this mesh has the ID, ID prefix, name or header {id!r:.80}", id=id)

@@ -25,10 +25,11 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 import streammesh
 from streammesh.client.mesh import Mesh
-from streammesh.errors import InvalidPayload, MeshError, PayloadError
+from streammesh.errors import InvalidPayload, MeshError
+from streammesh.inspection.large_value_sizes import size_text, sized_field
 from streammesh.inspection.overview import Overview
 from streammesh.inspection.redis_cli_call import redis_auth, redis_cli
-from streammesh.serialization import codec
+from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.web.access import Access
 from streammesh.web.guard import base_of, current_user, is_viewer
@@ -115,13 +116,15 @@ class Console:
         environment.filters |= {
             "ago": _ago,
             "brief": lambda value: truncated(json_text(redacted(value)), MAX_PREVIEW_CHARS),
-            "decoded": _decoded,
+            "decoded": sized_field,
             "json": _json,
             "ms": ms_of,
             "part": lambda id: quote(str(id), safe="~:"),
+            "size": size_text,
             "span": duration,
             "stamp": lambda ms: iso(ms)[:19].replace("T", " ") + " UTC",
         }
+        environment.tests["large"] = lambda value: isinstance(value, LargeValue)
         environment.globals["version"] = streammesh.__version__
         environment.globals["ui"] = environment.get_template("parts.html").module
         return environment
@@ -264,14 +267,6 @@ class Console:
 def unknown_action(action: str | None) -> MeshError:
     """Build the error for a form with an action that its page does not support."""
     return InvalidPayload(f"{action!r:.40} is not an action of this page")
-
-
-def _decoded(text: str) -> Any:
-    """Decode `text` if it is JSON. Otherwise return it unchanged."""
-    try:
-        return codec.decode(text)
-    except PayloadError:
-        return text
 
 
 def ms_of(value: Any) -> float | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +12,7 @@ import click
 
 from streammesh.cli.bulk_prompt_and_progress import BULK, confirmed, follow_act
 from streammesh.cli.exit_codes import Missing, WrongState
-from streammesh.cli.list_options import limit_option, since_option, start_of
+from streammesh.cli.list_options import full_option, limit_option, since_option, start_of
 from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, command
 from streammesh.cli.views.causes import unwanted
@@ -132,11 +133,16 @@ async def ls(mesh: Mesh, out: Output, limit: int, **filters: Any) -> None:
 
 @command(dead_command, looks=True)
 @click.argument("id")
-async def show(mesh: Mesh, out: Output, id: str) -> None:
+@full_option
+async def show(mesh: Mesh, out: Output, id: str, full: bool) -> None:
     """Show a dead letter with its payload and traceback."""
+    from streammesh.cli.views.task_json import shown
     from streammesh.errors import TaskNotFound
+    from streammesh.serialization.large_reference import reference_in
 
     letters = await _find_letters(mesh, (id,), None, None, None)
+    if full:
+        letters = [replace(letter, payload=await mesh.queue.values.inline(letter.payload)) for letter in letters]
     now = await mesh.status.now_ms()
     try:
         detail = (await mesh.queue.record(id)).fields.get("error_detail", "")
@@ -155,7 +161,7 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
                 ("attempts", letter.attempts),
                 ("agent", letter.agent),
                 ("at", out.moment(letter.at, now)),
-                ("payload", letter.payload),
+                ("payload", shown(out, large) if (large := reference_in(letter.payload)) else letter.payload),
                 ("detail", detail),
             ]
         )

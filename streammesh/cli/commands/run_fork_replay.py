@@ -1,7 +1,8 @@
-"""The `run fork`, `run skip`, `run graph` and `run replay` commands, which work on a run's journal."""
+"""The `run fork`, `run skip`, `run graph`, `run export` and `run replay` commands, which work on a run's journal."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -21,6 +22,23 @@ if TYPE_CHECKING:
 
 #: `main` loads the group from this module, so that the commands of all three run modules are registered.
 run_command = runs
+
+
+def _filters(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Declare the filters of `run ls`."""
+    options = [
+        state_option(STATES),
+        click.option("--workflow", "-w", metavar="NAME", help="Filter by workflow. Use NAME@2 for one version."),
+        click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable."),
+        since_option("Only runs started within this duration or since this time."),
+        click.option(
+            "--until", type=UNTIL, metavar="DURATION|TIME", help="Only runs started before this duration or time."
+        ),
+        click.option("--prefix", metavar="TEXT", help="Filter by the start of the ID."),
+    ]
+    for option in reversed(options):
+        function = option(function)
+    return function
 
 
 @command(
@@ -108,6 +126,21 @@ async def graph(mesh: Mesh, out: Output, id: str, form: str) -> None:
         out.line(line)
 
 
+@command(run_command, looks=True, epilog="Example: streammesh run export --state failed --since 1d > failed.jsonl")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@_filters
+async def export(mesh: Mesh, out: Output, ids: tuple[str, ...], **filters: Any) -> None:
+    """Print runs with their journals as JSON Lines, in the archive's format.
+
+    Without IDs, all runs in Redis that match the filters are printed. An ID also finds an archived run.
+    """
+    from streammesh.cli.run_export import export_runs, matching_ids
+
+    if ids and any(filters.values()):
+        raise click.UsageError("give run IDs or filters, not both")
+    await export_runs(mesh, out, ids or await matching_ids(mesh, **filters), listed=not ids)
+
+
 @command(
     run_command,
     epilog="Exits with 1 if the code does not match a journal. Before a release: streammesh run replay --app "
@@ -124,12 +157,7 @@ async def graph(mesh: Mesh, out: Output, id: str, form: str) -> None:
 )
 @click.option("--journal", metavar="FILE|-", help="Read the journal from JSON Lines instead of Redis. ID is optional.")
 @click.option("--prefixes", is_flag=True, help="Also replay every intermediate state of the run.")
-@state_option(STATES)
-@click.option("--workflow", "-w", metavar="NAME", help="Filter by workflow. Use NAME@2 for one version.")
-@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable.")
-@since_option("Only runs started within this duration or since this time.")
-@click.option("--until", type=UNTIL, metavar="DURATION|TIME", help="Only runs started before this duration or time.")
-@click.option("--prefix", metavar="TEXT", help="Filter by the start of the ID.")
+@_filters
 def replay(session: Session, id: str | None, app: str, journal: str | None, prefixes: bool, **filters: Any) -> int:
     """Check that the current workflow code can replay recorded journals.
 

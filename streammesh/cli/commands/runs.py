@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from streammesh.cli.exit_codes import Ended, WrongState, code_of
-from streammesh.cli.list_options import limit_option, search_options, since_option, start_of, state_option
+from streammesh.cli.list_options import full_option, limit_option, search_options, since_option, start_of, state_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, UNTIL, fields_argument, header_pairs, json_of, payload_of
 from streammesh.cli.session import Noun, command
@@ -52,7 +52,9 @@ def run_command() -> None:
     help="What to do if the ID exists: use that run (attach, the default), exit with 6 (fail), terminate and restart "
     "it (replace), or restart it only if it has finished (again).",
 )
-@click.option("--signal", "signals", multiple=True, metavar="NAME=JSON", help="Signal to send at start. Repeatable.")
+@click.option(
+    "--signal", "signals", multiple=True, metavar="NAME=JSON|@FILE", help="Signal to send at start. Repeatable."
+)
 @click.option("--in", "delay", type=DURATION, metavar="DURATION", help="Delay the start, such as 30s, 5m or 2h.")
 @click.option("--deadline", type=UNTIL, metavar="DURATION|ISO", help="Cancel the run if it has not finished by then.")
 @click.option(
@@ -126,13 +128,11 @@ def _name_and_version(workflow: str, option: int | None) -> tuple[str, int]:
 
 
 def _parse_signal(argument: str) -> tuple[str, Any]:
-    """Parse ``NAME=JSON``. A bare NAME has the payload null."""
-    from streammesh.serialization import codec
-
+    """Parse ``NAME=JSON`` or ``NAME=@FILE``. A bare NAME has the payload null."""
     name, separator, text = argument.partition("=")
     if not name:
         raise click.UsageError(f"invalid --signal {argument!r}; expected NAME=JSON, such as approved=true")
-    return name, codec.decode(text, what=f"payload of signal {name!r}") if separator else None
+    return name, json_of(text, f"payload of signal {name!r}") if separator else None
 
 
 async def _warn_if_no_agent(mesh: Mesh, out: Output, workflow: str, version: int) -> None:
@@ -258,13 +258,14 @@ def _waits(head: RunRecord, now: int) -> str:
 @click.argument("id")
 @limit_option(1000, 1_000_000, "Maximum number of steps to show, keeping the newest.")
 @click.option("--depth", type=click.IntRange(0, 20), default=0, show_default=True, help="Levels of child runs to show.")
-async def show(mesh: Mesh, out: Output, id: str, limit: int, depth: int) -> None:
+@full_option
+async def show(mesh: Mesh, out: Output, id: str, limit: int, depth: int, full: bool) -> None:
     """Show a run's steps, their agents, and what the run is waiting for."""
     from streammesh.cli.views.run import run_json, show_run
 
     now = await mesh.status.now_ms()
     shown: dict[str, dict[str, Any]] = {}
-    async for seen, cause, wait_reasons in _with_children(mesh, id, depth, set()):
+    async for seen, cause, wait_reasons in _with_children(mesh, id, depth, set(), full):
         if out.json:
             run_object = shown[seen.head.id] = run_json(seen, cause, limit, wait_reasons)
             # Parents come first.
@@ -284,7 +285,7 @@ _MAX_EXPLAINED_TASKS = 30
 
 
 async def _with_children(
-    mesh: Mesh, id: str, depth: int, visited: set[str]
+    mesh: Mesh, id: str, depth: int, visited: set[str], full: bool
 ) -> AsyncIterator[tuple[RunSteps, RunCause, dict[str, str]]]:
     """Yield a run and its descendants depth-first, each with its cause and the reasons its open tasks wait."""
     from streammesh.errors import RunNotFound, TaskNotFound
@@ -293,7 +294,7 @@ async def _with_children(
     from streammesh.inspection.task_explain import TaskExplainer
 
     visited.add(id)
-    seen = await RunHistory(mesh.store, mesh.keys).read(id)
+    seen = await RunHistory(mesh.store, mesh.keys).read(id, full=full)
     wait_reasons: dict[str, str] = {}
     for wait in [wait for wait in seen.waits if wait.kind == "call"][:_MAX_EXPLAINED_TASKS]:
         with contextlib.suppress(TaskNotFound):
@@ -303,7 +304,7 @@ async def _with_children(
         if step.what == "child" and step.id not in visited:
             # The child's retention may have expired.
             with contextlib.suppress(RunNotFound):
-                async for descendant in _with_children(mesh, step.id, depth - 1, visited):
+                async for descendant in _with_children(mesh, step.id, depth - 1, visited, full):
                     yield descendant
 
 
@@ -320,13 +321,17 @@ async def explain(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
 @command(run_command, looks=True, epilog="Raw equivalent: redis-cli LRANGE '{mesh}:journal:ID' 0 -1")
 @click.argument("id")
 async def history(mesh: Mesh, out: Output, id: str) -> None:
-    """Print a run's journal, one record per line."""
-    from streammesh.cli.views.run import record_row
+    """Print a run's journal, one record per line.
 
-    handle = mesh.run(id)
-    await handle.head()
-    records = await handle.history()
+    The --json output includes large values, so that `run replay --journal` can read it.
+    """
+    from streammesh.cli.views.run import record_row
+    from streammesh.inspection.large_value_sizes import sized_record
+    from streammesh.runs.engine.journal_records import read_record
+
+    records = [*map(read_record if out.json else sized_record, (await mesh.journal.copy(id)).texts)]
     if out.json:
+        await mesh.journal.values.fill(records)
         out.lines(records)
     else:
         rows = [(str(number), *record_row(out, record)) for number, record in enumerate(records)]

@@ -8,7 +8,7 @@ import click
 
 from streammesh.cli.bulk_prompt_and_progress import BULK, confirmed, follow_act
 from streammesh.cli.exit_codes import Missing, WrongState
-from streammesh.cli.list_options import limit_option, search_options, since_option, start_of, state_option
+from streammesh.cli.list_options import full_option, limit_option, search_options, since_option, start_of, state_option
 from streammesh.cli.output import Output, milliseconds
 from streammesh.cli.param_types import DURATION, header_pairs
 from streammesh.cli.session import Noun, command
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from streammesh.client.mesh import Mesh
     from streammesh.tasks.record import TaskRecord
-from streammesh.cli.views.task_json import _JSON, _rank, decoded, record_json
+from streammesh.cli.views.task_json import _JSON, _rank, decoded, record_json, shown
 
 COLUMNS = ("ID", "STATE", "CAPABILITY", "ATTEMPT", "AGENT", "ENQUEUED", "")
 STATES = ("queued", "delayed", "running", "succeeded", "failed", "cancelled", "dead", "expired")
@@ -110,11 +110,12 @@ def _row(out: Output, record: TaskRecord, now: int) -> tuple[str, ...]:
 
 @command(task_command, looks=True)
 @click.argument("ids", metavar="ID...", nargs=-1, required=True)
-async def show(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
+@full_option
+async def show(mesh: Mesh, out: Output, ids: tuple[str, ...], full: bool) -> None:
     """Show all fields of a task record."""
     now = await mesh.status.now_ms()
     for number, id in enumerate(ids):
-        record = await mesh.queue.record(id)
+        record = await (mesh.task(id).record() if full else mesh.queue.record(id))
         if out.json:
             out.lines([record_json(record)]) if len(ids) > 1 else out.object(record_json(record))
         elif out.quiet:
@@ -132,7 +133,7 @@ def _record_pairs(out: Output, record: TaskRecord, now: int) -> list[tuple[str, 
         if name in _MOMENTS:
             text = out.moment(text, now)
         elif name in _JSON and isinstance(decoded(text), dict | list):
-            text = out.value(decoded(text))
+            text = shown(out, decoded(text))
         pairs.append((name, text))
     began, ended = (milliseconds(record.fields.get(name)) for name in ("started_at", "finished_at"))
     if began and ended:

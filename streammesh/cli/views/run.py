@@ -7,7 +7,10 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from streammesh.cli.output import Output
+from streammesh.cli.views.task_json import shown
+from streammesh.inspection.large_value_sizes import size_text, sized_field
 from streammesh.inspection.run_waits import waits_of_head
+from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.lenient_replies import whole
 from streammesh.wire.printable import json_text
 from streammesh.wire.times import duration, iso
@@ -47,7 +50,9 @@ def head_json(head: RunRecord) -> dict[str, Any]:
             continue
         if name in _NUMBERS and text.isdecimal():
             value[name] = whole(text)
-        elif name in ("result", "status"):
+        elif name == "result":
+            value[name] = sized_field(text)
+        elif name == "status":
             value[name] = json.loads(text)
         else:
             value[name] = text
@@ -65,6 +70,7 @@ def run_json(seen: RunSteps, cause: RunCause, limit: int, wait_reasons: Mapping[
     steps = [step_json(step) for step in seen.steps[-limit:]]
     return {
         **head_json(seen.head),
+        **({"result": seen.result} if "result" in seen.head.fields else {}),
         "input": seen.input,
         "headers": seen.head.headers,
         "steps": [
@@ -98,7 +104,7 @@ def show_run(
         out.line(seen.head.state)
         return
     head = seen.head.fields
-    decoded = {name: json.loads(head[name]) for name in ("status", "result") if name in head}
+    decoded = {"status": json.loads(head.get("status", "null")), "result": seen.result}
     out.pairs(
         [
             ("run", seen.head.id),
@@ -107,17 +113,18 @@ def show_run(
                 "workflow",
                 seen.head.workflow + (f" version {head['version']}" if head.get("version", "1") != "1" else ""),
             ),
-            ("input", out.value(seen.input)),
+            ("input", shown(out, seen.input)),
             ("headers", out.value(seen.head.headers) if seen.head.headers else None),
             ("agent", head.get("agent")),
             ("activation", head.get("attempt")),
             ("generation", head.get("generation")),
             ("retries", head.get("retries")),
+            ("from_archive", head.get("from_archive")),
             ("parent", head.get("parent")),
             ("forked_of", head.get("forked_of") and f"{head['forked_of']} from {head.get('forked_from', '?')}"),
             ("started_at", out.moment(head.get("started_at"), now)),
             ("finished_at", out.moment(head.get("finished_at"), now)),
-            *((name, out.value(value)) for name, value in decoded.items() if value is not None),
+            *((name, shown(out, value)) for name, value in decoded.items() if value is not None),
             ("error", head.get("error")),
             ("where", head.get("error_at")),
             ("detail", head.get("error_detail")),
@@ -232,5 +239,5 @@ def record_row(out: Output, record: Mapping[str, Any]) -> tuple[str, str, str]:
 
 
 def _brief(value: Any) -> str:
-    text = json_text(value)
+    text = f"({size_text(value)})" if isinstance(value, LargeValue) else json_text(value)
     return text if len(text) <= MAX_VALUE_CHARS else text[: MAX_VALUE_CHARS - 1] + "…"

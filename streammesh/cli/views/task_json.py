@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from streammesh.store.lenient_replies import whole
 
 if TYPE_CHECKING:
+    from streammesh.cli.output import Output
     from streammesh.tasks.record import TaskRecord
 
 
@@ -52,15 +53,18 @@ def record_json(record: TaskRecord) -> dict[str, Any]:
 
 
 def decoded(text: str) -> Any:
-    """Decode JSON, or return the text unchanged if it is not valid JSON."""
-    from streammesh.errors import PayloadError
-    from streammesh.serialization import codec
+    """Decode a stored field. See `sized_field`."""
+    from streammesh.inspection.large_value_sizes import sized_field
 
-    try:
-        return codec.decode(text)
-    except PayloadError:
-        # For example, a malformed payload that was added with redis-cli.
-        return text
+    return sized_field(text)
+
+
+def shown(out: Output, value: Any) -> str:
+    """Return a value as JSON, or the size of a large value that has not been fetched."""
+    from streammesh.inspection.large_value_sizes import size_text
+    from streammesh.serialization.large_reference import LargeValue
+
+    return f"{size_text(value)}; show it with --full" if isinstance(value, LargeValue) else out.value(value)
 
 
 def _rank(name: str) -> tuple[int, str]:

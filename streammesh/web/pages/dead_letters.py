@@ -8,9 +8,11 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.errors import InvalidPayload
+from streammesh.inspection.large_value_sizes import sized_field
 from streammesh.inspection.letter_groups import LetterGroup, grouped
 from streammesh.tasks.dead_letters import DeadLetter
 from streammesh.web.console import Console, unknown_action
+from streammesh.web.downloads import download
 from streammesh.web.guard import form_of
 from streammesh.wire.text_checks import LONGEST_TEXT, truncated
 
@@ -49,6 +51,8 @@ async def show(console: Console, request: Request) -> Response:
     letters = group.letters[::-1][:LIMIT] if group else ()
     capability = group.capability if group else ""
     payload = await console.read(("payload", id), partial(console.mesh.dead.payload, group.last)) if group else ""
+    if wanted := request.query_params.get("download"):
+        return await download(console.mesh, wanted, [sized_field(payload)])
     filters = ["-c", capability, "--error", group.pattern] if group else []
     return await console.page(
         request,

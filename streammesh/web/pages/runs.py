@@ -18,6 +18,7 @@ from streammesh.runs.record import RunState
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import whole
 from streammesh.web.console import LOOKED_AT, Console, ms_of, unknown_action
+from streammesh.web.downloads import download
 from streammesh.web.guard import form_of
 from streammesh.web.list_filter import ListFilter
 from streammesh.web.redaction import redacted
@@ -94,6 +95,8 @@ async def show(console: Console, request: Request) -> Response:
         return history, await RunExplainer(mesh.store, mesh.keys).judge(history)
 
     run, cause = await console.read(("run", id), read_run)
+    if wanted := request.query_params.get("download"):
+        return await download(mesh, wanted, [run.input, run.result, *(step.value for step in run.steps)])
     await console.overview()
     ended = run.head.state.final
     began, finished = (ms_of(run.head.fields.get(name)) for name in ("started_at", "finished_at"))
@@ -114,7 +117,7 @@ async def show(console: Console, request: Request) -> Response:
         waits=_grouped_waits(run),
         fork=_fork(run),
         command=["run", "show", id],
-        redis=["LRANGE", mesh.keys.journal(id), "0", "-1"],
+        redis=[] if run.head.from_archive else ["LRANGE", mesh.keys.journal(id), "0", "-1"],
     )
 
 

@@ -6,10 +6,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.errors import TaskNotFound
+from streammesh.inspection.large_value_sizes import sized_field
 from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.web.console import LOOKED_AT, Console, unknown_action
+from streammesh.web.downloads import download
 from streammesh.web.guard import form_of
 from streammesh.web.list_filter import ListFilter
 from streammesh.web.redaction import redacted
@@ -95,6 +97,8 @@ async def show(console: Console, request: Request) -> Response:
     except TaskNotFound:
         # A task from a raw XADD has no record until an agent claims it.
         record = TaskRecord(id, {"state": cause.state})
+    if wanted := request.query_params.get("download"):
+        return await download(mesh, wanted, (sized_field(record.fields.get(n, "")) for n in ("payload", "result")))
     return await console.page(
         request,
         "task.html",

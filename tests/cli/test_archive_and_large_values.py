@@ -1,0 +1,100 @@
+"""The CLI shows large values by size, opens archived runs and exports runs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from streammesh import Mesh
+from streammesh.runs.archive_format import parse_runs
+from tests.cli.conftest import Cli, _served
+from tests.support.archived_runs import LARGE, move_to_archive
+from tests.support.servers import Server
+
+APP = "tests.support.archived_runs:agent"
+TEXT = "x" * LARGE
+SIZE = "large value, 1.4 MiB"
+
+
+@pytest.fixture(scope="module")
+def reports(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cli]:
+    yield from _served(APP, server, tmp_path_factory.mktemp("reports"))
+
+
+def test_tasks_and_dead_letters_show_the_size_until_asked(reports: Cli) -> None:
+    reports.ok("call", "echo", "--id", "t-1", "-p", "-", stdin=json.dumps({"text": TEXT}))
+    assert reports.ok("task", "show", "t-1").out.count(SIZE) == 2
+    assert reports.ok("task", "show", "t-1", "--json").json["result"]["bytes"] == LARGE + 2
+    assert reports.ok("task", "show", "t-1", "--json", "--full").json["result"] == TEXT
+    assert len(reports.ok("task", "ls", "--json").out) < 10_000
+
+    payload = {"text": TEXT, "fail": True}
+    assert reports("call", "echo", "--id", "t-2", "-p", "-", stdin=json.dumps(payload)).code == 1
+    assert SIZE in reports.ok("dead", "show", "t-2").out
+    assert reports.ok("dead", "ls", "--json").json["payload"]["bytes"] > LARGE
+    assert reports.ok("dead", "show", "t-2", "--json", "--full").json["payload"] == payload
+
+
+def test_a_run_looks_the_same_in_redis_and_in_the_archive(
+    reports: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "text").write_text(json.dumps(TEXT))
+    given = (f"text:=@{tmp_path}/text", "signal:=true", "--signal", f"more=@{tmp_path}/text")
+    reports.ok("run", "start", "report", "--id", "big", *given, "--wait")
+    result = f"{TEXT}{TEXT}!"
+
+    def check() -> None:
+        for view in (("show",), ("show", "--json"), ("history",), ("graph", "--json"), ("explain",)):
+            assert len(reports.ok("run", view[0], "big", *view[1:]).out) < 10_000, view
+        assert reports.ok("run", "show", "big").out.count(SIZE) == 2
+        assert reports.ok("run", "show", "big", "--json").json["result"]["bytes"] == len(result) + 2
+        full = reports.ok("run", "show", "big", "--json", "--full").json
+        assert (full["input"]["text"], full["steps"][-1]["value"], full["result"]) == (TEXT, result, result)
+        assert reports.ok("run", "history", "big", "--json").objects[0]["input"]["text"] == TEXT
+        assert "matches" in reports.ok("run", "replay", "big", "--app", APP).out
+        (exported,) = parse_runs(reports.ok("run", "export", "big").out.encode().splitlines(), "the export")
+        assert json.loads(exported.head.fields["result"]) == result
+        assert "from_archive" not in exported.head.fields
+
+    async def archive() -> None:
+        async with Mesh.connect(reports.url, namespace=reports.namespace) as mesh:
+            await move_to_archive(mesh, "big")
+
+    check()
+    (tmp_path / "storage").mkdir()
+    monkeypatch.setenv("STREAMMESH_STORAGE_URL", (tmp_path / "storage").as_uri())
+    asyncio.run(archive())
+    check()
+    assert "from_archive" in reports.ok("run", "show", "big").out
+
+    (tmp_path / "storage").rename(tmp_path / "unmounted")
+    outage = reports("run", "show", "big")
+    assert (outage.code, "there is no run" in outage.err) == (3, False)
+    monkeypatch.delenv("STREAMMESH_STORAGE_URL")
+    missing = reports("run", "show", "big")
+    assert (missing.code, "STREAMMESH_STORAGE_URL" in missing.err) == (4, True)
+
+
+def test_export_filters_runs_and_reports_a_missing_value(cli: Cli) -> None:
+    cli.ok("run", "start", "report", "text=é\u202e😀", "--id", "a-1", "--header", "tenant=acme")
+    cli.ok("run", "start", "other", "--id", "a-2")
+    cli.ok("run", "terminate", "a-2")
+
+    def ids(*filters: str) -> list[str]:
+        return sorted(line["run"] for line in cli.ok("run", "export", *filters).objects if "head" in line)
+
+    assert ids() == ["a-1", "a-2"]
+    assert ids("--header", "tenant=acme") == ids("-w", "report") == ids("--state", "open") == ["a-1"]
+    assert ids("--prefix", "b") == []
+    exported = cli.ok("run", "export", "a-1")
+    assert (exported.out.isascii(), exported.objects[1]["record"]["input"]) == (True, {"text": "é\u202e😀"})
+    assert (cli("run", "export", "a-1", "-w", "report").code, cli("run", "export", "a-3").code) == (2, 4)
+
+    cli.ok("run", "start", "report", "--id", "big", "-p", "-", stdin=json.dumps({"text": TEXT}))
+    cli.redis("DEL", *cli.redis("KEYS", f"*{cli.namespace}*:large:~?*"))
+    incomplete = cli("run", "export")
+    assert (incomplete.code, "is missing" in incomplete.err, incomplete.out.count('"head"')) == (1, True, 3)
