@@ -21,7 +21,6 @@ from streammesh.wire.keys import GROUP, Keys
 
 #: Every state of a run; the last three are final.
 STATES = tuple(RunState)
-FINAL = frozenset(STATES[5:])
 #: The fields that a list reads. Result and status are omitted because they can be large.
 FIELDS = (
     "state",

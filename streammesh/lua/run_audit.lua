@@ -6,7 +6,7 @@
 -- ARGV 1 approximate number of keys to scan  2 minimum ms since any agent's last scan  3 maximum number of open
 --      commands to check  4.. IDs of the live agents
 -- Returns a flat list with two values per repair: run ID, description
--- Called by runs.lost_waits.LostWaits.mend
+-- Called by runs.lost_waits.LostWaits.repair
 local now = clock()
 local at = iso(now)
 local sweep_key = TAG .. 'sweep'

@@ -31,7 +31,9 @@ class LostWaits:
         self._store = store
         self._keys = keys
 
-    async def mend(self, shard: int, live: Sequence[str], interval: float = CHECK_INTERVAL_S) -> list[tuple[str, str]]:
+    async def repair(
+        self, shard: int, live: Sequence[str], interval: float = CHECK_INTERVAL_S
+    ) -> list[tuple[str, str]]:
         """Check a shard's next batch of runs, end their lost waits, and return (run, lost target) pairs.
 
         ``live`` lists the live agents. A run that one of them holds needs no wake-up.

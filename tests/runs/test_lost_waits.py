@@ -65,7 +65,7 @@ async def mended(mesh: Mesh) -> list[tuple[str, str]]:
     looks = 2 * (int(await mesh.store.command("DBSIZE")) // KEYS_PER_CHECK + 2)
     for shard in range(mesh.keys.shards):
         for _ in range(looks):
-            found += await audit.mend(shard, [], 0.0)
+            found += await audit.repair(shard, [], 0.0)
     return found
 
 

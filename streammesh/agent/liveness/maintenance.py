@@ -189,7 +189,7 @@ class Maintenance:
     async def _audit(self, shard: int) -> None:
         """Check some runs for waits that can never end."""
         live = await self._mesh.store.command("ZRANGE", self._mesh.keys.agents, 0, -1)
-        for run, job in await self._auditor.mend(shard, live):
+        for run, job in await self._auditor.repair(shard, live):
             _log.warning("agent=%s run=%s was repaired: %s", self._me, run, job)
 
     async def _sweep_indexes(self, shard: int) -> None:
