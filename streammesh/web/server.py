@@ -28,11 +28,15 @@ def listen(host: str, port: int, what: str = "console") -> socket.socket:
     """Open a listening socket. Port 0 picks a free port. Raises `ConfigError`."""
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
-        return socket.create_server((host, port), family=family)
+        listening = socket.create_server((host, port), family=family)
     except OSError as error:
         raise ConfigError(
             f"the {what} cannot listen on {host} port {port}: {error.strerror}; use --port 0 to pick a free port"
         ) from None
+    # Connections inherit this option, which asyncio does not set for a socket from `create_server`. Without it, a
+    # response body waits about 40 ms for the client to acknowledge the headers.
+    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listening
 
 
 def _with_base_path(base: str, app: ASGIApp) -> ASGIApp:
