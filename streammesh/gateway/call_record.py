@@ -81,7 +81,7 @@ def call_record(id: str, fields: Mapping[str, str], questions: Iterable[tuple[Qu
         state=state,
         final=not is_open(state),
         started="agent" in fields,
-        result=codec.decode(fields["result"], what="result") if state == "succeeded" and "result" in fields else None,
+        result=codec.decode_record(fields["result"], "result") if state == "succeeded" and "result" in fields else None,
         rejection=rejection,
         reason=fields.get("reason", "") if state == "dead" else "",
         progress=codec.decode(fields["progress"]) if "progress" in fields else None,

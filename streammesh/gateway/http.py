@@ -146,7 +146,7 @@ def _shown(view: CallView) -> dict[str, Any]:
 
 
 def _encode(value: Any) -> bytes:
-    return codec.encode(value, limit=codec.MAX_RECORD, depth=2 * codec.MAX_DEPTH)
+    return codec.encode(value, limit=2 * codec.MAX_RECORD, depth=2 * codec.MAX_DEPTH)
 
 
 def _json(value: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:

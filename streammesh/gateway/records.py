@@ -14,7 +14,7 @@ from datetime import datetime
 from typing import Any
 
 from streammesh.client.mesh import Mesh
-from streammesh.errors import MeshError, PayloadConflict, RunNotFound
+from streammesh.errors import InvalidPayload, MeshError, PayloadConflict, RunNotFound
 from streammesh.gateway.call_record import LISTED_FIELDS, CallRecord, call_record, is_call_of
 from streammesh.gateway.offers import Offer
 from streammesh.inspection.list_filters import LOOKED_AT, check_limit, states_of
@@ -104,7 +104,16 @@ class CallRecords:
     async def read(self, id: str, owner: str | None) -> CallRecord | None:
         """Return the call, or None if it does not exist or is not ``owner``'s. None matches any owner."""
         fields = await self._fields(id, owner)
-        return call_record(id, fields, await self._questions(id, fields)) if fields else None
+        return await self._record(id, fields) if fields else None
+
+    async def _record(self, id: str, fields: dict[str, str]) -> CallRecord:
+        if "result" in fields:
+            try:
+                fields["result"] = await self._mesh.queue.values.inline(fields["result"])
+            except InvalidPayload as error:
+                # A lost large value is not the fault of the caller's request.
+                raise MeshError(f"the result of {id} cannot be read: {error}") from error
+        return call_record(id, fields, await self._questions(id, fields))
 
     async def _fields(self, id: str, owner: str | None) -> dict[str, str]:
         if not _CALL_ID.fullmatch(id):
@@ -140,7 +149,7 @@ class CallRecords:
                 changed.clear()
                 if not (fields := await self._subscribed_fields(id, owner)):
                     return
-                record = call_record(id, fields, await self._questions(id, fields))
+                record = await self._record(id, fields)
                 if record != seen:
                     yield (seen := record)
                 if record.final:

@@ -13,6 +13,8 @@ from streammesh.errors import RunConflict
 from streammesh.gateway.callers import Caller, parse_tokens
 from streammesh.inspection.acl_roles import acl_rule
 from tests.gateway.gateways import ADA
+from tests.gateway.test_a2a import message, send
+from tests.gateway.test_mcp import call as call_tool
 from tests.support.eventually import eventually
 from tests.support.servers import Server
 
@@ -53,6 +55,28 @@ async def test_the_role_caller_is_enough(gateways, mesh, redis, caplog):
             assert (await http.post(f"/v1/calls/{gated}/cancel")).status_code == 503
     finally:
         await redis.execute_command("ACL", "DELUSER", "gate")
+
+
+async def test_a_large_result_reaches_the_caller_in_each_protocol(gateways):
+    agent, text = Agent("large"), "x" * 2**21
+
+    @agent.capability("report")
+    async def report() -> str:
+        return text
+
+    @agent.workflow("reports")
+    async def reports(run: Run) -> list[str]:
+        return [await run.call("report")]
+
+    await gateways.agent(agent)
+    http = gateways.client(await gateways.serve(expose=["report*"], protocols=["http", "mcp", "a2a"]))
+    for name in ("report", "reports"):
+        replies = [
+            (await http.post(f"/v1/start/{name}?wait=30")).json(),
+            await call_tool(http, name),
+            await send(http, message(name)),
+        ]
+        assert [text in str(reply) for reply in replies] == [True] * 3
 
 
 async def test_an_operator_cannot_reopen_an_ended_call(gateways, mesh):

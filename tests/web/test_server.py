@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from streammesh.web.server import listen
 from tests.cli.conftest import Cli, Spawner, cli, spawn
 from tests.docs.test_pages import ROOT, Page, save
 from tests.web.browser import Answer, Browser
@@ -125,3 +126,8 @@ async def test_the_console_in_an_application_of_the_docs(
         assert 'href="/mesh/tasks"' in page.text
         assert "/logout" not in page.text
         assert "cancelled by jane via web" in (await browser.submit("/mesh/tasks/t-1", act="cancel", sure="yes")).words
+
+
+def test_connections_do_not_delay_small_writes() -> None:
+    with listen("127.0.0.1", 0) as server, socket.create_connection(server.getsockname()), server.accept()[0] as one:
+        assert one.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
