@@ -52,6 +52,10 @@ async def main(role: str, url: str, options: dict[str, Any]) -> None:
         from ops.bench import limits
 
         roles = limits.ROLES
+    elif role in ("gateway", "gateway-agent"):
+        from ops.bench import gateway
+
+        roles = gateway.ROLES
     elif role == "llm-agent":
         from ops.bench import llm_agents
 
