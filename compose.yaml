@@ -6,6 +6,7 @@
 #   docker compose exec reader streammesh info              what they are doing
 #   docker compose --profile ha up -d --wait                the same on Valkey with two replicas and three sentinels
 #   docker compose --profile cluster up -d --wait           the same on a cluster of six (the single Valkey rests then)
+#   docker compose --profile gateway up -d --wait --scale gateway=3      also serve the digest over HTTP, MCP and A2A
 #
 # Say `docker compose --profile ha down` before you change the profile: each has data of its own.
 #
@@ -243,12 +244,27 @@ services:
       start_period: 120s
       start_interval: 1s
 
+  gateway:
+    <<: *agent # the same image and hardening
+    profiles: [gateway]
+    command: [streammesh, serve, --expose, digest, --host, 0.0.0.0, --port, "8000", --allow-host, gateway, --tokens-file, /run/streammesh/gateway-tokens, --secret-file, /run/streammesh/gateway-secret]
+    deploy: { replicas: 2 }
+    ports: ["127.0.0.1::8000"] # each replica gets a free port: docker compose port --index 1 gateway 8000
+    networks: [mesh, loopback]
+    healthcheck:
+      test: [CMD, python, -c, "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8000/healthz')"]
+      interval: 10s
+      timeout: 5s
+      retries: 3
+      start_period: 120s
+      start_interval: 1s
+
 networks:
   mesh:
     internal: true # no way out, and none in
     ipam: # servers know each other by address: the name of a container that is down takes ten seconds to be unknown
       config: [{ subnet: "${STREAMMESH_NET:-172.30.77}.0/24", ip_range: "${STREAMMESH_NET:-172.30.77}.128/25" }]
-  loopback: # only Valkey and the console, for their ports on this machine
+  loopback: # only Valkey, the console and the gateways, for their ports on this machine
 
 volumes:
   valkey:

@@ -1,4 +1,4 @@
-# The image for the agents and the console in compose.yaml and ops/kubernetes: the package and the agents in workers/.
+# The image for the agents, console and gateway in compose.yaml and ops/kubernetes: the package and workers/.
 # Build it from the top of the checkout: docker build -f ops/Dockerfile -t streammesh .
 FROM python:3.14-slim AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
@@ -6,7 +6,7 @@ WORKDIR /build
 RUN python -m venv /venv
 COPY pyproject.toml README.md LICENSE ./
 # What the package needs comes in with a stub of it, as a layer that a change of our own code does not invalidate.
-RUN mkdir streammesh && touch streammesh/__init__.py && /venv/bin/pip install '.[cli,fast,web]'
+RUN mkdir streammesh && touch streammesh/__init__.py && /venv/bin/pip install '.[cli,fast,web,mcp,a2a]'
 COPY streammesh streammesh
 RUN /venv/bin/pip install --no-deps --force-reinstall .
 

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Starts a Valkey of compose.yaml, with one user that may do what streammesh needs and no more. Its password is made up
 # at the first start and handed on in files of a folder that only the containers of this mesh have: `password`, and `url`.
-# The file `console-token` has the token of the web console.
+# The file `console-token` has the token of the web console. The gateways read `gateway-tokens` and `gateway-secret`.
 # Another user, whose password agents cannot read, is for replicas, sentinels and the nodes of a cluster.
 set -eu
 folder=${1:?usage: valkey.sh FOLDER [OPTION OF valkey-server]...}
@@ -15,6 +15,8 @@ if [ ! -s "$folder/url" ]; then
     mv "$folder/url.new" "$folder/url"
 fi
 [ -s "$folder/console-token" ] || random >"$folder/console-token"
+[ -s "$folder/gateway-tokens" ] || printf 'local %s\n' "$(random)" >"$folder/gateway-tokens"
+[ -s "$folder/gateway-secret" ] || random >"$folder/gateway-secret"
 # Not on the command line. FLUSHALL, CONFIG, DEBUG, SHUTDOWN, KEYS, MONITOR, ACL, REPLICAOF, MODULE … are no agent's.
 exec valkey-server - "$@" <<END
 user default off

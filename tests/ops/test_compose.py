@@ -379,6 +379,45 @@ def test_the_console_runs_as_a_plain_process(resolved: dict[str, Any], compose_s
     assert console.returncode == DRAINED
 
 
+@pytest.fixture(scope="module")
+def gateway() -> dict[str, Any]:
+    service: dict[str, Any] = resolve(COMPOSE_PROFILES="gateway")["services"]["gateway"]
+    return service
+
+
+def test_the_gateway_can_be_scaled_and_listens_on_loopback_only(gateway: dict[str, Any]) -> None:
+    check_rights({"gateway": gateway})
+    (port,) = gateway["ports"]
+    assert (port["host_ip"], port["target"]) == ("127.0.0.1", int(option(gateway, "--port")))
+    assert not port.get("published")
+    assert "container_name" not in gateway
+    assert "loopback" in gateway["networks"]
+    assert "mcp,a2a]" in (ROOT / "ops" / "Dockerfile").read_text()
+
+
+@pytest.mark.full
+def test_the_gateway_runs_as_a_plain_process(gateway: dict[str, Any], compose_server: Server, tmp_path: Path) -> None:
+    """With the token and secret that the server's script makes, and the permissions of its user."""
+    port, secret = str(free_port()), tmp_path / "secret"
+
+    def local(words: list[str]) -> list[str]:
+        moved = [word.replace("8000", port).replace("/run/streammesh", str(secret)) for word in words]
+        return [word.replace("0.0.0.0", "127.0.0.1") for word in moved]
+
+    environment = CLEAN | {"STREAMMESH_REDIS_URL": compose_server.url}
+    probe = [sys.executable, *local(gateway["healthcheck"]["test"][2:])]
+    with subprocess.Popen([sys.executable, "-m", *local(gateway["command"])], cwd=ROOT, env=environment) as process:
+        try:
+            eventually_sync(lambda: subprocess.run(probe, capture_output=True, check=False).returncode == 0)
+            token = (secret / "gateway-tokens").read_text().split()[1]
+            headers = {"Authorization": f"Bearer {token}", "Host": "gateway:8000"}
+            with urlopen(Request(f"http://127.0.0.1:{port}/v1/calls", headers=headers), timeout=20) as answer:
+                assert json.load(answer)["calls"] == []
+        finally:
+            process.terminate()
+    assert process.returncode == DRAINED
+
+
 @pytest.mark.full
 def test_the_commands_run_as_plain_processes(
     agents: dict[str, dict[str, Any]], compose_server: Server, tmp_path: Path
