@@ -18,6 +18,7 @@ from referencing.exceptions import Unresolvable
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError
 from streammesh.gateway.offers import read_offers
+from streammesh.gateway.outbound.workflows import OUTBOUND_PREFIX
 from streammesh.gateway.problems import InvalidInput
 from streammesh.serialization.json_schema import schema_of
 from streammesh.serialization.scalar_builders import SIMPLE
@@ -82,6 +83,9 @@ class Catalog:
             rule = next((rule for rule in self._rules if fnmatchcase(offer.name, rule[0])), None)
             # A workflow hides a capability of the same name, which it may guard with an approval.
             if rule is None or offer.name.startswith("streammesh.") or (offer.name in found and offer.kind == "task"):
+                continue
+            # An outbound call uses the agent's credentials, so only its exact name exposes it.
+            if offer.name.startswith(OUTBOUND_PREFIX) and rule[0] != offer.name:
                 continue
             kind: Literal["capability", "workflow"] = "capability" if offer.kind == "task" else "workflow"
             schema = offer.input or {"type": "object"}

@@ -79,6 +79,7 @@ DOORS: dict[str, frozenset[str]] = {
         "starlette": "web gateway",
         **dict.fromkeys(("jsonschema", "referencing", "mcp", "mcp_types", "a2a", "google"), "gateway"),
         "httpx": "gateway",
+        "httpx2": "gateway",
         "uvicorn": "web.server",
         "jinja2": "web.console",
         "rq": "rq",

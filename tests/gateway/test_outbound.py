@@ -1,0 +1,305 @@
+"""Workflows call MCP tools and A2A agents on loopback: results, questions, cancellation, crashes and secrets."""
+
+import asyncio
+import logging
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+import pytest
+from mcp.server.mcpserver import MCPServer
+from starlette.responses import JSONResponse
+
+from streammesh import Agent, Run
+from streammesh.errors import ConfigError, RunCancelled, RunFailed
+from streammesh.gateway import Caller, declare_a2a_agent, declare_mcp_tool
+from streammesh.gateway.outbound import workflows
+from streammesh.web.server import listen, served
+from tests.gateway.gateways import ADA, BOB, EXPOSED
+from tests.gateway.outbound_agent import calling_agent
+from tests.support.eventually import eventually
+
+both_protocols = pytest.mark.parametrize("protocol", ["mcp", "a2a"])
+
+
+@pytest.fixture(autouse=True)
+def fast_polls(monkeypatch):
+    monkeypatch.setattr(workflows, "FIRST_DELAY_S", 0.05)
+
+
+async def connect(gateways, protocol, *names, mode="task", **options):
+    await gateways.agent()
+    url = await gateways.serve(protocols=[protocol], expose=[f"{name}:{mode}" for name in EXPOSED])
+    await gateways.agent(calling_agent(protocol, url, *names, **options))
+    return url
+
+
+async def relay(mesh, name, **arguments):
+    return await mesh.start("relay", {"name": name, "arguments": arguments})
+
+
+async def question(mesh):
+    return (await eventually(lambda: mesh.inbox.questions(to="operators")))[0]
+
+
+async def remote_states(gateways):
+    return [call.state for call in await gateways.last.calls.list(Caller("ada"))]
+
+
+async def remote_is(gateways, *states):
+    async def reached():
+        return await remote_states(gateways) == list(states)
+
+    await eventually(reached)
+
+
+@asynccontextmanager
+async def serving(app):
+    with listen("127.0.0.1", 0) as listening:
+        async with served(app, listening):
+            yield f"http://127.0.0.1:{listening.getsockname()[1]}"
+
+
+@both_protocols
+async def test_results_and_failures_arrive(gateways, mesh, protocol):
+    await connect(gateways, protocol, "add", "echo", "reject", "hidden")
+    result = await (await relay(mesh, "add", a=3, b=4)).result(30)
+    assert (result, type(result)) == (7, int)
+    assert await (await relay(mesh, "echo", text="hello")).result(30) == "hello"
+    for name, error in (("reject", "out of stock"), ("hidden", "is exposed"), ("add", "invalid")):
+        with pytest.raises(RunFailed, match=f"outbound call '{name}' failed: .*{error}"):
+            await (await relay(mesh, name)).result(30)
+
+
+@pytest.mark.parametrize(("protocol", "mode"), [("mcp", "task"), ("mcp", "inline"), ("a2a", "task")])
+async def test_a_question_is_asked_here_and_no_secret_is_stored(gateways, mesh, caplog, protocol, mode):
+    caplog.set_level(logging.DEBUG)
+    url = await connect(gateways, protocol, "approve", mode=mode)
+    run = await relay(mesh, "approve", amount=5)
+    asked = await question(mesh)
+    assert (asked.text, list(asked.options)) == ("Pay 5?", ["yes", "no"])
+    assert await mesh.call("ping", timeout=30) == "pong", "the only slot is free"
+    await mesh.inbox.answer(asked, "yes", by="operator")
+    assert await run.result(30) == {"amount": 5, "answer": "yes"}
+    readers = {"stream": ("XRANGE", "-", "+"), "hash": ("HGETALL",), "string": ("GET",), "list": ("LRANGE", 0, -1)}
+    stored = ""
+    for key in await mesh.store.command("KEYS", f"*{mesh.namespace}*"):
+        if reader := readers.get(await mesh.store.command("TYPE", key)):
+            stored += str(await mesh.store.command(reader[0], key, *reader[1:]))
+    assert "Pay 5?" in stored
+    port = url.rpartition(":")[2]
+    for secret in (ADA, f"127.0.0.1:{port}", f"port={port}"):
+        assert secret not in stored + caplog.text
+
+
+@pytest.mark.parametrize(("protocol", "mode"), [("mcp", "task"), ("mcp", "auto"), ("a2a", "task")])
+async def test_cancelling_the_run_cancels_the_remote_task(gateways, mesh, protocol, mode):
+    """In the mode auto, the cancellation arrives before the reply with the task's ID."""
+    await connect(gateways, protocol, "gated", mode=mode)
+    run = await relay(mesh, "gated")
+    await remote_is(gateways, "working")
+    await run.cancel()
+    with pytest.raises(RunCancelled):
+        await run.result(30)
+    await remote_is(gateways, "cancelled")
+
+
+async def test_cancelling_an_mcp_call_without_a_task_cancels_its_form(gateways, mesh):
+    await connect(gateways, "mcp", "approve", mode="inline")
+    run = await relay(mesh, "approve", amount=5)
+    await question(mesh)
+    await run.cancel()
+    await remote_is(gateways, "failed")
+    assert not await mesh.inbox.questions()
+
+
+@pytest.mark.full
+async def test_a_pending_result_of_a_gateway_is_polled(gateways, mesh, monkeypatch):
+    monkeypatch.setattr("streammesh.gateway.mcp.server.PENDING_AFTER_S", 0.01)
+    await connect(gateways, "mcp", "slow", mode="inline")
+    run = await relay(mesh, "slow")
+    await eventually(lambda: mesh.runs(workflow="streammesh.poll.slow"))
+    gateways.release()
+    assert await run.result(30) == "done"
+
+
+@both_protocols
+@pytest.mark.full
+async def test_a_question_is_withdrawn_when_the_remote_task_ends(gateways, mesh, protocol):
+    await connect(gateways, protocol, "approve")
+    run = await relay(mesh, "approve", amount=5)
+    await question(mesh)
+    (call,) = await gateways.last.calls.list(Caller("ada"))
+    await gateways.last.calls.cancel(Caller("ada"), call.id)
+    with pytest.raises(RunFailed, match="cancelled"):
+        await run.result(30)
+    assert not await mesh.inbox.questions()
+
+
+@pytest.mark.parametrize(("protocol", "state"), [("mcp", "failed"), ("a2a", "cancelled")])
+@pytest.mark.full
+async def test_declining_ends_the_remote_task(gateways, mesh, protocol, state):
+    await connect(gateways, protocol, "approve")
+    run = await relay(mesh, "approve", amount=5)
+    await mesh.inbox.decline(await question(mesh), by="operator")
+    with pytest.raises(RunFailed, match="declined"):
+        await run.result(30)
+    await remote_is(gateways, state)
+
+
+@dataclass
+class Address:
+    street: str
+    floor: int = 0
+
+
+@both_protocols
+@pytest.mark.full
+async def test_a_form_with_several_fields(gateways, mesh, protocol):
+    remote = Agent("remote")
+
+    @remote.workflow("ship")
+    async def ship(run: Run) -> Address:
+        return await run.ask("Where to?", schema=Address, to="caller")
+
+    await gateways.agent(remote)
+    url = await gateways.serve(protocols=[protocol], expose=["ship:task"])
+    await gateways.agent(calling_agent(protocol, url, "ship"))
+    run = await relay(mesh, "ship")
+    asked = await question(mesh)
+    if protocol == "mcp":
+        form = asked.schema
+        assert (list(form["properties"]), form["required"]) == (["street", "floor"], ["street"])
+    else:
+        await mesh.inbox.answer(asked, {"floor": 2}, by="operator")
+        asked = await question(mesh)
+        assert "The previous answer was rejected" in asked.text
+    await mesh.inbox.answer(asked, {"street": "High Street"}, by="operator")
+    assert await run.result(30) == {"street": "High Street", "floor": 0}
+
+
+@pytest.mark.full
+async def test_polling_continues_as_new(gateways, mesh, monkeypatch):
+    monkeypatch.setattr(workflows, "POLLS_PER_JOURNAL", 2)
+    await connect(gateways, "a2a", "slow")
+    run = await relay(mesh, "slow")
+
+    async def continued_twice():
+        for poll in await mesh.runs(workflow="streammesh.poll.slow"):
+            return await mesh.store.command("HGET", mesh.keys.run(poll.id), "generation") not in (None, "0", "1")
+        return False
+
+    await eventually(continued_twice)
+    gateways.release()
+    assert await run.result(30) == "done"
+
+
+@pytest.mark.full
+@both_protocols
+async def test_a_call_survives_sigkill_with_one_remote_task(gateways, mesh, monkeypatch, protocol):
+    await gateways.agent()
+    url = await gateways.serve(protocols=[protocol], expose=["approve:task"])
+    monkeypatch.setenv("OUTBOUND_TEST_GATEWAY", f"{protocol} {url}")
+    monkeypatch.setattr(workflows, "FIRST_DELAY_S", 0.5)
+    process = await gateways.agent_process("tests.gateway.outbound_agent:agent")
+    run = await relay(mesh, "approve", amount=5)
+    asked = await question(mesh)
+    process.kill()
+    await gateways.agent(calling_agent(protocol, url, "approve"))
+    await mesh.inbox.answer(asked, "yes", by="operator")
+    assert await run.result(60) == {"amount": 5, "answer": "yes"}
+    assert await remote_states(gateways) == ["succeeded"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("protocol", "idempotent"), [("mcp", False), ("mcp", True), ("a2a", True)])
+async def test_sigkill_before_the_first_reply_starts_no_second_task(gateways, mesh, monkeypatch, protocol, idempotent):
+    await gateways.agent()
+    url = await gateways.serve(protocols=[protocol], expose=["approve:task"])
+    monkeypatch.setenv("OUTBOUND_TEST_GATEWAY", f"{protocol} {url}")
+    monkeypatch.setenv("OUTBOUND_TEST_IDEMPOTENT", "1" if idempotent and protocol == "mcp" else "")
+    process = await gateways.agent_process("tests.gateway.outbound_agent:agent")
+    submit, killed = gateways.last.calls.submit, asyncio.Event()
+
+    async def submit_and_kill(*args, **options):
+        view = await submit(*args, **options)
+        if not killed.is_set():
+            process.kill()
+            killed.set()
+        return view
+
+    monkeypatch.setattr(gateways.last.calls, "submit", submit_and_kill)
+    run = await relay(mesh, "approve", amount=5)
+    await eventually(killed.is_set)
+    options = {"idempotent": idempotent} if protocol == "mcp" else {}
+    await gateways.agent(calling_agent(protocol, url, "approve", **options))
+    if idempotent:
+        await mesh.inbox.answer(await question(mesh), "yes", by="operator")
+        assert await run.result(60) == {"amount": 5, "answer": "yes"}
+    else:
+        with pytest.raises(RunFailed, match="may have run"):
+            await run.result(60)
+    assert len(await remote_states(gateways)) == 1
+
+
+async def test_a_plain_mcp_server_with_an_outage(gateways, mesh):
+    server, outage, lookups = MCPServer("plain"), [503, 503, 503], []
+
+    @server.tool()
+    def lookup(run: str) -> list[str]:
+        lookups.append(run)
+        return [run.upper()]
+
+    app = server.streamable_http_app()
+
+    async def flaky(scope, receive, send):
+        await (JSONResponse({}, outage.pop()) if outage else app)(scope, receive, send)
+
+    async with server.session_manager.run(), serving(flaky) as url:
+        await gateways.agent(calling_agent("mcp", url, "lookup"))
+        assert await (await relay(mesh, "lookup", run="a")).result(30) == ["A"]
+    assert (lookups, outage) == (["a"], [])
+
+
+@both_protocols
+@pytest.mark.parametrize(("status", "error"), [(401, "HTTP 401"), (503, "unavailable for 0.1 s")])
+@pytest.mark.full
+async def test_errors_name_the_cause_but_no_secret(gateways, mesh, caplog, protocol, status, error):
+    async def headers():
+        return {"Authorization": f"Bearer {BOB}"}
+
+    async def refuse(scope, receive, send):
+        quoted = {"code": -32603, "message": str(scope["headers"])}
+        await JSONResponse({"jsonrpc": "2.0", "id": None, "error": quoted}, status)(scope, receive, send)
+
+    async with serving(refuse) as url:
+        await gateways.agent(calling_agent(protocol, url, "add", headers=headers, patience=0.1))
+        with pytest.raises(RunFailed, match=error) as failed:
+            await (await relay(mesh, "add")).result(30)
+    for secret in (BOB, url):
+        assert secret not in f"{failed.value} {failed.value.detail} {caplog.text}"
+
+
+async def test_a_card_cannot_redirect_the_credentials(gateways, mesh):
+    await gateways.agent()
+    other = await gateways.serve(protocols=["a2a"])
+    await gateways.agent(calling_agent("a2a", await gateways.serve(protocols=["a2a"], url=other), "add"))
+    with pytest.raises(RunFailed, match="another scheme, host or port"):
+        await (await relay(mesh, "add", a=1, b=2)).result(30)
+    assert await remote_states(gateways) == []
+
+
+async def test_only_an_exact_name_exposes_an_outbound_call(gateways):
+    url = await gateways.serve(protocols=["http"], expose=["*", "outbound.*", "outbound.echo", "streammesh.poll.add"])
+    await gateways.agent(calling_agent("mcp", url, "add", "echo"))
+    offers = await gateways.last.calls.offers(Caller("ada"))
+    assert [offer.name for offer in offers] == ["outbound.echo", "ping", "relay"]
+
+
+@pytest.mark.parametrize("declare", [declare_mcp_tool, declare_a2a_agent])
+@pytest.mark.parametrize(
+    ("url", "headers"), [("ftp://secret@127.0.0.1", None), ("http://127.0.0.1", {"Authorization": "secret\n"})]
+)
+def test_a_bad_declaration_is_rejected_without_quoting_it(declare, url, headers):
+    with pytest.raises(ConfigError) as rejected:
+        declare(Agent("calling"), "search", url, headers=headers)
+    assert "secret" not in str(rejected.value)
