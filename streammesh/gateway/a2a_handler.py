@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from a2a.server.context import ServerCallContext
@@ -22,11 +23,13 @@ from streammesh.gateway import a2a_messages as convert
 from streammesh.gateway import push
 from streammesh.gateway.a2a_card import card_for
 from streammesh.gateway.attachments import Attachments, PushConfig, digest
-from streammesh.gateway.callers import caller_of
+from streammesh.gateway.callers import Caller, caller_of
+from streammesh.gateway.calls import StreamItem
 from streammesh.gateway.catalog import Exposed
 from streammesh.gateway.problems import CallError, InvalidInput, NotAsked, OverQuota, Unavailable, UnknownCall
 from streammesh.gateway.push_guard import PushTargets
 from streammesh.gateway.views import CallView
+from streammesh.wire.gateway_calls import PUSH_CAPABILITY
 from streammesh.wire.printable import logger
 
 if TYPE_CHECKING:
@@ -67,6 +70,7 @@ class A2aHandler(RequestHandler):
         self._calls = gateway.calls
         self._attachments = Attachments(gateway.mesh)
         self._targets = targets
+        self._had_push_agent = True
 
     async def on_message_send(self, params: a2a.SendMessageRequest, context: ServerCallContext) -> a2a.Task:
         request = _request(context)
@@ -258,7 +262,8 @@ class A2aHandler(RequestHandler):
         appending: dict[str, bool] = {}
         ids: dict[str, Any] = {}
         status = None
-        async with aclosing(self._calls.stream(caller_of(request), id, after)) as items:
+        stream = self._calls.stream if sent is None else self._stream_until_question
+        async with aclosing(stream(caller_of(request), id, after)) as items:
             async for item in items:
                 if isinstance(item, Restarted):
                     appending[item.step] = False
@@ -284,8 +289,27 @@ class A2aHandler(RequestHandler):
                             yield a2a.TaskArtifactUpdateEvent(**ids, artifact=convert.result_of(item), last_chunk=True)
                         status = latest
                         yield a2a.TaskStatusUpdateEvent(**ids, status=status)
-                    if sent is not None and item.state == "asking":
-                        return
+
+    async def _stream_until_question(self, caller: Caller, id: str, after: str) -> AsyncGenerator[StreamItem]:
+        """Yield the call's stream, and end it with the first view that has a question."""
+        started = False
+        async with aclosing(self._calls.stream(caller, id, after)) as items:
+            async for item in items:
+                if isinstance(item, CallView) and item.state == "asking":
+                    asking = item
+                    break
+                started, after = True, getattr(item, "cursor", after)
+                yield item
+            else:
+                return
+        # Views and chunks are read separately, so the question can overtake the chunks that were emitted before it.
+        async with aclosing(self._calls.stream(caller, id, after, follow=False)) as missed:
+            async for item in missed:
+                if not started:
+                    started = True
+                    yield replace(asking, state="working", questions=())
+                yield item
+        yield asking
 
     async def _task(self, view: CallView, config: Any) -> a2a.Task:
         return apply_history_length(convert.task_of(view, (await self._attachments.read(view.id)).history()), config)
@@ -305,6 +329,13 @@ class A2aHandler(RequestHandler):
         id, authentication = given.id or digest(given.url), given.authentication
         config = PushConfig(id, given.url, given.token, authentication.scheme, authentication.credentials)
         await push.check_config(self._require_push(), config)
+        has_push_agent = bool(await self._gateway.mesh.peers(PUSH_CAPABILITY))
+        if self._had_push_agent and not has_push_agent:
+            _log.warning(
+                "no running agent delivers push notifications, so they stay queued for up to 24 hours; "
+                "add agent.include(streammesh.gateway.push.push_agent(PATTERNS)) to an agent"
+            )
+        self._had_push_agent = has_push_agent
         return config
 
 

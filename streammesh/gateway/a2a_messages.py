@@ -140,7 +140,7 @@ def check_message(message: a2a.Message) -> None:
 
 
 def payload_of(message: a2a.Message, offer: Exposed) -> dict[str, Any]:
-    """Merge the data parts. Text goes to the only required string parameter that they leave open."""
+    """Merge the data parts. Text fills the only required string parameter that is left, or holds JSON."""
     payload: dict[str, Any] = {}
     for data in _data_of(message):
         if not isinstance(data, dict):
@@ -150,15 +150,16 @@ def payload_of(message: a2a.Message, offer: Exposed) -> dict[str, Any]:
         return payload
     properties = offer.input.get("properties", {})
     missing = [name for name in offer.input.get("required", ()) if name not in payload]
-    strings = [name for name in missing if properties.get(name, {}).get("type", "string") == "string"]
-    if len(missing) == len(strings) == 1:
-        return {**payload, strings[0]: text}
-    if not payload:
+    if len(missing) == 1 and _allows_string(properties.get(missing[0], {})):
+        return {**payload, missing[0]: text}
+    if not payload and isinstance(parsed := _parse(text), dict) and parsed.keys() >= {*missing}:
         # Many agents can only send text.
-        if isinstance(parsed := _parse(text), dict):
-            return parsed
-        if missing:
-            raise InvalidInput(f"{offer.name} takes the parameters {', '.join(properties)}: send them in a data part")
+        return parsed
+    if len(missing) == 1 and "type" not in properties.get(missing[0], {}):
+        return {**payload, missing[0]: text}
+    if not payload and (missing or any(map(_allows_string, properties.values()))):
+        # Running with the defaults would ignore what the caller asked for.
+        raise InvalidInput(f"{offer.name} takes the parameters {', '.join(properties)}: send them in a data part")
     return payload
 
 

@@ -6,6 +6,8 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from dataclasses import dataclass
+from functools import reduce
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -16,7 +18,7 @@ from a2a.client import ClientConfig, ClientFactory
 from a2a.types import a2a_pb2 as a2a
 from google.protobuf.json_format import ParseDict
 
-from streammesh import Agent
+from streammesh import Agent, Run, TaskContext
 from streammesh.gateway.push import push_agent
 from streammesh.testing.leaks import leaked_keys
 from tests.gateway.gateways import ADA, BOB, Gateways, on_both
@@ -167,6 +169,78 @@ async def test_push_notifies_of_a_question_and_the_end_without_showing_credentia
         await eventually(idle)
 
 
+@dataclass
+class Order:
+    quantity: int
+
+
+async def test_text_holds_json_parameters_and_is_never_silently_ignored(gateways: Gateways) -> None:
+    agent = Agent("text")
+
+    @agent.capability("search")
+    async def search(query: str | None = None, limit: int = 10) -> str:
+        return f"found {query}"
+
+    @agent.capability("place")
+    async def place(order: Order) -> str:
+        return f"placed {order.quantity}"
+
+    await gateways.agent(agent)
+    http = gateways.client(await gateways.serve(protocols=["a2a"], expose=["*"]), ADA)
+    for skill, text, result in (
+        ("search", '{"query": "hats"}', "found hats"),
+        ("place", '{"order": {"quantity": 3}}', "placed 3"),
+    ):
+        assert (await send(http, message(skill, text=text)))["artifacts"][0]["parts"] == [{"text": result}]
+    assert (await send(http, message("search", text="hats")))["code"] == -32602
+
+
+async def test_a_streamed_reply_has_the_chunks_before_its_question(gateways: Gateways) -> None:
+    agent = Agent("drafts")
+
+    @agent.capability("write")
+    async def write(ctx: TaskContext) -> None:
+        for number in range(300):
+            ctx.emit(f"{number} ")
+
+    @agent.workflow("draft")
+    async def draft(run: Run) -> str:
+        await run.call("write", emit_to="run")
+        return await run.ask("Send it?", to="caller")
+
+    await gateways.agent(agent)
+    http = gateways.client(await gateways.serve(protocols=["a2a"], expose=["draft"]), ADA)
+    sent = message("draft")
+    # The repeat starts when the question is already open.
+    for _ in range(2):
+        reply = await http.post("/a2a/message:stream", json={"message": sent}, headers=VERSION)
+        events = [json.loads(line[5:]) for line in reply.text.splitlines() if line.startswith("data:")]
+        assert reduce(extend, events, "") == "".join(f"{number} " for number in range(300))
+        assert events[0]["task"]["status"]["state"] != "TASK_STATE_INPUT_REQUIRED"
+        assert events[-1]["statusUpdate"]["status"]["state"] == "TASK_STATE_INPUT_REQUIRED"
+
+
+async def test_push_warns_without_an_agent_and_later_delivers_a_large_result(
+    gateways: Gateways, caplog: pytest.LogCaptureFixture
+) -> None:
+    agent, report = Agent("reports"), "x" * 2**21
+
+    @agent.capability("export")
+    async def export() -> str:
+        return report
+
+    await gateways.agent(agent)
+    async with Receiver() as receiver:
+        http = gateways.client(await gateways.serve(protocols=["a2a"], expose=["export"], push_to=receiver.targets()))
+        task = await send(http, message("export"), taskPushNotificationConfig=HOOK)
+        assert task["artifacts"][0]["parts"] == [{"text": report}]
+        await rpc(http, "CreateTaskPushNotificationConfig", taskId=task["id"], **HOOK)
+        assert caplog.text.count("no running agent delivers push notifications") == 1
+        await gateways.agent(push_agent(receiver.targets()))
+        await eventually(lambda: receiver.received)
+        assert receiver.received[0][1]["task"]["artifacts"] == task["artifacts"]
+
+
 @on_both
 @pytest.mark.full
 async def test_questions_streams_and_push_survive_a_killed_gateway(gateways: Gateways) -> None:
@@ -204,6 +278,6 @@ async def test_questions_streams_and_push_survive_a_killed_gateway(gateways: Gat
 @pytest.mark.full
 @pytest.mark.parametrize("binding", ["JSONRPC", "HTTP+JSON"])
 async def test_the_typescript_client_in_the_docs_answers_a_question(gateways: Gateways, binding: str) -> None:
-    source = (Path(__file__).parents[2] / "docs/gateway/a2a.md").read_text().split("```ts\n")[1].split("```")[0]
+    source = (Path(__file__).parents[2] / "docs/gateway/a2a.md").read_text().split("```text\n")[1].split("```")[0]
     await gateways.agent()
     assert "yes" in await run_script(source, await gateways.serve(protocols=["a2a"]), ADA, binding)
