@@ -6,10 +6,16 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 import pytest
+from a2a.server.agent_execution import AgentExecutor
+from a2a.server.request_handlers import DefaultRequestHandler
+from a2a.server.routes import create_agent_card_routes, create_jsonrpc_routes
+from a2a.server.tasks import InMemoryTaskStore, TaskUpdater
+from a2a.types import a2a_pb2 as a2a
 from mcp.server.mcpserver import MCPServer
+from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 
-from streammesh import Agent, Run
+from streammesh import Agent, Content, Run
 from streammesh.errors import ConfigError, RunCancelled, RunFailed
 from streammesh.gateway import Caller, declare_a2a_agent, declare_mcp_tool
 from streammesh.gateway.outbound import workflows
@@ -303,3 +309,42 @@ def test_a_bad_declaration_is_rejected_without_quoting_it(declare, url, headers)
     with pytest.raises(ConfigError) as rejected:
         declare(Agent("calling"), "search", url, headers=headers)
     assert "secret" not in str(rejected.value)
+
+
+class Greeter(AgentExecutor):
+    """Asks for a name, as an agent on the A2A SDK's own task store does."""
+
+    async def execute(self, context, event_queue):
+        updater = TaskUpdater(event_queue, context.task_id, context.context_id)
+        if context.current_task is None:
+            status = a2a.TaskStatus(state=a2a.TASK_STATE_SUBMITTED)
+            await event_queue.enqueue_event(a2a.Task(id=context.task_id, context_id=context.context_id, status=status))
+            await updater.requires_input(updater.new_agent_message([a2a.Part(text="Your name?")]))
+        else:
+            await updater.add_artifact([a2a.Part(text=f"Hello, {context.get_user_input()}"), a2a.Part(raw=b"\x00")])
+            await updater.complete()
+
+    async def cancel(self, context, event_queue):
+        raise NotImplementedError
+
+
+async def test_another_a2a_server_through_the_declared_function(gateways, mesh):
+    app, agent = Starlette(), Agent("calling")
+    async with serving(app) as url:
+        interface = a2a.AgentInterface(url=url, protocol_binding="JSONRPC", protocol_version="1.0")
+        card = a2a.AgentCard(name="greeter", supported_interfaces=[interface])
+        handler = DefaultRequestHandler(Greeter(), InMemoryTaskStore(), card)
+        app.routes.extend([*create_agent_card_routes(card), *create_jsonrpc_routes(handler, "/")])
+        greeter = declare_a2a_agent(agent, "greeter", url, to="operators")
+
+        @agent.workflow("greet")
+        async def greet(run: Run) -> list[Content]:
+            return await run.child(greeter, text="Hi")
+
+        await gateways.agent(agent)
+        run = await mesh.start(greet)
+        asked = await question(mesh)
+        assert asked.text == "Your name?"
+        await mesh.inbox.answer(asked, "Ada", by="operator")
+        assert await run.result(30) == [Content("Hello, Ada"), Content(file=b"\x00")]
+        await handler.aclose()
