@@ -14,12 +14,12 @@ import time
 import zlib
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from hashlib import sha256
 from itertools import count
 from typing import Any, TypeVar
 
-from streammesh.errors import InvalidPayload, MeshError, ServerFull, StorageUnavailable
+from streammesh.errors import InvalidPayload, MeshError, ServerFull, StorageUnavailable, StoreUnavailable
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, reference_in
 from streammesh.store.call_in_thread import in_own_thread
@@ -45,10 +45,16 @@ class LargeValues:
     Reads raise InvalidPayload if a value is missing or corrupt, and StoreUnavailable if its store cannot be reached.
     """
 
-    def __init__(self, store: Store, keys: Keys) -> None:
+    def __init__(self, store: Store, keys: Keys, *, agent: bool = False) -> None:
         self._store = store
         self._keys = keys
+        self._agent = agent
         self._warned_at = -math.inf
+
+    @cached_property
+    def for_agent(self) -> LargeValues:
+        """The same values for an agent. An embedded agent shares its store with a client, but must not give up."""
+        return LargeValues(self._store, self._keys, agent=True)
 
     # -- write
 
@@ -65,7 +71,8 @@ class LargeValues:
         if known and digest in known:
             return known[digest]
         pieces = await in_own_thread(partial(_packed, body))
-        large = await self._retrying(partial(self._write, pieces, len(body), digest, shard), self._store.patience)
+        patience = None if self._agent else self._store.patience
+        large = await self._retrying(partial(self._write, pieces, len(body), digest, shard), patience)
         if known is not None:
             known[digest] = large
         return large
@@ -108,7 +115,13 @@ class LargeValues:
         """Return the JSON of a value, checked against its size and SHA-256."""
         if large.size > codec.MAX_VALUE_BYTES:
             raise InvalidPayload(f"large value {large.id} has {large.size} bytes, {codec.MAX_VALUE_BYTES} are allowed")
-        patience = AGENT_READ_PATIENCE_S if self._store.patience is None else self._store.patience
+        if large["stored_in"] == "storage" and self._store.external is None:
+            # While the setting is being rolled out, another agent can do the work.
+            raise (StorageUnavailable if self._agent else InvalidPayload)(
+                f"the large value {large.id} is in external storage, but this process has none; set "
+                "STREAMMESH_STORAGE_URL for every agent and client of the mesh"
+            )
+        patience = AGENT_READ_PATIENCE_S if self._agent or self._store.patience is None else self._store.patience
         where, pieces = await self._retrying(partial(self._fetch, large), patience)
         body = await in_own_thread(partial(_unpacked, pieces, large)) if pieces else None
         if body is None:
@@ -129,11 +142,7 @@ class LargeValues:
                 pieces.append(piece.encode(errors="surrogateescape"))
             return f"the Redis key {key}", pieces
         external = self._store.external
-        if external is None:
-            raise InvalidPayload(
-                f"the large value {large.id} is in external storage, but this process has none; set "
-                "STREAMMESH_STORAGE_URL for every agent and client of the mesh"
-            )
+        assert external is not None
         data = await external.get(_object_key(large.id))
         return f"{external.where} ({_object_key(large.id)})", [] if data is None else [data]
 
@@ -156,14 +165,15 @@ class LargeValues:
                         known[large["sha256"]] = large
 
     async def _retrying(self, call: Callable[[], Awaitable[_Result]], patience: float | None) -> _Result:
-        """Repeat ``call`` for ``patience`` seconds while the storage is unavailable. None also waits for memory."""
+        """Repeat ``call`` for ``patience`` seconds while the storage is unavailable. None also waits for Redis."""
+        retried = StoreUnavailable if patience is None else StorageUnavailable
         until, pause = time.monotonic() + (math.inf if patience is None else patience), 0.1
         while True:
             try:
                 return await call()
-            except (StorageUnavailable, ServerFull) as error:
+            except retried as error:
                 now = time.monotonic()
-                if now >= until or self._store.closed or (patience is not None and isinstance(error, ServerFull)):
+                if now >= until or self._store.closed:
                     raise
                 if now - self._warned_at > 10.0:
                     self._warned_at = now

@@ -275,6 +275,61 @@ async def test_an_unreachable_store_is_retried(
     assert len(calls) == 1
 
 
+@pytest.mark.parametrize("kind", ["task", "step"])
+async def test_an_embedded_agent_keeps_a_result_beyond_the_patience_of_its_client(
+    stored_mesh: Mesh, tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    agent, store, away, calls = Agent("press"), tmp_path / "store", tmp_path / "away", []
+
+    @agent.capability("write", retries=0)
+    async def write() -> str:
+        calls.append(store.rename(away))
+        return TEXT
+
+    @agent.workflow("book")
+    async def book(run: Run) -> str:
+        return await run.step(write)
+
+    async with (
+        Mesh.connect(stored_mesh.url, namespace=stored_mesh.namespace, patience=0) as client,
+        working(client, agent),
+    ):
+        handle = await (stored_mesh.enqueue("write") if kind == "task" else stored_mesh.start("book"))
+        await eventually(lambda: "a large value has to wait" in caplog.text)
+        away.rename(store)
+        assert await handle.result(timeout=30) == TEXT
+    assert len(calls) == 1
+
+
+@pytest.mark.full
+async def test_an_agent_without_the_storage_leaves_the_work_to_others(
+    stored_mesh: Mesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def press() -> Agent:
+        agent = Agent("press")
+
+        @agent.capability("measure", retries=0)
+        async def measure(text: str) -> int:
+            return len(text)
+
+        @agent.workflow("book")
+        async def book(run: Run, text: str) -> int:
+            return len(text)
+
+        return agent
+
+    async def deferred() -> bool:
+        return "STREAMMESH_STORAGE_URL" in (await stored_mesh.queue.record(task.id)).error
+
+    task, run = await stored_mesh.enqueue("measure", text=TEXT), await stored_mesh.start("book", text=TEXT)
+    monkeypatch.delenv("STREAMMESH_STORAGE_URL")
+    async with Mesh.connect(stored_mesh.url, namespace=stored_mesh.namespace) as bare, working(bare, press()):
+        await eventually(deferred)
+        await eventually(lambda: any(run.id in line and "STORAGE_URL" in line for line in caplog.messages))
+    async with working(stored_mesh, press()):
+        assert [await task.result(timeout=30), await run.result(timeout=30)] == [len(TEXT)] * 2
+
+
 async def test_a_large_payload_and_result_cross_shards_for_a_limit(url: str, namespace: str) -> None:
     agent = Agent("press")
     agent.limit("presses", concurrency=1)

@@ -425,7 +425,7 @@ class RunActivation:
         if found is not None:
             return found
         if records:
-            await self._mesh.journal.values.fill(records, self._large)
+            await self._mesh.journal.values.for_agent.fill(records, self._large)
         await self._services.pieces.work(replay)
         return None
 
@@ -496,7 +496,7 @@ class RunActivation:
         # As during the commit itself, a drain must wait instead of dropping the outcomes of finished steps.
         self._held.settling = True
         try:
-            values, pairs = self._mesh.journal.values, zip(records, commit.records, strict=True)
+            values, pairs = self._mesh.journal.values.for_agent, zip(records, commit.records, strict=True)
             commit.value, commit.records, commit.effects = await store_large_values(
                 values, self._held.shard, self._large, commit.value, pairs, commit.effects
             )
@@ -515,7 +515,7 @@ class RunActivation:
         if texts:
             records = [*map(read_record, texts)] if MARK in "".join(texts) else []
             if records:
-                await self._mesh.journal.values.fill(records, self._large)
+                await self._mesh.journal.values.for_agent.fill(records, self._large)
             self._last = known_by(texts[-1])
             await self._services.pieces.work(self._execution.telling(records or texts))
 

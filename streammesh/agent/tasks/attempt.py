@@ -141,7 +141,7 @@ class Attempt:
             message = f"the payload has {claim.large.size} bytes, and isolation='rq' allows {codec.MAX_BYTES}"
             return self._failures().dead(f"{message}; use isolation='process'", "invalid_payload")
         try:
-            body = await self._services.mesh.queue.values.read(claim.large)
+            body = await self._services.mesh.queue.values.for_agent.read(claim.large)
         except PayloadError as error:
             return self._failures().dead(str(error), "invalid_payload")
         except StoreUnavailable as error:
@@ -188,7 +188,7 @@ class Attempt:
             if len(result) > codec.MAX_BYTES:
                 # Storing the result does not count toward the timeout.
                 call.stop_timeout()
-                result = await services.mesh.queue.values.stored(result, claim.shard)
+                result = await services.mesh.queue.values.for_agent.stored(result, claim.shard)
             return Complete(result, retention_ms(handler))
         finally:
             call.stop_timeout()

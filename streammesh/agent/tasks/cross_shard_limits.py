@@ -76,7 +76,8 @@ class ForwardedTasks:
     async def _outcome_of(self, work: TaskRecord, keep: int, shard: int) -> Outcome:
         match work.state:
             case TaskState.SUCCEEDED:
-                return Complete((await self._mesh.queue.values.moved(work.fields["result"], shard)).encode(), keep)
+                result = await self._mesh.queue.values.for_agent.moved(work.fields["result"], shard)
+                return Complete(result.encode(), keep)
             case TaskState.FAILED:
                 return Rejection(work.error, keep)
             case TaskState.CANCELLED:
@@ -103,7 +104,7 @@ class ForwardedTasks:
         payload = fields.get("payload", "{}")
         # If the value is missing, the proxy fails with that cause.
         with suppress(PayloadError):
-            payload = await self._mesh.queue.values.moved(payload, 0)
+            payload = await self._mesh.queue.values.for_agent.moved(payload, 0)
         reply = await self._mesh.queue.put(claim.capability, id, payload, lane, tuple(extra))
         if reply != "ok" and payload != fields.get("payload"):
             await self._mesh.queue.values.release(payload.encode())
