@@ -166,6 +166,8 @@ def _isolated_environment(url: str) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("STREAMMESH_REDIS_URL", url)
         patch.setenv("STREAMMESH_NAMESPACE", f"test-{secrets.token_hex(5)}")
+        # Otherwise test runs would be archived in the application's real storage.
+        patch.delenv("STREAMMESH_STORAGE_URL", raising=False)
         yield
 
 

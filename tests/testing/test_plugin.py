@@ -136,6 +136,7 @@ def test_the_application_under_test_reaches_the_mesh_of_the_test(
     # Nobody answers there: a task that went to the real mesh would fail the test.
     monkeypatch.setenv("STREAMMESH_REDIS_URL", f"redis://{CLOSED}")
     monkeypatch.setenv("EXPECTED_URL", f"redis://{CLOSED}")
+    monkeypatch.setenv("STREAMMESH_STORAGE_URL", session.path.as_uri())
     session.makepyfile(
         test_it="""
         import os
@@ -148,6 +149,7 @@ def test_the_application_under_test_reaches_the_mesh_of_the_test(
 
         @pytest.mark.anyio
         async def test_view(mesh):
+            assert mesh.store.external is None
             assert (await mesh.task(await view()).record()).payload == {"who": "ada"}
 
         def test_plain_view(sync_mesh):
