@@ -1,7 +1,7 @@
 """Sends a sync client's `enqueue` from the calling thread, which is much faster than crossing to the loop thread.
 
-Only tasks without options take this path, and only on a single server with the default durability. The task has a
-generated ID, so after any failure the loop thread can safely send it again, with the usual retries and errors.
+Only tasks without options take this path, and only on a single server with the default durability and no tracing. The
+task has a generated ID, so after any failure the loop thread can send it again, with the usual retries and errors.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ import _thread
 import asyncio
 import os
 import selectors
+import socket
 import sys
 import threading
 import time
@@ -155,6 +156,15 @@ def _is_stopped(loop: _Loop) -> bool:
     return loop.finalized or sys.is_finalizing()
 
 
+def _timeout_behind(error: BaseException | None, older: BaseException | None) -> TimeoutError | None:
+    """Return the TimeoutError that caused ``error``, unless it came from the kernel or led to ``older``."""
+    while error is not None and error is not older:
+        if isinstance(error, TimeoutError) and error.errno is None:
+            return error
+        error = error.__cause__ or error.__context__
+    return None
+
+
 def _end(loop: _Loop, mesh: Mesh) -> None:
     """Close an unclosed client at garbage collection or interpreter exit, with a timeout. Skipped in a forked child."""
     loop.finalized = True
@@ -262,19 +272,23 @@ class Portal:
     async def _open(self, loop: _Loop) -> None:
         await self._mesh.open()
         store = self._mesh.store
-        # Only the loop thread follows failovers, chooses shards and waits for replicas.
+        # Only the loop thread follows failovers, chooses shards, waits for replicas and opens spans.
         single = store.genuine and store.servers.primaries is None and self._mesh.keys.shards == 1
-        if single and store.confirmations.own.name == "primary":
+        if single and store.confirmations.own.name == "primary" and self._mesh.spans is None:
             loop.idle_link.append(ThreadLink(store, "direct", timeout=DIRECT_TIMEOUT_S))
 
     def can_run_script(self) -> bool:
         """Return whether `run_script` is likely to avoid the loop thread. `wait` has the checks for all other cases."""
+        if socket.socket.__module__ != "socket":
+            # A socket of gevent or eventlet works only in the thread that created it.
+            return False
         loop = self._current_loop()
         return loop is not None and bool(loop.idle_link) and not _is_stopped(loop) and running_loop() is None
 
     def run_script(self, name: str, keys: list[str], args: list[Any]) -> Any:
         """Run an idempotent script on the calling thread. If that fails, repeat it on the loop, which has retries."""
-        with suppress(MeshError, IndexError):
+        started_at, handling = time.monotonic(), sys.exception()
+        try:
             idle = self.opened().idle_link
             link = idle.pop()
             try:
@@ -286,6 +300,11 @@ class Portal:
                 raise
             idle.append(link)
             return reply
+        except (MeshError, IndexError) as error:
+            alarm = _timeout_behind(error, handling)
+        # redis-py mistakes the TimeoutError of a signal handler for that of the socket, which cannot come this early.
+        if alarm is not None and time.monotonic() - started_at < DIRECT_TIMEOUT_S:
+            raise alarm
         return self.wait(lambda: self._mesh.store.run(name, keys, args, self._mesh.store.writes))
 
     def _end(self, loop: _Loop) -> None:

@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind
 
-from streammesh import Agent, Mesh, Retry, Run, TaskContext
+from streammesh import Agent, Mesh, Retry, Run, TaskContext, sync
 from streammesh.errors import ConfigError, InvalidPayload, TaskDead
 from streammesh.runs.run_store import Journal
 from streammesh.tasks.queue import Tasks
@@ -213,3 +213,11 @@ async def test_failed_send_has_an_error_type(url: str, namespace: str, spans: In
             await mesh.enqueue("tell", value=object())
     (span,) = spans.get_finished_spans()
     assert (span.status.is_ok, span.attributes["error.type"]) == (False, "InvalidPayload")
+
+
+def test_a_sync_enqueue_has_a_span(url: str, namespace: str, spans: InMemorySpanExporter) -> None:
+    spans.clear()
+    with sync.Mesh.connect(url, namespace=namespace, tracing=True) as mesh:
+        task = mesh.enqueue("listen")
+    found = [(span.name, span.attributes["messaging.message.id"]) for span in spans.get_finished_spans()]
+    assert found == [("send listen", task.id)]

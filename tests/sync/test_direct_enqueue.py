@@ -1,6 +1,7 @@
 """A sync `enqueue` without options is sent from the calling thread, and stays exact when that fails."""
 
 import asyncio
+import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -9,6 +10,7 @@ from streammesh import Agent, Mesh, sync
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload
 from streammesh.store.scripts import load_script
 from streammesh.store.thread_link import ThreadLink
+from tests.conftest import ended
 from tests.support.cut_line import Line
 
 agent = Agent("shop")
@@ -102,3 +104,43 @@ async def test_bad_calls_raise_the_usual_errors(client, mesh):
     with pytest.raises(ConfigError, match="not open"):
         await asyncio.to_thread(client.enqueue, "pair", n=1)
     assert await queued(mesh) == 0
+
+
+async def test_the_timeout_of_a_signal_handler_reaches_the_caller(client, monkeypatch):
+    def alarm(*_):
+        raise TimeoutError("alarm")
+
+    await asyncio.to_thread(client.enqueue, "other")
+    monkeypatch.setattr("streammesh.sync.portal.DIRECT_TIMEOUT_S", 60)
+    monkeypatch.setattr(socket.socket, "recv_into", alarm)
+    with pytest.raises(TimeoutError, match="alarm"):
+        await asyncio.to_thread(client.enqueue, "pair", n=1)
+
+
+async def test_a_timeout_that_the_caller_is_handling_does_not_prevent_the_retry(client, mesh, line):
+    def enqueue_after_timeout():
+        try:
+            raise TimeoutError
+        except TimeoutError:
+            client.enqueue("pair", n=1)
+
+    line.lose_reply_to(load_script("task_enqueue_many").digest)
+    await asyncio.to_thread(enqueue_after_timeout)
+    assert (line.cuts, await queued(mesh)) == (1, 1)
+
+
+GEVENT_SOCKETS = """
+import gevent.monkey; gevent.monkey.patch_all(thread=False, queue=False)
+from concurrent.futures import ThreadPoolExecutor
+from streammesh.sync import Mesh
+
+with Mesh.connect(URL, namespace=SPACE) as mesh, ThreadPoolExecutor(1) as pool:
+    mesh.enqueue("x")
+    print(pool.submit(lambda: sum(mesh.enqueue("x").created for _ in range(50))).result())
+"""
+
+
+def test_threads_share_the_client_if_gevent_has_patched_sockets(script):
+    pytest.importorskip("gevent")
+    code, out, err = ended(script(GEVENT_SOCKETS))
+    assert (code, out) == (0, "50\n"), err
