@@ -18,12 +18,15 @@ from streammesh.serialization.value_builders import Shape
 from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
+from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import check_text, truncated
 
 #: Includes the options or schema. An open question is stored in the run's record.
 MAX_QUESTION_BYTES = 16 * 1024
 #: The question's first line names its journal record.
 MAX_NAME_CHARS = 200
+
+_log = logger("streammesh.agent")
 
 
 async def ask(
@@ -62,9 +65,18 @@ async def ask(
             return answer if shape is None else with_defaults(commands, path, shape.build, answer)
         except ValueMismatch as error:
             # Only the workflow can run custom validators. An invalid answer does not fail the run: it asks again.
-            body["problem"] = truncated(str(error), MAX_NAME_CHARS)
+            body["problem"] = truncated(_problem(commands, error, to), MAX_NAME_CHARS)
             path = commands.path(path_name)
             commands.check_past(path, f"invalid answer to {question!r:.80}: {error}")
+
+
+def _problem(commands: Commands, error: ValueMismatch, to: str) -> str:
+    """Say why an answer was rejected. A gateway's caller does not get the text of a validator's unexpected error."""
+    if to != "caller" or error.raised is None or isinstance(error.raised, ValueError | AssertionError):
+        return str(error)
+    if not commands.loop.replays:
+        _log.warning("a validator failed on a caller's answer, so the question is asked again: %s", error)
+    return "the answer could not be validated"
 
 
 def _check_wording(commands: Commands, path: str, name: str, digest: str | None) -> dict[str, Any] | None:

@@ -189,6 +189,37 @@ async def test_only_the_text_of_a_reject_is_shown(mesh: Mesh, serve: Serve, how:
         await mesh.dead.remove(letter)
 
 
+@dataclass
+class Coupon:
+    code: str
+
+    def __post_init__(self) -> None:
+        if self.code == "old":
+            raise ValueError("the coupon has expired")
+        if self.code == "unlucky":
+            raise FileNotFoundError("/srv/secret/coupons.db")
+
+
+async def test_a_caller_sees_a_validators_verdict_but_not_its_crash(
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
+    agent = Agent("coupons")
+
+    @agent.workflow("redeem")
+    async def redeem(run: Run) -> Coupon:
+        return await run.ask("Which coupon?", schema=Coupon, to="caller")
+
+    await serve(agent)
+    id, problems = await submit(mesh, "run", "redeem"), []
+    for code in ("old", "unlucky", "new"):
+        (question,) = (await reached(mesh, id, lambda call: call.questions)).questions.values()
+        problems.append(question.problem)
+        await mesh.inbox.answer(question, {"code": code})
+    assert (await reached(mesh, id)).result == {"code": "new"}
+    assert problems == ["", "ValueError: the coupon has expired", "the answer could not be validated"]
+    assert caplog.text.count("coupons.db") == 1
+
+
 async def test_a_watcher_is_notified_of_each_change_of_a_run(mesh: Mesh, serve: Serve) -> None:
     id = await submit(mesh, "run", "order")
     run = mesh.run(id)
