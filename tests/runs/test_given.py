@@ -269,3 +269,13 @@ def test_what_an_inner_function_has_by_a_default_or_under_a_decorator_is_compare
 
     assert not difference(record("ada"), record("ada"))
     assert difference(record("ada"), record("bob"))
+
+
+def test_digests_of_nested_arguments_are_those_of_earlier_releases() -> None:
+    values = [
+        {"a": "it's"},
+        {"b": ['say "hi"', {"c": "\\ é\n", "d": 1.5}], 1: None},
+        [{1: 2}, {"'": '"'}, 2**60, "x" * 1001, (b"z",)],
+    ]
+    assert [sketched(len, (value,), {})["digest"] for value in values] == ["bac00a", "acf0a3", "a17d9a"]
+    assert sketched(len, tuple(values), {"k": values}) == {"digest": "deed4a"}

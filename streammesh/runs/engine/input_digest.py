@@ -83,7 +83,7 @@ def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mappin
     if not used and type(function) in _METHODS and isinstance(owner := cast(Any, function).__self__, _OWNERS):
         # In `path.read_text`, the owner acts as the first argument. An absolute directory may change with a release.
         owner = owner.name if isinstance(owner, PurePath) and owner.is_absolute() else owner
-        used = _digest(ascii(_sketch(owner, 0)).encode())
+        used = _digest(_sketch(owner, 0).encode())
     members = [value for value in (*args, *kwargs.values()) if isinstance(value, Enum)] if args or kwargs else ()
     if members:
         # Kept out of the argument digest for compatibility with the first release.
@@ -91,8 +91,8 @@ def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mappin
     fields = {"uses": used} if used else {}
     if args or kwargs:
         # JSON would be too slow: this runs for every local step, also in a replay.
-        sketch = [_sketch(arg, 0) for arg in args], _sketch(kwargs, 0) if kwargs else None
-        fields["digest"] = _digest(ascii(sketch).encode())
+        positional = _sketch(args[0], 0) if len(args) == 1 else ", ".join([_sketch(arg, 0) for arg in args])
+        fields["digest"] = _digest(f"([{positional}], {_sketch(kwargs, 0) if kwargs else None})".encode())
     return fields
 
 
@@ -100,7 +100,7 @@ def _plain(value: Any) -> str:
     """Digest an immutable value. Return '' for other objects, which a step may have changed."""
     if isinstance(value, tuple):
         return _digest(ascii(value).encode()) if value and all(map(_plain, value)) else ""
-    return _digest(ascii(_sketch(value, 0)).encode()) if isinstance(value, _FIXED) else ""
+    return _digest(_sketch(value, 0).encode()) if isinstance(value, _FIXED) else ""
 
 
 def brief(value: Any) -> str:
@@ -140,39 +140,52 @@ def _digest(text: bytes) -> str:
     return f"{crc32(text) & 0xFFFFFF:06x}"
 
 
-def _sketch(value: Any, level: int) -> Any:
-    """Summarize a value in bounded time. Objects that may differ between processes are reduced to their type."""
+def _sketch(value: Any, level: int) -> str:
+    """Summarize a value in bounded time. Objects that may differ between processes are reduced to their type.
+
+    The result is the `ascii` of a scalar or of nested lists. A dict is its length and the sorted strings of its pairs.
+    """
     kind = type(value)
-    if (
-        kind in _SIMPLE
-        or (kind is str and len(value) <= SKETCH_CHARS)
-        or (kind is int and -_MAX_EXACT_INT < value < _MAX_EXACT_INT)
-    ):
-        return value
     if kind is not dict and kind is not list:
+        if kind in _SIMPLE or (kind is str and len(value) <= SKETCH_CHARS):
+            return ascii(value)
         if isinstance(value, int):
-            return hash(value)
+            return str(value if kind is int and -_MAX_EXACT_INT < value < _MAX_EXACT_INT else hash(value))
         if isinstance(value, float):
-            return float(value)
+            return ascii(float(value))
         if isinstance(value, str):
-            return [len(value), value[:SKETCH_CHARS], value[-SKETCH_CHARS:]]
+            return ascii([len(value), value[:SKETCH_CHARS], value[-SKETCH_CHARS:]])
         if isinstance(value, bytes | bytearray):
-            return [len(value), crc32(value[:SKETCH_CHARS])]
+            return ascii([len(value), crc32(value[:SKETCH_CHARS])])
         if isinstance(value, date | UUID | Decimal | PurePath):
-            return str(value)
+            return ascii(str(value))
     if level == SKETCH_DEPTH:
-        return None
+        return "None"
+    level += 1
     if isinstance(value, (list, tuple)):
-        return [len(value), *[_sketch(item, level + 1) for item in value[:SKETCH_ITEMS]]]
+        parts = [str(len(value))]
+        for item in value[:SKETCH_ITEMS]:
+            parts.append(_sketch(item, level))
+        return f"[{', '.join(parts)}]"
     if isinstance(value, dict):
         pairs = []
         for key, item in value.items() if len(value) <= SKETCH_ITEMS else ():
             # Most keys and values are short strings, which need no call.
-            key = key if type(key) is str and len(key) <= SKETCH_CHARS else _sketch(key, level + 1)
-            item = item if type(item) is str and len(item) <= SKETCH_CHARS else _sketch(item, level + 1)
-            pairs.append(f"({key!a}, {item!a})")
-        return [len(value), sorted(pairs)]
-    return kind.__name__
+            key = ascii(key) if type(key) is str and len(key) <= SKETCH_CHARS else _sketch(key, level)
+            item = ascii(item) if type(item) is str and len(item) <= SKETCH_CHARS else _sketch(item, level)
+            pairs.append(f"({key}, {item})")
+        pairs.sort()
+        return f"[{len(value)}, [{', '.join(map(_quoted, pairs))}]]"
+    return ascii(kind.__name__)
+
+
+def _quoted(text: str) -> str:
+    """Return ``ascii(text)`` for printable ASCII. This is faster, and each level of nesting quotes a text again."""
+    text = text.replace("\\", "\\\\")
+    if "'" in text and '"' not in text:
+        return f'"{text}"'
+    text = text.replace("'", "\\'")
+    return f"'{text}'"
 
 
 def _uses(function: Callable[..., Any]) -> str:
