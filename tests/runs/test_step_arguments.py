@@ -17,7 +17,7 @@ from pydantic import BaseModel
 
 from streammesh import Agent, Mesh, Reject, Run
 from streammesh.errors import ConfigError, RunFailed, StepFailed
-from streammesh.runs.step_arguments.argument_copies import LARGE_ITEMS, Tables, copied
+from streammesh.runs.step_arguments.argument_copies import LARGE_ITEMS, STABLE_AFTER, Tables, copied
 from tests.support.serving import Serve
 
 pytestmark = pytest.mark.sharded
@@ -124,6 +124,51 @@ def test_a_copy_of_plain_data_keeps_aliases_cycles_and_key_order() -> None:
     assert clone[1] is clone is not history
     assert clone[0]["z"][0] is clone[0]["a"] is not part
     assert repr(clone) == repr(history)
+
+
+def grown(tables: Tables) -> list[Any]:
+    """Return a history that a step was given before its last message."""
+    history: list[Any] = [{"content": [{"n": n}]} for n in range(LARGE_ITEMS // 2)]
+    given(tables, history)
+    history.append({"content": []})
+    return history
+
+
+def test_a_growing_list_is_copied_with_its_aliases_cycles_and_objects() -> None:
+    class Key:
+        pass
+
+    tables, key = Tables(), Key()
+    history = grown(tables)
+    history[1]["same"] = history[2]["content"]
+    history[3]["all"] = history
+    history[4]["content"] += [{key: [1], "last": 2}, Order("pen", [1])]
+    clone, row, other_key = given(tables, history, history[5], key)
+    assert clone[1]["same"] is clone[2]["content"] is not history[2]["content"]
+    assert clone[3]["all"] is clone
+    assert clone[5] is row is not history[5]
+    assert [*clone[4]["content"][1]] == [other_key, "last"] != [key, "last"]
+    assert clone[4]["content"][1][other_key] is not history[4]["content"][1][key]
+    assert clone[4]["content"][2] is not history[4]["content"][2]
+    assert clone[6:] == history[6:]
+    assert clone[6]["content"][0] is not history[6]["content"][0]
+
+
+def test_a_growing_list_passes_shared_items_by_reference() -> None:
+    tables, audit = Tables(), ["started"]
+    history = grown(tables)
+    history[0]["content"].append(audit)
+    assert copied(len, (history,), {}, frozenset({id(audit)}), tables)[1][0][0]["content"][1] is audit
+
+
+def test_a_list_that_stops_growing_becomes_a_table() -> None:
+    tables = Tables()
+    history = grown(tables)
+    clones = [given(tables, history)[0] for _ in range(STABLE_AFTER + 2)]
+    assert clones[0] is not clones[1]
+    assert clones[-2] is clones[-1]
+    clone, row = given(tables, history, history[3])
+    assert clone[3] is row
 
 
 def test_each_step_has_a_copy_of_its_own_of_what_is_small() -> None:
@@ -500,3 +545,33 @@ async def test_a_result_of_a_step_that_would_be_of_another_class_is_refused(mesh
         "a Premium would arrive as Account",
         "a Declined would arrive as Paid",
     ]
+
+
+_AUDIT: list[int] = []
+
+
+async def _append_to_lines(order: dict[str, Any]) -> int:
+    order["lines"].append(1)
+    return len(order["lines"])
+
+
+async def test_a_literal_argument_protects_the_objects_inside_it(mesh: Mesh, serve: Serve) -> None:
+    agent = Agent("shop")
+    _AUDIT.clear()
+
+    @agent.workflow("order")
+    async def order(run: Run) -> Any:
+        lines, state = list[int](), {"order": {"lines": list[int]()}}
+        counts = [
+            await run.step(_append_to_lines, {"lines": []}),
+            await run.step(_append_to_lines, {"lines": lines}),
+            await run.step(_append_to_lines, order={"lines": lines}),
+            await run.step(_append_to_lines, *state.values()),
+            await run.step(_append_to_lines, **state),
+            await run.step(_append_to_lines, {"lines": _AUDIT}),
+        ]
+        return [counts, lines, state]
+
+    await serve(agent)
+    assert await (await mesh.start("order")).result(timeout=30) == [[1] * 6, [], {"order": {"lines": []}}]
+    assert _AUDIT == [1]

@@ -165,7 +165,7 @@ class Commands:
         # A replay does not run the step, so the workflow must not see changes to the arguments now either.
         owners = partial(OwnerSearch, self.lifecycle.root, self.loop, function)
         seed = f"{cursor.start.seed} {cursor.start.generation} {path}"
-        call = detached(function, args, kwargs, owners, seed, tables=self._tables)
+        call = detached(function, args, kwargs, owners, seed, tables=self._tables, single_use=True)
         start = StepStart(path, name, *call, cursor.consumed, retries, once, fields, shape, self.loop.now)
         self.outbox.starts.append(start)
 

@@ -57,6 +57,13 @@ _STDLIB = sys.stdlib_module_names - {"argparse", "configparser", "email"} | {"an
 LARGE_ITEMS, MAX_TABLES = 1_000, 8
 #: After a run has copied this many scalars from large collections, its steps share those copies too.
 MAX_COPIED_SCALARS = 1_000_000
+#: A run tracks the lengths of up to MAX_TRACKED_LISTS lists that have at least MIN_TRACKED_ITEMS items.
+MIN_TRACKED_ITEMS, MAX_TRACKED_LISTS = 8, 256
+#: A growing list can become a table after this many copies with the same length.
+STABLE_AFTER = 4
+#: The reference count of ``items[n]`` if only ``items`` holds it. It is measured, because it may vary by version.
+_PROBE: list[Any] = [[]]
+_ONE_HOLDER = sys.getrefcount(_PROBE[0])
 _COLLECTIONS = frozenset((dict, list, tuple, set, deque))
 _CACHED = type(lru_cache(len))
 _FUNCTIONS = (FunctionType, MethodType, BuiltinMethodType, MethodWrapperType, partial, _CACHED)
@@ -94,6 +101,16 @@ class Tables:
         #: By a collection's ID: the objects that were copied with it, in the format of `_Copies._known`.
         self._found: dict[int, dict[int, tuple[Any, Any]]] = {}
         self._copied = 0
+        #: By a list's ID: its last length, and for how many more copies it counts as growing.
+        self._lengths: dict[int, tuple[int, int]] = {}
+
+    def is_growing(self, key: int, length: int) -> bool:
+        """Return whether the list with the ID ``key`` has recently changed its length, which makes caching useless."""
+        last, left = self._lengths.get(key, (length, 0))
+        left = max(0, left - 1) if last == length else STABLE_AFTER
+        if key in self._lengths or len(self._lengths) < MAX_TRACKED_LISTS:
+            self._lengths[key] = length, left
+        return left > 0
 
     def flat_copy(self, value: Any) -> Any:
         """Copy a large list, set or dict of scalars. Return None if it holds anything else."""
@@ -180,6 +197,8 @@ def detached(
     seed: str = "",
     kept: frozenset[int] = frozenset(),
     tables: Tables | None = None,
+    *,
+    single_use: bool = False,
 ) -> tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], frozenset[int]]:
     """Return copies of ``function`` and its arguments, and the IDs of the objects that are passed by reference.
 
@@ -188,23 +207,41 @@ def detached(
 
     Objects that outlive the run, and those whose IDs are in ``kept``, are passed by reference. A copy of the run's
     random generator is reseeded with ``seed``, or every step would get the same numbers. ``tables`` caches the copies
-    of large collections between calls.
+    of large collections between calls. ``single_use`` means that the caller will not read ``args`` or ``kwargs`` again.
 
     Raises ConfigError if the step uses an event, queue, future or iterator of the run.
     """
     all_scalars = _SCALARS.issuperset(map(type, args)) and _SCALARS.issuperset(map(type, kwargs.values()))
+    needs_no_copy = all_scalars or (single_use and _holds_only_unshared_data(args, kwargs))
     self_contained = type(function) is FunctionType and not (
         function.__closure__ or function.__defaults__ or function.__kwdefaults__
     )
-    if all_scalars and self_contained:
+    if needs_no_copy and self_contained:
         return function, args, dict(kwargs), frozenset()
     copies = _Copies(owners, seed, kept, tables or Tables())
     clone = function if self_contained else copies.detached(function)
-    given = args if all_scalars else tuple(map(copies.given, args))
-    named = dict(kwargs) if all_scalars else {name: copies.given(argument) for name, argument in kwargs.items()}
+    given = args if needs_no_copy else tuple(map(copies.given, args))
+    named = dict(kwargs) if needs_no_copy else {name: copies.given(argument) for name, argument in kwargs.items()}
     if held := _still_held(copies.buffers, [clone, given, named]):
         return detached(function, args, kwargs, owners, seed, kept | held, tables)
     return clone, given, named, frozenset(copies.kept)
+
+
+def _holds_only_unshared_data(*roots: Any) -> bool:
+    """Return whether ``roots`` hold only scalars, and lists and dicts that nothing else refers to, as literals do."""
+    unvisited = [*roots]
+    while unvisited:
+        parent = unvisited.pop()
+        if type(parent) is dict and not _SCALARS.issuperset(map(type, parent)):
+            return False
+        if _SCALARS.issuperset(map(type, parent.values() if type(parent) is dict else parent)):
+            continue
+        for place in parent if type(parent) is dict else range(len(parent)):
+            if (kind := type(parent[place])) not in _SCALARS:
+                if (kind is not list and kind is not dict) or sys.getrefcount(parent[place]) != _ONE_HOLDER:
+                    return False
+                unvisited.append(parent[place])
+    return True
 
 
 def _still_held(buffers: set[int], clone: object) -> set[int]:
@@ -244,6 +281,8 @@ class _Copies:
         self._aliased: set[int] = set()
         #: The events, queues and iterators inside the current value.
         self._nested_stateful: list[Any] = []
+        #: Whether `_known` has all the copies, as a table needs.
+        self._all_known = True
 
     @cached_property
     def _owners(self) -> Ownership:
@@ -366,7 +405,8 @@ class _Copies:
             while len(known) > before:
                 known.popitem()
             return value
-        if len(known) - before >= LARGE_ITEMS and len(self.kept) == kept and not self._nested_stateful:
+        is_table = self._all_known and len(known) - before >= LARGE_ITEMS
+        if is_table and len(self.kept) == kept and not self._nested_stateful:
             copies = dict(islice(known.items(), before, None))
             # A copy that shares objects with this call's other arguments cannot be reused.
             if self._aliased <= copies.keys():
@@ -416,12 +456,49 @@ class _Copies:
                     parent[place] = known[key][1]
                 elif key in kept or outlives(key):
                     kept.add(key)
-                else:
-                    if len(item) < LARGE_ITEMS or (clone := self._tables.flat_copy(item)) is None:
-                        unfinished.append(clone := item.copy())
+                elif len(item) >= LARGE_ITEMS and (clone := self._tables.flat_copy(item)) is not None:
                     known[key] = item, clone
                     parent[place] = clone
+                else:
+                    parent[place] = clone = item.copy()
+                    known[key] = item, clone
+                    if kind is list and len(item) >= MIN_TRACKED_ITEMS and self._tables.is_growing(key, len(item)):
+                        self._copy_items(clone, pure)
+                    else:
+                        unfinished.append(clone)
         return root[0]
+
+    def _copy_items(self, clone: list[Any], pure: bool) -> None:
+        """Replace the items in the shallow copy of a growing list, such as a chat history, with copies.
+
+        A list or dict that only its parent refers to has no alias and no other owner. It needs no lookup by ID, which
+        costs more than the copy.
+        """
+        self._all_known = False
+        # The parent's shallow copy is a second holder.
+        scalars, references, unshared = _SCALARS, sys.getrefcount, _ONE_HOLDER + 1
+        unfinished: list[Any] = [clone]
+        while unfinished:
+            parent, scalar_keys = unfinished.pop(), True
+            # Do not put the item in a variable before its references are counted.
+            for place in parent if type(parent) is dict else range(len(parent)):
+                if type(place) is not str and type(place) not in scalars:
+                    scalar_keys = False
+                if (kind := type(parent[place])) is str or kind in scalars:
+                    continue
+                if (
+                    (kind is dict or kind is list)
+                    and references(parent[place]) == unshared
+                    and len(item := parent[place]) < LARGE_ITEMS
+                ):
+                    parent[place] = item = item.copy()
+                    unfinished.append(item)
+                else:
+                    parent[place] = self._copy(parent[place], pure)
+            if not scalar_keys:
+                pairs = [(self._copy(key, pure), item) for key, item in parent.items()]
+                parent.clear()
+                parent.update(pairs)
 
     def _copy_parts(self, value: Any, pure: bool) -> Any:
         """Copy a collection, object or function that has no copy yet."""
