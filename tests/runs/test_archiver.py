@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import subprocess
 import sys
@@ -336,7 +337,7 @@ async def test_each_run_is_archived_once_while_agents_are_killed(
     folder = Path(directory_url.removeprefix("file://"), namespace, "runs")
 
     def written() -> int:
-        return len(list(folder.iterdir())) if folder.exists() else 0
+        return len(os.listdir(folder)) if folder.exists() else 0
 
     async with Mesh.connect(url, namespace=namespace, shards=3) as mesh, fleet(url, namespace) as replace_oldest:
         await asyncio.gather(*(mesh.start("double", id=f"run-{n}", n=n, retention=0) for n in range(count)))
