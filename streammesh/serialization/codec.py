@@ -474,7 +474,7 @@ def decode(text: str | bytes, *, limit: int = MAX_BYTES, depth: int = MAX_DEPTH,
     return value
 
 
-def decode_own(text: bytes) -> Any:
+def decode_own(text: str | bytes) -> Any:
     """Decode trusted output of `encode` without any checks."""
     return orjson.loads(text)
 

@@ -315,7 +315,9 @@ class Commands:
             failure = self.lifecycle.failure
             outcome = f"failed before reaching it: {error_text(failure)}" if failure else "did not reach it"
             self.mismatch(f"the journal has {named(record)} at path {record['path']!r}, but the code {outcome}")
-        if self.cursor.passed:
+        cursor, lifecycle = self.cursor, self.lifecycle
+        # Before the resting place, only a workflow that has ended or is compensating can differ.
+        if cursor.passed and (cursor.consumed == cursor.rested.after or lifecycle.sagas or lifecycle.done):
             self._check_resting_place()
 
     def _check_resting_place(self, new_command: str = "") -> None:
