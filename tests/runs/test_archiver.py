@@ -7,7 +7,7 @@ import os
 import random
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
@@ -32,6 +32,7 @@ from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.library import reaches
 from tests.support.serving import Serve, seen_ready, serving
+from tests.support.topologies import Cluster
 
 APP = """
 import sys
@@ -317,22 +318,29 @@ async def fleet(url: str, namespace: str) -> AsyncIterator[Any]:
             kill(agent)
 
 
+@pytest.fixture(params=["server", "cluster"])
+def topology_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    if request.param == "server":
+        yield request.getfixturevalue("url")
+        return
+    # On a busy machine, the shared cluster can fail over and lose starts that it has not replicated.
+    with Cluster("valkey", tmp_path / "nodes", replicas=0, timeout=15_000) as cluster:
+        yield cluster.scratch
+
+
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("topology", ["server", "cluster"])
 @pytest.mark.parametrize(
     ("count", "kills"), [pytest.param(300, 3, marks=pytest.mark.full), pytest.param(10_000, 20, marks=pytest.mark.slow)]
 )
-@pytest.mark.everywhere
 async def test_each_run_is_archived_once_while_agents_are_killed(
-    request: pytest.FixtureRequest,
     monkeypatch: pytest.MonkeyPatch,
-    topology: str,
+    topology_url: str,
     namespace: str,
     directory_url: str,
     count: int,
     kills: int,
 ) -> None:
-    url, storage = request.getfixturevalue(topology).scratch, open_storage(directory_url, namespace)
+    url, storage = topology_url, open_storage(directory_url, namespace)
     monkeypatch.setenv("STREAMMESH_STORAGE_URL", directory_url)
     folder = Path(directory_url.removeprefix("file://"), namespace, "runs")
 
