@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from streammesh.store.large_values import LargeValues
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
@@ -162,7 +163,7 @@ class DeadLetters:
         """Return a dead letter's payload as JSON, or an empty string if the dead letter no longer exists."""
         key = self._keys.dead(letter.capability, letter.shard)
         entries = entries_of(await self._store.look("XRANGE", key, letter.entry, letter.entry))
-        return entries[0][1].get("payload", "") if entries else ""
+        return await LargeValues(self._store, self._keys).inline(entries[0][1].get("payload", "")) if entries else ""
 
     async def letter(self, id: str) -> DeadLetter | None:
         """Return the dead letter of the task ``id``, or None. Messages and tasks without a record are not found."""

@@ -135,7 +135,9 @@ async def test_a_dead_letter_keeps_its_payload(mesh: Mesh, serve: Serve) -> None
     await expire(mesh, "task:*")
     assert await remaining(mesh)
     broken = False
-    await mesh.dead.replay(await anext(mesh.dead.letters()))
+    letter = await anext(mesh.dead.letters())
+    assert json.loads(await mesh.dead.payload(letter)) == {"text": TEXT}
+    await mesh.dead.replay(letter)
     assert await task.result(timeout=30) == len(TEXT)
     assert await remaining(mesh)
     await expire(mesh, "task:*")
