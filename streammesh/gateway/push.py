@@ -46,7 +46,7 @@ async def register(mesh: Mesh, id: str, config: PushConfig) -> None:
     stored = codec.encode(asdict(config), what="push configuration")
     reply = await Attachments(mesh).change(id, "configure", config.id, stored, MAX_CONFIGS)
     if reply == "missing":
-        raise UnknownCall("no such call")
+        raise UnknownCall
     if reply == "full":
         raise InvalidInput(f"a task can have at most {MAX_CONFIGS} push configurations: delete one first")
     records = CallRecords(mesh)
