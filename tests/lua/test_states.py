@@ -7,6 +7,7 @@ The arrows of runs, votes, auctions and schedules are held by `Watched` in conft
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -94,14 +95,15 @@ def poisonous(shard: Shard) -> None:
 
 
 def late_orphan(shard: Shard) -> None:
-    raw(shard, deadline=str(shard.now() + 100))
+    # The claim must come before the deadline, even on a busy machine.
+    raw(shard, deadline=str(shard.now() + 1000))
     shard.take("ann.1")
     shard.crash("ann.1")
 
 
 def take_over_late(shard: Shard) -> None:
     while shard.now() < int(shard.record("a")["deadline"]):
-        pass
+        time.sleep(0.02)
     take_over(shard)
 
 
@@ -217,7 +219,7 @@ WALKS: dict[Arrow, tuple[Step, Step]] = {
     ("running", "running", "task_claim"): (orphan, take_over),
     ("running", "dead", "task_claim"): (poisonous, take_over),
     ("running", "expired", "task_claim"): (late_orphan, take_over_late),
-    ("running", "expired", "due_fire"): (late_orphan, lambda shard: shard.fire(ahead=200)),
+    ("running", "expired", "due_fire"): (late_orphan, lambda shard: shard.fire(ahead=2000)),
     ("running", "cancelled", "task_claim"): (cancelled_orphan, take_over),
     ("running", "queued", "task_renew"): (claimed_and_unknown, lambda shard: shard.renew()),
     ("running", "queued", "inbox_drain"): (inbox_running, lambda shard: shard.drain("ann.1", "x")),
