@@ -124,7 +124,7 @@ def returns_nan() -> float:
 
 @deed(dead(r"\d+ bytes"))
 def returns_too_much() -> str:
-    return "x" * (MIB + 1)
+    return "x" * (64 * MIB + 1)
 
 
 @deed(MIB - 100)

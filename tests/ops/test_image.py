@@ -24,6 +24,7 @@ for name in sys.argv[2:]:
 MODULES = {
     "agent": ["streammesh.cli.commands.agent", "streammesh.agent.process"],
     "web": ["streammesh.cli.commands.web", "streammesh.web.application", "streammesh.web.server"],
+    "serve": ["streammesh.cli.commands.serve", *(f"streammesh.gateway.{name}" for name in ("http", "mcp", "a2a"))],
 }
 
 
@@ -43,6 +44,9 @@ def missing_packages() -> list[str]:
     (installed,) = re.findall(r"pip install '\.\[([\w,]+)\]'", (ROOT / "ops" / "Dockerfile").read_text())
     names = {extra: {re.split(r"[^\w.-]", one)[0].lower() for one in needs} for extra, needs in extras.items()}
     missing = set().union(*names.values()).difference({"streammesh"}, *(names[one] for one in installed.split(",")))
+    if "mcp" in installed.split(","):
+        # The MCP SDK depends on Pydantic.
+        missing -= {"pydantic", "pydantic_core"}
     return [module for module, owners in packages_distributions().items() if owners[0].lower() in missing]
 
 
