@@ -60,7 +60,9 @@ def adapter(gateway: Gateway) -> Adapter:
         ]
         # Leave out the SDK's mount at /{tenant}, which matches every path.
         routes += [
-            Route(one.path, _quiet(one.endpoint), methods=one.methods) for one in bindings if isinstance(one, Route)
+            Route(route.path, _quiet(route.endpoint), methods=route.methods)
+            for route in bindings
+            if isinstance(route, Route)
         ]
     return Adapter(
         routes,

@@ -171,7 +171,9 @@ class A2aHandler(RequestHandler):
     ) -> a2a.ListTaskPushNotificationConfigsResponse:
         with _protocol_errors(params):
             configs = (await self._configs(params.task_id, context)).values()
-            return a2a.ListTaskPushNotificationConfigsResponse(configs=[_shown(params.task_id, one) for one in configs])
+            return a2a.ListTaskPushNotificationConfigsResponse(
+                configs=[_shown(params.task_id, config) for config in configs]
+            )
 
     async def on_delete_task_push_notification_config(
         self, params: a2a.DeleteTaskPushNotificationConfigRequest, context: ServerCallContext

@@ -65,12 +65,18 @@ def question_message(view: CallView, questions: Iterable[CallerQuestion]) -> a2a
     """Build a message with the questions as text for people, and as data for programs."""
     asked = list(questions)
     described = [
-        {"key": one.key, "text": one.text, "options": list(one.options), "schema": one.schema, "problem": one.problem}
-        for one in asked
+        {
+            "key": question.key,
+            "text": question.text,
+            "options": list(question.options),
+            "schema": question.schema,
+            "problem": question.problem,
+        }
+        for question in asked
     ]
-    data = {"questions": [{name: value for name, value in one.items() if value} for one in described]}
-    parts = [*(a2a.Part(text=one.text) for one in asked), *parts_of(data)]
-    return _agent_message(view, "question-" + "+".join(one.key for one in asked), parts)
+    data = {"questions": [{name: value for name, value in fields.items() if value} for fields in described]}
+    parts = [*(a2a.Part(text=question.text) for question in asked), *parts_of(data)]
+    return _agent_message(view, "question-" + "+".join(question.key for question in asked), parts)
 
 
 def _agent_message(view: CallView, name: str, parts: list[a2a.Part]) -> a2a.Message:

@@ -66,7 +66,7 @@ class RemoteAgent(RemoteServer):
             message.task_id, message.context_id = request["task"], request["context"]
             message.parts.extend(parts_of(answer["value"]))
             message.metadata.update({"question": key})
-        (reply,) = [one async for one in client.send_message(a2a.SendMessageRequest(message=message))]
+        (reply,) = [event async for event in client.send_message(a2a.SendMessageRequest(message=message))]
         if reply.HasField("task"):
             return _of_task(reply.task)
         if request["action"] == "answer":
@@ -92,8 +92,8 @@ def _of_task(task: a2a.Task) -> Json:
     # A streammesh gateway describes its questions in a data part.
     with suppress(LookupError, TypeError, AttributeError):
         questions = [
-            {"key": str(one["key"]), "text": str(one["text"]), "options": list(map(str, one.get("options", ())))}
-            for one in MessageToDict(message.parts[-1])["data"]["questions"]
+            {"key": str(asked["key"]), "text": str(asked["text"]), "options": list(map(str, asked.get("options", ())))}
+            for asked in MessageToDict(message.parts[-1])["data"]["questions"]
         ]
     key = message.message_id or task.status.timestamp.ToJsonString()
     return {**reply, "state": "asking", "questions": questions or [{"key": key, "text": text}]}

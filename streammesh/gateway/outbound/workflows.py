@@ -78,7 +78,7 @@ async def _send(run: Run, step: Callable[..., Awaitable[Json]], request: Json, a
 
 
 def _next_question(reply: Json, answered: list[str]) -> Json:
-    return next((one for one in reply.get("questions", ()) if one["key"] not in answered), {})
+    return next((asked for asked in reply.get("questions", ()) if asked["key"] not in answered), {})
 
 
 class OutboundCall:
@@ -109,7 +109,7 @@ class OutboundCall:
                     continue
             else:
                 # Without a task, MCP expects the call again, with all answers.
-                answers = {one["key"]: await self._ask(one, problem) for one in reply["questions"]}
+                answers = {asked["key"]: await self._ask(asked, problem) for asked in reply["questions"]}
                 await self._run.sleep(0 if answers else 10 * FIRST_DELAY_S)
             reply, problem = await self._request("answer", answers=answers), ""
             if reply["state"] == "rejected" and task:
@@ -186,8 +186,8 @@ class OutboundCall:
 
 
 def _options(schema: Json) -> list[str]:
-    listed = schema.get("enum") or [one.get("const") for one in schema.get("oneOf", ())]
-    return list(dict.fromkeys(listed)) if all(isinstance(one, str) and one for one in listed) else []
+    listed = schema.get("enum") or [option.get("const") for option in schema.get("oneOf", ())]
+    return list(dict.fromkeys(listed)) if all(isinstance(option, str) and option for option in listed) else []
 
 
 def _type(schema: Json) -> Any:
