@@ -138,6 +138,11 @@ class _Loop:
                 raise
             started.set_exception(error)
 
+    def close_link(self) -> None:
+        """Call this before closing the client. An embedded server keeps running while it has a connection."""
+        with suppress(IndexError):
+            self.idle_link.pop().close()
+
     def stop(self) -> None:
         """Cancel all calls on the loop and join its thread."""
         self.portal.start_task_soon(self.portal.stop, True)
@@ -172,6 +177,7 @@ def _end(loop: _Loop, mesh: Mesh) -> None:
     if loop.process != os.getpid() or sys.is_finalizing() or not loop.thread.is_alive():
         return
     with suppress(Exception):
+        loop.close_link()
         closing = loop.portal.start_task_soon(mesh.close)
         if threading.current_thread() is not loop.thread:
             closing.result(EXIT_TIMEOUT_S)
@@ -317,12 +323,11 @@ class Portal:
         if loop.process == os.getpid() and not _is_stopped(loop):
             # The parent's loop, or one that is frozen by interpreter shutdown, would never answer.
             loop.opening.cancel()
+            loop.close_link()
             try:
                 loop.portal.start_task_soon(self._mesh.close).result()
             finally:
                 loop.stop()
-                with suppress(IndexError):
-                    loop.idle_link.pop().close()
 
     def wait(self, function: Callable[..., Awaitable[_Result]], *args: Any) -> _Result:
         """Run ``function`` on the loop and return its result.

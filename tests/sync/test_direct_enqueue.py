@@ -8,6 +8,7 @@ import pytest
 
 from streammesh import Agent, Mesh, sync
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload
+from streammesh.store.embedded import Embedded
 from streammesh.store.scripts import load_script
 from streammesh.store.thread_link import ThreadLink
 from tests.conftest import ended
@@ -144,3 +145,9 @@ def test_threads_share_the_client_if_gevent_has_patched_sockets(script):
     pytest.importorskip("gevent")
     code, out, err = ended(script(GEVENT_SOCKETS))
     assert (code, out) == (0, "50\n"), err
+
+
+def test_closing_the_client_stops_its_embedded_server(tmp_path):
+    with sync.Mesh.connect(f"embedded://{tmp_path / 'data'}") as client:
+        client.enqueue("pair", n=1)
+    assert Embedded(tmp_path / "data").pid() is None
