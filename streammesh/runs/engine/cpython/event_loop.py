@@ -426,8 +426,8 @@ class RunLoop(asyncio.AbstractEventLoop):
     def get_task_factory(self) -> None:
         """Return None, because `create_task` does not use a factory."""
 
-    #: Returns False. Every future and handle calls it, and a Python function would be slower.
-    get_debug = staticmethod(bool)  # type: ignore[assignment]
+    def get_debug(self) -> bool:
+        return False
 
     def set_debug(self, enabled: bool) -> None:
         return None
