@@ -161,9 +161,13 @@ class DeadLetters:
 
     async def payload(self, letter: DeadLetter) -> str:
         """Return a dead letter's payload as JSON, or an empty string if the dead letter no longer exists."""
+        return await LargeValues(self._store, self._keys).inline(await self._stored_payload(letter))
+
+    async def _stored_payload(self, letter: DeadLetter) -> str:
+        """Do the same as `payload`, but leave a large value as its reference."""
         key = self._keys.dead(letter.capability, letter.shard)
         entries = entries_of(await self._store.look("XRANGE", key, letter.entry, letter.entry))
-        return await LargeValues(self._store, self._keys).inline(entries[0][1].get("payload", "")) if entries else ""
+        return entries[0][1].get("payload", "") if entries else ""
 
     async def letter(self, id: str) -> DeadLetter | None:
         """Return the dead letter of the task ``id``, or None. Messages and tasks without a record are not found."""

@@ -50,7 +50,9 @@ async def show(console: Console, request: Request) -> Response:
     group = next((group for group in (await _groups(console))[0] if group.id == id), None)
     letters = group.letters[::-1][:LIMIT] if group else ()
     capability = group.capability if group else ""
-    payload = await console.read(("payload", id), partial(console.mesh.dead.payload, group.last)) if group else ""
+    payload = (
+        await console.read(("payload", id), partial(console.mesh.dead._stored_payload, group.last)) if group else ""
+    )
     if wanted := request.query_params.get("download"):
         return await download(console.mesh, wanted, [sized_field(payload)])
     filters = ["-c", capability, "--error", group.pattern] if group else []
