@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -59,10 +60,14 @@ async def keys_of(mesh: Mesh, shard: int, pattern: str) -> list[str]:
 
 
 async def expire(mesh: Mesh, *patterns: str) -> None:
-    """End the retention of the matching keys, which must have one."""
+    """End the retention of the matching keys, which must get one. With a storage, a run is archived first."""
+
+    async def expires(key: str) -> bool:
+        return bool(await mesh.store.command("PTTL", key) != -1)
+
     for shard in range(mesh.keys.shards):
         for key in [key for pattern in patterns for key in await keys_of(mesh, shard, pattern)]:
-            assert await mesh.store.command("PTTL", key) > 0, key
+            await eventually(partial(expires, key), timeout=120)
             await mesh.store.command("DEL", key)
 
 
@@ -115,7 +120,7 @@ async def test_every_edge_a_kill_and_a_fork(
             for fork in forks:
                 assert await fork.result(timeout=120) == text + "ntcs!"
                 assert (await fork.history())[0]["input"]["text"] == text + "n"
-        await expire(mesh, "run:*", "journal:*", "large:[^~]*")
+            await expire(mesh, "run:*", "journal:*", "large:[^~]*")
         assert await remaining(mesh) == []
 
 
