@@ -32,7 +32,7 @@ class Caller:
 
 
 #: The caller of a public route who sent no token. It sees only public names and owns no calls.
-NOBODY = Caller("nobody", ())
+UNAUTHENTICATED = Caller("nobody", ())
 IdentifyCaller = Callable[[Request], Caller | str | Awaitable[Caller | str | None] | None]
 
 

@@ -15,7 +15,7 @@ from streammesh import errors
 from streammesh.client.mesh import Mesh
 from streammesh.gateway import problems
 from streammesh.gateway.call_record import CallRecord
-from streammesh.gateway.callers import NOBODY, Caller
+from streammesh.gateway.callers import UNAUTHENTICATED, Caller
 from streammesh.gateway.catalog import Catalog, Exposed, validate
 from streammesh.gateway.offers import Offer
 from streammesh.gateway.records import CallRecords
@@ -83,7 +83,7 @@ class Calls:
         """Return what the caller may start, sorted by name."""
         with _public_errors():
             exposed = await self._catalog.exposed()
-        if caller is NOBODY:
+        if caller is UNAUTHENTICATED:
             return [offer for offer in exposed.values() if offer.public]
         return [offer for name, offer in exposed.items() if any(fnmatchcase(name, p) for p in caller.patterns)]
 
@@ -109,7 +109,7 @@ class Calls:
         notify: bool = False,
     ) -> CallView:
         """Start a call. A repeat with the same ``key`` returns the first call, even if the caller is over quota."""
-        if caller is NOBODY:
+        if caller is UNAUTHENTICATED:
             raise problems.UnknownName("send a token to start a call")
         exposed = await self.offer(caller, name)
         id, version = self.call_id(caller, exposed, key), exposed.version
@@ -137,7 +137,7 @@ class Calls:
     async def _record(self, caller: Caller, id: str) -> CallRecord:
         with _public_errors():
             record = await self.records.read(id, caller.name)
-        if record is None or caller is NOBODY:
+        if record is None or caller is UNAUTHENTICATED:
             raise problems.UnknownCall
         return record
 
@@ -167,7 +167,7 @@ class Calls:
         with _public_errors():
             async with aclosing(self.records.watch(id, caller.name)) as records:
                 async for record in records:
-                    if caller is NOBODY:
+                    if caller is UNAUTHENTICATED:
                         break
                     yield view_of(record)
                     if record.final:
@@ -288,7 +288,7 @@ class Calls:
         **filters: Any,
     ) -> Page[CallView]:
         """List the caller's calls, newest first, without results. ``filters`` are those of `CallRecords.page`."""
-        if caller is NOBODY:
+        if caller is UNAUTHENTICATED:
             return Page()
         with _public_errors():
             page = await self.records.page(caller.name, limit=limit, cursor=cursor, headers=headers, **filters)

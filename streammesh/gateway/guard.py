@@ -11,7 +11,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from streammesh.gateway.callers import NOBODY, Caller, IdentifyCaller
+from streammesh.gateway.callers import UNAUTHENTICATED, Caller, IdentifyCaller
 from streammesh.gateway.problems import CallError
 from streammesh.web.access import LOOPBACK, _host_name
 
@@ -80,7 +80,7 @@ class GatewayGuard:
         path, origin = path_of(request), request.headers.get("origin")
         if path == "/healthz":
             # Probes have no token and connect by IP address.
-            return NOBODY
+            return UNAUTHENTICATED
         if _host_name(request.headers.get("host", "")) not in self._hosts and "*" not in self._hosts:
             raise BadRequest(421, "this host name is not allowed; an operator can add it with --allow-host")
         if origin is not None and _host_name(origin.partition("://")[2]) not in self._hosts:
@@ -92,7 +92,7 @@ class GatewayGuard:
         if isinstance(who, str) and who:
             return Caller(who)
         if self._public(request.method, path):
-            return NOBODY
+            return UNAUTHENTICATED
         raise BadRequest(401, "send a valid token in the header Authorization: Bearer TOKEN")
 
 
