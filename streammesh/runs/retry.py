@@ -28,7 +28,16 @@ class _Stopping(Exception):
 
 async def retry_run(journal: Journal, id: str, by: str) -> str:
     """Retry the run ``id``. See `RunHandle.retry`."""
-    by, token = check_text(by, "by"), new_id()
+    return await _retry(journal, id, check_text(by, "by"))
+
+
+async def check_retry(journal: Journal, id: str) -> str:
+    """Return or raise what `retry_run` would, without changing anything."""
+    return await _retry(journal, id, None)
+
+
+async def _retry(journal: Journal, id: str, by: str | None) -> str:
+    token = new_id()
     until, pause = time.monotonic() + STOP_TIMEOUT_S, 0.02
     while True:
         head = await journal.head(id)
@@ -44,7 +53,8 @@ async def retry_run(journal: Journal, id: str, by: str) -> str:
                 f"call, or you can continue in a new run: streammesh run fork {id} --from STEP"
             )
         try:
-            reply = await journal.reopen(id, by, token, await _reopenings(journal, head, await journal.history(id)))
+            runs = await _reopenings(journal, head, await journal.history(id))
+            reply = "ok" if by is None else await journal.reopen(id, by, token, runs)
         except _Stopping as error:
             reply = f"stopping {error}"
         if reply == "ok":
