@@ -1,12 +1,32 @@
-"""The generated pages of docs/reference are those of the code as it is now."""
+"""The generated pages of docs/reference match the code, and every public name has an entry that can be linked."""
 
 from __future__ import annotations
 
+import re
+from collections import Counter
+from importlib import import_module
+
 import pytest
 
+from ops import api_reference
 from ops.reference import PAGES, REFERENCE, renewed
+from tests.house.rules import PUBLIC_MODULES
 
 
 @pytest.mark.parametrize("page", PAGES)
 def test_the_page_is_up_to_date(page: str) -> None:
-    assert (REFERENCE / page).read_text(encoding="utf-8") == renewed(page), "it is old; write it anew: ./ops/reference"
+    assert (REFERENCE / page).read_text(encoding="utf-8") == renewed(page), "run ./ops/reference"
+
+
+@pytest.mark.parametrize("module", [name for name in PUBLIC_MODULES if name != "streammesh.errors"])
+def test_every_public_module_is_in_the_api_reference(module: str) -> None:
+    documented = {entry.name for entry in api_reference.entries() if entry.module == module}
+    assert documented
+    assert documented >= set(getattr(import_module(module), "__all__", ())) - api_reference.ERRORS
+
+
+@pytest.mark.parametrize("page", api_reference.SUBJECTS)
+def test_no_two_headings_of_an_api_page_share_an_anchor(page: str) -> None:
+    headings = re.findall(r"^##+ (.+)$", renewed(f"api/{page}"), re.MULTILINE)
+    anchors = Counter(heading.lower().replace(".", "") for heading in headings)
+    assert [anchor for anchor, count in anchors.items() if count > 1] == []
