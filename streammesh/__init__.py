@@ -27,6 +27,8 @@ Public names are imported on first use, so that `streammesh --version` does not 
 import typing as _typing
 from importlib import import_module as _import_module
 
+from streammesh._version import VERSION as _VERSION
+
 if _typing.TYPE_CHECKING:
     from streammesh import errors
     from streammesh.agent.agent import Agent
@@ -122,7 +124,7 @@ __all__ = [
     "solve",
 ]
 
-__version__ = "0.1.0"
+__version__ = _VERSION
 
 #: Public name -> the module that defines it.
 _HOMES = {

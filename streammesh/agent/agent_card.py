@@ -11,6 +11,7 @@ import time
 from collections.abc import Mapping
 from zlib import crc32
 
+from streammesh._version import VERSION
 from streammesh.agent.claiming.slots import Slots
 from streammesh.handlers.handler import Handler
 from streammesh.registry.a2a_card import write_skills
@@ -66,6 +67,7 @@ class AgentCard:
             "takes": self._parameter_hashes(handlers),
             "host": socket.gethostname(),
             "pid": os.getpid(),
+            "version": VERSION,
             "python": platform.python_version(),
             "root": root,
             "behind": behind,

@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from streammesh._version import VERSION
 from streammesh.agent import shutdown
 from streammesh.agent.agent_card import AgentCard
 from streammesh.agent.assembly import Declared, Parts, assemble
@@ -226,7 +227,7 @@ class AgentRuntime:
         card.state = "ready"
         parts.heartbeat.start()
         offered = ",".join(declared.handlers), ",".join(declared.workflows)
-        _log.info("agent=%s ready capabilities=%s workflows=%s slots=%d", id, *offered, slots.count)
+        _log.info("agent=%s ready capabilities=%s workflows=%s slots=%d version=%s", id, *offered, slots.count, VERSION)
         claiming = {
             claimer: [
                 unlisted(run_supervised(id, "claim", partial(claimer.loop, shard), card.claim_failed))

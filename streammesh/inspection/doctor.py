@@ -9,6 +9,7 @@ from collections.abc import Collection
 from itertools import zip_longest
 from typing import Any
 
+from streammesh.inspection.agent_versions import examine_versions
 from streammesh.inspection.archive_check import examine_archive
 from streammesh.inspection.limit_explain import holders_of
 from streammesh.inspection.overview import MeshOverview, Overview
@@ -90,6 +91,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
     return [
         *_unreadable(overview),
         *_agents(overview),
+        *examine_versions(overview.agents),
         *sweep,
         *incidents,
         *_work(overview),

@@ -26,6 +26,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 import streammesh
 from streammesh.client.mesh import Mesh
 from streammesh.errors import InvalidPayload, MeshError
+from streammesh.inspection.agent_versions import version_of
 from streammesh.inspection.large_value_sizes import size_text, sized_field
 from streammesh.inspection.overview import Overview
 from streammesh.inspection.redis_cli_call import redis_auth, redis_cli
@@ -125,6 +126,7 @@ class Console:
             "stamp": lambda ms: iso(ms)[:19].replace("T", " ") + " UTC",
         }
         environment.tests["large"] = lambda value: isinstance(value, LargeValue)
+        environment.filters["agent_version"] = version_of
         environment.globals["version"] = streammesh.__version__
         environment.globals["ui"] = environment.get_template("parts.html").module
         return environment

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 
+from streammesh import __version__
 from tests.cli.conftest import APP, Cli, Spawner
 from tests.support.eventually import eventually_sync
 
@@ -15,8 +16,10 @@ def test_ls_show_and_ping(shop: Cli) -> None:
     assert {"greet", "hold"} <= set(agent["capabilities"])
     assert agent["types"] == ["gossip", "info", "ping", "stats"]
     heads, row = shop.ok("agents", "ls").lines
-    assert heads.split() == ["AGENT", "STATE", "BUSY", "HEARTBEAT", "LEASE", "HOST", "PID", "CAPABILITIES"]
+    assert heads.split() == ["AGENT", "STATE", "BUSY", "HEARTBEAT", "LEASE", "HOST", "PID", "VERSION", "CAPABILITIES"]
     assert row.startswith("shop.1  ready ")
+    assert agent["version"] == __version__
+    assert __version__ in row.split()
     assert shop.ok("agents", "ls", "-q", "-c", "greet").lines == ["shop.1"]
     assert shop.ok("agents", "ls", "-q", "-c", "other").lines == []
     assert f"pid           {agent['pid']}" in shop.ok("agents", "show", "shop").out

@@ -19,7 +19,7 @@ from pathlib import Path
 LEVELS: tuple[frozenset[str], ...] = tuple(
     frozenset(line.split())
     for line in (
-        "deprecated",
+        "deprecated _version",
         "errors health movable",
         "wire",
         "serialization runtime",

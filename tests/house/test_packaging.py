@@ -80,6 +80,12 @@ def test_the_version_is_one_and_the_same(project: dict[str, Any]) -> None:
     assert streammesh.__version__ == project["version"]
 
 
+def test_the_changelog_starts_with_the_current_version() -> None:
+    versions = re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert versions[0] == streammesh.__version__
+    assert len(set(versions)) == len(versions)
+
+
 def test_the_package_says_that_it_is_typed_and_carries_its_scripts() -> None:
     package = Path(streammesh.__file__).parent
     assert (package / "py.typed").exists()

@@ -15,7 +15,7 @@ import click
 import pytest
 from redis.asyncio import Redis
 
-from streammesh import Agent, Ballot, CallForBids, Mesh, Refusal, Run
+from streammesh import Agent, Ballot, CallForBids, Mesh, Refusal, Run, __version__
 from streammesh.cli.main import root
 from streammesh.errors import NoBids, RunFailed
 from streammesh.voting.motion import Motion
@@ -155,6 +155,8 @@ async def test_an_operators_morning(mesh: Mesh, serve: Serve, browser: Browser) 
     assert "by ada" not in (await browser.get("/events?kind=acts&word=olga")).words
     assert "limit.changed limit till by ada via web" in (await browser.get("/events?word=ada")).words
 
+    assert f"Version {__version__}" in (await browser.get(f"/agents/{agent}")).words
+    assert f"ago {__version__}" in (await browser.get("/agents")).words
     assert "finishes its tasks and exits" in (await browser.get(f"/agents/{agent}")).words
     asked = await browser.submit(f"/agents/{agent}", act="drain")
     assert f"{agent} Drain this agent Go back" in asked.words

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from streammesh.registry.agent_info import AgentInfo
 
 
-COLUMNS = ("AGENT", "STATE", "BUSY", "HEARTBEAT", "LEASE", "HOST", "PID", "CAPABILITIES")
+COLUMNS = ("AGENT", "STATE", "BUSY", "HEARTBEAT", "LEASE", "HOST", "PID", "VERSION", "CAPABILITIES")
 
 
 @click.group("agents", cls=Noun)
@@ -41,8 +41,10 @@ async def ls(mesh: Mesh, out: Output, capability: str | None, gone: float | None
     """List the live agents.
 
     The CAPABILITIES column also lists workflows (run:NAME), voting topics (vote:TOPIC) and handled message types
-    (on:TYPE).
+    (on:TYPE). VERSION is the agent's streammesh version, or <0.4 if the agent is too old to report it.
     """
+    from streammesh.inspection.agent_versions import version_of
+
     found = [info for info in await mesh.agents() if not capability or capability in info.capabilities]
     found.sort(key=lambda info: (info.name, whole(info.fields.get("epoch"))))
     past = await _departed(mesh, gone, capability) if gone else []
@@ -63,12 +65,13 @@ async def ls(mesh: Mesh, out: Output, capability: str | None, gone: float | None
             f"{info.fields.get('lease', '?')}s",
             info.fields.get("host", ""),
             info.fields.get("pid", ""),
+            version_of(info),
             _offered(info),
         )
         for info in found
     ]
     rows += [
-        (info["id"], info["state"], "-", out.moment(info["at"], now), "-", "", "", info["capabilities"])
+        (info["id"], info["state"], "-", out.moment(info["at"], now), "-", "", "", "", info["capabilities"])
         for info in past
     ]
     if rows:
@@ -117,6 +120,7 @@ def _json(info: AgentInfo) -> dict[str, Any]:
         "slots": info.slots,
         "beat_seconds_ago": round(info.age, 3),
         **{name: text for name, text in fields.items() if name not in ("busy", "slots")},
+        "version": info.fields.get("version"),
         "lease": number(info.fields.get("lease")),
         "capabilities": list(info.capabilities),
         "types": list(info.types),
