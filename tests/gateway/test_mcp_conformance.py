@@ -11,7 +11,7 @@ from starlette.responses import StreamingResponse
 from streammesh.gateway.mcp import server
 from streammesh.web.server import listen, served
 from tests.gateway.mcp_conformance_agent import EXPOSED, agent
-from tests.support.node import PACKAGES, node, run_node
+from tests.support.node import PACKAGES, node, require_packages, run_node
 
 SUITE = PACKAGES / "node_modules/@modelcontextprotocol/conformance"
 TOOLS = "tools-list server-sse-multiple-streams dns-rebinding-protection " + " ".join(
@@ -39,6 +39,7 @@ def anyone(request):
 @pytest.fixture(autouse=True)
 async def tools(gateways, monkeypatch):
     node()
+    require_packages()
     # One scenario expects a question before the gateway returns a task, even on a busy machine.
     monkeypatch.setattr(server, "TASK_AFTER_S", 30)
     await gateways.agent(agent)

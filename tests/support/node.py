@@ -19,18 +19,23 @@ OLDEST_NODE = 22  # the MCP conformance suite imports fs.globSync
 
 @cache
 def node() -> str:
-    """The path of Node.js. Skips the test if Node.js is missing or too old, or if the packages are not installed."""
+    """The path of Node.js. Skips the test if Node.js is missing or too old."""
     found = shutil.which("node", path=TOOLS / "node" / "bin") or shutil.which("node")
     if found is None or int(subprocess.check_output([found, "--version"])[1:].split(b".")[0]) < OLDEST_NODE:
         pytest.skip(f"needs Node.js {OLDEST_NODE} or newer")
+    return found
+
+
+def require_packages() -> None:
+    """Skip the test if the npm packages are not installed."""
     installed = PACKAGES / "installed.json"
     if not installed.exists() or installed.read_bytes() != (SCRIPTS / "package-lock.json").read_bytes():
         pytest.skip("the npm packages are missing or outdated: run tests/gateway/node/install")
-    return found
 
 
 async def run_node(*arguments: str, check: bool = True) -> str:
     """Run Node.js in the folder that holds node_modules, and return its standard output."""
+    require_packages()
     with anyio.fail_after(240):
         done = await anyio.run_process([node(), *arguments], cwd=PACKAGES, check=False)
     assert not check or done.returncode == 0, (done.stdout + done.stderr).decode()

@@ -14,6 +14,7 @@ import pytest
 
 from streammesh.cli import run
 from tests.docs.test_pages import HOWTOS, save
+from tests.support.node import node
 
 USES = Path(__file__).with_name("uses.py")
 ROOT = USES.parents[2]
@@ -62,11 +63,15 @@ def test_a_checker_finds_the_mistakes_and_nothing_else(
         save(page.blocks, tmp_path)
     programs = sum(block.kind == "python" for page in HOWTOS for block in page.blocks)
     assert len(list(tmp_path.iterdir())) == 2 + programs, "two programs have one name"
+    environment = os.environ | {"MYPYPATH": str(tmp_path)}
+    if "pyright" in checker:
+        # Without a Node.js on the PATH, pyright would download one.
+        environment["PATH"] = os.pathsep.join((str(Path(node()).parent), environment["PATH"]))
     done = subprocess.run(
         [sys.executable, "-m", *checker, str(USES), str(ROOT / "workers"), *map(str, sorted(tmp_path.iterdir()))],
         # pyright finds the stubs from the folder that it is started in, mypy its settings.
         cwd=ROOT if "mypy" in checker else tmp_path,
-        env=os.environ | {"MYPYPATH": str(tmp_path)},
+        env=environment,
         capture_output=True,
         text=True,
         timeout=300,
