@@ -125,6 +125,10 @@ class Agent:
     ) -> TaskDecorator:
         """Declare the decorated function as the handler for tasks of the capability ``name``.
 
+            @agent.capability("summarize", retries=3, timeout=60)
+            async def summarize(text: str) -> str:
+                return text.partition(".")[0]
+
         The payload's fields are passed as keyword arguments, and the return value, which must be JSON-serializable, is
         the task's result. A parameter annotated `TaskContext` receives the context. You can still call the function
         directly, or pass it in place of the name: ``mesh.call(summarize, text="…")``.
@@ -235,7 +239,13 @@ class Agent:
     ) -> None:
         """Declare a concurrency or rate limit that applies across all agents in the mesh.
 
-        Apply it to a capability by name: ``@agent.capability("ask", limits=["openai"])``.
+        Apply it to a capability by name:
+
+            agent.limit("weather-api", concurrency=5, rate=(500, 60))
+
+            @agent.capability("forecast", limits=["weather-api"])
+            async def forecast(city: str) -> str:
+                return f"{city}: sunny"
 
         - ``concurrency``: the maximum number of tasks that run concurrently.
         - ``rate``: ``(500, 60)`` allows 500 task starts per 60 seconds, evenly spaced.
@@ -359,6 +369,10 @@ class Agent:
         self, name: str, *, version: int = 1, retention: float | timedelta = RUN_RETENTION
     ) -> WorkflowDecorator:
         """Declare the decorated ``async def f(run: Run, **input)`` as the workflow ``name``.
+
+            @agent.workflow("digest")
+            async def digest(run: Run, texts: list[str]) -> list[str]:
+                return [await run.call("summarize", text=text) for text in texts]
 
         - ``version``: the workflow version. A run keeps the version that it started with.
         - ``retention``: how long a finished run is kept, including its journal and ID, in seconds or as a
@@ -570,6 +584,11 @@ class Agent:
 
     async def serve(self, mesh: Mesh, *, burst: bool = False, ready_file: Path | str | None = None) -> None:
         """Run the agent on an open `Mesh` in the current event loop, until `stop` is called.
+
+            serving = asyncio.create_task(agent.serve(mesh))
+            summary = await mesh.call("summarize", text="Sales rose. Costs fell.")
+            agent.stop()
+            await serving
 
         Use this to embed an agent in an async application. Cancelling the call drains the agent, as `stop` does, before
         ``CancelledError`` propagates.

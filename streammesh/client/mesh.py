@@ -64,8 +64,18 @@ class Mesh(Services):
 
     A client belongs to the event loop that opened it. In synchronous code, use ``streammesh.sync.Mesh``.
 
-    These attributes offer further operations: ``queue``, ``timers``, ``dead``, ``inbox``, ``registry``, ``roster``,
-    ``messages``, ``status``, ``votes``, ``runlist``, ``schedules`` and ``limits``.
+    These attributes are public:
+
+    - ``dead``: The dead-letter queue. See `DeadLetters`.
+    - ``inbox``: The questions that wait for a person. See `Inbox`.
+    - ``limits``: The concurrency and rate limits. See `Limits`.
+    - ``boundaries``: The flow limits ``hops``, ``messages``, ``fan_out``, ``tasks`` and ``mail``, which you can set.
+    - ``namespace``, ``url``: The name of the mesh, and the URL of its Redis server.
+
+    The other attributes are internal. They remain for existing programs, but do not use them in new code: ``asking``,
+    ``at_work``, ``auctions``, ``bulk``, ``created_at``, ``edges``, ``journal``, ``keys``, ``messages``, ``queue``,
+    ``registry``, ``replies``, ``roster``, ``runlist``, ``schedules``, ``spans``, ``status``, ``store``, ``tasklist``,
+    ``timers``, ``topics`` and ``votes``.
     """
 
     # -- tasks
@@ -96,6 +106,9 @@ class Mesh(Services):
     ) -> Task[Any]: ...
     async def enqueue(self, capability: Any, /, *args: Any, **fields: Any) -> Task[Any]:
         """Enqueue a task and return its `Task` handle.
+
+            task = await mesh.enqueue("summarize", text="Sales rose. Costs fell.", id="doc-17")
+            summary = await task.result(timeout=30)
 
         If ``capability`` is a name, pass the payload as a mapping or as keyword arguments. If it is a declared
         function, pass that function's arguments, which type checkers verify, and set options with `with_options`.
@@ -206,6 +219,8 @@ class Mesh(Services):
     async def call(self, capability: Any, /, *args: Any, **fields: Any) -> Any:
         """Enqueue a task, wait for it to finish and return its result.
 
+            summary = await mesh.call("summarize", text="Sales rose. Costs fell.", timeout=30)
+
         ``timeout`` limits the wait, in seconds. By default there is no limit. The task keeps running after a
         `ResultTimeout`. Accepts the arguments of `enqueue`, and raises the errors of `enqueue` and `Task.result`.
         """
@@ -296,7 +311,12 @@ class Mesh(Services):
         return await many_tasks.results_of(tasks, timeout, raising=raising)
 
     def task(self, id: str) -> Task[Any]:
-        """Return a handle for an existing task ID, from any process. Does not check that the task exists."""
+        """Return a handle for an existing task ID, from any process. Does not check that the task exists.
+
+        For example, read the result of a task that another process enqueued:
+
+            summary = await mesh.task("doc-17").result(timeout=30)
+        """
         return Task(self.queue, known_id(id, "task id"), created=False)
 
     async def tasks(
@@ -355,6 +375,9 @@ class Mesh(Services):
     ) -> RunHandle[Any]: ...
     async def start(self, workflow: Any, /, *args: Any, **fields: Any) -> RunHandle[Any]:
         """Start a workflow run and return its `RunHandle`. The call is atomic.
+
+            handle = await mesh.start("digest", texts=["Sales rose. Costs fell."], id="digest-7")
+            summaries = await handle.result(timeout=30)
 
         If ``workflow`` is a name, pass the input as a mapping or as keyword arguments. If it is a declared function,
         pass that function's arguments, which type checkers verify, and set options with `with_options`.

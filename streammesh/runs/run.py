@@ -146,6 +146,8 @@ class Run:
     async def call(self, capability: Any, /, *args: Any, **fields: Any) -> Any:
         """Run a task on any agent and return its journaled result.
 
+            summary = await run.call("summarize", text="Sales rose. Costs fell.")
+
         ``capability`` is a name or a declared function. Pass the payload as a mapping or as keyword arguments. The
         capability's retries and timeouts apply.
 
@@ -326,6 +328,11 @@ class Run:
     async def step(self, function: Any = None, /, *args: Any, **kwargs: Any) -> Any:
         """Run ``function(*args, **kwargs)`` in this process and return its journaled result.
 
+            def read_report(path: str) -> str:
+                return Path(path).read_text()
+
+            report = await run.step(read_report, "report.txt", retries=2)
+
         An ``async def`` runs on the agent's event loop, and a ``def`` runs in a thread. A replay returns the recorded
         result without calling the function. The result is stored as JSON and deserialized by the function's return
         annotation, both live and in a replay. Without an annotation, you get plain JSON.
@@ -457,6 +464,11 @@ class Run:
     async def signal(self, name: str, timeout: float | timedelta | None = None, *, as_type: Any = None) -> Any:
         """Wait for the next signal called ``name`` and return its payload. Raises TimeoutError after ``timeout``.
 
+            try:
+                payment = await run.signal("paid", timeout=timedelta(days=3))
+            except TimeoutError:
+                payment = None
+
         Signals are buffered in order until they are read. ``as_type`` deserializes the payload, for example to a
         dataclass or ``list[UUID]``. An invalid signal is logged and skipped, and the run does not fail.
         """
@@ -490,6 +502,8 @@ class Run:
         name: str = "",
     ) -> Any:
         """Ask a person and return the first valid answer. Raises Declined, or TimeoutError after ``timeout``.
+
+            answer = await run.ask("Refund order 7?", options=["approve", "deny"], to="support")
 
         The answer is one of ``options``, or a value of the type ``schema``, such as a dataclass, a Pydantic model or
         ``bool``. If you pass neither, any JSON value is accepted. ``to`` is a label, such as a team name, by which
@@ -588,6 +602,8 @@ class Run:
     ) -> Any: ...
     async def child(self, workflow: Any, /, *args: Any, **input: Any) -> Any:
         """Start a child run and return its result, or its ID with ``wait=False``. Raises StepFailed.
+
+            summaries = await run.child("digest", texts=["Sales rose. Costs fell."])
 
         ``workflow`` is a name or a declared function. Pass the input as a mapping or as keyword arguments.
 
@@ -700,14 +716,23 @@ class Run:
     def patched(self, id: str) -> bool:
         """Return whether this run takes the new branch of the code change ``id``.
 
-        Use ``if run.patched("add-review"):`` to change a workflow that has open runs. The result is False for runs that
-        passed this point before the change. A run always gets the same answer for an ``id``.
+            text = "Sales rose. Costs fell."
+            if run.patched("add-summary"):
+                text = await run.call("summarize", text=text)
+
+        Use it to change a workflow that has open runs. The result is False for runs that passed this point before the
+        change. A run always gets the same answer for an ``id``.
         """
         commands = self._commands
         return commands.mark(check_id(id, "patch id"), passed=commands.cursor.passed)
 
     def set_status(self, **fields: Any) -> None:
-        """Set status fields. Clients read them with `RunHandle.status`, which does not wake the run."""
+        """Set status fields. Clients read them with `RunHandle.status`, which does not wake the run.
+
+        For example, report progress:
+
+            run.set_status(stage="shipping", parcels=3)
+        """
         self._commands.check_inside()
         self._commands.effect("status", "status", (self._commands.status.set(fields),))
 

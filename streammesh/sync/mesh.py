@@ -120,7 +120,7 @@ class Mesh:
 
         Use this for services that have no blocking wrapper:
 
-            mesh.wait(lambda client: client.registry.drain("librarian.7"))
+            mesh.wait(lambda client: client.limits.set("weather-api", concurrency=2))
         """
         return self._portal.ask(work)
 

@@ -36,7 +36,7 @@ Voters = str | Sequence[str] | Mapping[str, int] | None
 
 
 class VoteOptions(TypedDict, total=False):
-    """The options of `Mesh.vote`, `Run.vote` and `Motion.make`."""
+    """The options of `Mesh.vote` and `Run.vote`."""
 
     topic: str
     payload: Any
