@@ -72,6 +72,14 @@ groups:
         annotations:
           summary: "Runs are stuck and need an operator"
           cure: "streammesh run ls --state stuck, then streammesh run explain ID"
+      - alert: StreammeshRunsFail
+        expr: |
+          max by (mesh, workflow) (increase(streammesh_runs_finished_total{mesh="mesh",outcome="failed"}[10m])) > 0
+        for: 0m
+        labels: { severity: "warning" }
+        annotations:
+          summary: "Runs of {{ $labels.workflow }} have failed"
+          cure: "streammesh run ls -w {{ $labels.workflow }} --state failed; retry them after fixing the cause"
       - alert: StreammeshLimitStarves
         expr: |
           max by (mesh, limit) (streammesh_limit_waiting{mesh="mesh"}) > 0

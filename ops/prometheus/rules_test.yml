@@ -15,6 +15,9 @@ tests:
       - { series: 'streammesh_agent_heartbeat_age_seconds{mesh="mesh"}', values: '2x80' }
       - { series: 'streammesh_capability_paused{mesh="mesh",capability="read"}', values: '0x80' }
       - { series: 'streammesh_runs{mesh="mesh",state="stuck"}', values: '0x80' }
+      - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="order",outcome="succeeded"}', values: '0+9x80' }
+      - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="order",outcome="cancelled"}', values: '0+1x80' }
+      - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="order",outcome="failed"}', values: '0x20 4x59' }
       - { series: 'streammesh_limit_waiting{mesh="mesh",limit="openai"}', values: '4x80' }
       - { series: 'streammesh_limit_slots_used{mesh="mesh",limit="openai"}', values: '20x80' }
       # A healthy rate limit with short tasks: no scrape sees one running.
@@ -35,6 +38,7 @@ tests:
       - { eval_time: 70m, alertname: StreammeshHeartbeatsLate, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshPausedForLong, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshRunsStuck, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshRunsFail, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshLimitStarves, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshQuestionsWait, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshKeysUnreadable, exp_alerts: [] }
@@ -156,6 +160,19 @@ tests:
             exp_annotations:
               summary: "Tasks are waiting for the limit openai, and none has started in 15 minutes"
               cure: "streammesh limits show openai; the limit may be 0 or throttled, or no agent may be running"
+  - name: StreammeshRunsFail fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="order",outcome="failed"}', values: '0x4 1x5' }
+      - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="refund",outcome="failed"}', values: '7x10' }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: StreammeshRunsFail
+        exp_alerts:
+          - exp_labels: { severity: warning, mesh: mesh, workflow: order }
+            exp_annotations:
+              summary: "Runs of order have failed"
+              cure: "streammesh run ls -w order --state failed; retry them after fixing the cause"
   - name: StreammeshQuestionsWait fires
     interval: 1m
     input_series:

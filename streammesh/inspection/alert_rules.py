@@ -116,6 +116,14 @@ ALERTS = (
         "streammesh run ls --state stuck, then streammesh run explain ID",
     ),
     Alert(
+        "StreammeshRunsFail",
+        'max by (mesh, workflow) (increase(streammesh_runs_finished_total{mesh,outcome="failed"}[10m])) > 0',
+        "0m",
+        "warning",
+        "Runs of {{ $labels.workflow }} have failed",
+        "streammesh run ls -w {{ $labels.workflow }} --state failed; retry them after fixing the cause",
+    ),
+    Alert(
         "StreammeshLimitStarves",
         "max by (mesh, limit) (streammesh_limit_waiting{}) > 0\n"
         "and max by (mesh, limit) (streammesh_limit_slots_used{}) == 0\n"

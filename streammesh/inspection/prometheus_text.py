@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_listing import RunNumbers
+from streammesh.inspection.run_statistics import RUN_BOUNDS, RUN_ENDS, run_totals
 from streammesh.inspection.runnable_work import RunnableWork, read_runnable_work
 from streammesh.inspection.task_statistics import TaskStatistics
 from streammesh.limits.limit_store import Limits, LimitState
@@ -15,10 +17,10 @@ from streammesh.store.lenient_replies import list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.printable import clean
-from streammesh.wire.task_statistics import BOUNDS, ENDS, bucket_names
+from streammesh.wire.task_statistics import BOUNDS, ENDS
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-#: How many capabilities get their own series. The rest are folded into the capability `other`.
+#: How many capabilities, and how many workflows, get their own series. The rest are folded into `other`.
 LISTED = 200
 
 #: Per-capability metrics: name, type, help text and the `CapabilityStatus` attribute.
@@ -54,7 +56,7 @@ Sample = tuple[Mapping[str, str], float]
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A metric and its samples. Labels are capabilities, limits and states, never IDs.
+    """A metric and its samples. Labels are capabilities, workflows, limits and states, never IDs.
 
     A sample is a name suffix, labels and a value. The suffix is `_bucket`, `_sum` or `_count` for a histogram, and
     empty otherwise.
@@ -75,7 +77,24 @@ async def read_metrics(store: Store, keys: Keys, overview: Overview, runs: RunNu
         overview = replace(overview, capabilities=counted)
     limits = await Limits(store, keys).all()
     found = metrics_of(overview, runs, totals, limits, await read_runnable_work(store, keys, overview, runs, limits))
+    found += run_metrics(await run_totals(store, keys, runs.offered))
     return [*found, *await _questions(store, keys, overview.now_ms)]
+
+
+def run_metrics(totals: Mapping[str, Mapping[str, int]]) -> list[Metric]:
+    """Build the metrics of finished runs from each workflow's lifetime counters."""
+    folded = _beyond(sorted(totals))
+    kept: dict[str, Counter[str]] = {}
+    for name in sorted(totals):
+        kept.setdefault("other" if name in folded else name, Counter()).update(totals[name])
+    ends = (("", {"workflow": name, "outcome": end}, kept[name][end]) for name in kept for end in RUN_ENDS)
+    steps = (("", {"workflow": name}, kept[name]["failed_steps"]) for name in kept)
+    durations = (sample for name in kept for sample in _buckets({"workflow": name}, kept[name], "duration", RUN_BOUNDS))
+    return [
+        _metric("runs_finished_total", "counter", "Runs that have ended. A retried run counts at each end.", ends),
+        _metric("run_duration_seconds", "histogram", "Time from the start of a run to its end.", durations),
+        _metric("local_steps_failed_total", "counter", "Local steps that failed after their last attempt.", steps),
+    ]
 
 
 async def _questions(store: Store, keys: Keys, now_ms: int) -> list[Metric]:
@@ -195,17 +214,25 @@ def _histogram(
     names: Iterable[str],
     folded: set[str],
 ) -> Metric:
-    """Build a histogram with cumulative buckets, as Prometheus requires."""
-    buckets, sums, counts = [], [], []
+    """Build a histogram of task times."""
+    parts: dict[str, list[Sample]] = {}
     for capability in names:
-        cumulative = list(accumulate(totals[capability].get(bucket, 0) for bucket in bucket_names(what)))
-        bounds = [*(f"{bound:g}" for bound in BOUNDS), "+Inf"]
-        buckets += [({"capability": capability, "le": le}, float(n)) for le, n in zip(bounds, cumulative, strict=True)]
-        sums.append(({"capability": capability}, totals[capability].get(f"{what}_ms", 0) / 1000))
-        counts.append(({"capability": capability}, float(cumulative[-1])))
-    parts = (("_bucket", buckets), ("_sum", sums), ("_count", counts))
-    samples = [(suffix, *sample) for suffix, series in parts for sample in _fold(series, folded, sum)]
+        for suffix, labels, value in _buckets({"capability": capability}, totals[capability], what, BOUNDS):
+            parts.setdefault(suffix, []).append((labels, value))
+    samples = [(suffix, *sample) for suffix, series in parts.items() for sample in _fold(series, folded, sum)]
     return _metric(name, "histogram", help_text, samples)
+
+
+def _buckets(
+    labels: Mapping[str, str], counts: Mapping[str, int], what: str, bounds: Sequence[float]
+) -> Iterator[tuple[str, Mapping[str, str], float]]:
+    """Yield one histogram's samples. Prometheus requires cumulative buckets, unlike the stored ones."""
+    texts = [f"{bound:g}" for bound in bounds]
+    cumulative = list(accumulate(counts.get(f"{what}_to_{text}", 0) for text in (*texts, "inf")))
+    for le, count in zip((*texts, "+Inf"), cumulative, strict=True):
+        yield "_bucket", {**labels, "le": le}, float(count)
+    yield "_sum", labels, counts.get(f"{what}_ms", 0) / 1000
+    yield "_count", labels, float(cumulative[-1])
 
 
 def prometheus_text(metrics: Iterable[Metric], mesh: str) -> str:

@@ -3,7 +3,7 @@
 -- commit is atomic.
 -- Uses streams, list_updates, journal, questions, runaway_limits, deduplication, votes, auctions, runs, chunks
 -- Uses record_index
--- Uses gateway_calls
+-- Uses gateway_calls, run_statistics
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
 -- ARGV 1 agent  2 number of items, then for each item:
 --      run ID, attempt, commit token (unique within the attempt), seen (number of journal records already read), the
@@ -31,6 +31,7 @@
 --          count as progress.
 --        reread   a record count. Validation marks for later records are not committed, so the next executor treats
 --          those records as new.
+--        failures the number of local steps that failed, for metrics
 --        detail   file and line of the run's failure, traceback
 --        ending   the steps that made the run fail, whether compensations ran (JSON, see runs/retry_plan.py), and the
 --          text of the `Reject` that caused the failure
@@ -225,6 +226,8 @@ local function apply_effect(id, key, effect_at, flow)
     -- Several commands may wait for the same child.
     redis.call('HSET', child, 'parent', id, 'life', life,
       'path', existing[1] and not former and existing[4] .. ' ' .. path or path)
+    -- The child is detached if this count equals the number of its paths, whichever release adds a path later.
+    if detached ~= '' then redis.call('HINCRBY', child, 'detached', 1) end
     redis.call('HSET', child, 'hops', text(hops))
     if flow[2] then redis.call('HSET', child, 'bounds', flow[2]) end
     redis.call('HSETNX', child, 'traceparent', flow[3] or trace_of(id))
@@ -256,6 +259,8 @@ local function apply_effect(id, key, effect_at, flow)
     tell_run(id, '', ARGV[arg], now)
   elseif effect_type == 'detail' then
     redis.call('HSET', key, 'error_at', ARGV[arg], 'error_detail', ARGV[arg + 1])
+  elseif effect_type == 'failures' then
+    count_failed_steps(id, ARGV[arg])
   elseif effect_type == 'suspect' then
     suspect = true
   elseif effect_type == 'reread' then

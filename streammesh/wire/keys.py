@@ -51,7 +51,7 @@ and build the same names.
     {mesh}:started:~archive:state  HASH    exists while the archive is on: its location, last pass and last error
     {mesh}:started:~archive:queue  ZSET    finished run that is not archived yet -> ms from which an agent may take it
     {mesh}:tally:~index            HASH    the progress of the sweep that maintains these indexes
-    {mesh}:tally:<workflow>        HASH    current counts (parked, paused, stuck) and totals (succeeded …) of runs
+    {mesh}:tally:<workflow>        HASH    counts of waiting runs; totals of finished runs, durations and failed steps
     {mesh}:halted-runs             ZSET    paused or stuck run -> ms at which it halted
     {mesh}:failed-runs             LIST    IDs of at least the last 1,000 runs that failed
     {mesh}:user:<name>             any     data that workflows store through Run.redis, in the run's shard

@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from streammesh.inspection.alert_rules import alert_rules, rules_text
 from streammesh.inspection.overview import Overview
-from streammesh.inspection.prometheus_text import metrics_of
+from streammesh.inspection.prometheus_text import metrics_of, run_metrics
 from streammesh.inspection.run_listing import RunNumbers
 from tests.cli.conftest import Cli, cli
 
@@ -63,13 +63,13 @@ def test_bounds_of_single_capabilities_and_the_dashboard_are_promql(tmp_path: Pa
     (tmp_path / "own.yml").write_text(rules_text(alert_rules('a "mesh"', {"email.send": 30, "report": 3600})))
     rows = [f"  - record: panel{n}\n    expr: {json.dumps(one)}" for n, one in enumerate(expressions())]
     (tmp_path / "board.yml").write_text("\n".join(["groups:", "- name: board", "  rules:", *rows, ""]))
-    for name, count in (("own.yml", 15), ("board.yml", len(rows))):
+    for name, count in (("own.yml", 16), ("board.yml", len(rows))):
         assert f"{count} rules found" in promtool("check", "rules", str(tmp_path / name))
 
 
 def test_every_number_that_is_asked_for_is_there() -> None:
     nothing = metrics_of(Overview(0, (), (), 0, 0, None, 0), RunNumbers({}, {}, True, {}), {}, [])
-    known = {one.name for one in nothing} | QUESTIONS
+    known = {one.name for one in (*nothing, *run_metrics({}))} | QUESTIONS
     asked = set(re.findall(r"\bstreammesh_\w+", RULES.read_text(encoding="utf-8") + "".join(expressions())))
     assert {re.sub(r"_bucket$", "", name) for name in asked} <= known
 

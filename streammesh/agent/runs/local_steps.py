@@ -23,7 +23,7 @@ from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import rejection_of
-from streammesh.runs.engine.outbox import StepStart, step_emitter
+from streammesh.runs.engine.outbox import Effect, StepStart, step_emitter
 from streammesh.runs.step_arguments.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_function, on_loop
@@ -198,6 +198,8 @@ class LocalSteps:
         self._queued: dict[str, StepStart] = {}
         #: The paths of all steps that this agent has started.
         self._started_paths: list[str] = []
+        #: The paths of the steps that have failed on this agent.
+        self._failed: set[str] = set()
         #: The paths of the steps that may have crashed an earlier agent.
         self._suspected: set[str] = set()
         self._suspected_until = 0.0
@@ -227,6 +229,13 @@ class LocalSteps:
         if paths and (not paths <= self.tasks.keys() or any(record.get("path") in paths for record in records)):
             paths.clear()
         return bool(paths) and time.monotonic() < self._suspected_until
+
+    def failures(self, records: list[dict[str, Any]]) -> list[Effect]:
+        """Return the effect that counts the failed steps in a commit. A failure that a retry reuses does not count."""
+        if not self._failed:
+            return []
+        count = sum(record["what"] == "step" and record["path"] in self._failed for record in records)
+        return [Effect("failures", "", (count,))] if count else []
 
     def drop(self) -> None:
         """Cancel the steps that nothing awaits any more. A thread keeps running."""
@@ -294,6 +303,7 @@ class LocalSteps:
                 # Record a failure, or the run would wait forever.
                 details = self._me, self._id, start.path, error_text(fault)
                 _log.error("agent=%s run=%s step %s failed: %s", *details, exc_info=exc_info(fault))
+                self._failed.add(start.path)
                 self._outbox.step_done(start, error=error_text(fault), at=self._now())
                 self._moved()
 
@@ -356,6 +366,7 @@ class LocalSteps:
                 if last:
                     details = {"detail": end_of_traceback(error, MAX_TRACEBACK_CHARS), **self._error_data(start, error)}
                     details |= rejection_of(error)
+                    self._failed.add(start.path)
                     self._outbox.step_done(start, None, error_text(error), self._now(), attempts=attempt, **details)
                     break
         self._moved()

@@ -441,6 +441,7 @@ class RunActivation:
             written, value = self._next_generation(value), ""
             encoded = [*map(codec.encode_record, written)]
         suspected = self._steps.suspected(records)
+        notes = notes_for_head(execution, then, alone=bool(effects) and not records, suspected=suspected)
         self._number += 1
         commit = Commit(
             self._id,
@@ -451,7 +452,7 @@ class RunActivation:
             then,
             value,
             encoded,
-            [*effects, *notes_for_head(execution, then, alone=bool(effects) and not records, suspected=suspected)],
+            [*effects, *notes, *self._steps.failures(records)],
             self._workflow.retention,
         )
         if commit.weight > codec.MAX_BYTES:

@@ -30,6 +30,7 @@ _HIDDEN = (
     "client",
     "commit",
     "committed_at",
+    "detached",
     "ending",
     "entry",
     "reread",

@@ -1,5 +1,6 @@
 -- The run lifecycle: start, cancel, finish and release open commands.
 -- Uses streams, list_updates, journal, questions, replies, tasks, auction_endings, record_index, archive_queue
+-- Uses run_statistics
 
 -- Returns the run's life token (see `life_of`) from its first journal record.
 local function current_life(id)
@@ -249,6 +250,7 @@ finish_run = function(id, state, value, retention_ms, now)
   local at = iso(now)
   redis.call('HSET', key, 'state', state, state == 'succeeded' and 'result' or 'error', value, 'finished_at', at)
   count_run(id, runs_of(head.capability or '', head.version), head.state, state, now)
+  count_duration(head, now)
   append_journal(id, '{"what":"end","state":"' .. state .. '",' ..
     (state == 'succeeded' and '"result":' .. value or '"error":' .. cjson.encode(value)) ..
     (state == 'failed' and head.error_detail and ',"where":' .. cjson.encode(head.error_at) .. ',"detail":' ..
