@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from typing import Any, TypedDict
 
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshError, PayloadError, RunError, TaskError
-from streammesh.runs.step_arguments.argument_copies import as_drawn
+from streammesh.runtime.argument_copies import as_drawn
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.option_checks import Priority, ids_in_order, several

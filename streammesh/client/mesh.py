@@ -25,7 +25,7 @@ from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.paging import Page
 from streammesh.runs.handle import RunHandle
 from streammesh.runs.record import RunRecord, RunState
-from streammesh.runs.step_arguments.argument_copies import as_drawn
+from streammesh.runtime.argument_copies import as_drawn
 from streammesh.runtime.callers_thread import draw
 from streammesh.serialization import codec
 from streammesh.tasks.chosen_agent import Chosen

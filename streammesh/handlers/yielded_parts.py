@@ -11,7 +11,7 @@ from streammesh.declarations.signature import returned, written
 from streammesh.errors import PayloadError
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
-from streammesh.runs.step_arguments.argument_copies import snapshot
+from streammesh.runtime.argument_copies import snapshot
 from streammesh.runtime.give_way import give_way
 from streammesh.serialization import codec
 from streammesh.serialization.pydantic_builder import has_serializer

@@ -41,9 +41,9 @@ from streammesh.runs.engine.outbox import Effect, LibraryStep, step_emitter
 from streammesh.runs.engine.sections import open_section
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runs.saga import Saga, open_saga
-from streammesh.runs.step_arguments.argument_copies import as_drawn
 from streammesh.runs.updates import answered_by
 from streammesh.runs.user_redis_writes import write
+from streammesh.runtime.argument_copies import as_drawn
 from streammesh.runtime.protected_tasks import running_loop
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch

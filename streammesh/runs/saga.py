@@ -26,9 +26,9 @@ from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, cancel_again, 
 from streammesh.runs.engine.input_digest import sketched
 from streammesh.runs.engine.lifecycle import asked_again
 from streammesh.runs.engine.outbox import Effect
-from streammesh.runs.step_arguments.argument_copies import snapshot
 from streammesh.runs.step_arguments.named_objects import attributes_of
 from streammesh.runs.step_arguments.shared_objects import LASTING, Lifetime, lifetime_of
+from streammesh.runtime.argument_copies import snapshot
 from streammesh.runtime.generator_context import generator_context
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable

@@ -22,9 +22,9 @@ from streammesh.errors import ConfigError
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.typed_journal_values import INPUT, INPUT_DEFAULTS, with_defaults
 from streammesh.runs.run import Run
-from streammesh.runs.step_arguments.argument_copies import content_of
 from streammesh.runs.step_arguments.named_objects import FIXED, attributes_of
 from streammesh.runs.step_arguments.shared_objects import LASTING
+from streammesh.runtime.argument_copies import content_of
 from streammesh.runtime.guarded_call import isolate_decimal_context
 from streammesh.serialization import codec
 from streammesh.serialization.pydantic_builder import lapsing_check

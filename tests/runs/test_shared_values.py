@@ -26,7 +26,7 @@ from django.utils.datastructures import MultiValueDict
 from streammesh import Agent, Mesh, Run, injected
 from streammesh.errors import RunFailed
 from streammesh.runs.engine.cpython.event_loop import MAX_UNWIND_ATTEMPTS
-from streammesh.runs.step_arguments.argument_copies import LARGE_ITEMS, Tables, copied, snapshot
+from streammesh.runtime.argument_copies import LARGE_ITEMS, Tables, copied, snapshot
 from streammesh.testing import run_until_idle
 from tests.support.eventually import eventually
 from tests.support.library import reaches

@@ -17,7 +17,7 @@ from pydantic import BaseModel
 
 from streammesh import Agent, Mesh, Reject, Run
 from streammesh.errors import ConfigError, RunFailed, StepFailed
-from streammesh.runs.step_arguments.argument_copies import LARGE_ITEMS, STABLE_AFTER, Tables, copied
+from streammesh.runtime.argument_copies import LARGE_ITEMS, STABLE_AFTER, Tables, copied
 from tests.support.serving import Serve
 
 pytestmark = pytest.mark.sharded

@@ -24,7 +24,7 @@ from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import rejection_of
 from streammesh.runs.engine.outbox import Effect, StepStart, step_emitter
-from streammesh.runs.step_arguments.argument_copies import Tables, copied
+from streammesh.runtime.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_function, on_loop
 from streammesh.runtime.protected_tasks import listed, unlisted

@@ -16,8 +16,8 @@ from streammesh.runs.engine.lifecycle import Lifecycle
 from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, StepStart
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.signals import Signals
-from streammesh.runs.step_arguments.argument_copies import Tables, detached
 from streammesh.runs.step_arguments.shared_objects import OwnerSearch
+from streammesh.runtime.argument_copies import Tables, detached
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
 from streammesh.wire.error_text import error_text

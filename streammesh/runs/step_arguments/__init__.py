@@ -1,1 +1,1 @@
-"""Copies the arguments of local steps, so that a step cannot change the state of its workflow."""
+"""Decides which arguments of a local step belong to its run, so that `runtime.argument_copies` copies only those."""

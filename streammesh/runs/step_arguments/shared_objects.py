@@ -32,8 +32,8 @@ from weakref import WeakKeyDictionary
 from streammesh.runs.engine.code_location import is_ours, own_frames
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
-from streammesh.runs.step_arguments.argument_copies import content_of, is_record
 from streammesh.runs.step_arguments.named_objects import CACHE, FIXED, MAX_ITEMS, is_others, named_objects
+from streammesh.runtime.argument_copies import content_of, is_record
 
 #: The function attribute that lists the objects known to outlive the run.
 LASTING = "_streammesh_lasting"

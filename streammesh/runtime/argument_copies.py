@@ -526,7 +526,7 @@ class _Copies:
         if isinstance(value, set | bytearray) or kind in _SHALLOW_COPYABLE:
             reseed = kind is Random and self._seed and self._owners.share(value)
             if isinstance(value, set) and kind is not set and not _is_third_party(kind):
-                # `copy.copy` would call its class with a list.
+                # `copy.copy` would pass the items to the subclass's constructor, which may take other arguments.
                 set.update(clone := set.__new__(kind), value)
             else:
                 clone = Random(f"{self._seed} {value.getstate()}") if reseed else copy.copy(value)
