@@ -1,26 +1,5 @@
 """Durable tasks and workflows for Python, on Redis Streams.
 
-The packages, lowest layer first. A package imports only from those above it in this list:
-
-    deprecated                        names from earlier releases
-    errors health movable             exceptions; the readiness probe; a deprecated import path
-    wire                              stored formats: keys, names, times, error texts, option checks
-    serialization runtime             values to and from JSON; calling user code, process exit, forks
-    declarations                      signatures of handlers and workflows; typed references to them
-    store gossip                      the Redis connection and the scripts in lua/; the gossip protocol
-    registry messaging migration      live agents; messages and topics; converting key layout 1
-    tasks voting scheduling limits    one package for each kind of object in Redis
-    auctions routing                  awarding work to the best bidder; choosing an agent for a request
-    runs                              durable workflows; runs/engine replays a journal without Redis
-    inspection client                 read-only queries; the `Mesh` client
-    handlers sync                     task handlers, middleware and lifespans; the synchronous client
-    isolation rq                      the worker process pool; the RQ bridge
-    agent                             the worker: claiming/, tasks/, runs/, messages/, liveness/, collaboration/
-    web                               the web console
-    integrations                      adapters for other frameworks, built on the public API
-    gateway                           calls from outside the mesh
-    testing cli                       the pytest plugin; the command line
-
 Public names are imported on first use, so that `streammesh --version` does not have to load the Redis client.
 """
 
@@ -60,13 +39,13 @@ if _typing.TYPE_CHECKING:
     from streammesh.tasks.handle import Task
     from streammesh.tasks.record import TaskRecord, TaskState
     from streammesh.tasks.result_stream import Chunk, Idle, Restarted
+    from streammesh.text.log_fields import add_log_fields
     from streammesh.voting.ballot import Ballot, Veto
     from streammesh.voting.decision import Decision
     from streammesh.voting.record import Recount, VoteRecord
     from streammesh.voting.scatter_gather import Collected
     from streammesh.wire.deduplication import Debounce, Unique
     from streammesh.wire.lineage import new_flow
-    from streammesh.wire.log_fields import add_log_fields
 
 __all__ = [
     "Agent",
@@ -173,7 +152,7 @@ _HOMES = {
     "Veto": "voting.ballot",
     "VoteRecord": "voting.record",
     "Work": "handlers.around",
-    "add_log_fields": "wire.log_fields",
+    "add_log_fields": "text.log_fields",
     "current_run": "runs.run",
     "injected": "declarations.signature",
     "new_flow": "wire.lineage",

@@ -33,15 +33,15 @@ from streammesh.runtime.recycling import Recycling
 from streammesh.scheduling.schedules import ScheduleOptions
 from streammesh.serialization.annotations import name_of
 from streammesh.store.credentials import CredentialProvider
+from streammesh.text.printable import is_set_up, logger, to_stderr
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_id, check_name
-from streammesh.wire.printable import is_set_up, logger, to_stderr
 from streammesh.wire.retention import RUN_RETENTION
 
 if TYPE_CHECKING:
     from streammesh.agent.collaboration.gossip import GossipLoop
+    from streammesh.agent.lifecycle import AgentRuntime
     from streammesh.agent.offered_capabilities import OfferedCapabilities
-    from streammesh.agent.runtime import AgentRuntime
     from streammesh.handlers.batch import BatchDecorator
     from streammesh.rq.task_as_job import Bridge
     from streammesh.runs.workflow import Workflow, WorkflowDecorator
@@ -600,7 +600,7 @@ class Agent:
         """
         # Imported late, because clients and worker processes import an agent's module only for its functions.
         from streammesh.agent.assembly import Declared
-        from streammesh.agent.runtime import AgentRuntime
+        from streammesh.agent.lifecycle import AgentRuntime
 
         ready_file = check_start(self.name, ready_file)
         if self._serving is not None and not self._serving.forked:

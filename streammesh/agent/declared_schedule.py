@@ -14,9 +14,9 @@ from streammesh.errors import ConfigError, PayloadError, ScheduleNotFound
 from streammesh.scheduling.record import ScheduleRecord
 from streammesh.scheduling.schedules import ScheduleTerms, task_options, timing
 from streammesh.serialization import codec
+from streammesh.text.printable import logger
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import known_only
-from streammesh.wire.printable import logger
 
 _log = logger("streammesh.agent")
 

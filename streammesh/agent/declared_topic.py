@@ -12,9 +12,9 @@ from streammesh.client.mesh import Mesh
 from streammesh.declarations.declared import Declaration, declared_below
 from streammesh.errors import BroadcastGap, ConfigError, MeshError, StoreUnavailable
 from streammesh.messaging.message import Message
+from streammesh.text.printable import logger
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_name
-from streammesh.wire.printable import logger
 
 MAX_CONCURRENT_STARTS = 100
 MAX_ID_CHARS = 128

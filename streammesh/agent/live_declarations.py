@@ -17,7 +17,7 @@ from streammesh.errors import ScheduleNotFound
 from streammesh.limits.limit import Limit, gates_word
 from streammesh.limits.limit_store import LimitState
 from streammesh.registry.agent_info import AgentInfo
-from streammesh.wire.printable import logger
+from streammesh.text.printable import logger
 
 #: Seconds between checks of the in-memory roster, which cost no Redis command.
 TICK = 1.0

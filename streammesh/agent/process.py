@@ -22,7 +22,7 @@ from streammesh.runtime.host_exit import patched_by_gevent
 from streammesh.runtime.protected_tasks import running_loop, unlisted
 from streammesh.runtime.to_thread_executor import LoopThreads
 from streammesh.runtime.user_forks import reset_in_forks
-from streammesh.wire.printable import logger
+from streammesh.text.printable import logger
 
 DRAIN_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 #: File descriptors held in reserve, so that the agent can hand back its work after a handler leaks all others.

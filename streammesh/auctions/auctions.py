@@ -35,12 +35,12 @@ from streammesh.store.lenient_replies import entries_of, fields_of, number
 from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
 from streammesh.tasks.queue import Tasks
+from streammesh.text.printable import logger
 from streammesh.wire.error_text import exc_info, reason_text
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_id, known_id, new_id
 from streammesh.wire.option_checks import several
-from streammesh.wire.printable import logger
 
 _log = logger("streammesh.auctions")
 

@@ -112,7 +112,7 @@ def report(error: BaseException, *, verbose: bool, color: bool | None = None) ->
     import traceback
 
     from streammesh.errors import MeshError
-    from streammesh.wire.printable import indented
+    from streammesh.text.printable import indented
 
     if verbose:
         click.echo(indented("".join(traceback.format_exception(error)).rstrip()), err=True)
@@ -140,6 +140,6 @@ def report(error: BaseException, *, verbose: bool, color: bool | None = None) ->
 
 
 def _print_error(message: str, color: bool | None, *, lines: bool = False) -> None:
-    from streammesh.wire.printable import clean
+    from streammesh.text.printable import clean
 
     click.echo(f"{click.style('error:', fg='red', bold=True)} {clean(message, lines=lines)}", err=True, color=color)

@@ -13,7 +13,7 @@ from typing import IO
 import click
 
 from streammesh.errors import PayloadError
-from streammesh.wire.text_files import describe_read_error, read_text_file, select_encoding
+from streammesh.text.text_files import describe_read_error, read_text_file, select_encoding
 
 
 def read_text(source: str, what: str) -> str:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import click
 
-from streammesh.wire.printable import clean, json_text
+from streammesh.text.printable import clean, json_text
 from streammesh.wire.times import duration, iso
 
 T = TypeVar("T")

@@ -113,7 +113,7 @@ class Session:
 
     def log(self, level: str, form: str = "%(levelname)s %(message)s") -> None:
         """Send the library's log to stderr at ``level``. -v lowers the level to INFO, and -vv to DEBUG."""
-        from streammesh.wire.printable import to_stderr
+        from streammesh.text.printable import to_stderr
 
         wanted = "DEBUG" if self.verbose > 1 else "INFO" if self.verbose and level != "INFO" else level
         to_stderr(wanted, form, as_json=os.environ.get("STREAMMESH_LOG_FORMAT") == "json")

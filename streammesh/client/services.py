@@ -26,11 +26,11 @@ from streammesh.store.reply_listener import Replies
 from streammesh.store.storage_url import open_storage
 from streammesh.store.store import Store
 from streammesh.tasks.queue import Tasks
+from streammesh.text.printable import logger
 from streammesh.wire.hash_slots import shard_tags
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import seconds, switch
-from streammesh.wire.printable import logger
 from streammesh.wire.runaway_limits import FlowLimits
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from streammesh.errors import ConfigError
 from streammesh.store.connections import URLInFile
-from streammesh.wire.text_files import describe_read_error
+from streammesh.text.text_files import describe_read_error
 
 #: The URL that is used when none is configured.
 DEFAULT_EMBEDDED = "embedded://.streammesh"

@@ -30,7 +30,7 @@ from streammesh.serialization.scalar_builders import KINDS
 from streammesh.serialization.unions import find_ambiguous_union
 from streammesh.serialization.value_builders import Shape, shape_of
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
-from streammesh.wire.printable import logger
+from streammesh.text.printable import logger
 
 #: Maximum entries in each cache of this module.
 _CACHE_SIZE = 1000

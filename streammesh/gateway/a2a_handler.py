@@ -29,8 +29,8 @@ from streammesh.gateway.catalog import Exposed
 from streammesh.gateway.problems import CallError, InvalidInput, NotAsked, OverQuota, Unavailable, UnknownCall
 from streammesh.gateway.push_guard import PushTargets
 from streammesh.gateway.views import CallView
+from streammesh.text.printable import logger
 from streammesh.wire.gateway_calls import PUSH_CAPABILITY
-from streammesh.wire.printable import logger
 
 if TYPE_CHECKING:
     from streammesh.gateway.application import Gateway

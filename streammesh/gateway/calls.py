@@ -24,8 +24,8 @@ from streammesh.inspection.paging import Page
 from streammesh.runs.inbox import Question
 from streammesh.serialization import codec
 from streammesh.tasks.result_stream import Chunk, Idle, Restarted
+from streammesh.text.printable import logger
 from streammesh.wire.option_checks import whole
-from streammesh.wire.printable import logger
 
 #: How long a finished call is kept, and how long a task may stay unfinished.
 RETENTION_S = TASK_DEADLINE_S = 86400.0

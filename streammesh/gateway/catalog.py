@@ -23,7 +23,7 @@ from streammesh.gateway.problems import InvalidInput
 from streammesh.serialization.json_schema import schema_of
 from streammesh.serialization.scalar_builders import SIMPLE
 from streammesh.serialization.value_errors import ValueMismatch
-from streammesh.wire.printable import logger
+from streammesh.text.printable import logger
 
 CACHE_S = 1.0
 _RULE = re.compile(r"([a-z0-9._*?-]+)(?::(auto|inline|task|required))?(:public)?")

@@ -13,7 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from streammesh.gateway.callers import UNAUTHENTICATED, Caller, IdentifyCaller
 from streammesh.gateway.problems import CallError
-from streammesh.web.access import LOOPBACK, _host_name
+from streammesh.web.access import LOOPBACK, host_name
 
 MAX_BODY_BYTES = 1024 * 1024
 _JSON = re.compile(r"application/([\w.-]+\+)?json\s*(;.*)?", re.IGNORECASE)
@@ -51,7 +51,7 @@ class GatewayGuard:
         refuse: Callable[[Request, int, str], Response] = problem,
     ) -> None:
         self._app = app
-        self._hosts = {_host_name(host) for host in hosts} | LOOPBACK
+        self._hosts = {host_name(host) for host in hosts} | LOOPBACK
         self._identify = identify
         self._public = public
         self._refuse = refuse
@@ -81,9 +81,9 @@ class GatewayGuard:
         if path == "/healthz":
             # Probes have no token and connect by IP address.
             return UNAUTHENTICATED
-        if _host_name(request.headers.get("host", "")) not in self._hosts and "*" not in self._hosts:
+        if host_name(request.headers.get("host", "")) not in self._hosts and "*" not in self._hosts:
             raise BadRequest(421, "this host name is not allowed; an operator can add it with --allow-host")
-        if origin is not None and _host_name(origin.partition("://")[2]) not in self._hosts:
+        if origin is not None and host_name(origin.partition("://")[2]) not in self._hosts:
             raise BadRequest(403, "this origin is not allowed; an operator can add its host with --allow-host")
         who = self._identify(request)
         who = await who if isinstance(who, Awaitable) else who

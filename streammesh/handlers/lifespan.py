@@ -20,7 +20,7 @@ from streammesh.runtime.protected_tasks import unlisted
 from streammesh.serialization.scalar_builders import KINDS
 from streammesh.serialization.value_builders import shape_of
 from streammesh.serialization.value_errors import Unbuildable
-from streammesh.wire.printable import logger
+from streammesh.text.printable import logger
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh

@@ -10,9 +10,9 @@ from typing import Any, cast
 from streammesh.errors import ConfigError
 from streammesh.handlers.context import AtOnce, TaskContext
 from streammesh.serialization import codec
+from streammesh.text.printable import logger
 from streammesh.wire.error_text import error_text
 from streammesh.wire.lineage import Lineage
-from streammesh.wire.printable import logger
 
 _log = logger("streammesh.agent")
 

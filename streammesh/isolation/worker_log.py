@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from functools import cache
 
 from streammesh.client.settings import wants_json_logs
-from streammesh.wire.printable import log_formatter
+from streammesh.text.printable import log_formatter
 
 #: A worker sets up its log for every task.
 _wants_json = cache(wants_json_logs)

@@ -70,8 +70,8 @@ from streammesh.runtime.task_control_exceptions import Defer, Refuse, Reject, Re
 from streammesh.runtime.trace_context import continue_trace
 from streammesh.runtime.user_forks import close_in_forks, reset_in_forks
 from streammesh.serialization import codec
+from streammesh.text.printable import logger
 from streammesh.wire.error_text import error_text, reason_text, traceback_text
-from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import truncated, utf8_safe
 
 #: The environment variable that identifies a worker's child processes, even after they leave its process group.

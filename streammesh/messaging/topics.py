@@ -25,12 +25,12 @@ from streammesh.runtime.protected_tasks import background_task, run_to_completio
 from streammesh.store.lenient_replies import list_of
 from streammesh.store.store import LONGEST_READ_S, Store
 from streammesh.store.stream_tail import Tail
+from streammesh.text.printable import logger
 from streammesh.wire.error_text import error_text
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import Lineage, lineage
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import seconds, whole
-from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import check_entry, truncated
 
 #: The approximate number of messages retained per topic.

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from streammesh.runtime.guarded_call import Raised, call_function, in_own_task
+from streammesh.text.printable import logger
 from streammesh.wire.error_text import error_text, exc_info
-from streammesh.wire.printable import logger
 
 _log = logger("streammesh.peers")
 

@@ -18,8 +18,8 @@ from streammesh.runtime.protected_tasks import background_task
 from streammesh.store.lenient_replies import fields_of, number
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail, place
+from streammesh.text.printable import logger
 from streammesh.wire.keys import Keys
-from streammesh.wire.printable import logger
 
 #: Using a cache older than this starts a background refresh.
 REFRESH_AFTER_S = 1.0

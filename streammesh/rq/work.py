@@ -48,7 +48,7 @@ from streammesh.runtime.forced_exit import EXIT_WAIT_S, finish_files
 from streammesh.serialization import codec
 from streammesh.store.connections import URLInFile
 from streammesh.store.sync_redis_client import blocking_client
-from streammesh.wire.printable import logger
+from streammesh.text.printable import logger
 
 #: The time after which an `atexit` function, or the wait for an executor's jobs, is interrupted.
 CLEANUP_TIMEOUT_S = 10.0

@@ -16,9 +16,9 @@ from streammesh.serialization import codec
 from streammesh.serialization.json_schema import schema_of
 from streammesh.serialization.value_builders import Shape
 from streammesh.serialization.value_errors import ValueMismatch
+from streammesh.text.printable import logger
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
-from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import check_text, truncated
 
 #: Includes the options or schema. An open question is stored in the run's record.

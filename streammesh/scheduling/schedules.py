@@ -24,13 +24,13 @@ from streammesh.scheduling.recurrence import Recurrence, zone_of
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import fields_of, number, whole
 from streammesh.store.store import Store
+from streammesh.text.printable import logger
 from streammesh.wire import option_checks
 from streammesh.wire.deduplication import Debounce, Deduplication, Unique, deduplication
 from streammesh.wire.keys import Keys
 from streammesh.wire.limit_options import TaskKey, gate_pairs
 from streammesh.wire.names import check_name, new_id
 from streammesh.wire.option_checks import one_of, seconds
-from streammesh.wire.printable import logger
 from streammesh.wire.retention import RUN_RETENTION
 from streammesh.wire.text_checks import is_text, plain
 

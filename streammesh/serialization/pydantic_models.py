@@ -27,8 +27,8 @@ from types import UnionType
 from typing import Any, Union, cast, get_args, get_origin
 from weakref import WeakSet
 
+from streammesh.text.printable import logger
 from streammesh.wire.error_text import error_text
-from streammesh.wire.printable import logger
 
 #: Serializer options in order of preference: the defaults; without computed fields and with `Json` as a string; and the
 #: same with field names instead of aliases.

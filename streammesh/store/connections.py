@@ -28,7 +28,7 @@ from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.credentials import RECHECK_WAIT, Credentials, credentials_for, without_option
 from streammesh.store.server_errors import is_transient
 from streammesh.store.topology.topology_url import KINDS, Address, TopologyURL, topology_url
-from streammesh.wire.text_files import read_text_file
+from streammesh.text.text_files import read_text_file
 
 #: The timeout of an ordinary call, in seconds.
 CALL_TIMEOUT = 5.0

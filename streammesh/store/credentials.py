@@ -10,7 +10,7 @@ import time
 from typing import Any, Protocol
 
 from streammesh.errors import ConfigError, InvalidURL
-from streammesh.wire.printable import logger
+from streammesh.text.printable import logger
 
 #: Seconds after which an open connection checks whether the provider has a new token.
 RECHECK = 60.0

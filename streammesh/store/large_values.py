@@ -24,8 +24,8 @@ from streammesh.serialization import codec
 from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, reference_in
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.store import Store
+from streammesh.text.printable import logger
 from streammesh.wire.keys import Keys
-from streammesh.wire.printable import logger
 
 #: The size of a piece. It fits an allocation of 256 KiB in Redis.
 PIECE_BYTES = 250_000

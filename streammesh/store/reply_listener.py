@@ -17,8 +17,8 @@ from streammesh.runtime.protected_tasks import listed, unlist, unlisted
 from streammesh.store.fork_and_loop_guard import ProcessGuard
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail, place
+from streammesh.text.printable import logger
 from streammesh.wire.keys import Keys
-from streammesh.wire.printable import logger
 
 #: How often the records of pending waits are polled.
 POLL_INTERVAL_S = 30.0

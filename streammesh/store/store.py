@@ -34,8 +34,8 @@ from streammesh.store.server_fitness import check_fit, doubts
 from streammesh.store.server_of_key import Servers, key_in
 from streammesh.store.shared_reads import READS, SHARED, Read, as_read
 from streammesh.store.topology.topology_url import Address
+from streammesh.text.printable import logger
 from streammesh.wire.durability import Durability
-from streammesh.wire.printable import logger
 from streammesh.wire.text_checks import check_sendable
 
 #: Redis 7.0 reports an ACL failure in a script with this text, without naming the command.

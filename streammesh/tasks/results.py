@@ -39,10 +39,10 @@ from streammesh.store.lenient_replies import whole
 from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskState
+from streammesh.text.printable import logger
 from streammesh.wire.error_text import error_type_of
 from streammesh.wire.keys import Keys
 from streammesh.wire.option_checks import LONGEST_SPAN, seconds
-from streammesh.wire.printable import logger
 
 #: The states of a task, run or auction that has not finished.
 _OPEN = frozenset(

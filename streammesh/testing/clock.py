@@ -11,7 +11,7 @@ import math
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from streammesh.wire.printable import logger
+from streammesh.text.printable import logger
 from streammesh.wire.times import iso_now
 
 if TYPE_CHECKING:

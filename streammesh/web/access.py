@@ -78,7 +78,7 @@ class Access:
         self._tokens: dict[str, type[str]] = {self._token: str} | ({viewer_token: Viewer} if viewer_token else {})
         #: Browsers send a cookie to every port of a host, so each console needs a distinct cookie name.
         self.cookie = f"streammesh-{_sign(self._token, 'cookie')[:8]}"
-        self._hosts = {_host_name(host) for host in hosts} | LOOPBACK
+        self._hosts = {host_name(host) for host in hosts} | LOOPBACK
         self.identify = identify
         self.read_only = read_only
         #: Maps each one-time code to its user's name, or to an empty string once it has been used.
@@ -162,7 +162,7 @@ class Access:
 
     def known_host(self, request: Request) -> bool:
         """Check the `Host` header against the allowed names, which prevents DNS rebinding."""
-        return _host_name(request.headers.get("host", "")) in self._hosts or "*" in self._hosts
+        return host_name(request.headers.get("host", "")) in self._hosts or "*" in self._hosts
 
     def has_token(self, request: Request) -> bool:
         """Return whether the request is a read with a valid bearer token.
@@ -193,7 +193,7 @@ def _bearer_token(request: Request) -> str | None:
     return token.strip() if scheme.lower() == "bearer" and request.method in ("GET", "HEAD") else None
 
 
-def _host_name(host: str) -> str:
+def host_name(host: str) -> str:
     """Return the lowercase name or address in `host`, without its port and IPv6 brackets."""
     host = host.lower()
     if host.startswith("["):

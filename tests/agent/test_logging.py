@@ -23,7 +23,7 @@ import streammesh
 from streammesh import Agent, Mesh, Retry, Run
 from streammesh.errors import TaskDead
 from streammesh.testing import run_until_idle
-from streammesh.wire.printable import OneLine, logger
+from streammesh.text.printable import OneLine, logger
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 

@@ -20,8 +20,8 @@ from streammesh import Agent, Ballot, Bid, CallForBids, Mesh, TaskContext
 from streammesh.errors import NoBids, RemoteError, TaskDead, TaskFailed
 from streammesh.runtime.guarded_call import Raised, call_function, single_error
 from streammesh.testing.leaks import leaked_keys
+from streammesh.text.printable import LINE, OneLine
 from streammesh.wire.error_text import error_text, exc_info, traceback_text
-from streammesh.wire.printable import LINE, OneLine
 from streammesh.wire.text_checks import LONGEST_ERROR
 from tests.support.eventually import eventually
 from tests.support.serving import seen_ready

@@ -11,7 +11,7 @@ import pytest
 import redis
 
 from streammesh.client.services import LAYOUT
-from streammesh.wire.printable import OneLine, clean
+from streammesh.text.printable import OneLine, clean
 from tests.cli.conftest import Cli
 from tests.cli.every import every, words
 from tests.support.servers import Server

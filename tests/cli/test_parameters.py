@@ -10,7 +10,7 @@ import pytest
 
 from streammesh.cli.param_types import DURATION, MOMENT, UNTIL, header_pairs, payload_of
 from streammesh.errors import InvalidPayload
-from streammesh.wire.printable import clean
+from streammesh.text.printable import clean
 from streammesh.wire.times import duration
 
 

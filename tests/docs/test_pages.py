@@ -25,9 +25,9 @@ from pathlib import Path
 import click
 import pytest
 
-import streammesh
 from streammesh.cli.main import root
 from streammesh.wire import keys
+from tests.house.rules import GROUPS
 from tests.ops.test_compose import compose
 from tests.support import markdown_session as markdown
 from tests.support.markdown_session import Block, Line, Shell, Terminal
@@ -357,10 +357,13 @@ def test_the_layout_of_keys_is_that_of_the_module() -> None:
     assert shown.splitlines() == re.findall(r"^    (\{mesh\}.*)$", inspect.getdoc(keys) or "", re.MULTILINE)
 
 
-def test_the_tree_of_folders_is_that_of_the_package() -> None:
+def test_the_architecture_diagram_shows_the_enforced_groups() -> None:
     page = Page(ROOT / "docs" / "architecture.md")
-    shown = next(block.text for block in page.blocks if block.kind == "text")
-    assert shown.splitlines() == re.findall(r"^    (.*)$", inspect.getdoc(streammesh) or "", re.MULTILINE)
+    diagram = next(block.text for block in page.blocks if block.kind == "text")
+    shown = {group: set(packages.split()) for group, packages in re.findall(r"│ (\w+(?: \w+)?) +│(.+)│", diagram)}
+    folders = {path.parent.name for path in ROOT.glob("streammesh/*/__init__.py")}
+    enforced = {group: set(" ".join(layers).split()) & folders for group, layers in GROUPS.items()}
+    assert list(shown.items()) == list(reversed(enforced.items()))
 
 
 def test_there_is_one_place_for_figures() -> None:

@@ -15,42 +15,29 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import chain
 from pathlib import Path
 
-#: Who may import whom: only downwards, that is from a line further up. Wings on one line do not know each other.
-LEVELS: tuple[frozenset[str], ...] = tuple(
-    frozenset(line.split())
-    for line in (
-        "deprecated _version",
-        "errors health movable",
-        "wire",
-        "serialization runtime",
-        "declarations",
-        "store gossip",
-        "registry messaging migration",
-        "tasks voting scheduling limits",
-        "auctions routing",
-        "runs",
-        "inspection",
-        "client",
-        "handlers sync",
-        "isolation",
-        "rq",
-        "agent",
-        "__init__",  # the front door: what is above it may go through it
-        "web integrations",
-        "gateway",
-        "testing cli",
-        "__main__",
-    )
-)
+#: The layers, lowest first, in the groups that docs/architecture.md shows. A package imports only from earlier layers,
+#: so the packages of one layer do not import each other.
+GROUPS = {
+    "Base": ("deprecated _version", "errors health movable", "text", "wire", "serialization runtime", "declarations"),
+    "Redis": ("store", "registry migration"),
+    "Tasks": ("tasks scheduling limits",),
+    "Collaboration": ("gossip messaging", "voting", "auctions routing"),
+    "Workflows": ("runs",),
+    "Client": ("inspection", "client", "sync"),
+    "Worker": ("handlers", "isolation", "rq", "agent"),
+    # Only these packages may import from the top-level `streammesh`, which is `__init__`.
+    "Entry points": ("__init__", "web integrations", "gateway", "testing cli", "__main__"),
+}
+LEVELS = tuple(frozenset(layer.split()) for layers in GROUPS.values() for layer in layers)
 #: The same inside the agent: files that stand in no folder of it are above them all.
 AGENT = ("claiming", "tasks", "runs", "messages", "liveness", "collaboration")
 
-#: Modules that only forward to their new location, because running agents start them by name.
-FORMER_LOCATIONS = {"handlers.worker_process", "handlers.orphan_killer"}
+#: Modules that only forward to their new location. Running agents start the first two by name.
+FORMER_LOCATIONS = {"handlers.worker_process", "handlers.orphan_killer", "wire.printable"}
 
 #: Parts that need no server: they import neither the store nor anything that does.
 PURE = re.compile(
-    r"wire|serialization|runtime|declarations|gossip|runs\.(engine|step_arguments)"
+    r"text|wire|serialization|runtime|declarations|gossip|runs\.(engine|step_arguments)"
     r"|voting\.(motion|ballot|decision|tally)"
     r"|routing\.(strategies|circuit_breaker|peer_stats)|registry\.peer_suspicion|scheduling\.recurrence"
 )

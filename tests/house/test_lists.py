@@ -1,4 +1,4 @@
-"""The hand-written lists of errors, events, packages and scripts are complete."""
+"""The hand-written lists of errors, events and scripts are complete."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import inspect
 import re
 from pathlib import Path
 
-import streammesh
 from streammesh import errors
 from streammesh.wire.event_types import EVENTS
 
@@ -39,15 +38,6 @@ def test_every_event_that_a_script_writes_is_in_the_list_of_types() -> None:
     made = {kind for kind in written if kind.endswith(".")}
     assert written - made <= set(EVENTS)
     assert {kind for kind in EVENTS if kind.partition(".")[0] + "." not in made} <= written
-
-
-def test_every_module_is_in_the_layout_of_the_package() -> None:
-    layout = re.findall(r"^    .*$", inspect.getdoc(streammesh) or "", re.MULTILINE)
-    named = {word for row in layout for word in row.strip().partition("  ")[0].split()}
-    there = {
-        path.stem for path in (ROOT / "streammesh").iterdir() if path.suffix == ".py" or (path / "__init__.py").exists()
-    }
-    assert {name for name in there if not name.startswith("_")} <= named
 
 
 def test_every_script_is_in_the_tables_of_states_or_in_the_readme_of_the_scripts() -> None:

@@ -29,7 +29,7 @@ SOUND = {
     "streammesh/tasks/record.py": "TABLE = {1:  2}  # fmt: skip\n",
     "streammesh/scheduling/timers.py": "",
     "streammesh/client/settings.py": "import os\n\ndef from_env(): return os.environ\n",
-    "streammesh/agent/runtime.py": "from streammesh.agent.liveness import sweep\n",
+    "streammesh/agent/lifecycle.py": "from streammesh.agent.liveness import sweep\n",
     "streammesh/agent/liveness/sweep.py": "from streammesh.agent.claiming import claimer\n",
     "streammesh/agent/claiming/claimer.py": "",
     "streammesh/cli/__init__.py": "import os\nimport click\nfrom streammesh.cli import shown\nprint(os.environ)\n",
@@ -57,7 +57,7 @@ BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
         ("streammesh/tasks/queue.py", "", "import streammesh\n"),
         ("streammesh/newcomer.py", "", "import json\n"),
         ("streammesh/agent/claiming/claimer.py", "", "from streammesh.agent.liveness import sweep\n"),
-        ("streammesh/agent/liveness/sweep.py", "", "from streammesh.agent import runtime\n"),
+        ("streammesh/agent/liveness/sweep.py", "", "from streammesh.agent import lifecycle\n"),
     ],
     rules.files_import_each_other_in_no_circle: [
         ("streammesh/tasks/record.py", "", "from streammesh.tasks import queue\n"),

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.agent import runtime
+from streammesh.agent import lifecycle
 from streammesh.errors import InvalidPayload, StepFailed, UpdateFailed
 from streammesh.runs.run_store import Commit, Journal
 from tests.support.eventually import eventually
@@ -80,7 +80,7 @@ async def test_a_commit_that_meets_such_a_value_is_not_made_again(
 
     monkeypatch.setattr(Journal, "commit", behind_a_signal)
     shapes = iter(("old", "new"))
-    monkeypatch.setattr(runtime, "shapes", lambda _: next(shapes))
+    monkeypatch.setattr(lifecycle, "shapes", lambda _: next(shapes))
     for _ in range(releases):
         agent = Agent("a")
         agent.workflow("order")(order)

@@ -15,7 +15,7 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 
 from streammesh import Agent, Mesh, Run, RunHandle
-from streammesh.agent import runtime
+from streammesh.agent import lifecycle
 from streammesh.errors import UpdateFailed
 from streammesh.runs.saga import Saga
 from tests.support.eventually import eventually
@@ -155,7 +155,7 @@ async def test_a_value_that_other_code_takes_is_left_to_it(mesh: Mesh, monkeypat
 
     # Within one process all agents know the same classes.
     shapes = iter(("old", "new"))
-    monkeypatch.setattr(runtime, "shapes", lambda _: next(shapes))
+    monkeypatch.setattr(lifecycle, "shapes", lambda _: next(shapes))
     async with release(mesh, old), release(mesh, new):
         await eventually(lambda: two_ready(mesh))
         runs = [await mesh.start("order", n=1, more=1) for _ in range(10)]

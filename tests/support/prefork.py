@@ -24,7 +24,7 @@ from typing import TypedDict
 #: Imported before the first fork. A program imports everything else by itself.
 MODULES = (
     "streammesh.agent.agent",
-    "streammesh.agent.runtime",
+    "streammesh.agent.lifecycle",
     "streammesh.cli.main",
     "streammesh.cli.views.run",
     "streammesh.health",

@@ -30,9 +30,9 @@ from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_funct
 from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.serialization import codec
+from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.lineage import Lineage, lineage
-from streammesh.wire.log_fields import current_fields
 
 #: After SLOT_WAIT_S, a step starts even if all slots are taken, because the steps in them may be waiting for its run.
 THREADS, SLOT_WAIT_S = 256, 1.0

@@ -50,8 +50,8 @@ from streammesh.runtime.guarded_call import Raised
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import MARK, LargeValue
 from streammesh.store.reply_listener import Answer
+from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text, exc_info
-from streammesh.wire.log_fields import current_fields
 from streammesh.wire.text_checks import is_text
 from streammesh.wire.times import iso
 

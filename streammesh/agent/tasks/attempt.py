@@ -20,9 +20,9 @@ from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
 from streammesh.runtime.guarded_call import Raised
 from streammesh.serialization import codec
+from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text
 from streammesh.wire.lineage import lineage
-from streammesh.wire.log_fields import current_fields
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
 
 #: Enqueue options that a caller may have meant as payload fields.

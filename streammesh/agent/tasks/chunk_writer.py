@@ -12,7 +12,7 @@ from streammesh.errors import ConfigError, MeshError
 from streammesh.handlers.context import TaskContext, count_spent
 from streammesh.runtime.protected_tasks import running_loop, unlisted
 from streammesh.tasks.result_stream import EmittedChunks
-from streammesh.wire.printable import logger
+from streammesh.text.printable import logger
 
 #: A chunk that arrives after a longer pause is written immediately.
 WRITE_INTERVAL_S = 0.02

@@ -20,9 +20,9 @@ from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.reply_listener import ended
 from streammesh.tasks.record import TaskRecord, TaskState
+from streammesh.text.printable import logger
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import LANES
-from streammesh.wire.printable import logger
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
 from streammesh.wire.text_checks import truncated
 

@@ -14,7 +14,7 @@ import click
 from streammesh.cli.exit_codes import CLEAN_EXIT, RECYCLED
 from streammesh.cli.param_types import DURATION, SIZE
 from streammesh.cli.session import Session, command
-from streammesh.wire.printable import LINE
+from streammesh.text.printable import LINE
 
 if TYPE_CHECKING:
     from streammesh.agent.agent import Agent

@@ -20,7 +20,7 @@ from streammesh.cli.commands.agent import agent_options, load_agent
 from streammesh.cli.output import Output
 from streammesh.cli.session import Session, command
 from streammesh.errors import ConfigError
-from streammesh.wire.printable import LINE
+from streammesh.text.printable import LINE
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh

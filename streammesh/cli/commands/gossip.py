@@ -13,7 +13,7 @@ from streammesh.cli.exit_codes import Missing, WrongState
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION
 from streammesh.cli.session import Noun, command
-from streammesh.wire.printable import json_text
+from streammesh.text.printable import json_text
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh

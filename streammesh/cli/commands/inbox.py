@@ -18,7 +18,7 @@ from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, json_of, payload_of
 from streammesh.cli.session import Noun, command
-from streammesh.wire.printable import clean
+from streammesh.text.printable import clean
 from streammesh.wire.times import iso
 
 if TYPE_CHECKING:

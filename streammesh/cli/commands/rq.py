@@ -13,7 +13,7 @@ import click
 
 from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, Session, command
-from streammesh.wire.printable import LINE
+from streammesh.text.printable import LINE
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from streammesh.runs.engine.journal_records import COMMANDS, is_told
-from streammesh.wire.printable import clean
+from streammesh.text.printable import clean
 from streammesh.wire.times import duration
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from typing import Any
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import Arguments, annotation_of
 from streammesh.serialization.annotations import hints_of, is_typed_dict
-from streammesh.wire.printable import clean
+from streammesh.text.printable import clean
 
 #: Types that are serialized as JSON strings or numbers, and that the stubs import.
 _SCALARS = {

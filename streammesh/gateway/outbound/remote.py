@@ -16,9 +16,9 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from streammesh.errors import ConfigError
+from streammesh.text.printable import logger
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
-from streammesh.wire.printable import logger
 
 RequestHeaders = Mapping[str, str] | Callable[[], Mapping[str, str] | Awaitable[Mapping[str, str]]]
 #: Requests and replies are journaled, so their fields may only grow. A request has an `action`: start, read, answer or

@@ -18,8 +18,8 @@ from streammesh.runtime.protected_tasks import background_task, listed, unlist
 from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.server_errors import translate_error
 from streammesh.store.topology.topology_url import Address, TopologyURL
+from streammesh.text.printable import logger
 from streammesh.wire.hash_slots import SLOTS, slot_of
-from streammesh.wire.printable import logger
 
 POLL_INTERVAL_S = 0.5
 #: The minimum pause between polls that failed calls trigger.

@@ -25,7 +25,7 @@ from streammesh.agent.claiming.timing import ServerClock
 from streammesh.agent.collaboration.builtin_messages import BUILTIN
 from streammesh.agent.live_declarations import LiveDeclarations
 from streammesh.agent.liveness.heartbeat import Renewal
-from streammesh.agent.supervisor import run_supervised
+from streammesh.agent.loop_restarts import run_supervised
 from streammesh.client.mesh import Mesh
 from streammesh.client.services import create_mesh
 from streammesh.errors import ConfigError, MeshError

@@ -1,0 +1,1 @@
+"""Text that people read or write: escaping, log records and user-supplied files."""
