@@ -25,7 +25,7 @@ LONGEST_SPAN = 10.0**9
 
 
 def addressee(to: object) -> str:
-    """Validate ``to``, an agent's ID or name. The InvalidName also explains how to send a payload field named so."""
+    """Validate ``to``, an agent's ID or name. The error also explains how to send a payload field called ``to``."""
     try:
         return check_id(to, "to")
     except InvalidName as error:

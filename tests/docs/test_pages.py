@@ -331,6 +331,16 @@ def test_extras_in_the_text_exist() -> None:
     assert named <= set(extras)
 
 
+def test_the_table_of_extras_matches_pyproject() -> None:
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    section = Page(ROOT / "docs" / "installation.md").text.partition("## Extras")[2].partition("\n## ")[0]
+    listed = re.findall(r"^\| `([\w-]+)` \|", section, re.MULTILINE)
+    assert sorted(listed) == sorted(extras)
+    # The row of `all` says "All of the above".
+    [everything] = extras["all"]
+    assert set(listed[: listed.index("all")]) == set(everything.partition("[")[2].rstrip("]").split(","))
+
+
 @every_page
 def test_files_and_folders_in_the_text_exist(page: Page) -> None:
     """Seen from the top of the checkout, or from `streammesh/`."""
