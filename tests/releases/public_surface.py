@@ -1,8 +1,6 @@
 """Lists what the imported streammesh offers to programs, and compares that with the record of a release.
 
-To record a new release, run this file on it. Never record an existing release again:
-
-    PYTHONPATH=CHECKOUT python tests/releases/public_surface.py > tests/releases/surface/COMMIT.json
+`record.py` runs this file with the code of a new release.
 
 Only names and signatures are compared. A call that is accepted but behaves differently needs its own test.
 """
@@ -33,9 +31,20 @@ import streammesh
 import streammesh.testing
 from streammesh.sync import Mesh
 
-MODULES = ("streammesh", "streammesh.errors", "streammesh.sync", "streammesh.testing", "streammesh.web")
+MODULES = (
+    "streammesh",
+    "streammesh.errors",
+    "streammesh.sync",
+    "streammesh.testing",
+    "streammesh.web",
+    "streammesh.gateway",
+    "streammesh.integrations.django",
+    "streammesh.integrations.openai_agents",
+    "streammesh.integrations.pydantic_ai",
+)
 #: Other import paths that the documentation of a release names.
 DOCUMENTED = (
+    "streammesh.gateway.push:push_agent",
     "streammesh.health:main",
     "streammesh.movable:MeshClock",
     "streammesh.messaging.topics:Subscription",
@@ -47,8 +56,11 @@ SERVICES = ("dead", "inbox", "limits")
 CONSTRUCTED = {
     "Agent",
     "Bid",
+    "Caller",
     "Debounce",
     "Defer",
+    "Gateway",
+    "MeshDurability",
     "Refusal",
     "Refuse",
     "Reject",
@@ -78,6 +90,9 @@ def resolve(path: str) -> Any:
 
 def members(cls: type) -> set[str]:
     names = set(dir(cls)) - set(dir(BaseException)) - set(dir(str) if issubclass(cls, str) else ())
+    if cls.__module__.startswith("streammesh.integrations."):
+        # Only the framework calls an adapter's methods, and they change with the framework's version.
+        return set()
     if dataclasses.is_dataclass(cls):
         names |= {field.name for field in dataclasses.fields(cls)}
     return {name for name in names if not name.startswith("_")}
@@ -123,7 +138,7 @@ def services() -> SimpleNamespace:
 
 def python() -> dict[str, Any]:
     paths = [path for path in (*(f"mesh:{name}" for name in SERVICES), *DOCUMENTED) if resolve(path) is not GONE]
-    for module in filter(importlib.util.find_spec, MODULES):
+    for module in MODULES:
         paths += [f"{module}:{name}" for name in importlib.import_module(module).__all__]
     for path in list(paths):
         if inspect.isclass(cls := resolve(path)):
@@ -132,7 +147,8 @@ def python() -> dict[str, Any]:
     for path in paths:
         value = resolve(path)
         is_called = inspect.isroutine(value) or path.partition(":")[2] in CONSTRUCTED
-        found[path] = signature(value) if is_called and value.__module__.startswith("streammesh") else None
+        is_ours = is_called and getattr(value, "__module__", "").startswith("streammesh")
+        found[path] = signature(value) if is_ours else None
     return found
 
 
@@ -206,14 +222,21 @@ def option_variables() -> Iterator[str]:
                 yield from (f"{name} for {command_path(context)}" for name in names)
 
 
-# -- the console, the metrics, the pytest plugin and the extras
+# -- the console, the gateway, the metrics, the pytest plugin and the extras
 
 
 def routes() -> Iterator[str]:
-    if not importlib.util.find_spec("streammesh.web"):
-        return
     create_app = importlib.import_module("streammesh.web").create_app
-    app = create_app(streammesh.Mesh.connect("memory://"), token="x" * 32)
+    return routes_of(create_app(streammesh.Mesh.connect("memory://"), token="x" * 32))
+
+
+def gateway_routes() -> Iterator[str]:
+    gateway = importlib.import_module("streammesh.gateway").Gateway
+    mesh = streammesh.Mesh.connect("memory://")
+    return routes_of(gateway(mesh, expose=["echo"], tokens={"x" * 32: "ada"}, protocols=["http", "mcp", "a2a"]))
+
+
+def routes_of(app: Any) -> Iterator[str]:
     while not hasattr(app, "routes"):
         app = app._app
     for route in app.routes:
@@ -252,7 +275,7 @@ def extras() -> Iterator[str]:
     yield from project()["optional-dependencies"]
 
 
-LISTS = {"cli": cli, "option_variables": option_variables, "routes": routes, "fixtures": fixtures, "extras": extras}
+LISTS = {find.__name__: find for find in (cli, option_variables, routes, gateway_routes, fixtures, extras)}
 
 
 def record() -> str:

@@ -1,41 +1,18 @@
-"""Meshes that the releases wrote, kept as JSON in `meshes/` so that a shallow clone can test them.
-
-`python -m tests.releases.stored_meshes COMMIT SHARDS` records a mesh for a new release. Never record a file again.
-"""
+"""Writes, dumps and restores the meshes of releases. `record.py` keeps the dumps in `meshes/` and `llm_runs/`."""
 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
-import sys
-import tempfile
 from pathlib import Path
 from typing import Any
 
-import pytest
 import redis
 
+from tests.releases.release_code import HERE, release_python, unpack_release
 from tests.support.eventually import eventually_sync
-from tests.support.servers import Server
 
-HERE = Path(__file__).parent
 NAMESPACE = "shop"
-
-
-def unpack_release(commit: str, folder: Path) -> dict[str, str]:
-    """Extract the package of a release. Returns an environment that imports it. Skips the test in a shallow clone."""
-    archive = subprocess.run(["git", "archive", commit, "streammesh"], cwd=HERE.parents[1], capture_output=True)
-    if archive.returncode:
-        pytest.skip(f"this clone does not have the commit {commit}")
-    folder.mkdir()
-    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
-    return {**os.environ, "PYTHONPATH": os.pathsep.join((str(folder), str(HERE)))}
-
-
-def release_python(*arguments: str) -> list[str]:
-    """A command line for a fresh interpreter. With an option, the tests do not fork one that has imported main."""
-    return [sys.executable, "-P", *arguments]
 
 
 def write_with_release(commit: str, folder: Path, url: str, *numbers: int) -> None:
@@ -83,9 +60,9 @@ def dump(url: str) -> dict[str, Any]:
     return found
 
 
-def restore(name: str, url: str) -> int:
+def restore(name: str, url: str, folder: str = "meshes") -> int:
     """Write a recorded mesh to Redis. Returns the time of the recording in ms."""
-    recorded = json.loads((HERE / "meshes" / f"{name}.json").read_text(encoding="utf-8"))
+    recorded = json.loads((HERE / folder / f"{name}.json").read_text(encoding="utf-8"))
     with connect(url) as client, client.pipeline(transaction=False) as pipeline:
         for key, stored in recorded["keys"].items():
             for command in _writes(key, stored):
@@ -121,32 +98,3 @@ def _pairs(flat: list[Any]) -> dict[str, Any]:
 def wait_until_leases_expire(url: str) -> None:
     with connect(url) as client:
         eventually_sync(lambda: not client.execute_command("KEYS", f"{{{NAMESPACE}}}:agent:*"))
-
-
-def record(commit: str, shards: int) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        server = Server("valkey", Path(folder))
-        server.start()
-        try:
-            write_with_release(commit, Path(folder) / "release", server.url, shards)
-            wait_until_leases_expire(server.url)
-            keys = dump(server.url)
-            with connect(server.url) as client:
-                now = int(client.execute_command("TIME")[0]) * 1000
-        finally:
-            server.stop()
-    lines = ",\n".join(f"{json.dumps(key)}: {json.dumps(one, separators=(',', ':'))}" for key, one in keys.items())
-    # Tracebacks in error details name the folders of this machine.
-    for path, short in (
-        (f"{folder}/release/", ""),
-        (f"{HERE}/", ""),
-        (sys.base_prefix, "python"),
-        (sys.prefix, "venv"),
-    ):
-        lines = lines.replace(path, short).replace(path.replace("/", r"\\/"), short)
-    with (HERE / "meshes" / f"{commit}-{shards}.json").open("x", encoding="utf-8") as file:
-        file.write(f'{{"at": {now}, "keys": {{\n{lines}\n}}}}\n')
-
-
-if __name__ == "__main__":
-    record(sys.argv[1], int(sys.argv[2]))

@@ -6,6 +6,7 @@ If a test here fails, restore the old spelling (see streammesh/deprecated.py). D
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -28,12 +29,13 @@ pytestmark = pytest.mark.filterwarnings("ignore:streammesh.* is deprecated:Depre
 
 
 def released(kind: str) -> set[str]:
-    return {entry for release in RELEASES.values() for entry in release[kind]}
+    return {entry for release in RELEASES.values() for entry in release.get(kind, ())}
 
 
-def test_both_releases_are_recorded() -> None:
-    assert {"02012eb2", "53baeb4f"} <= set(RELEASES)
-    assert all(RELEASES["53baeb4f"].values())
+def test_every_release_in_the_changelog_is_recorded() -> None:
+    changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text()
+    assert set(re.findall(r"^Commit `(\w+)`", changelog, re.MULTILINE)) == set(RELEASES)
+    assert all(RELEASES["a1d1212c"][kind] for kind in ("python", "metrics", *public_surface.LISTS))
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from tests.releases.stored_meshes import release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.library import reaches
 from tests.support.serving import Serve
 

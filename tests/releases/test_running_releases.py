@@ -16,12 +16,11 @@ import pytest
 
 from streammesh import Mesh
 from tests.cli.conftest import Cli
+from tests.releases.release_code import release_python, unpack_release
 from tests.releases.stored_checks import RUNS, finish, serving
 from tests.releases.stored_meshes import (
     NAMESPACE,
     connect,
-    release_python,
-    unpack_release,
     wait_until_leases_expire,
     write_with_release,
 )

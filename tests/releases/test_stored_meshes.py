@@ -11,9 +11,10 @@ import pytest
 from streammesh import Mesh, Run
 from streammesh.runs.replay import replay_every_prefix
 from tests.cli.conftest import Cli
+from tests.releases.release_code import HERE
 from tests.releases.stored_app import make_agent
 from tests.releases.stored_checks import check_lists, finish
-from tests.releases.stored_meshes import HERE, NAMESPACE, restore
+from tests.releases.stored_meshes import NAMESPACE, restore
 from tests.runs.shapes import Shape
 from tests.runs.world import World
 

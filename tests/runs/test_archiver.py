@@ -27,7 +27,7 @@ from streammesh.runs.record import RunRecord
 from streammesh.store.external_storage import ExternalStorage
 from streammesh.store.storage_url import open_storage
 from streammesh.testing.leaks import leaked_keys
-from tests.releases.stored_meshes import release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.library import reaches

@@ -22,7 +22,7 @@ from streammesh.serialization import codec
 from streammesh.serialization.large_reference import LargeValue, reference_in
 from streammesh.store import large_values
 from streammesh.testing import working
-from tests.releases.stored_meshes import release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually
 from tests.support.large_values_app import text_of
 from tests.support.serving import Serve

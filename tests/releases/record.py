@@ -1,0 +1,96 @@
+"""Records what a release offers and stores, by running its code: `python -m tests.releases.record COMMIT`.
+
+The recordings are committed, so that even a shallow clone can test them. Existing files are never replaced.
+"""
+
+from __future__ import annotations
+
+import gzip
+import json
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.releases.release_code import HERE, ROOT, release_python, unpack_release
+from tests.releases.stored_meshes import connect, dump, wait_until_leases_expire
+from tests.support.servers import Server
+
+CORPUS = ROOT / "tests" / "runs" / "corpus"
+SHARDS = 3
+
+
+class Recorder:
+    def __init__(self, commit: str, folder: Path) -> None:
+        self.commit, self.folder = commit, folder
+        self.environment = unpack_release(commit, folder / "release")
+
+    def python(self, script: Path, *arguments: object) -> str:
+        """Run a script with the release's code, and return its output."""
+        environment = self.environment | {"PYTHONPATH": f"{self.environment['PYTHONPATH']}:{script.parent}"}
+        command = release_python(str(script), *map(str, arguments))
+        return subprocess.check_output(command, env=environment, cwd=self.folder, text=True, timeout=600)
+
+    @contextmanager
+    def server(self) -> Iterator[str]:
+        server = Server("valkey", Path(tempfile.mkdtemp(dir=self.folder)))
+        server.start()
+        try:
+            yield server.url
+        finally:
+            server.stop()
+
+    def without_local_paths(self, text: str) -> str:
+        """Tracebacks in error details name the folders of this machine."""
+        for path, short in (
+            (f"{self.folder}/release/", ""),
+            (sys.prefix, "venv"),
+            (sys.base_prefix, "python"),
+            (f"{ROOT}/", ""),
+        ):
+            # Lua's JSON encoder escapes slashes, and a dump escapes them again.
+            for slash in ("/", r"\/", r"\\/"):
+                text = text.replace(path.replace("/", slash), short)
+        return text
+
+    def surface(self) -> bytes:
+        return self.python(HERE / "public_surface.py").encode()
+
+    def mesh(self, writer: str, *arguments: object) -> bytes:
+        with self.server() as url, connect(url) as client:
+            self.python(HERE / writer, url, *arguments)
+            wait_until_leases_expire(url)
+            keys, now = dump(url), int(client.execute_command("TIME")[0]) * 1000
+        lines = ",\n".join(f"{json.dumps(key)}: {json.dumps(one, separators=(',', ':'))}" for key, one in keys.items())
+        return self.without_local_paths(f'{{"at": {now}, "keys": {{\n{lines}\n}}}}\n').encode()
+
+    def archive(self) -> bytes:
+        """The storage's files by path. They are compressed because they include values of several megabytes."""
+        storage = self.folder / "storage"
+        storage.mkdir()
+        with self.server() as url:
+            self.python(HERE / "archive_writer.py", url, storage.as_uri())
+        paths = sorted(storage.glob("*/runs/*/*"))
+        files = {str(path.relative_to(storage)): self.without_local_paths(path.read_text()) for path in paths}
+        return gzip.compress(json.dumps(files, indent=0).encode(), mtime=0)
+
+    def record(self) -> None:
+        for path, content in {
+            HERE / "surface" / f"{self.commit}.json": self.surface,
+            HERE / "meshes" / f"{self.commit}-{SHARDS}.json": lambda: self.mesh("stored_writer.py", SHARDS),
+            HERE / "llm_runs" / f"{self.commit}.json": lambda: self.mesh("llm_runs_writer.py"),
+            HERE / "archives" / f"{self.commit}.json.gz": self.archive,
+        }.items():
+            if not path.exists():
+                path.parent.mkdir(exist_ok=True)
+                path.write_bytes(content())
+        if not (CORPUS / self.commit).exists():
+            with self.server() as url:
+                self.python(CORPUS / "record.py", url, CORPUS / self.commit)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        Recorder(sys.argv[1], Path(temporary)).record()
