@@ -1,29 +1,36 @@
-# A mesh of the agents in workers/ on one machine:
+# Runs the example agents in workers/ on one machine.
 #
-#   docker compose up -d --wait                             a Valkey, twelve agents and the web console
-#   docker compose up -d --wait --scale summarizer=5        more of one kind; fewer again drains them first
-#   docker compose logs console                             a login link for the console at http://127.0.0.1:8080
-#   docker compose exec reader streammesh info              what they are doing
-#   docker compose --profile ha up -d --wait                the same on Valkey with two replicas and three sentinels
-#   docker compose --profile cluster up -d --wait           the same on a cluster of six (the single Valkey rests then)
-#   docker compose --profile gateway up -d --wait --scale gateway=3      also serve the digest over HTTP, MCP and A2A
+#   docker compose up -d --wait                         start Valkey, twelve agents and the web console
+#   docker compose up -d --wait --scale summarizer=5    scale one kind of agent; scaling down drains the agents first
+#   docker compose logs console                         print a login link for the console at http://127.0.0.1:8080
+#   docker compose exec reader streammesh info          show the state of the mesh
+#   docker compose --profile ha up -d --wait            add two replicas and three sentinels
+#   docker compose --profile cluster up -d --wait       use a six-node cluster; the single Valkey stays idle
+#   docker compose --profile gateway up -d --wait --scale gateway=3     also serve the digest over HTTP, MCP and A2A
 #
-# Say `docker compose --profile ha down` before you change the profile: each has data of its own.
+# Each profile has separate data. Before you switch, stop the current one, as in `docker compose --profile ha down`.
 #
-# Nothing is reachable from other machines. Valkey has a password, made up when it starts; on this machine, outside of the
-# containers, `streammesh` and `redis-cli` need it:
+# No port is reachable from other machines. Valkey generates a password when it starts. To use `streammesh` or
+# `redis-cli` on the host, put the password in the URL:
 #
 #   export STREAMMESH_REDIS_URL="redis://streammesh:$(docker compose exec -T valkey cat /run/streammesh/password)@127.0.0.1:6379"
 #
-# STREAMMESH_DOCUMENTS=/folder shows the reader your documents (read-only, as /documents). STREAMMESH_PORT moves the port
-# that Valkey has on this machine's loopback, STREAMMESH_NET=10.20.30 the network of the containers. STREAMMESH_MAXMEMORY is what it may hold; give STREAMMESH_MEMORY twice that.
-# STREAMMESH_CONSOLE_PORT moves the console's port. The login link always names 8080 and works once. The login page takes this token:
+# Variables:
+#
+#   STREAMMESH_DOCUMENTS       a folder of your documents, mounted read-only at /documents in the reader
+#   STREAMMESH_PORT            Valkey's port on the host's loopback interface
+#   STREAMMESH_CONSOLE_PORT    the console's port on the host's loopback interface
+#   STREAMMESH_NET             the first three octets of the container network, such as 10.20.30
+#   STREAMMESH_MAXMEMORY       Valkey's maxmemory
+#   STREAMMESH_MEMORY          the memory limit of Valkey's container; set it to twice STREAMMESH_MAXMEMORY
+#
+# The login link works once, and always shows port 8080. You can also log in with this token:
 #
 #   docker compose exec console cat /run/streammesh/console-token
 name: streammesh
 
 x-hardened: &hardened
-  init: true # forwards SIGTERM and reaps what a handler leaves behind
+  init: true # forwards SIGTERM and reaps the orphaned child processes of handlers
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -32,7 +39,7 @@ x-hardened: &hardened
     driver: json-file
     options: { max-size: 10m, max-file: "3" }
 
-# No container_name and no published port on an agent: either would break --scale.
+# Agents have no container_name and no published port, because either would break --scale.
 x-agent: &agent
   <<: *hardened
   image: ${STREAMMESH_IMAGE:-streammesh:local}
@@ -41,14 +48,14 @@ x-agent: &agent
     dockerfile: ops/Dockerfile
   user: "10001:10001"
   tmpfs: ["/tmp:size=64m,mode=1777"]
-  environment: # never the URL that is exported for the command line outside: 127.0.0.1 is another machine in here
+  environment: # not the host's STREAMMESH_REDIS_URL, because 127.0.0.1 in a container is the container itself
     STREAMMESH_REDIS_URL_FILE: /run/streammesh/url
     STREAMMESH_NAMESPACE: ${STREAMMESH_NAMESPACE:-mesh}
   volumes: ["secret:/run/streammesh:ro"]
   networks: [mesh]
   depends_on:
     valkey: { condition: service_healthy }
-    # Those of the profiles, where one is chosen.
+    # These apply only if their profile is active.
     sentinel-1: &chosen { condition: service_healthy, required: false }
     sentinel-2: *chosen
     sentinel-3: *chosen
@@ -58,8 +65,8 @@ x-agent: &agent
     node-4: *chosen
     node-5: *chosen
     node-6: *chosen
-  stop_grace_period: 45s # longer than --grace below: an agent is never killed while it hands back its work
-  healthcheck: # readiness, from the file that the agent keeps fresh: 20 ms and no Redis client
+  stop_grace_period: 45s # longer than --grace below, so that an agent is not killed while it drains
+  healthcheck: # checks the agent's ready file, which takes 20 ms and needs no Redis client
     test: [CMD, python, -m, streammesh.health, /tmp/ready]
     interval: 5s
     timeout: 3s
@@ -73,20 +80,20 @@ x-agent: &agent
 x-server: &server
   <<: *hardened
   image: valkey/valkey:9-alpine
-  user: "999:1000" # the image's own valkey user, from the start instead of by a step down from root
+  user: "999:1000" # the image's valkey user, so that the container never runs as root
   tmpfs: ["/tmp:size=16m,mode=1777"]
   stop_grace_period: 30s
-  healthcheck: &answers # -e: while the append-only file is loading, PING is an error and so must the exit code be
+  healthcheck: &answers # -e fails the check while PING returns an error, as it does during AOF loading
     test: [CMD-SHELL, 'REDISCLI_AUTH=$$(cat /run/streammesh/password) valkey-cli --user streammesh -e ping']
     interval: 5s
     timeout: 3s
     retries: 6
     start_period: 120s
     start_interval: 1s
-  mem_limit: ${STREAMMESH_MEMORY:-2gb} # above maxmemory: a rewrite of the append-only file copies what changes meanwhile
+  mem_limit: ${STREAMMESH_MEMORY:-2gb} # above maxmemory, because an AOF rewrite copies the pages that change
   pids_limit: 64
 
-x-another: &another # a server that begins when the first one has made the passwords
+x-another: &another # a further server, which starts after the first one has generated the passwords
   <<: *server
   depends_on:
     valkey: { condition: service_healthy }
@@ -128,7 +135,7 @@ services:
       - --maxmemory
       - ${STREAMMESH_MAXMEMORY:-1gb}
       - --maxmemory-policy
-      - noeviction # a full server refuses new tasks with a clear error; it never drops accepted ones
+      - noeviction # a full server rejects new tasks with an error, and never drops accepted ones
     ports: ["127.0.0.1:${STREAMMESH_PORT:-6379}:6379"]
     networks: { mesh: { ipv4_address: "${STREAMMESH_NET:-172.30.77}.10" }, loopback: {} }
     volumes: ["valkey:/data", "secret:/run/streammesh", "./ops:/ops:ro"]
@@ -196,21 +203,21 @@ services:
     environment:
       STREAMMESH_REDIS_URL_FILE: /run/streammesh/url
       STREAMMESH_NAMESPACE: ${STREAMMESH_NAMESPACE:-mesh}
-      STREAMMESH_DOCUMENTS: /documents # what it may read, and nothing else
+      STREAMMESH_DOCUMENTS: /documents # the only folder that the reader may read
     volumes:
       - secret:/run/streammesh:ro
       - type: bind
         source: ${STREAMMESH_DOCUMENTS:-./workers}
         target: /documents
         read_only: true
-        bind: { create_host_path: false } # a folder that is not there is an error, not an empty folder
+        bind: { create_host_path: false } # fail if the folder is missing, instead of creating an empty one
 
   keywords:
     <<: *agent
     command: [streammesh, agent, --app, "workers.keywords:agent", --slots, "8", --grace, "30", --ready-file, /tmp/ready]
     deploy: { replicas: 2 }
 
-  # Several, each with a method or a taste of its own: they propose, bid and vote.
+  # Each of these agents has a different method or preference. They propose, bid and vote.
   summarizer:
     <<: *agent
     command: [streammesh, agent, --app, "workers.summarizer:agent", --slots, "8", --grace, "30", --ready-file, /tmp/ready]
@@ -261,10 +268,10 @@ services:
 
 networks:
   mesh:
-    internal: true # no way out, and none in
-    ipam: # servers know each other by address: the name of a container that is down takes ten seconds to be unknown
+    internal: true # no traffic to or from the outside
+    ipam: # servers use fixed addresses, because a DNS lookup of a stopped container takes ten seconds to fail
       config: [{ subnet: "${STREAMMESH_NET:-172.30.77}.0/24", ip_range: "${STREAMMESH_NET:-172.30.77}.128/25" }]
-  loopback: # only Valkey, the console and the gateways, for their ports on this machine
+  loopback: # lets Valkey, the console and the gateways publish their ports on the host
 
 volumes:
   valkey:
@@ -279,6 +286,6 @@ volumes:
   node-4:
   node-5:
   node-6:
-  secret: # in memory: password and URL, for the containers that have it
+  secret: # an in-memory volume for the generated passwords and the URL
     driver: local
     driver_opts: { type: tmpfs, device: tmpfs, o: "uid=999,gid=1000,mode=0755,size=64k" }

@@ -5,7 +5,7 @@ ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 WORKDIR /build
 RUN python -m venv /venv
 COPY pyproject.toml README.md LICENSE ./
-# What the package needs comes in with a stub of it, as a layer that a change of our own code does not invalidate.
+# Install the dependencies with a stub of the package, so that a code change does not invalidate this layer.
 RUN mkdir streammesh && touch streammesh/__init__.py && /venv/bin/pip install '.[cli,fast,web,mcp,a2a]'
 COPY streammesh streammesh
 RUN /venv/bin/pip install --no-deps --force-reinstall .

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Starts one of the six nodes of the cluster in compose.yaml: at first 1 to 3 are primaries, and 4 to 6 copy one each.
-# Agents get their addresses by the file `url`.
+# Starts one of the six cluster nodes in compose.yaml. Initially, nodes 1 to 3 are primaries and 4 to 6 their replicas.
+# Agents read the addresses from the file `url`.
 set -eu
 folder=${1:?usage: cluster_node.sh FOLDER [OPTION OF valkey-server]...}
 me=$(hostname)
@@ -15,11 +15,11 @@ ask() { # NODE COMMAND...
     valkey-cli --no-auth-warning --user servers -h "$node" "$@" 2>&1
 }
 join() {
-    for number in "${me#node-}" 1 2 3 4 5 6; do # itself first
+    for number in "${me#node-}" 1 2 3 4 5 6; do # this node first
         until [ "$(ask "node-$number" ping)" = PONG ]; do sleep 0.2; done
         ask "$me" cluster meet "$(getent hosts "node-$number" | awk '{ print $1; exit }')" 6379
     done
-    # A node that has no slots, and copies nobody, is new.
+    # Only a new node is a primary without slots.
     ask "$me" cluster nodes | awk '/myself,master/ && NF == 8 { new = 1 } END { exit !new }' || return 0
     case $me in
     node-1) ask "$me" cluster addslotsrange 0 5460 ;;

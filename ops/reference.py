@@ -70,8 +70,10 @@ def _command(command: click.Command, context: click.Context) -> Iterator[str]:
     yield f"### {context.command_path}\n"
     yield f"`{' '.join([context.command_path, *words])}`\n"
     yield f"{inspect.cleandoc(command.help or '')}\n"
-    options = [one for one in command.get_params(context) if isinstance(one, click.Option) and "--help" not in one.opts]
-    rows = [row for one in options if (row := one.get_help_record(context))]
+    options = [
+        param for param in command.get_params(context) if isinstance(param, click.Option) and "--help" not in param.opts
+    ]
+    rows = [row for option in options if (row := option.get_help_record(context))]
     if rows:
         yield "| Option | Meaning |\n|---|---|"
         cells = [[" ".join(cell.split()).replace("|", "\\|") for cell in row] for row in rows]
@@ -89,11 +91,11 @@ def error_list() -> Iterator[str]:
     yield "## All errors\n"
 
     def below(kind: type[BaseException], depth: int) -> Iterator[str]:
-        for one in kind.__subclasses__():
-            if one.__module__ == errors.__name__:
-                yield f"{'  ' * depth}- `{one.__name__}`: {_first(one)}"
-                yield from (indent(f"\n{more}\n", "  " * (depth + 1)) for more in _text(one).split("\n\n")[1:])
-                yield from below(one, depth + 1)
+        for subclass in kind.__subclasses__():
+            if subclass.__module__ == errors.__name__:
+                yield f"{'  ' * depth}- `{subclass.__name__}`: {_first(subclass)}"
+                yield from (indent(f"\n{more}\n", "  " * (depth + 1)) for more in _text(subclass).split("\n\n")[1:])
+                yield from below(subclass, depth + 1)
 
     yield from below(errors.MeshError, 0)
 

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Starts a replica of compose.yaml. It is told whom to copy at its first start alone: later the sentinels know better, and
-# a primary that was away for long must not be copied.
+# Starts a replica in compose.yaml. Only the first start sets --replicaof. Later, the sentinels choose the primary,
+# because the original primary may have stale data after a long outage.
 set -eu
 [ -e appendonlydir ] || set -- "$@" --replicaof valkey 6379
 exec sh "${0%/*}/valkey.sh" "$@"

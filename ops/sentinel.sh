@@ -1,6 +1,6 @@
 #!/bin/sh
-# Starts a sentinel of compose.yaml. It watches the servers under the name `mesh`, and keeps in its folder who the primary
-# is. Agents get its address by the file `url`.
+# Starts a sentinel in compose.yaml. It monitors the servers under the name `mesh`, and stores the current primary in
+# its folder. Agents read its address from the file `url`.
 set -eu
 folder=${1:?usage: sentinel.sh FOLDER}
 password=$(cat "$folder/password")
@@ -16,7 +16,7 @@ sentinel down-after-milliseconds mesh 2000
 sentinel failover-timeout mesh 6000
 END
 fi
-# The passwords are new whenever all containers were down.
+# The passwords are generated again after all containers have stopped.
 grep -v -e '^user ' -e '^sentinel auth-' -e '^sentinel sentinel-' sentinel.conf >sentinel.new || true
 cat >>sentinel.new <<END
 user default off

@@ -45,12 +45,12 @@ toc.permalink = true
 "pymdownx.highlight" = {{}}
 "pymdownx.superfences" = {{}}
 """
-#: How a page loads something from another place.
+#: Matches the tags that load a resource from another host.
 FOREIGN = re.compile(r"""<(?:script|link|img|iframe)\b[^>]*?(?:src|href)=["']?((?:https?:)?//[^"'\s>]+)""")
 
 
 def navigation() -> str:
-    """The menu, as TOML: the pages in the order of the table in README.md."""
+    """Return the menu as TOML, with the pages in the order of the table in README.md."""
     table = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Documentation\n")[2]
     sections = ['{ "Home" = "README.md" }']
     for section, links in re.findall(r"^\| (\w+) \| (\[.*) \|$", table, re.MULTILINE):
@@ -61,7 +61,7 @@ def navigation() -> str:
 
 
 def foreign(site: Path) -> list[str]:
-    """Page and address of everything that the pages load from another place."""
+    """Return the page and URL of each resource that is loaded from another host."""
     return [
         f"{page.relative_to(site)}: {address}"
         for page in sorted(site.rglob("*.html"))
@@ -70,7 +70,7 @@ def foreign(site: Path) -> list[str]:
 
 
 def build(folder: Path) -> None:
-    """Put the site into ``folder``, in place of what is there. Raises SystemExit with the reason."""
+    """Build the site into ``folder``, replacing its contents. Raises SystemExit if the build fails."""
     with tempfile.TemporaryDirectory(prefix="streammesh-site-") as name:
         work = Path(name)
         for source in SOURCES:
@@ -81,7 +81,7 @@ def build(folder: Path) -> None:
         command = [sys.executable, "-m", "zensical", "build", "--strict"]
         done = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)
         if done.returncode:
-            # It says what is wrong in colours, and then raises.
+            # Zensical prints the problem in color, followed by a traceback that adds nothing.
             sys.exit("ops/site: " + re.sub(r"\x1b\[[\d;]*m", "", done.stderr).partition("Traceback")[0])
         if elsewhere := foreign(work / "site"):
             sys.exit("ops/site: pages load from other places: " + ", ".join(elsewhere[:5]))

@@ -1,13 +1,16 @@
 #!/bin/sh
-# Starts a Valkey of compose.yaml, with one user that may do what streammesh needs and no more. Its password is made up
-# at the first start and handed on in files of a folder that only the containers of this mesh have: `password`, and `url`.
-# The file `console-token` has the token of the web console. The gateways read `gateway-tokens` and `gateway-secret`.
-# Another user, whose password agents cannot read, is for replicas, sentinels and the nodes of a cluster.
+# Starts a Valkey server in compose.yaml. The first start generates these files in FOLDER, which only this mesh's
+# containers mount:
+#
+#   password, url                     for the user `streammesh`, which has only the permissions that streammesh needs
+#   servers                           the password for replicas, sentinels and cluster nodes; agents cannot read it
+#   console-token                     for the web console
+#   gateway-tokens, gateway-secret    for the gateways
 set -eu
 folder=${1:?usage: valkey.sh FOLDER [OPTION OF valkey-server]...}
 shift
 random() { head -c 24 /dev/urandom | od -An -tx1 | tr -d ' \n'; }
-umask 022 # agents are other users; the folder is theirs alone
+umask 022 # agents run as other users and must read these files
 if [ ! -s "$folder/url" ]; then
     (umask 077 && random >"$folder/servers")
     random >"$folder/password"
@@ -17,7 +20,8 @@ fi
 [ -s "$folder/console-token" ] || random >"$folder/console-token"
 [ -s "$folder/gateway-tokens" ] || printf 'local %s\n' "$(random)" >"$folder/gateway-tokens"
 [ -s "$folder/gateway-secret" ] || random >"$folder/gateway-secret"
-# Not on the command line. FLUSHALL, CONFIG, DEBUG, SHUTDOWN, KEYS, MONITOR, ACL, REPLICAOF, MODULE … are no agent's.
+# Pass the passwords on stdin, to keep them out of the process list.
+# Agents may not run FLUSHALL, CONFIG, DEBUG, SHUTDOWN, KEYS, MONITOR, ACL, REPLICAOF, MODULE and the like.
 exec valkey-server - "$@" <<END
 user default off
 user streammesh on >$(cat "$folder/password") ~* resetchannels -@all +@read +@write +@connection +@scripting -@dangerous -script|flush -script|kill -function +info +time +type +client|list +client|unblock +wait +role +cluster|slots +cluster|info

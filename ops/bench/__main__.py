@@ -16,11 +16,11 @@ from pathlib import Path
 import ops.bench as package
 from ops.bench import (
     auctions,
-    beside,
     call_latency,
     cluster,
     console,
     crash,
+    dbos_comparison,
     drain,
     everyday,
     gateway,
@@ -40,7 +40,7 @@ from ops.bench.workload_size import FULL, TINY, Size
 
 __all__ = ["GROUPS", "main"]
 
-#: The groups of figures, in the order in which they are measured.
+#: The benchmark groups, in the order in which they run.
 GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "throughput": drain.measure,
     "everyday": everyday.measure,
@@ -55,7 +55,7 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "timers": runs.timers,
     "takeover": runs.takeover,
     "peers": peers.measure,
-    "dbos": beside.measure,
+    "dbos": dbos_comparison.measure,
     "streams": streams.measure,
     "large-values": large_values.measure,
     "auctions": auctions.measure,
@@ -73,14 +73,14 @@ SLOW = frozenset(["many", "flat", "console"])
 
 
 def spin() -> float:
-    """Milliseconds that a fixed piece of Python takes now: how fast this machine is just before a group."""
+    """Return the milliseconds that a fixed Python loop takes, to show how busy the machine is before a group."""
     began = time.perf_counter()
     sum(range(1_000_000))
     return (time.perf_counter() - began) * 1000
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and print; 1 when a figure misses its target, so that a script can tell."""
+    """Run the benchmarks and print the results. Return 1 if a figure misses its target."""
     parser = argparse.ArgumentParser(
         prog="ops/bench/run", description=package.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

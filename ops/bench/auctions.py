@@ -1,6 +1,6 @@
-"""Auctions among twenty bidders: from the last answer to the work's beginning, and the whole way to the result.
+"""Auctions among twenty bidders: the time from the last bid to the confirmation, and from the call to the result.
 
-The bidders share one process with the client, so each figure holds what twenty agents cost one core.
+The bidders share one process with the client, so each figure includes the CPU time of all twenty.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ BIDDERS = 20
 
 
 def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
-    """How long an auction takes, and its decision."""
+    """Measure the duration of an auction and of its decision."""
     decided: list[float] = []
     whole: list[float] = []
     for turn in range(size.rounds):
@@ -54,16 +54,14 @@ def _bidder(name: str, eta: float) -> Agent:
 
 
 async def _auctions(url: str, count: int) -> tuple[Sequence[float], Sequence[float]]:
-    """(ms from the last answer to the confirmation, ms from the call to the result) of ``count`` auctions,
-    one by one.
-    """
+    """Run ``count`` auctions in sequence. Return the ms from last bid to confirmation, and from call to result."""
     agents = [_bidder(f"b{number}", number) for number in range(BIDDERS)]
     decided, whole = [], []
     async with AsyncExitStack() as stack:
         mesh = await stack.enter_async_context(Mesh.connect(url))
         own = [await stack.enter_async_context(Mesh.connect(url, patience=None)) for _ in agents]
         working = [asyncio.create_task(agent.serve(one)) for agent, one in zip(agents, own, strict=True)]
-        while sum(one.state == "ready" for one in await mesh.agents()) < BIDDERS:  # noqa: ASYNC110
+        while sum(info.state == "ready" for info in await mesh.agents()) < BIDDERS:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         for _ in range(count):
             began = time.perf_counter()
@@ -78,6 +76,6 @@ async def _auctions(url: str, count: int) -> tuple[Sequence[float], Sequence[flo
 
 
 async def _decided(auction: Auction) -> float:
-    """By the server's clock, in whole ms: the confirmation is what begins the work."""
-    said = {line["type"]: datetime.fromisoformat(line["at"]) for line in await auction.audit()}
-    return (said["confirmed"] - said["bid"]).total_seconds() * 1000
+    """Return the ms from the last bid to the confirmation, which starts the work. Uses the Redis clock."""
+    times = {line["type"]: datetime.fromisoformat(line["at"]) for line in await auction.audit()}
+    return (times["confirmed"] - times["bid"]).total_seconds() * 1000

@@ -1,8 +1,9 @@
-"""The floors: what redis-py on asyncio with hiredis reaches when it does hardly anything else.
+"""The floors: the speed of redis-py on asyncio with hiredis when it does the minimum for a task.
 
-``bare``: XREADGROUP COUNT 100, then one pipeline with SET EX of each result, XACK and XDEL of the batch.
-``bare-task``: the same reading, with one asyncio task and one pipeline (SET EX, XACK, XDEL) for each entry.
-No record, no fence, no lease, no retry: a crash loses a batch, and a slow worker's result overwrites another's.
+- ``bare``: XREADGROUP COUNT 100, then one pipeline with SET EX for each result, and XACK and XDEL for the batch.
+- ``bare-task``: the same reads, with one asyncio task and one pipeline (SET EX, XACK, XDEL) for each entry.
+
+There are no records, fencing, leases or retries. A crash loses a batch, and a slow worker can overwrite a result.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ async def _read(client: aio.Redis, me: str) -> list[tuple[str, dict[str, str]]]:
 async def _batches(
     url: str, say: Say, heard: Heard, me: str
 ) -> AsyncIterator[tuple[aio.client.Pipeline, list[tuple[str, dict[str, str]]]]]:
-    """The entries of each batch, and the pipeline that takes their results and settles them."""
+    """Yield the entries of each batch, with the pipeline that stores their results and acknowledges them."""
     async with aio.Redis.from_url(url, decode_responses=True) as client:
         await client.ping()
         say("ready")
@@ -94,7 +95,7 @@ async def bare_task(url: str, say: Say, heard: Heard, *, me: str) -> None:
 
 
 async def replier(url: str, say: Say, heard: Heard, *, me: str) -> None:
-    """As ``bare``, and answers each entry by a push to the list that its client waits at."""
+    """Work like ``bare``, and push each reply to the list on which its client waits."""
     async for pipe, entries in _batches(url, say, heard, me):
         for entry, fields in entries:
             pipe.set(f"floor:result:{entry}", fields["payload"], ex=RETENTION)
@@ -102,7 +103,7 @@ async def replier(url: str, say: Say, heard: Heard, *, me: str) -> None:
 
 
 async def enqueue(url: str, say: Say, heard: Heard, *, count: int) -> None:
-    """Entries per second, each awaited before the next."""
+    """Report the entries added per second, awaiting each XADD before the next."""
     async with aio.Redis.from_url(url) as client:
         await client.ping()
         say("ready")
@@ -114,7 +115,7 @@ async def enqueue(url: str, say: Say, heard: Heard, *, count: int) -> None:
 
 
 async def call(url: str, say: Say, heard: Heard, *, count: int) -> None:
-    """Milliseconds from XADD to the reply, one at a time."""
+    """Report the milliseconds from XADD to the reply, for one call at a time."""
     async with aio.Redis.from_url(url, decode_responses=True) as client:
         await client.ping()
         say("ready")
@@ -128,7 +129,7 @@ async def call(url: str, say: Say, heard: Heard, *, count: int) -> None:
 
 
 async def steady(url: str, say: Say, heard: Heard, *, count: int, rate: float) -> None:
-    """Milliseconds from XADD to the reply, at a steady rate."""
+    """Report the milliseconds from XADD to the reply, at a steady rate."""
     async with aio.Redis.from_url(url, decode_responses=True) as client:
         await client.ping()
         waiting: dict[str, asyncio.Future[None]] = {}
@@ -144,7 +145,7 @@ async def steady(url: str, say: Say, heard: Heard, *, count: int, rate: float) -
 
         async def once() -> None:
             entry: Any = await client.xadd(QUEUE, {"payload": "{}"})
-            # The reply may have overtaken the answer to XADD.
+            # The reply may have arrived before XADD returned.
             await future_of(entry)
             del waiting[entry]
 

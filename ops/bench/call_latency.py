@@ -1,4 +1,4 @@
-"""How long callers wait: enqueueing, and from the call to its result."""
+"""How long callers wait for an enqueue, and for the result of a call."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Say = Callable[[str], None]
 
 
 def enqueueing(size: Size, say: Say) -> list[Figure]:
-    """Tasks enqueued a second, with nobody at work."""
+    """Measure the tasks enqueued per second while no agent is running."""
     rates: dict[str, list[float]] = {"enqueue-many": [], "enqueue": [], "enqueue-declared": [], "bare-enqueue": []}
     for turn in range(size.rounds):
         for role, values in rates.items():
@@ -40,7 +40,7 @@ def enqueueing(size: Size, say: Say) -> list[Figure]:
 
 
 def latency(size: Size, say: Say) -> list[Figure]:
-    """Call to result, one at a time, on a mesh that does nothing else."""
+    """Measure the time from call to result, for one call at a time on an idle mesh."""
     p50: dict[str, list[float]] = {"bare-call": [], "call": []}
     p99: dict[str, list[float]] = {"bare-call": [], "call": []}
     for turn in range(size.rounds):
@@ -60,17 +60,17 @@ def latency(size: Size, say: Say) -> list[Figure]:
 
 
 def steady(size: Size, say: Say) -> list[Figure]:
-    """Call to result at a steady rate."""
+    """Measure the time from call to result at a steady rate."""
     p99: dict[str, list[float]] = {"bare-steady": [], "steady": []}
     begun: list[float] = []
     for turn in range(size.rounds):
         for role, values in p99.items():
             say(f"steady, round {turn + 1} of {size.rounds}: {role} at {size.rate:g}/s")
             quiet(size.patience)
-            said = _answered(role, count=size.steady, rate=size.rate)
-            values.append(_percentile(said["result"], 99))
-            if "begun" in said:
-                begun.append(_percentile(said["begun"], 99))
+            report = _answered(role, count=size.steady, rate=size.rate)
+            values.append(_percentile(report["result"], 99))
+            if "begun" in report:
+                begun.append(_percentile(report["begun"], 99))
             say(f"    p99 {values[-1]:.2f} ms")
     return [
         Figure.shown(f"bare at {size.rate:g}/s, p99", "ms", p99["bare-steady"]),
@@ -82,7 +82,7 @@ def steady(size: Size, say: Say) -> list[Figure]:
 
 
 def _answered(role: str, **options: Any) -> Any:
-    """The words of a calling child, with one process that answers it."""
+    """Run a calling process against one worker process, and return the caller's report."""
     with Server() as server:
         if role.startswith("bare"):
             asyncio.run(bare_client.open_queue(server.url))

@@ -1,7 +1,7 @@
-"""One process of a case: ``python -m ops.bench.child ROLE URL OPTIONS``; started by `ops.bench.process`, not by hand.
+"""One process of a benchmark: ``python -m ops.bench.child ROLE URL OPTIONS``. `ops.bench.process` starts it.
 
-It says ``"ready"`` when it has connected, begins at the line ``go``, and says its figures as lines of JSON. The roles
-that work for a floor use redis-py alone, on the same event loop as streammesh (uvloop where it is installed).
+It prints ``"ready"`` once it has connected, waits for the line ``go``, and prints its figures as JSON lines. The roles
+that measure a floor use only redis-py, on the same event loop as streammesh (uvloop if it is installed).
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ __all__: list[str] = []
 
 
 def say(what: Any) -> None:
-    """A line for the process that started this one."""
+    """Send a JSON line to the parent process."""
     print(json.dumps(what), flush=True)
 
 
 async def heard() -> str:
-    """The next line from the process that started this one."""
+    """Return the next line from the parent process."""
     return (await asyncio.to_thread(sys.stdin.readline)).strip()
 
 
 async def main(role: str, url: str, options: dict[str, Any]) -> None:
-    # Imported by need: an agent's process should weigh what an agent's process weighs.
+    # Import only this role, so that other roles do not inflate an agent's memory.
     roles: dict[str, Callable[..., Awaitable[None]]]
     if role in ("bare", "bare-task", "bare-replier", "bare-enqueue", "bare-call", "bare-steady"):
         from ops.bench import bare_client
@@ -41,9 +41,9 @@ async def main(role: str, url: str, options: dict[str, Any]) -> None:
 
         roles = run_agents.ROLES
     elif role == "dbos":
-        from ops.bench import beside
+        from ops.bench import dbos_comparison
 
-        roles = beside.ROLES
+        roles = dbos_comparison.ROLES
     elif role in ("speaker", "listener", "asker", "crowd"):
         from ops.bench import streams
 

@@ -1,7 +1,7 @@
-"""A mesh on a cluster: what a task costs each primary, and an agent that has nothing to do.
+"""A mesh on a cluster: the CPU cost of a task for each primary, and the cost of an idle agent.
 
-The primaries of a test share the cores of one machine, so its clock does not show what they can do. Their CPU time
-does: a server works in one thread, so 1 / (its CPU for a task) is the rate that fills it.
+The primaries share the cores of one machine, so wall time understates their capacity. Redis runs commands in one
+thread, so its maximum rate is 1 divided by its CPU time per task.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ __all__ = ["measure"]
 
 Say = Callable[[str], None]
 
-#: The shards, on three primaries, and agents of the idle case.
+#: The number of shards and agents in the idle case, which has three primaries.
 IDLE_SHARDS, IDLE_AGENTS = 12, 10
-#: How many times as much as one the primaries can take at least: smaller batches for each cost the rest.
+#: Number of primaries -> the minimum speedup over one primary. It is sublinear because the batches get smaller.
 LEAST = {3: 2.5, 6: 4.5}
 
 
 def measure(size: Size, say: Say) -> list[Figure]:
-    """Server CPU of tasks that are enqueued while agents work, and that of idle agents."""
+    """Measure the Redis CPU time for tasks that are enqueued while agents run, and for idle agents."""
     fullest: dict[int, list[float]] = {primaries: [] for primaries in size.primaries}
     whole: dict[int, list[float]] = {primaries: [] for primaries in size.primaries}
     for turn in range(size.rounds):
@@ -71,7 +71,7 @@ def _cluster(primaries: int) -> Iterator[Cluster]:
 
 @contextmanager
 def _agents(url: str, count: int, slots: int) -> Iterator[None]:
-    """Agents that are ready."""
+    """Start agents and wait until they are ready."""
     children = [Child("agent", url, {"slots": slots}) for _ in range(count)]
     try:
         for child in children:
@@ -84,7 +84,7 @@ def _agents(url: str, count: int, slots: int) -> Iterator[None]:
 
 
 def _flow(primaries: int, count: int, slots: int) -> list[float]:
-    """CPU seconds of each primary for 10,000 tasks."""
+    """Return the CPU seconds of each primary per 10,000 tasks."""
     with _cluster(primaries) as cluster, _agents(cluster.url, 2, slots):
         asyncio.run(_done(cluster.url, count // 10))
         before = _cpu(cluster)
@@ -103,15 +103,15 @@ async def _done(url: str, count: int) -> None:
 
 
 def _cpu(cluster: Cluster) -> list[float]:
-    """CPU seconds that each server has used so far in the thread that runs commands."""
+    """Return the CPU seconds that each server's main thread has used."""
     fields = ("used_cpu_user_main_thread", "used_cpu_sys_main_thread")
     texts = [ask(node, "INFO", "cpu").splitlines() for node in cluster.nodes]
-    said = [dict(line.split(":", 1) for line in lines if ":" in line) for lines in texts]
-    return [sum(float(one[field]) for field in fields) for one in said]
+    infos = [dict(line.split(":", 1) for line in lines if ":" in line) for lines in texts]
+    return [sum(float(info[field]) for field in fields) for info in infos]
 
 
 def _idle(seconds: float, say: Say) -> tuple[float, int]:
-    """Percent of a core that one of ten agents costs all servers together, and its connections."""
+    """Return the total Redis CPU use, in percent of a core, and the connection count per idle agent."""
 
     def used() -> float:
         before = sum(_cpu(cluster))
@@ -129,6 +129,6 @@ def _idle(seconds: float, say: Say) -> tuple[float, int]:
         with _agents(cluster.url, IDLE_AGENTS, 32):
             percent = max(0.0, used() - alone) / IDLE_AGENTS
             lines = [line for node in cluster.nodes for line in ask(node, "CLIENT", "LIST").splitlines()]
-            # Those of an agent are named for it, those of its client for the program.
+            # An agent's connections carry its ID, and its client's connections carry the program name.
             named = sum("/bench." in line or " name=bench-agent:" in line for line in lines)
             return percent, round(named / IDLE_AGENTS)

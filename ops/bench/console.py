@@ -1,4 +1,4 @@
-"""The console on a crowded mesh: what a page costs its server, how long a browser waits, and what ten open tabs do."""
+"""The console on a large mesh: the Redis time and response time of each page, and the load of ten open tabs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ __all__ = ["crowd", "measure"]
 
 Say = Callable[[str], None]
 
-#: Capabilities and workflows of the mesh.
+#: The number of capabilities and workflows in the mesh.
 NAMES = 20
 PORTION = 1000
 PAGES = (
@@ -32,12 +32,12 @@ PAGES = (
     *("/limits", "/events", "/tasks/t0", "/runs/r1", "/capabilities/c1", "/flows/t0"),
 )
 TABS = 10
-#: Milliseconds that a page may take at the server, and in the browser; commands a second of ten tabs.
+#: The targets: ms of Redis time per page, ms of response time per page, and commands per second for ten tabs.
 AT_SERVER, AT_BROWSER, COMMANDS = 2.0, 300.0, 1.2
 
 
 def crowd(server: Server, kind: str, count: int) -> None:
-    """Put so many queued ``tasks``, ``runs`` or ``letters`` into the mesh."""
+    """Add ``count`` queued ``tasks``, ``runs`` or ``letters`` to the mesh."""
     fill = server.client.register_script((Path(__file__).parent / "crowded.lua").read_text(encoding="utf-8"))
     for first in range(0, count, PORTION):
         at = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -45,7 +45,7 @@ def crowd(server: Server, kind: str, count: int) -> None:
 
 
 class Console:
-    """`streammesh web` on that mesh, and a browser that it let in."""
+    """An HTTP client that is logged in to a `streammesh web` process."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         assert process.stdout
@@ -57,7 +57,7 @@ class Console:
             self._cookie = str(line.getresponse().getheader("set-cookie")).partition(";")[0]
 
     def get(self, path: str) -> float:
-        """Milliseconds until the page was there. Raises RuntimeError for one that is none."""
+        """Fetch a page and return the milliseconds that it took. Raises RuntimeError if the request fails."""
         began = time.perf_counter()
         line = HTTPConnection(*self._place, timeout=30)
         line.request("GET", path, headers={"cookie": self._cookie, "accept": "text/html"})
@@ -71,7 +71,7 @@ class Console:
 
 @contextmanager
 def served(server: Server) -> Iterator[Console]:
-    """The console as a process of its own."""
+    """Run the console in a separate process."""
     command = [sys.executable, "-m", "streammesh", "-u", server.url, "web", "--port", "0", "--json"]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -81,8 +81,10 @@ def served(server: Server) -> Iterator[Console]:
 
 
 def _took(server: Server, heard: str) -> float:
-    """Milliseconds that a call of a script, as MONITOR showed it, takes the server: the quickest of ten, since others
-    use the machine as well."""
+    """Repeat a script call that MONITOR showed, and return its Redis time in ms.
+
+    The fastest of ten calls counts, because other programs share the machine.
+    """
 
     def spent() -> float:
         return float(server.client.info("commandstats")["cmdstat_evalsha_ro"]["usec"])
@@ -96,7 +98,7 @@ def _took(server: Server, heard: str) -> float:
 
 
 def measure(size: Size, say: Say) -> list[Figure]:
-    """Each page alone, then ten tabs for a while, then none."""
+    """Measure each page alone, then ten open tabs, then the console without visitors."""
     with Server() as server, served(server) as console, ThreadPoolExecutor(TABS) as threads:
         for kind, count in (("tasks", size.million), ("runs", size.many), ("letters", size.letters)):
             say(f"console: {count:,} {kind}")
@@ -104,7 +106,7 @@ def measure(size: Size, say: Say) -> list[Figure]:
         console.get("/")
         sent, at_server, at_browser = [], [], []
         for path in PAGES:
-            # Nothing of the pages before is read again.
+            # Wait until the reads for the previous page have stopped.
             time.sleep(size.watched / 9)
             page = threads.submit(console.get, path)
             heard = server.overheard(size.watched / 60)
@@ -124,7 +126,7 @@ def measure(size: Size, say: Say) -> list[Figure]:
         watched = len(server.overheard(size.watched)) / size.watched
         for tab in tabs:
             tab.result()
-        # The last look may have begun at the last moment.
+        # A refresh may have started just before the tabs closed.
         time.sleep(min(5.0, size.watched))
         after = len(server.overheard(size.watched / 2))
     return [

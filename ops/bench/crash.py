@@ -1,4 +1,4 @@
-"""Crashes: an agent that holds a hundred running tasks is killed, and another one is there."""
+"""Crash recovery: an agent with a hundred running tasks is killed, and a second agent takes them over."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["measure"]
 
 
 def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
-    """Seconds from SIGKILL until all tasks run again, and what was lost or settled twice."""
+    """Measure the seconds from SIGKILL until all tasks run again, and count lost and doubly settled tasks."""
     figures = []
     for lease in size.leases:
         say(f"crash: an agent with {size.held} running tasks, lease {lease:g} s")
@@ -31,7 +31,7 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
 
 
 def once(held: int, lease: float) -> tuple[float, int, int]:
-    """(seconds until all run again, lost, settled twice)."""
+    """Kill one agent. Return the recovery time in seconds, and the counts of lost and doubly settled tasks."""
     with Server() as server:
         first = server.child("agent", slots=held, lease=lease).ready()
         second = server.child("agent", slots=held, lease=lease).ready()
@@ -50,7 +50,7 @@ def once(held: int, lease: float) -> tuple[float, int, int]:
         seconds = time.monotonic() - killed
         second.say("release")
         ended = Counter(second.hear(10.0)[1] for _ in ids)
-        # Whatever the server still holds is not settled; a settlement acknowledges and deletes in one step.
+        # Settling deletes the entry atomically, so every entry that remains is an unsettled task.
         end = time.monotonic() + 10
         while server.client.xlen("{mesh}:tasks:hold") and time.monotonic() < end:
             time.sleep(0.01)

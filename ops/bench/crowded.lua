@@ -1,7 +1,7 @@
--- Fills a mesh by the thousand: the keys are those that the scripts would have written.
--- KEYS 1 prefix of the mesh
--- ARGV 1 tasks | runs | letters  2 number of the first one  3 of the last  4 the time, ISO-8601
---      5 how many capabilities
+-- Fills a mesh in bulk, with the keys that the real scripts would write.
+-- KEYS 1 key prefix of the mesh
+-- ARGV 1 tasks | runs | letters  2 first number  3 last number  4 the time in ISO 8601
+--      5 number of capabilities
 local TAG, kind, at = KEYS[1], ARGV[1], ARGV[4]
 local names = tonumber(ARGV[5])
 

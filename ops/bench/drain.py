@@ -1,7 +1,7 @@
-"""Draining a backlog: tasks a second with one, two and many agents, and what a task costs agent, server and disk.
+"""Draining a backlog: tasks per second with one, two and many agents, and the agent, Redis and disk cost of a task.
 
-The backlog is there, and everybody is connected, before the clock starts; it runs from the first entry taken to the
-last one settled.
+The backlog is enqueued and all agents are connected in advance. The time runs from the first claim until the last task
+is settled.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Say = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """The costs of one backlog. CPU in seconds for 10,000, the rest for each task."""
+    """The costs of one backlog. CPU times are in seconds per 10,000 tasks, and the other costs are per task."""
 
     rate: float
     agent_cpu: float
@@ -34,7 +34,7 @@ class Drain:
 
 
 def measure(size: Size, say: Say) -> list[Figure]:
-    """Throughput and cost of a task."""
+    """Measure the throughput and the cost of a task."""
     slots = size.slots
     cases: dict[str, Callable[[], Drain]] = {
         "bare": lambda: _of_floor("bare", size.drain),
@@ -48,7 +48,7 @@ def measure(size: Size, say: Say) -> list[Figure]:
     drains: dict[str, list[Drain]] = {name: [] for name in cases}
     for turn in range(size.rounds):
         for name, case in cases.items():
-            # So many processes take long to start; their share of the time is kept small.
+            # Starting this many processes is slow, so the case runs in the first two rounds only.
             if name == "crowd" and turn >= 2:
                 continue
             say(f"throughput, round {turn + 1} of {size.rounds}: {name}")
@@ -85,7 +85,7 @@ def measure(size: Size, say: Say) -> list[Figure]:
 
 
 def of_agents(agents: int, count: int, slots: int, capability: str = "noop") -> Drain:
-    """A backlog of ``count`` drained by so many agent processes."""
+    """Drain a backlog of ``count`` tasks with agent processes, and return the costs."""
     with Server() as server:
         asyncio.run(timing_clients.pause(server.url, capability))
         children = [server.child("agent", slots=slots) for _ in range(agents)]
@@ -129,7 +129,7 @@ def _drained(server: Server, stream: str, agents: list[Child], count: int, begin
 
 
 def wait_until_drained(server: Server, stream: str, count: int, timeout: float = 300.0) -> float:
-    """Wait until the stream is empty; returns entries per second, from the first one taken to the last one settled."""
+    """Wait until the stream is empty. Return the entries per second, from the first claim to the last settlement."""
     group = server.client.xinfo_groups(stream)[0]["name"]
 
     def begun() -> bool:

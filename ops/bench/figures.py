@@ -1,4 +1,4 @@
-"""Figures: what was measured, against what, and whether that is enough."""
+"""Benchmark results with their baselines and targets, and their output as a table or JSON."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ __all__ = ["Figure", "as_json", "table"]
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """One figure: the median of ``values`` (one for each round), and what it is held to.
+    """One result: the median of ``values``, which has one value per round, and its target.
 
-    ``ratio`` is the median of the rounds' ratios to ``floors``, where there is a floor: a round's own floor saw the
-    same machine. ``met`` is None for a figure that is shown for what it tells and held to nothing.
+    ``ratio`` is the median of each round's ratio to its entry in ``floors``, which was measured under the same machine
+    load. ``met`` is None if the figure has no target.
     """
 
     name: str
@@ -50,7 +50,7 @@ class Figure:
         floor: str = "",
         floors: Sequence[float] = (),
     ) -> Figure:
-        """A figure that is held to ``most``; its floor, if it has one, is shown beside it."""
+        """Return a figure whose target is at most ``most``. Its floor, if any, is only displayed."""
         return cls(name, unit, tuple(values), floor, tuple(floors), f"<= {most:,g}", median(values) <= most)
 
     @classmethod
@@ -69,7 +69,7 @@ class Figure:
         least: float | None = None,
         most: float | None = None,
     ) -> Figure:
-        """A figure that is held to ``least`` or ``most`` times its floor."""
+        """Return a figure whose target is at least ``least`` or at most ``most`` times its floor."""
         bare = cls(name, unit, tuple(values), floor, tuple(floors))
         ratio = bare.ratio
         assert ratio is not None, f"{name}: its floor was not measured"
@@ -82,7 +82,7 @@ class Figure:
 
 
 def as_json(groups: dict[str, list[Figure]]) -> dict[str, Any]:
-    """Groups of figures as plain values, every round included."""
+    """Convert groups of figures to JSON values, including every round."""
     return {
         group: [asdict(figure) | {"value": figure.value, "ratio": figure.ratio} for figure in figures]
         for group, figures in groups.items()
@@ -90,7 +90,7 @@ def as_json(groups: dict[str, list[Figure]]) -> dict[str, Any]:
 
 
 def table(groups: dict[str, list[Figure]]) -> str:
-    """Groups of figures as lines of text."""
+    """Format groups of figures as a text table."""
     rows: list[tuple[str, ...]] = [("figure", "median", "", "spread", "ratio", "target", "")]
     for group, figures in groups.items():
         rows.append((f"{group}:", "", "", "", "", "", ""))

@@ -28,7 +28,7 @@ agent.run(sys.argv[1], namespace=sys.argv[2])
 
 
 def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
-    """Echo a 1 MiB and a 20 MiB text. The text is random hex digits, which compress to about half."""
+    """Echo strings of 1 MiB and 20 MiB. They consist of random hex digits, which compress to about half."""
     rounds = []
     for turn in range(size.rounds):
         say(f"large values, round {turn + 1} of {size.rounds}")
@@ -60,7 +60,7 @@ async def _round(url: str) -> tuple[float, float]:
 
 
 async def _longest_command(mesh: Mesh, size: int) -> int:
-    """Echo a text of ``size`` bytes, and return the microseconds of the longest command meanwhile."""
+    """Echo a string of ``size`` bytes, and return the microseconds of the longest Redis command during the call."""
     text = random.randbytes(size // 2).hex()
     await mesh.store.command("SLOWLOG", "RESET")
     assert await mesh.call("echo", text=text, timeout=120) == text

@@ -1,6 +1,4 @@
-"""Limits: what one costs, how soon a freed slot is used, how long a key waits behind another one, and strict order
-through failures and kills.
-"""
+"""Limits: their overhead, how soon a freed slot is reused, fairness between keys, and strict order despite kills."""
 
 from __future__ import annotations
 
@@ -30,16 +28,16 @@ __all__ = ["ROLES", "measure"]
 
 Say = Callable[[str], None]
 
-#: Agents of one process, where many wait for a slot; seconds for which a task has it.
+#: The agents per process that compete for one slot, and the seconds for which a task holds the slot.
 TOGETHER, WORK = 10, 0.005
-#: Tasks of the key that comes last.
+#: The number of tasks of the key that is enqueued last.
 LATE = 100
-#: Agents that work in strict order, and how many of them are killed meanwhile.
+#: The number of agents in the strict-order case, and how many of them are killed.
 CREW, KILLS = 3, 3
 
 
 def _agent(slots: int, ledger: str) -> Agent:
-    # Where some are killed, the others need not wait for long.
+    # A short lease lets the other agents take over quickly after a kill.
     agent, begun = Agent("bench", slots=slots, lease=2.0 if ledger else 10.0), 0
     agent.limit("wide", concurrency=1_000_000)
     agent.limit("one", concurrency=1)
@@ -70,7 +68,7 @@ def _agent(slots: int, ledger: str) -> Agent:
 
     @agent.capability("say", limits=["chat"], retry=policy)
     async def say(n: int, ctx: TaskContext) -> None:
-        # One write of a line: processes do not mix theirs.
+        # A single write keeps the lines of different processes apart.
         os.write(book, f"{ctx.key} {n}\n".encode())
         if n % 5 == 0 and not ctx.failures:
             raise RuntimeError("one in five fails once")
@@ -87,7 +85,7 @@ async def serve(
     slots: int = 16,
     ledger: str = "",
 ) -> None:
-    """So many agents, until standard input is closed. ``ledger`` is a file for what begins in strict order."""
+    """Run agents until standard input is closed. Strictly ordered tasks log their start in the file ``ledger``."""
     mesh = Mesh.connect(url, patience=None, name=NAME)
     async with mesh, working(mesh, *(_agent(slots, ledger) for _ in range(agents)), timeout=60.0):
         say("ready")
@@ -98,7 +96,7 @@ ROLES: dict[str, Callable[..., Awaitable[None]]] = {"limited-agent": serve}
 
 
 def measure(size: Size, say: Say) -> list[Figure]:
-    """A task with a limit beside a plain one, and what the other promises of limits come to."""
+    """Compare a limited task with a plain task, and measure the other guarantees of limits."""
     rates: dict[str, list[float]] = {"noop": [], "limited": []}
     costs: dict[str, list[float]] = {"noop": [], "limited": []}
     for turn in range(size.rounds):
@@ -113,7 +111,7 @@ def measure(size: Size, say: Say) -> list[Figure]:
     gaps = _gaps(size)
     say(f"limits: {LATE} tasks behind {size.behind:,} of another key")
     last = _last_place(size)
-    say(f"limits: {size.keys} keys with {size.said} tasks each in strict order, {KILLS} agents are killed")
+    say(f"limits: {size.keys} keys with {size.tasks_per_key} tasks each in strict order, {KILLS} agents are killed")
     wrong, rate = _out_of_order(size)
     return [
         Figure.at_least("tasks with one limit", "/s", rates["limited"], 8000),
@@ -129,7 +127,7 @@ def measure(size: Size, say: Say) -> list[Figure]:
 
 
 def _drain(size: Size, capability: str) -> tuple[float, float]:
-    """Tasks a second, and the server's CPU seconds for 10,000, from their enqueueing to their end."""
+    """Return the tasks per second and the Redis CPU seconds per 10,000 tasks, from enqueue to completion."""
     with Server() as server:
         asyncio.run(timing_clients.pause(server.url, capability))
         server.child("limited-agent", slots=size.slots).ready()
@@ -153,7 +151,7 @@ async def _results(url: str, capability: str, count: int, key: str | None = None
 
 
 def _gaps(size: Size) -> list[float]:
-    """Milliseconds from the end of each task that has the only slot to the beginning of the next one, sorted."""
+    """Return the sorted gaps, in ms, between consecutive tasks that share a single slot."""
     with Server() as server:
         for begun in range(0, size.waiting, TOGETHER):
             server.child("limited-agent", agents=min(TOGETHER, size.waiting - begun)).ready()
@@ -162,7 +160,7 @@ def _gaps(size: Size) -> list[float]:
 
 
 def _last_place(size: Size) -> int:
-    """How many tasks had begun when the last one of the late key did."""
+    """Return how many tasks had started when the last task of the late key started."""
     with Server() as server:
         asyncio.run(timing_clients.pause(server.url, "share"))
         server.child("limited-agent").ready()
@@ -182,7 +180,7 @@ def _longer(ledger: Path, lines: int) -> bool:
 
 
 def _out_of_order(size: Size) -> tuple[int, float]:
-    """Tasks that began before one that was enqueued earlier with the same key; and tasks a second."""
+    """Return the number of tasks that overtook an earlier task with the same key, and the tasks per second."""
     with Server() as server, tempfile.NamedTemporaryFile() as ledger:
         path = Path(ledger.name)
         crew = [server.child("limited-agent", ledger=ledger.name).ready() for _ in range(CREW)]
@@ -190,7 +188,7 @@ def _out_of_order(size: Size) -> tuple[int, float]:
         async def speak() -> float:
             async with Mesh.connect(server.url, name="bench-look") as mesh:
                 began, tasks = time.perf_counter(), []
-                for n in range(size.said):
+                for n in range(size.tasks_per_key):
                     tasks += await asyncio.gather(
                         *(mesh.enqueue("say", n=n, key=f"k{key}") for key in range(size.keys))
                     )
@@ -208,5 +206,5 @@ def _out_of_order(size: Size) -> tuple[int, float]:
         for line in path.read_text().splitlines():
             key, n = line.split()
             begun[key].append(int(n))
-        # One that failed, or whose agent was killed, begins again: at once, before the next one.
+        # A task that failed or lost its agent starts again before its successor, so repeats are in order.
         return sum(later < earlier for ns in begun.values() for earlier, later in pairwise(ns)), rate

@@ -1,4 +1,4 @@
-"""The load that floors and streammesh are put under: the same payloads, the same clocks."""
+"""The payloads and timing loops that the floors and streammesh share."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from collections.abc import Awaitable, Callable, Iterator
 
 __all__ = ["one_at_a_time", "payloads", "steadily"]
 
-#: Round trips that are made before the clock counts.
+#: The number of round trips before timing starts.
 WARM_UP = 50
 
 
 def payloads(count: int) -> Iterator[dict[str, str]]:
-    """Payloads of 20 bytes as JSON."""
+    """Return payloads that have 20 bytes as JSON."""
     return ({"n": f"{n:012}"} for n in range(count))
 
 
 async def one_at_a_time(once: Callable[[], Awaitable[None]], count: int) -> list[float]:
-    """Milliseconds of each of ``count`` calls."""
+    """Make ``count`` calls in sequence, and return the milliseconds of each."""
     took = []
     for _ in range(WARM_UP + count):
         began = time.perf_counter_ns()
@@ -28,11 +28,11 @@ async def one_at_a_time(once: Callable[[], Awaitable[None]], count: int) -> list
 
 
 async def steadily(once: Callable[[], Awaitable[None]], count: int, rate: float) -> list[float]:
-    """Milliseconds of each of ``count`` calls that begin ``rate`` times a second, however long each takes.
+    """Start ``rate`` calls per second without waiting for them, and return the milliseconds of each of ``count`` calls.
 
-    The clock of a call starts when its task is made: a client whose loop lags shows it.
+    A call's time starts when its asyncio task is created, so it includes any lag of the client's event loop.
     """
-    # Not the loop's own clock: uvloop's counts in whole milliseconds.
+    # The clock of uvloop has a resolution of only one millisecond.
     clock = time.perf_counter
     took: list[float] = []
     began = clock()
@@ -43,7 +43,7 @@ async def steadily(once: Callable[[], Awaitable[None]], count: int, rate: float)
 
     calls = []
     for n in range(WARM_UP + count):
-        # The timer is good to a millisecond only, so a call may begin late; the next ones make up for it.
+        # Timers can be a millisecond late. Sleeping until a fixed time keeps the delays from adding up.
         if (left := began + n / rate - clock()) > 0:
             await asyncio.sleep(left)
         calls.append(asyncio.create_task(timed(clock())))

@@ -1,4 +1,4 @@
-"""The agent of the cases: no-op handlers on the public interface."""
+"""The benchmark agent, with no-op handlers that use only the public API."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from streammesh import Agent, Mesh, TaskContext
 
 __all__ = ["NAME", "ROLES"]
 
-#: How its connections are named.
+#: The client name of its Redis connections.
 NAME = "bench-agent"
 
-#: The work of a ``toil``: ns of CPU.
+#: The CPU time of a ``toil`` task, in nanoseconds.
 TOIL = 200_000
 
 
@@ -27,8 +27,11 @@ async def serve(
     lease: float = 10.0,
     retention: float | None = None,
 ) -> None:
-    """Serve ``noop`` (answers with its text), ``toil`` (as that, after some work), ``clock`` (with the moment it ran)
-    and ``hold`` (ends at the word ``release``)."""
+    """Serve four capabilities.
+
+    ``noop`` returns its text, and ``toil`` does so after some CPU work. ``clock`` returns the time at which it ran.
+    ``hold`` waits until the parent sends ``release``.
+    """
     agent = Agent("bench", slots=slots, lease=lease)
     released = asyncio.Event()
 
@@ -62,7 +65,7 @@ async def serve(
         while word := await heard():
             if word == "release":
                 released.set()
-        # Standard input is closed: whoever started us is gone or done.
+        # Standard input is closed, so the parent has finished or died.
         agent.stop()
         await serving
 

@@ -1,4 +1,4 @@
-"""Many parked runs: that they weigh nothing in an agent, what they weigh in the server, and that all of them end."""
+"""Many parked runs: their memory in an agent and in Redis, and whether all of them finish."""
 
 from __future__ import annotations
 
@@ -17,14 +17,12 @@ __all__ = ["measure"]
 
 Say = Callable[[str], None]
 
-#: Runs that are started or signalled at a time; seconds that each thousand of them may take, at most, and some for all.
+#: The runs per batch of starts or signals, the timeout in seconds per thousand runs, and the base timeout.
 PORTION, PATIENCE, LEAST = 1000, 6.0, 60.0
 
 
 def measure(size: Size, say: Say) -> list[Figure]:
-    """Runs that wait for a signal: an agent's memory while they become more, the server's for each,
-    and the end of all.
-    """
+    """Park runs on a signal, measure the memory of the agent and of Redis, then signal the runs and wait for them."""
     marks = [size.many * quarter // 4 for quarter in (1, 2, 4)]
     patience = LEAST + size.many / 1000 * PATIENCE
     with Server() as server:
@@ -87,7 +85,7 @@ async def _signal(url: str, ids: Sequence[str]) -> None:
 
 
 def _wait(server: Server, ids: Sequence[str], state: str, patience: float) -> None:
-    """Until each of these runs is in that state; only those that were not are asked for again."""
+    """Wait until all these runs are in the state. Each poll reads only the runs that have not reached it."""
     missing = list(ids)
 
     def done() -> bool:
@@ -98,10 +96,10 @@ def _wait(server: Server, ids: Sequence[str], state: str, patience: float) -> No
             with server.client.pipeline(transaction=False) as pipe:
                 for id in some:
                     pipe.hget(f"{{mesh}}:run:{id}", "state")
-                said: list[Any] = pipe.execute()
-            later += [id for id, word in zip(some, said, strict=True) if word != state]
+                states: list[Any] = pipe.execute()
+            later += [id for id, word in zip(some, states, strict=True) if word != state]
             if len(later) > 5000:
-                # Many are on their way: the rest need not be asked for now.
+                # Many runs are still pending, so skip the rest in this poll.
                 later += missing[at + 5000 :]
                 break
         missing = later

@@ -1,6 +1,4 @@
-"""The processes of a case: one server, and children in their roles. Whatever is started here is ended here,
-by its pid.
-"""
+"""The processes of a benchmark: one server and its child processes. Each is stopped here, by its process ID."""
 
 from __future__ import annotations
 
@@ -28,7 +26,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def until(condition: Callable[[], Any], timeout: float, what: str, pause: float = 0.02) -> Any:
-    """The condition's first true value. Raises TimeoutError, naming ``what``."""
+    """Poll the condition and return its first true value. Raises TimeoutError, naming ``what``."""
     end = time.monotonic() + timeout
     while True:
         value = condition()
@@ -40,9 +38,7 @@ def until(condition: Callable[[], Any], timeout: float, what: str, pause: float 
 
 
 def quiet(patience: float) -> None:
-    """Wait until others leave the machine alone, for ``patience`` seconds at most: what they use is missing from a
-    figure.
-    """
+    """Wait up to ``patience`` seconds for the machine to become idle, because other load distorts the figures."""
 
     def busy() -> int:
         user, nice, system = Path("/proc/stat").read_text().split(maxsplit=4)[1:4]
@@ -57,7 +53,7 @@ def quiet(patience: float) -> None:
 
 
 class Server:
-    """A server with nothing in it, on a loopback port; its file is synced every second and never rewritten."""
+    """An empty server on a loopback port. Its append-only file is synced every second and never rewritten."""
 
     def __init__(self) -> None:
         self.folder = tempfile.mkdtemp(prefix="streammesh-bench-")
@@ -113,39 +109,39 @@ class Server:
             return False
 
     def child(self, role: str, **options: Any) -> Child:
-        """A process in that role, which has connected; `Child.go` lets it begin."""
+        """Start a child process in a role. The child connects, then waits for `Child.go`."""
         child = Child(role, self.url, options)
         self._children.append(child)
         return child
 
-    # -- what the server says of itself
+    # -- server statistics
 
     @property
     def cpu(self) -> float:
-        """CPU seconds used so far, in all its threads."""
+        """The CPU seconds that all threads have used."""
         info: Any = self.client.info("cpu")
         return float(info["used_cpu_user"]) + float(info["used_cpu_sys"])
 
     @property
     def memory(self) -> int:
-        """Bytes allocated."""
+        """The allocated memory in bytes."""
         info: Any = self.client.info("memory")
         return int(info["used_memory"])
 
     @property
     def appended(self) -> int:
-        """Bytes in the append-only file."""
+        """The size of the append-only file in bytes."""
         info: Any = self.client.info("persistence")
         return int(info["aof_current_size"])
 
     @property
     def scripts(self) -> int:
-        """Scripts run so far: under load, these are an agent's round trips (what a script calls inside is none)."""
+        """The number of script calls so far. Under load, this is the number of an agent's round trips."""
         info: Any = self.client.info("commandstats")
         return sum(int(info.get(f"cmdstat_{name}", {"calls": 0})["calls"]) for name in ("eval", "evalsha"))
 
     def overheard(self, seconds: float) -> list[str]:
-        """The commands that clients send in so many seconds, as MONITOR shows them, without those that scripts call."""
+        """Return the commands that MONITOR shows during the given time, except those that scripts call."""
         with socket.create_connection(("127.0.0.1", self.port)) as link:
             link.sendall(b"MONITOR\r\n")
             heard, end = b"", time.monotonic() + seconds
@@ -157,7 +153,7 @@ class Server:
 
 
 class Child:
-    """A process of ours. It says lines of JSON, beginning with ``"ready"``; lines said to it are words."""
+    """A child process. It prints JSON lines, starting with ``"ready"``, and reads one-word commands."""
 
     def __init__(self, role: str, url: str, options: dict[str, Any]) -> None:
         self.process = subprocess.Popen(
@@ -171,10 +167,10 @@ class Child:
         self._rest = b""
 
     def ready(self) -> Self:
-        """Wait until it has connected."""
-        said = self.hear(60.0)
-        if said != "ready":
-            raise RuntimeError(f"a child said {said!r} before it was ready")
+        """Wait until the child has connected."""
+        report = self.hear(60.0)
+        if report != "ready":
+            raise RuntimeError(f"a child printed {report!r} before it was ready")
         return self
 
     def say(self, word: str) -> None:
@@ -182,13 +178,13 @@ class Child:
         self.process.stdin.write(word.encode() + b"\n")
 
     def hear(self, timeout: float) -> Any:
-        """The next thing it says. Raises TimeoutError, or RuntimeError when it has ended instead."""
+        """Return the child's next JSON line. Raises TimeoutError, or RuntimeError if the child has exited."""
         assert self.process.stdout
         end = time.monotonic() + timeout
         while b"\n" not in self._rest:
             left = end - time.monotonic()
             if left <= 0 or not select.select([self.process.stdout], [], [], left)[0]:
-                raise TimeoutError(f"child {self.pid} said nothing within {timeout:g} s")
+                raise TimeoutError(f"child {self.pid} printed nothing within {timeout:g} s")
             more = os.read(self.process.stdout.fileno(), 65536)
             if not more:
                 raise RuntimeError(f"child {self.pid} ended with code {self.process.wait()}")
@@ -197,7 +193,7 @@ class Child:
         return json.loads(line)
 
     def kill(self) -> None:
-        """SIGKILL; harmless when it has ended."""
+        """Send SIGKILL, unless the child has already exited."""
         self.process.kill()
         self.process.wait()
         for pipe in (self.process.stdin, self.process.stdout):
@@ -206,13 +202,13 @@ class Child:
 
     @property
     def cpu(self) -> float:
-        """CPU seconds used so far, in all its threads."""
+        """The CPU seconds that all threads have used."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / _TICKS
 
     @property
     def resident(self) -> float:
-        """MB resident."""
+        """The resident memory in MB."""
         for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
             if line.startswith("VmRSS:"):
                 return int(line.split()[1]) / 1024

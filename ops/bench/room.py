@@ -1,4 +1,4 @@
-"""Room that is taken up: bytes in the server, MB of an agent, commands of an idle one."""
+"""Resource use: Redis memory per task, an agent's memory, and the commands of an idle agent."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Say = Callable[[str], None]
 
 
 def memory(size: Size, say: Say) -> list[Figure]:
-    """Bytes of a task in the server while it waits, when it is finished, and after its retention."""
+    """Measure the Redis memory of a task while it is queued, when it has finished, and after its retention."""
     say(f"memory: {size.stored:,} tasks, kept for {size.retention:g} s")
     with Server() as server:
         asyncio.run(timing_clients.pause(server.url))
@@ -45,7 +45,7 @@ def memory(size: Size, say: Say) -> list[Figure]:
 
 
 def idle(size: Size, say: Say) -> list[Figure]:
-    """The commands and the memory of an agent with nothing to do."""
+    """Measure the commands and the memory of an idle agent."""
     commands, resident = [], []
     for turn in range(min(size.rounds, 3)):
         say(f"idle, round {turn + 1}: an agent does nothing for {size.idle:g} s")
@@ -62,11 +62,11 @@ def idle(size: Size, say: Say) -> list[Figure]:
 
 
 def flat(size: Size, say: Say) -> list[Figure]:
-    """Whether an agent's memory stays what it is over a million tasks."""
+    """Check that an agent's memory does not grow over a million tasks."""
     with Server() as server:
         agent = server.child("agent", slots=size.slots, retention=1.0).ready()
         agent.say("go")
-        # The first of twenty portions fills pools and caches that are kept.
+        # The first of twenty batches fills the pools and caches, so it is the baseline.
         portion, sizes = size.million // 20, []
         for turn in range(20):
             asyncio.run(timing_clients.fill(server.url, portion))

@@ -1,4 +1,4 @@
-"""The agents and clients of the cases about runs: workflows of a few steps, on the public interface."""
+"""The agents and clients of the workflow benchmarks. They use only the public API."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Heard = Callable[[], Awaitable[str]]
 
 
 def make_agent(lease: float, ledger: str = "") -> Agent:
-    """Workflows over the capability ``noop`` and the local step ``nothing``."""
+    """Return an agent whose workflows use the capability ``noop`` and the local step ``nothing``."""
     agent = Agent("flows", slots=256, lease=lease)
 
     @agent.capability("noop", retention=60)
@@ -92,7 +92,7 @@ async def serve(url: str, say: Say, heard: Heard, *, lease: float = 10.0, ledger
 
 
 async def flows(url: str, say: Say, heard: Heard, *, workflow: str, steps: int, count: int, at_once: int) -> None:
-    """Start ``count`` runs, ``at_once`` of them at a time, and wait for each: ms of each, and seconds in all."""
+    """Execute ``count`` runs, ``at_once`` at a time. Report the ms of each run and the total seconds."""
     async with Mesh.connect(url) as mesh:
         say("ready")
         await heard()
@@ -105,7 +105,7 @@ async def flows(url: str, say: Say, heard: Heard, *, workflow: str, steps: int, 
                 await (await mesh.start(workflow, steps=steps)).result(timeout=60)
                 took.append((time.perf_counter() - began) * 1000)
 
-        # The first runs pay for connections and scripts.
+        # Warm up the connections and the script cache.
         await asyncio.gather(*(one() for _ in range(min(at_once, 20, count))))
         took.clear()
         began = time.perf_counter()
@@ -114,13 +114,13 @@ async def flows(url: str, say: Say, heard: Heard, *, workflow: str, steps: int, 
 
 
 async def start(url: str, workflow: str, ids: list[str], input: dict[str, Any]) -> None:
-    """Start runs under these ids."""
+    """Start runs with these IDs."""
     async with Mesh.connect(url, name="bench-start") as mesh:
         await asyncio.gather(*(mesh.start(workflow, input, id=id) for id in ids))
 
 
 async def finish(url: str, ids: list[str], signal: str = "") -> list[Any]:
-    """The results of these runs, each signalled before if a signal is named."""
+    """Return the results of these runs. If a signal is named, send it to each run first."""
     async with Mesh.connect(url, name="bench-wait") as mesh:
         results: list[Any] = []
         for at in range(0, len(ids), 500):

@@ -1,4 +1,4 @@
-"""Runs: workflows and steps a second, how long steps take, what a parked run weighs, how late timers are, takeover."""
+"""Workflow runs: throughput, step latency, the memory of a parked run, timer delay and takeover time."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Say = Callable[[str], None]
 
 @contextmanager
 def _serving(agents: int, **options: Any) -> Iterator[tuple[Server, list[Child]]]:
-    """A server, and agents that are ready."""
+    """Start a server and agents, and wait until the agents are ready."""
     with Server() as server:
         children = [server.child("flows-agent", **options) for _ in range(agents)]
         for child in children:
@@ -44,7 +44,7 @@ def _flows(server: Server, **options: Any) -> Any:
 
 
 def measure(size: Size, say: Say) -> list[Figure]:
-    """Speed."""
+    """Measure throughput and step latency."""
     found: dict[str, list[float]] = {}
 
     def add(name: str, value: float) -> None:
@@ -53,21 +53,21 @@ def measure(size: Size, say: Say) -> list[Figure]:
     for turn in range(size.rounds):
         say(f"runs, round {turn + 1} of {size.rounds}")
         with _serving(2) as (server, _):
-            said = _flows(server, workflow="chain", steps=1, count=size.flows, at_once=256)
-            add("one-step workflows", size.flows / said["seconds"])
+            report = _flows(server, workflow="chain", steps=1, count=size.flows, at_once=256)
+            add("one-step workflows", size.flows / report["seconds"])
         with _serving(1) as (server, _):
             chains = _flows(server, workflow="chain", steps=10, count=size.chains, at_once=1)["took"]
             add("chain of ten remote steps, p50", median(chains))
             add("one sequential remote step, p50", median(chains) / 10)
-            said = _flows(server, workflow="local", steps=20, count=size.flows // 10, at_once=64)
-            add("local steps over many runs", size.flows // 10 * 20 / said["seconds"])
+            report = _flows(server, workflow="local", steps=20, count=size.flows // 10, at_once=64)
+            add("local steps over many runs", size.flows // 10 * 20 / report["seconds"])
             for name, workflow in (("gather", "spread"), ("map", "mapped")):
                 took, claims = [], []
                 for _ in range(3):
                     before = _claims(server)
-                    # Two runs: the first one warms up.
-                    said = _flows(server, workflow=workflow, steps=size.fan, count=1, at_once=1)
-                    took.append(said["took"][0] / 1000)
+                    # The first of the two runs is a warm-up.
+                    report = _flows(server, workflow=workflow, steps=size.fan, count=1, at_once=1)
+                    took.append(report["took"][0] / 1000)
                     claims.append(_claims(server) - before)
                 add(f"{name} of {size.fan:,}", median(took))
                 add(f"claims of the run in a {name} of {size.fan:,}", median(claims) / 2)
@@ -90,13 +90,13 @@ def measure(size: Size, say: Say) -> list[Figure]:
 
 
 def _claims(server: Server) -> int:
-    """How often runs have been claimed so far."""
+    """Return the number of run claims so far."""
     keys = list(server.client.scan_iter("{mesh}:run:*", count=1000))
     return sum(int(server.client.hget(key, "attempt") or 0) for key in keys)
 
 
 def _replay() -> float:
-    """Milliseconds for a journal of 1,000 records: 499 calls, one after the other."""
+    """Return the milliseconds to replay a journal of 1,000 records, from 499 sequential calls."""
 
     async def steps(run: Run, count: int) -> int:
         for n in range(count):
@@ -124,7 +124,7 @@ def _replay() -> float:
 
 
 def _states(server: Server, ids: list[str]) -> set[str]:
-    """The states in which these runs are."""
+    """Return the states of these runs."""
     with server.client.pipeline(transaction=False) as pipe:
         for id in ids:
             pipe.hget(f"{{mesh}}:run:{id}", "state")
@@ -132,7 +132,7 @@ def _states(server: Server, ids: list[str]) -> set[str]:
 
 
 def parked(size: Size, say: Say) -> list[Figure]:
-    """Bytes of a parked run of four records, and whether all go on."""
+    """Measure the bytes of a parked run with four records, and check that all runs resume."""
     say(f"parked: {size.parked:,} runs")
     ids = [f"r{n}" for n in range(size.parked)]
     with _serving(1) as (server, agents):
@@ -158,7 +158,7 @@ def parked(size: Size, say: Say) -> list[Figure]:
 
 
 def timers(size: Size, say: Say) -> list[Figure]:
-    """How late runs are told of timers that are due in one second."""
+    """Measure how late timers fire when all are due within one second."""
     say(f"timers: {size.timers:,} due in one second")
     lead = 3 + size.timers / 500
     while (journals := _journals_of_timers(size.timers, lead)) is None:
@@ -183,8 +183,10 @@ def timers(size: Size, say: Say) -> list[Figure]:
 
 
 def _journals_of_timers(count: int, lead: float) -> list[list[bytes]] | None:
-    """The journals of runs that each waited for a time, from ``lead`` seconds on within one second; None where some
-    timers were not set by then."""
+    """Return the journals of runs whose timers are due within one second, ``lead`` seconds from now.
+
+    Return None if some timers were not yet set at that time.
+    """
     with _serving(2) as (server, _):
         first = time.time() + lead
         ids = [f"t{n}" for n in range(count)]
@@ -217,8 +219,9 @@ def _until_lines(ledger: Path, count: int) -> None:
 
 
 def takeover(size: Size, say: Say) -> list[Figure]:
-    """Seconds from SIGKILL of the executing agent until each of its runs goes on, and what ran again: where agents may
-    see who is connected, and where they may not; and where the only agent is started again.
+    """Measure the seconds from SIGKILL of an agent until its runs resume, and count the repeated steps.
+
+    The cases are: with `CLIENT LIST`, without it, and with a single agent that is restarted.
     """
     lease, figures, again = 2.0, [], 0
     for looks, most, how in ((True, 1.5, ""), (False, lease + 1, ", without CLIENT LIST")):
@@ -245,8 +248,10 @@ def takeover(size: Size, say: Say) -> list[Figure]:
 
 
 def _take_over(size: Size, lease: float, looks: bool = True, alone: bool = False) -> tuple[list[float], int]:
-    """(seconds until each run of the killed agent went on, completed steps that ran again). With ``alone`` the other
-    agent is started after the death."""
+    """Return the seconds until each run of a killed agent resumed, and the number of completed steps that ran again.
+
+    With ``alone``, the second agent starts only after the kill.
+    """
     with Server() as server:
         if not looks:
             server.client.execute_command("ACL", "SETUSER", "default", "-client|list")
@@ -265,7 +270,7 @@ def _take_over(size: Size, lease: float, looks: bool = True, alone: bool = False
                 "the agent is ready",
                 pause=0.1,
             )
-        # Agents know each other after a few looks at who is connected.
+        # An agent must see another's connections a few times before it can notice their loss.
         time.sleep(2.5)
         ids = [f"r{n}" for n in range(size.chained)]
         asyncio.run(run_agents.start(server.url, "noted", ids, {"steps": size.noted}))

@@ -1,4 +1,4 @@
-"""Parts of results on their way to readers: how late they are, what they cost the server, how many go through."""
+"""Streamed chunks: their latency, their cost in Redis and their throughput."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ __all__ = ["ROLES", "measure"]
 Say = Callable[[Any], None]
 Heard = Callable[[], Awaitable[str]]
 
-#: As much as a language model gives out at a time.
+#: The size of a typical token from a language model.
 TOKEN = " word"
-#: Seconds between two chunks of a task: more than an agent waits between two writes, and about a tenth of that.
+#: Seconds between the chunks of a task: longer than an agent's write interval, and about a tenth of that.
 APART, CLOSE = 0.025, 0.002
-#: Tokens a second of one answer, and other tasks a second that are done beside all answers.
-RATE, BESIDE = 200.0, 1000.0
+#: The tokens per second of one answer, and the rate of the background tasks that run during the answers.
+RATE, BACKGROUND_RATE = 200.0, 1000.0
 
 
 def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
-    """Lag, cost and throughput of chunks, and the connections of many readers."""
+    """Measure the latency, cost and throughput of chunks, and the connections of many readers."""
     found: dict[str, list[float]] = defaultdict(list)
     for turn in range(size.rounds):
         say(f"streams, round {turn + 1} of {size.rounds}")
@@ -38,18 +38,18 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
         with Server() as server:
             server.child("speaker").ready()
             for name, apart, words in (("apart", APART, size.words), ("close", CLOSE, 5 * size.words)):
-                found[name].append(quantiles(_said(server, "listener", words=words, apart=apart), n=100)[98])
+                found[name].append(quantiles(_report(server, "listener", words=words, apart=apart), n=100)[98])
             answers: dict[str, Any] = {"answers": size.answers, "words": size.words, "rate": RATE}
             given, used = size.answers * size.words, server.cpu
-            _said(server, "asker", beside=0, **answers)
+            _report(server, "asker", background=0, **answers)
             found["cpu"].append((server.cpu - used) * 1e6 / given)
             found["bare"].append(_bare(server, 5_000))
             streams = server.client.scan_iter("*:chunks:answer-*", count=1000)
             found["bytes"].append(sum(int(server.client.memory_usage(key, samples=0) or 0) for key in streams) / given)
-            both = _said(server, "asker", beside=int(BESIDE * size.words / RATE), **answers)
+            both = _report(server, "asker", background=int(BACKGROUND_RATE * size.words / RATE), **answers)
             found["rate"].append(both["chunks"])
             found["tasks"].append(both["tasks"])
-            found["links"].append(_said(server, "crowd", readers=size.readers))
+            found["links"].append(_report(server, "crowd", readers=size.readers))
         say("    " + ", ".join(f"{name} {values[-1]:,.3g}" for name, values in found.items()))
     return [
         Figure.at_most("emit to reader after a pause, p99", "ms", found["apart"], 3),
@@ -57,14 +57,14 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
         Figure.shown("bare, CPU for an XADD", "us", found["bare"]),
         Figure.at_most("the server's CPU for a token", "us", found["cpu"], 3, floor="bare", floors=found["bare"]),
         Figure.at_most("the server's memory for a token", "bytes", found["bytes"], 30),
-        Figure.at_least(f"chunks beside {BESIDE:,g} tasks/s", "/s", found["rate"], 20_000),
-        Figure.at_least("tasks meanwhile", "/s", found["tasks"], 0.95 * BESIDE),
+        Figure.at_least(f"chunks during {BACKGROUND_RATE:,g} tasks/s", "/s", found["rate"], 20_000),
+        Figure.at_least("tasks meanwhile", "/s", found["tasks"], 0.95 * BACKGROUND_RATE),
         Figure.at_most(f"connections of {size.readers:,} readers", "", found["links"], 16),
     ]
 
 
 def _bare(server: Server, count: int) -> float:
-    """The server's CPU, in us, for an XADD of one token, of many in one pipeline."""
+    """Return the Redis CPU time, in microseconds, of one pipelined XADD of a token."""
     used = server.cpu
     with server.client.pipeline(transaction=False) as pipeline:
         for _ in range(count):
@@ -73,16 +73,16 @@ def _bare(server: Server, count: int) -> float:
     return (server.cpu - used) * 1e6 / count
 
 
-def _said(server: Server, role: str, **options: Any) -> Any:
+def _report(server: Server, role: str, **options: Any) -> Any:
     child = server.child(role, **options).ready()
     child.say("go")
-    said = child.hear(120.0)
+    report = child.hear(120.0)
     child.kill()
-    return said
+    return report
 
 
 async def speak(url: str, say: Say, heard: Heard) -> None:
-    """Give out chunks as tasks ask for them, until standard input is closed."""
+    """Serve tasks that emit chunks, until standard input is closed."""
     agent = Agent("speaker", slots=500)
 
     @agent.capability("clock")
@@ -96,7 +96,7 @@ async def speak(url: str, say: Say, heard: Heard) -> None:
         began = time.monotonic()
         for number in range(words):
             ctx.emit(TOKEN)
-            # By the clock, so that a late one does not delay those after it.
+            # Sleep until a fixed time, so that a late chunk does not delay the later chunks.
             await asyncio.sleep(max(0.0, began + (number + 1) / rate - time.monotonic()))
 
     @agent.capability("noop")
@@ -108,12 +108,12 @@ async def speak(url: str, say: Say, heard: Heard) -> None:
 
 
 async def listen(url: str, say: Say, heard: Heard, *, words: int, apart: float) -> None:
-    """Read one stream: ms from the moment in which each chunk was given out to that in which it is here."""
+    """Read one stream, and report the ms from the emission of each chunk to its arrival."""
     async with Mesh.connect(url) as mesh:
         say("ready")
         await heard()
         lags = []
-        # The first ones pay for connections and scripts.
+        # The first chunks warm up the connections and the script cache.
         task = await mesh.enqueue("clock", words=words + 10, apart=apart)
         async for part in task.stream():
             if isinstance(part, Chunk):
@@ -121,31 +121,33 @@ async def listen(url: str, say: Say, heard: Heard, *, words: int, apart: float) 
         say(lags[10:])
 
 
-async def ask(url: str, say: Say, heard: Heard, *, answers: int, words: int, rate: float, beside: int) -> None:
-    """Have ``answers`` given at once, of so many ``words`` at a ``rate`` each, and ``beside`` them other tasks: chunks
-    and tasks a second."""
+async def ask(url: str, say: Say, heard: Heard, *, answers: int, words: int, rate: float, background: int) -> None:
+    """Stream ``answers`` concurrent answers of ``words`` chunks at ``rate``, while ``background`` other tasks run.
+
+    Report the chunks per second and the tasks per second.
+    """
     async with Mesh.connect(url) as mesh:
         say("ready")
         await heard()
 
         async def answered() -> float:
             began = time.monotonic()
-            ids = [f"answer-{beside}-{number}" for number in range(answers)]
+            ids = [f"answer-{background}-{number}" for number in range(answers)]
             given = await mesh.enqueue_many("answer", [{"words": words, "rate": rate}] * answers, ids=ids)
             await mesh.results([task for task in given if isinstance(task, Task)], timeout=100)
             return answers * words / (time.monotonic() - began)
 
         async def done() -> float:
             began = time.monotonic()
-            await steadily(lambda: mesh.call("noop", timeout=60), beside, BESIDE)
-            return beside / (time.monotonic() - began)
+            await steadily(lambda: mesh.call("noop", timeout=60), background, BACKGROUND_RATE)
+            return background / (time.monotonic() - began)
 
-        chunks, tasks = await asyncio.gather(answered(), done() if beside else asyncio.sleep(0, 0.0))
+        chunks, tasks = await asyncio.gather(answered(), done() if background else asyncio.sleep(0, 0.0))
         say({"chunks": chunks, "tasks": tasks})
 
 
 async def crowd(url: str, say: Say, heard: Heard, *, readers: int) -> None:
-    """Read one stream ``readers`` times at once: the connections that this process has to the server meanwhile."""
+    """Read one stream with ``readers`` concurrent readers, and report this process's connection count."""
     async with Mesh.connect(url, name="bench-crowd") as mesh:
         say("ready")
         await heard()

@@ -1,4 +1,4 @@
-"""The clients of the cases, on the public interface: they enqueue, or call and wait, and say how long that took."""
+"""The benchmark clients. They enqueue or call through the public API, and report the timings."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ Heard = Callable[[], Awaitable[str]]
 
 @Agent("bench").capability("noop")
 async def noop(n: str) -> str:
-    """As the agents of the cases declare it."""
+    """The signature of the benchmark agent's ``noop`` capability."""
     return n
 
 
 async def enqueue_many(url: str, say: Say, heard: Heard, *, count: int) -> None:
-    """Tasks per second."""
+    """Report the tasks enqueued per second in bulk."""
     async with Mesh.connect(url) as mesh:
         await mesh.enqueue_many("warm-up", payloads(100))
         say("ready")
@@ -35,7 +35,7 @@ async def enqueue_many(url: str, say: Say, heard: Heard, *, count: int) -> None:
 
 
 async def enqueue(url: str, say: Say, heard: Heard, *, count: int, declared: bool = False) -> None:
-    """Tasks per second, each awaited before the next; ``declared``: the function is given, in place of its name."""
+    """Report the tasks enqueued per second, one at a time. With ``declared``, pass the function instead of its name."""
     what: Any = noop if declared else "noop"
     async with Mesh.connect(url) as mesh:
         await mesh.enqueue("warm-up", n="")
@@ -48,7 +48,7 @@ async def enqueue(url: str, say: Say, heard: Heard, *, count: int, declared: boo
 
 
 async def call(url: str, say: Say, heard: Heard, *, count: int) -> None:
-    """Milliseconds from call to result, one at a time."""
+    """Report the milliseconds from call to result, for one call at a time."""
     async with Mesh.connect(url) as mesh:
         say("ready")
         await heard()
@@ -60,7 +60,7 @@ async def call(url: str, say: Say, heard: Heard, *, count: int) -> None:
 
 
 async def steady(url: str, say: Say, heard: Heard, *, count: int, rate: float) -> None:
-    """Milliseconds from call to result, and from call to the beginning of the work, at a steady rate."""
+    """Report the milliseconds from call to result, and from call to handler start, at a steady rate."""
     async with Mesh.connect(url) as mesh:
         say("ready")
         await heard()
@@ -81,33 +81,33 @@ async def fill(url: str, count: int, capability: str = "noop") -> None:
 
 
 async def hold(url: str, count: int) -> list[str]:
-    """Enqueue tasks that hold their slot until released; returns their ids."""
+    """Enqueue tasks that hold their slot until they are released, and return their IDs."""
     async with Mesh.connect(url, name="bench-fill") as mesh:
         tasks = [await mesh.enqueue("hold", id=f"hold-{n}") for n in range(count)]
         return [task.id for task in tasks]
 
 
 async def records(url: str, ids: list[str]) -> list[Any]:
-    """(state, attempt) of each."""
+    """Return the state and attempt number of each task."""
     async with Mesh.connect(url, name="bench-look") as mesh:
         found = await asyncio.gather(*(mesh.task(id).record() for id in ids))
         return [(str(record.state), record.attempt) for record in found]
 
 
 async def pause(url: str, capability: str = "noop") -> None:
-    """Let nobody begin on the backlog."""
+    """Pause the capability, so that no agent starts the backlog."""
     async with Mesh.connect(url, name="bench-fill") as mesh:
         await mesh.pause(capability)
 
 
 async def resume(url: str, capability: str = "noop") -> None:
-    """Let everybody begin."""
+    """Resume the capability."""
     async with Mesh.connect(url, name="bench-fill") as mesh:
         await mesh.resume(capability)
 
 
 async def ready(url: str) -> int:
-    """How many agents have said, in a beat, that they are ready."""
+    """Return the number of agents whose heartbeat reports that they are ready."""
     async with Mesh.connect(url, name="bench-look") as mesh:
         return sum(agent.state == "ready" for agent in await mesh.agents())
 

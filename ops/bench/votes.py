@@ -1,4 +1,4 @@
-"""Votes: how long nine agents in nine processes take to decide, all present, from the question to the decision."""
+"""Votes: the time from the question to the decision, with nine agents in nine processes."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ async def voter(url: str, say: Say, heard: Heard) -> None:
 
 
 async def ask(url: str, say: Say, heard: Heard, *, method: str, count: int) -> None:
-    """Put ``count`` questions to the vote, one after the other: ms of each, and how many ballots each decision had."""
+    """Hold ``count`` votes in sequence. Report the ms and the number of ballots of each."""
     async with Mesh.connect(url) as mesh:
         say("ready")
         await heard()
         took: list[float] = []
         ballots: list[int] = []
-        # The first one pays for connections and scripts.
+        # The first five votes warm up the connections and the script cache.
         for turn in range(-5, count):
             began = time.perf_counter()
             decision = await mesh.vote("?", ["yes", "no"], method=method)
@@ -51,7 +51,7 @@ async def ask(url: str, say: Say, heard: Heard, *, method: str, count: int) -> N
 
 
 def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
-    """Unanimity waits for the last ballot, a majority for the fifth."""
+    """Measure unanimous votes, which wait for the last ballot, and majority votes, which wait for the fifth."""
     found: dict[str, list[float]] = {"all": [], "tail": [], "majority": []}
     for turn in range(size.rounds):
         say(f"votes, round {turn + 1} of {size.rounds}")
@@ -61,13 +61,13 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
             for method in ("unanimity", "majority"):
                 client = server.child("ask", method=method, count=size.votes).ready()
                 client.say("go")
-                said = client.hear(120.0)
+                report = client.hear(120.0)
                 if method == "majority":
-                    found["majority"].append(median(said["took"]))
+                    found["majority"].append(median(report["took"]))
                     continue
-                assert set(said["ballots"]) == {VOTERS}, "unanimity has every ballot"
-                found["all"].append(median(said["took"]))
-                found["tail"].append(quantiles(said["took"], n=100)[98])
+                assert set(report["ballots"]) == {VOTERS}, "unanimity has every ballot"
+                found["all"].append(median(report["took"]))
+                found["tail"].append(quantiles(report["took"], n=100)[98])
     return [
         Figure.at_most(f"a vote of {VOTERS} agents that all answer, p50", "ms", found["all"], 15),
         Figure.shown("the same, p99", "ms", found["tail"]),

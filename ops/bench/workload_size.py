@@ -1,6 +1,4 @@
-"""How much of everything a run does: the size that figures are quoted at,
-and one that only shows that all of it runs.
-"""
+"""The workload sizes: the full size for published figures, and a tiny size that only checks that everything runs."""
 
 from __future__ import annotations
 
@@ -11,14 +9,16 @@ __all__ = ["FULL", "TINY", "Size"]
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """Counts and durations of one round. ``slots`` are those of the agents in the throughput and memory cases.
+    """The counts and durations of one round.
 
-    ``patience`` is how many seconds a case waits for a quiet machine, before it begins all the same.
-    ``flow`` tasks are enqueued on clusters with so many ``primaries``.
-    A run that is taken over has ``noted`` steps, in five seconds.
-    A crowd gets ``crowd_drain`` tasks: with few for each, one would see only how it begins and ends.
-    Of limits: ``waiting`` agents for one slot, which has so many ``turns``; a key ``behind`` so many tasks of another
-    one; ``keys`` in strict order, with so many tasks ``said`` for each.
+    - ``slots``: the slots per agent in the throughput and memory cases.
+    - ``patience``: the seconds that a case waits for an idle machine before it starts anyway.
+    - ``flow``, ``primaries``: the tasks that are enqueued on a cluster, and the cluster sizes.
+    - ``noted``: the steps of a run that is taken over. They take five seconds in total.
+    - ``crowd_drain``: the backlog for many agents. It is large, so that startup and shutdown do not dominate.
+    - ``waiting``, ``turns``: the agents that compete for one slot, and the tasks that use it.
+    - ``behind``: the tasks of another key that are ahead of the late key.
+    - ``keys``, ``tasks_per_key``: the size of the strict-order case.
     """
 
     rounds: int = 5
@@ -52,7 +52,7 @@ class Size:
     takeovers: int = 3
     chained: int = 50
     noted: int = 100
-    beside: int = 500
+    dbos_flows: int = 500
     auctions: int = 100
     votes: int = 200
     answers: int = 110
@@ -62,7 +62,7 @@ class Size:
     turns: int = 500
     behind: int = 100_000
     keys: int = 50
-    said: int = 200
+    tasks_per_key: int = 200
     everyday_rounds: int = 3
     everyday_tasks: int = 10_000
     chat_turns: int = 500
@@ -102,7 +102,7 @@ TINY = Size(
     chained=4,
     noted=25,
     auctions=3,
-    beside=10,
+    dbos_flows=10,
     votes=5,
     answers=2,
     words=4,
@@ -111,7 +111,7 @@ TINY = Size(
     turns=5,
     behind=300,
     keys=3,
-    said=10,
+    tasks_per_key=10,
     everyday_rounds=1,
     everyday_tasks=100,
     chat_turns=5,

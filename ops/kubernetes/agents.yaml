@@ -1,5 +1,5 @@
-# One Deployment for each app. Kubernetes ends a pod by SIGTERM: its agent claims nothing new, finishes what runs within
-# --grace, and hands back the rest.
+# Use one Deployment for each app. On SIGTERM, an agent stops claiming work, gives running tasks --grace to finish, and
+# hands back the rest.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -13,7 +13,7 @@ spec:
       labels: { app.kubernetes.io/name: streammesh-agents }
     spec:
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 45 # longer than --grace: no agent is killed while it hands back its work
+      terminationGracePeriodSeconds: 45 # longer than --grace, so that an agent is not killed while it drains
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -26,7 +26,7 @@ spec:
           env:
             - { name: STREAMMESH_REDIS_URL_FILE, value: /run/streammesh/url }
             - { name: STREAMMESH_NAMESPACE, value: mesh }
-          readinessProbe: # the agent keeps that file fresh while it is fit for work
+          readinessProbe: # the agent touches this file while it is healthy
             exec: { command: [python, -m, streammesh.health, /tmp/ready] }
             periodSeconds: 5
             timeoutSeconds: 3

@@ -1,4 +1,4 @@
-# The console, and /metrics for the whole mesh: Prometheus and KEDA need no agent.
+# The console. It serves /metrics for the whole mesh, so Prometheus and KEDA work while no agent is running.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -30,7 +30,7 @@ spec:
             - --token-file
             - /run/streammesh/console-token
             - --allow-host
-            - streammesh-console.default # its name and its namespace, by which Prometheus and KEDA call it
+            - streammesh-console.default # the service name and namespace that Prometheus and KEDA connect to
           env:
             - { name: STREAMMESH_REDIS_URL_FILE, value: /run/streammesh/url }
             - { name: STREAMMESH_NAMESPACE, value: mesh }

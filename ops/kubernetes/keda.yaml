@@ -1,6 +1,6 @@
-# Scales the agents by the work that they could do now, down to none. `streammesh caps ls --keda` prints the triggers for the
-# capabilities and workflows of your mesh. Give each Deployment the triggers of its own agents, and give one of them the
-# last trigger: it starts an agent if none is alive to fire timers and schedules.
+# Scales the agents by the amount of runnable work, down to zero. `streammesh caps ls --keda` prints the triggers for
+# your mesh's capabilities and workflows. Give each Deployment the triggers of its agents. Give one Deployment the last
+# trigger too, which starts an agent if none is alive to fire timers and schedules.
 #
 # Tasks that are paused or wait for a limit are not counted: more agents would not help them.
 # Running tasks are counted, so that no busy agent is removed. The target is the number of slots of one agent.

@@ -1,4 +1,4 @@
-# Nobody connects to an agent: it asks the server for work.
+# Agents pull their work from Redis, so they need no inbound connections.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

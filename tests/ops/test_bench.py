@@ -62,7 +62,7 @@ def test_against_rejects_an_unknown_commit_and_other_groups(
 
 def test_what_is_not_installed_is_left_out_and_said(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
-    monkeypatch.setattr("ops.bench.beside.find_spec", lambda name: None)
+    monkeypatch.setattr("ops.bench.dbos_comparison.find_spec", lambda name: None)
     assert GROUPS["dbos"](TINY, said.append) == []
     assert "pip install '/path/to/streammesh[bench]'" in said[0]
 

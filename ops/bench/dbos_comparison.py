@@ -1,10 +1,10 @@
-"""Beside DBOS: workflows of one step, and sequential steps, on the same machine in the same round and durability class.
+"""Compares streammesh with DBOS: one-step workflows and sequential steps, in the same round with equal durability.
 
-Everything is fsynced before it is acknowledged: Valkey's append-only file with ``appendfsync always``, SQLite as DBOS
-opens it (rollback journal, ``synchronous=FULL``), PostgreSQL as it comes (``synchronous_commit=on``). A step of DBOS is
-a function in the process of its workflow; ours is measured so (`Run.step`), and as a task that another agent may take
-(`Run.call`), which DBOS has no like of here. DBOS is not needed by anything else:
-``pip install '/path/to/streammesh[bench]'``.
+Every write is fsynced before it is acknowledged. Valkey uses ``appendfsync always``. SQLite has the settings of DBOS
+(rollback journal, ``synchronous=FULL``), and PostgreSQL has its defaults (``synchronous_commit=on``).
+
+A DBOS step runs in the process of its workflow, like `Run.step`. `Run.call`, which may run on another agent, is
+measured too, but has no DBOS counterpart here. To install DBOS, run ``pip install '/path/to/streammesh[bench]'``.
 """
 
 from __future__ import annotations
@@ -39,9 +39,7 @@ Heard = Callable[[], Awaitable[str]]
 
 
 async def serve(url: str, say: Say, heard: Heard, *, count: int, chains: int) -> None:
-    """The part of DBOS, on the database ``url``: ``count`` workflows of one step, then ``chains`` of ten, one at a
-    time.
-    """
+    """Run DBOS on ``url``: ``count`` one-step workflows, then ``chains`` ten-step workflows in sequence."""
     dbos: Any = import_module("dbos")
 
     def work() -> dict[str, Any]:
@@ -84,13 +82,13 @@ ROLES: dict[str, Callable[..., Awaitable[None]]] = {"dbos": serve}
 
 @contextmanager
 def _postgres() -> Iterator[str]:
-    """A PostgreSQL of its own, with its defaults but for the place of its socket; '' where it is not installed."""
+    """Start a temporary PostgreSQL with default settings and yield its URL, or '' if it is not installed."""
     found = [shutil.which("initdb") or "", *sorted(glob("/usr/lib/postgresql/*/bin/initdb"), reverse=True)]
     binaries = next((Path(path).parent for path in found if path), None)
     if binaries is None:
         yield ""
         return
-    # It refuses to run as root.
+    # PostgreSQL does not start as root.
     options: dict[str, Any] = {"user": "postgres"} if os.geteuid() == 0 else {}
     folder = tempfile.mkdtemp(prefix="streammesh-bench-pg-")
     if options:
@@ -115,7 +113,7 @@ def _postgres() -> Iterator[str]:
 
 
 def _theirs(url: str, size: Size) -> Any:
-    child = Child("dbos", url, {"count": size.beside, "chains": size.chains // 10 or 1}).ready()
+    child = Child("dbos", url, {"count": size.dbos_flows, "chains": size.chains // 10 or 1}).ready()
     try:
         child.say("go")
         return child.hear(300.0)
@@ -124,34 +122,34 @@ def _theirs(url: str, size: Size) -> Any:
 
 
 def _ours(workflow: str, size: Size) -> Any:
-    """One agent, one client, a server that fsyncs what it acknowledges."""
+    """Measure streammesh with one agent, one client and a server that fsyncs every write."""
     with Server() as server:
         server.client.config_set("appendfsync", "always")
         agent = server.child("flows-agent").ready()
         agent.say("go")
         until(lambda: asyncio.run(timing_clients.ready(server.url)) == 1, 30.0, "the agent is ready", pause=0.1)
-        said = {}
+        report = {}
         for name, steps, count, at_once in (
-            ("seconds", 1, size.beside, 256),
+            ("seconds", 1, size.dbos_flows, 256),
             ("took", STEPS, size.chains // 10 or 1, 1),
         ):
             client = server.child("flows", workflow=workflow, steps=steps, count=count, at_once=at_once).ready()
             client.say("go")
-            said[name] = client.hear(180.0)[name]
-        return said
+            report[name] = client.hear(180.0)[name]
+        return report
 
 
 def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
-    """Speed beside DBOS; nothing, and why, where it is not installed."""
+    """Compare the speed with that of DBOS. If DBOS is not installed, report that and return no figures."""
     if find_spec("dbos") is None:
         say("dbos: left out, because DBOS is not installed: pip install '/path/to/streammesh[bench]'")
         return []
     speeds: dict[str, list[float]] = {}
     steps: dict[str, list[float]] = {}
 
-    def add(name: str, said: Any) -> None:
-        speeds.setdefault(name, []).append(size.beside / said["seconds"])
-        steps.setdefault(name, []).append(median(said["took"]) / STEPS)
+    def add(name: str, report: Any) -> None:
+        speeds.setdefault(name, []).append(size.dbos_flows / report["seconds"])
+        steps.setdefault(name, []).append(median(report["took"]) / STEPS)
         say(f"    {name}: {speeds[name][-1]:,.0f} workflows/s, {steps[name][-1]:.2f} ms a step")
 
     with _postgres() as postgres:
