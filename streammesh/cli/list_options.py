@@ -18,6 +18,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 full_option = click.option("--full", is_flag=True, help="Fetch values over 1 MiB instead of showing their size.")
+cursor_option = click.option("--cursor", metavar="CURSOR", help="Continue after the page that printed this cursor.")
 
 
 def state_option(states: Sequence[str]) -> Callable[[F], F]:
@@ -38,13 +39,12 @@ def since_option(help: str = "Only entries within this duration or since this ti
 
 
 def search_options(what: str) -> Callable[[F], F]:
-    """Declare ``--until``, ``--prefix`` and ``--cursor``. ``what`` is "runs started" or "tasks enqueued"."""
+    """Declare ``--until``, ``--prefix`` and ``--cursor``. ``what`` is a phrase such as "tasks enqueued"."""
     until = click.option(
         "--until", type=UNTIL, metavar="DURATION|TIME", help=f"Only {what} longer ago than this, or before this time."
     )
     prefix = click.option("--prefix", metavar="TEXT", help="Filter by the start of the ID.")
-    cursor = click.option("--cursor", metavar="CURSOR", help="Continue after the page that printed this cursor.")
-    return lambda function: until(prefix(cursor(function)))
+    return lambda function: until(prefix(cursor_option(function)))
 
 
 def limit_option(

@@ -6,14 +6,13 @@ import asyncio
 import sys
 from collections import Counter
 from collections.abc import Mapping
-from datetime import datetime
+from typing import Any
 
 import click
 
 from streammesh.cli.exit_codes import Ended
-from streammesh.cli.list_options import start_of
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import header_pairs
+from streammesh.cli.run_filters import search_of
 from streammesh.client.mesh import Mesh
 from streammesh.errors import RunNotFound
 from streammesh.inspection.list_filters import states_of
@@ -32,21 +31,11 @@ async def replay_matching(
     prefixes: bool,
     *,
     states: tuple[str, ...],
-    workflow: str | None,
-    headers: tuple[str, ...],
-    since: float | datetime | None,
-    until: float | datetime | None,
-    prefix: str | None,
+    **filters: Any,
 ) -> None:
     """Replay the runs that match the filters. Raises Ended if one does not match the code."""
-    pages = mesh.runlist.every(
-        states_of(states or "open", RunState),
-        workflow,
-        headers=header_pairs(headers),
-        since=await start_of(mesh, since),
-        until=await start_of(mesh, until),
-        prefix=prefix,
-    )
+    workflow = filters["workflow"]
+    pages = mesh.runlist.every(states_of(states or "open", RunState), **await search_of(mesh, filters))
     listed = [(head.id, head.workflow) async for page in pages for head in page]
     # Other apps serve the workflows that this one does not know, unless the filter names one.
     names = {known.name for known in workflows.values()}

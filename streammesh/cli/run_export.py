@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from datetime import datetime
+from typing import Any
 
 import click
 
 from streammesh.cli.exit_codes import Ended
-from streammesh.cli.list_options import start_of
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import header_pairs
+from streammesh.cli.run_filters import search_of
 from streammesh.client.mesh import Mesh
 from streammesh.errors import InvalidPayload, RunNotFound
 from streammesh.inspection.list_filters import states_of
@@ -22,25 +21,9 @@ from streammesh.runs.record import RunRecord, RunState
 _NOT_ASCII = re.compile(r"[^\x00-\x7e]+")
 
 
-async def matching_ids(
-    mesh: Mesh,
-    *,
-    states: tuple[str, ...],
-    workflow: str | None,
-    headers: tuple[str, ...],
-    since: float | datetime | None,
-    until: float | datetime | None,
-    prefix: str | None,
-) -> list[str]:
+async def matching_ids(mesh: Mesh, *, states: tuple[str, ...], **filters: Any) -> list[str]:
     """Return the IDs of the runs that match the filters, newest first."""
-    pages = mesh.runlist.every(
-        states_of(states or None, RunState),
-        workflow,
-        headers=header_pairs(headers),
-        since=await start_of(mesh, since),
-        until=await start_of(mesh, until),
-        prefix=prefix,
-    )
+    pages = mesh.runlist.every(states_of(states or None, RunState), **await search_of(mesh, filters))
     return [head.id async for page in pages for head in page]
 
 

@@ -23,6 +23,7 @@ from streammesh.deprecated import renamed_argument
 from streammesh.errors import InvalidPayload, MeshError, PayloadConflict
 from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.paging import Page
+from streammesh.inspection.run_conditions import RunConditions
 from streammesh.runs.handle import RunHandle
 from streammesh.runs.record import RunRecord, RunState
 from streammesh.runtime.argument_copies import as_drawn
@@ -491,6 +492,10 @@ class Mesh(Services):
         until: datetime | None = None,
         prefix: str | None = None,
         cursor: str | None = None,
+        ended_since: datetime | None = None,
+        ended_until: datetime | None = None,
+        error_type: str | None = None,
+        top_level: bool = False,
         status: str | Collection[str] | None = None,
     ) -> Page[RunRecord]:
         """List up to ``limit`` runs, newest first. The records omit results.
@@ -500,15 +505,27 @@ class Mesh(Services):
         - ``since``, ``until``: Timezone-aware datetimes that bound the start time. ``until`` is exclusive.
         - ``header``: Headers that each run must have, such as ``{"customer": "ada"}``.
         - ``prefix``: The start of the run ID.
+        - ``ended_since``, ``ended_until``: Like ``since`` and ``until``, for the end time. Open runs do not match.
+        - ``error_type``: The class name of a failed run's error, or of the error in the step or child that failed it.
+        - ``top_level``: Omit child runs.
         - ``cursor``: The ``cursor`` of the previous page.
         - ``status``: A deprecated alias of ``state``.
 
         The search covers every run that has not expired.
         """
         state = renamed_argument("status", status, "state", state)
+        conditions = RunConditions.of(ended_since, ended_until, error_type, top_level)
         name = workflow if workflow is None or isinstance(workflow, str) else name_of("workflow", workflow)
         listed = await self.runlist.runs(
-            states_of(state, RunState), name, limit, since, headers=header, until=until, prefix=prefix, cursor=cursor
+            states_of(state, RunState),
+            name,
+            limit,
+            since,
+            headers=header,
+            until=until,
+            prefix=prefix,
+            cursor=cursor,
+            conditions=conditions,
         )
         return Page(await self.runlist.with_status(listed.runs), listed.cursor)
 

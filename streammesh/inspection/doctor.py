@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from itertools import zip_longest
 from typing import Any
 
@@ -13,7 +13,7 @@ from streammesh.inspection.agent_versions import examine_versions
 from streammesh.inspection.archive_check import examine_archive
 from streammesh.inspection.limit_explain import holders_of
 from streammesh.inspection.overview import MeshOverview, Overview
-from streammesh.inspection.run_listing import RunListing
+from streammesh.inspection.run_listing import RunListing, RunNumbers
 from streammesh.inspection.server_checks import Finding
 from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.runs.lost_waits import LostWaits
@@ -242,11 +242,8 @@ def _work(overview: Overview) -> list[Finding]:
                     f"streammesh caps resume {status.capability}",
                 )
             )
-    dead = sorted((status for status in overview.capabilities if status.dead), key=lambda status: -status.dead)
-    if dead:
-        text = ", ".join(f"{status.dead} of {status.capability}" for status in dead[:5])
-        text += f", and {sum(status.dead for status in dead[5:])} of {len(dead) - 5} others" if len(dead) > 5 else ""
-        found.append(Finding("dead letters", "note", text, "streammesh dead ls"))
+    if dead := {status.capability: status.dead for status in overview.capabilities if status.dead}:
+        found.append(Finding("dead letters", "note", _largest(dead), "streammesh dead ls"))
     return found or [Finding("work", "ok", "every waiting task has an agent, and there are no dead letters")]
 
 
@@ -303,11 +300,26 @@ async def _runs(store: Store, keys: Keys) -> list[Finding]:
                 f"streammesh run cancel {run}; fix the code, then restart from a step with streammesh run fork",
             )
         )
-    if counts.any and not found:
+    if any(counts.states.values()) and not found:
         found.append(
             Finding("runs", "ok", ", ".join(f"{count} {state}" for state, count in counts.states.items() if count))
         )
-    return found
+    return [*found, *_failed_runs(counts)]
+
+
+def _failed_runs(counts: RunNumbers) -> list[Finding]:
+    parts = [_largest(counts.failed)] if counts.failed else []
+    if counts.unindexed:
+        parts.append("runs that an earlier release ended are not counted yet")
+    cure = "streammesh run ls --state failed; after fixing the cause, streammesh run retry"
+    return [Finding("failed runs", "note", "; ".join(parts), cure)] if parts else []
+
+
+def _largest(counts: Mapping[str, int]) -> str:
+    """List the five largest counts with their names, and sum up the rest."""
+    ranked = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
+    text = ", ".join(f"{count} of {name}" for name, count in ranked[:5])
+    return text + (f", and {sum(count for _, count in ranked[5:])} of {len(ranked) - 5} others" if ranked[5:] else "")
 
 
 async def _schedules(store: Store, keys: Keys, overview: Overview) -> list[Finding]:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, TypeVar
 
 from streammesh.errors import InvalidPayload
 from streammesh.inspection.all_records import matching
 from streammesh.inspection.list_filters import since_text
+from streammesh.inspection.run_conditions import NO_CONDITIONS, RunConditions
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.option_checks import sent_headers
@@ -52,6 +53,7 @@ class Query:
     prefix: str
     since: str
     before: str
+    conditions: RunConditions = NO_CONDITIONS
 
     @classmethod
     def of(
@@ -78,6 +80,10 @@ class Query:
         pairs = sent_headers(headers)
         return cls(kind, fields, states, plain(name or ""), pairs, plain(prefix or ""), since_text(since), before)
 
+    def narrowed(self, conditions: RunConditions) -> Query:
+        """Return this search for runs with further conditions."""
+        return replace(self, states=conditions.possible(self.states), conditions=conditions)
+
     def position(self, id: str, record: Mapping[str, Any]) -> str:
         """Return the sort key of a record. It must agree with `index_time` in lua/lib/record_index.lua."""
         time = record.get(self.fields[1]) or ""
@@ -101,7 +107,8 @@ class Query:
         One script call examines at most `budget` index entries, so a rare match can take several calls.
         """
         found: Found = {}
-        filters = (self.name, self.prefix, self.since, f" {' '.join(self.states)} ", len(self.headers), *self.headers)
+        states, headers = f" {' '.join(self.states)} ", (len(self.headers), *self.headers)
+        filters = (self.name, self.prefix, self.since, states, *self.conditions.arguments, *headers)
 
         async def search_shard(shard: int) -> bool:
             bound, missing, complete = self.before, count, True
@@ -136,7 +143,7 @@ class Query:
             }
 
     def _matches(self, record: Mapping[str, Any]) -> bool:
-        if record.get("state") not in self.states:
+        if record.get("state") not in self.states or not self.conditions.met_by(record):
             return False
         name = record["capability"]
         if self.name not in ("", name, f"{name}@{record.get('version') or 1}"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -12,6 +12,7 @@ from datetime import datetime
 from streammesh.errors import Forbidden
 from streammesh.inspection.list_filters import LOOKED_AT, check_limit
 from streammesh.inspection.paging import Query
+from streammesh.inspection.run_conditions import NO_CONDITIONS, RunConditions
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.registry import Registry
 from streammesh.runs.record import RunRecord, RunState
@@ -32,6 +33,9 @@ FIELDS = (
     "finished_at",
     "error",
     "parent",
+    "path",
+    "detached",
+    "hops",
     "paused",
     "waits",
     "generation",
@@ -86,10 +90,14 @@ class RunNumbers:
     offered: Collection[str] = ()
     #: Queued plus running runs per workflow, across all versions.
     active: Mapping[str, int] = field(default_factory=dict)
+    #: Failed runs that have neither expired nor been retried, per workflow.
+    failed: Mapping[str, int] = field(default_factory=dict)
+    #: Whether `failed` may be too low, because runs that an earlier release ended await indexing.
+    unindexed: bool = False
 
     @property
     def any(self) -> bool:
-        return any(self.states.values())
+        return any(self.states.values()) or bool(self.failed) or self.unindexed
 
 
 def stream_of(head: RunRecord) -> str:
@@ -133,13 +141,14 @@ class RunListing:
         until: datetime | None = None,
         prefix: str | None = None,
         cursor: str | None = None,
+        conditions: RunConditions = NO_CONDITIONS,
         looked_at: int = LOOKED_AT,
     ) -> RunsListed:
         """Return up to `limit` runs in one of `states`, newest first. See `Mesh.runs` for the filters.
 
         One script call examines up to `looked_at` runs. Raises `InvalidPayload`.
         """
-        query = Query.of("run", FIELDS, states, workflow, headers, prefix, since, until, cursor)
+        query = Query.of("run", FIELDS, states, workflow, headers, prefix, since, until, cursor).narrowed(conditions)
         count = check_limit(limit) + 1
         found, complete = await query.search(self._store, self._keys, count, looked_at)
         if not complete:
@@ -158,12 +167,21 @@ class RunListing:
         since: datetime | None = None,
         until: datetime | None = None,
         prefix: str | None = None,
-    ) -> AsyncIterator[list[RunRecord]]:
+        conditions: RunConditions = NO_CONDITIONS,
+    ) -> AsyncGenerator[list[RunRecord]]:
         """Yield all matching runs in batches, newest first. The filters are the same as for `runs`."""
         cursor = None
         while True:
             page = await self.runs(
-                states, workflow, BATCH_SIZE, since, headers=headers, until=until, prefix=prefix, cursor=cursor
+                states,
+                workflow,
+                BATCH_SIZE,
+                since,
+                headers=headers,
+                until=until,
+                prefix=prefix,
+                cursor=cursor,
+                conditions=conditions,
             )
             # A run that a raw XADD started has no record to act on until an agent claims it.
             yield [run for run in page.runs if run.fields["state"] != "queued" or "entry" in run.fields]
@@ -208,7 +226,10 @@ class RunListing:
         replies = await asyncio.gather(*(self._store.view("runs", shard, MAX_WORKFLOWS) for shard in shards))
         offered = {name for _, names, _ in replies for name in names}
         states, unserved, active = Counter[str](), Counter[str](), Counter[str]()
-        for name, *counts in (row for _, _, rows in replies for row in rows):
+        failed, unindexed = Counter[str](), False
+        for name, *counts, retained, gap in (row for _, _, rows in replies for row in rows):
+            failed[name.partition("@")[0]] += retained
+            unindexed = unindexed or bool(gap)
             # Deleting a waiting run's keys by hand does not update the counters.
             states.update({state: max(0, whole(count)) for state, count in zip(STATES, counts, strict=True)})
             active[name.partition("@")[0]] += counts[0] + counts[1]
@@ -221,6 +242,8 @@ class RunListing:
             {state: states[state] for state in STATES[5:]},
             offered,
             active,
+            +failed,
+            unindexed,
         )
 
     async def waiting(self, names: Sequence[str]) -> tuple[Counter[str], Counter[str]]:

@@ -10,8 +10,8 @@
 --        runs      max workflows: see count_runs
 --        workflow_counts  no arguments: see count_by_workflow
 --        tasks     most, limit, names, capability, since, states, fields: see list_tasks
---        run_search, task_search  most, limit, before, name, prefix, since, states, header count, headers, fields: see
---          index_search
+--        run_search, task_search  most, limit, before, name, prefix, since, states, ended_since, ended_until,
+--          error_type, top_level, header count, headers, fields: see index_search
 --        header_count  record field, value, most: see count_with_header
 --        letters   max dead letters, '1' to include payloads: see newest_letters
 --        each      argument count of a command that lists members, that command, then the commands that read each
@@ -75,8 +75,10 @@ local function newest_letters(most, payloads)
   return {total, unreadable, rows}
 end
 
-local function parse_search(most, limit, before, name, prefix, since, states, headers, ...)
+local function parse_search(most, limit, before, name, prefix, since, states, ended_since, ended_until, error_type,
+  top_level, headers, ...)
   return {most = tonumber(most), limit = tonumber(limit), before = before, name = name, prefix = prefix, since = since,
+    ended_since = ended_since, ended_until = ended_until, error_type = error_type, top_level = top_level,
     states = states, headers = {unpack({...}, 1, tonumber(headers))}, fields = {unpack({...}, tonumber(headers) + 1)}}
 end
 

@@ -48,7 +48,7 @@ class LostWaits:
         ids: list[str] = []
         for shard in range(self._keys.shards):
             # The search ends early in a large backlog of queued runs.
-            query = (MAX_LISTED, limit, "~", "", "", "", " parked ", 0)
+            query = (MAX_LISTED, limit, "~", "", "", "", " parked ", "", "", "", "", 0)
             fields = ("state", "started_at", "capability", "version", "entry")
             _, rows, _, unindexed = await self._store.view("run_search", self._keys.prefix(shard), *query, *fields)
             ids += list(dict.fromkeys(str(row[0]) for row in (*rows, *unindexed)))[:limit]

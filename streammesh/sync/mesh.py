@@ -328,11 +328,24 @@ class Mesh:
         until: datetime | None = None,
         prefix: str | None = None,
         cursor: str | None = None,
+        ended_since: datetime | None = None,
+        ended_until: datetime | None = None,
+        error_type: str | None = None,
+        top_level: bool = False,
         status: str | Collection[str] | None = None,
     ) -> Page[RunRecord]:
         """List up to ``limit`` runs, newest first. See `streammesh.Mesh.runs` for the filters."""
         state = renamed_argument("status", status, "state", state)
-        runs = partial(self._mesh.runs, until=until, prefix=prefix, cursor=cursor)
+        runs = partial(
+            self._mesh.runs,
+            until=until,
+            prefix=prefix,
+            cursor=cursor,
+            ended_since=ended_since,
+            ended_until=ended_until,
+            error_type=error_type,
+            top_level=top_level,
+        )
         return self._portal.wait(runs, state, workflow, since, limit, header)
 
     # -- schedules

@@ -325,6 +325,8 @@ def test_ls_shows_states_workflows_and_versions(press: Cli) -> None:
         "parked": 1,
         "paused": 0,
         "stuck": 0,
+        "failed": len(press.ok("run", "ls", "-q", "-s", "failed").lines),
+        "failed_complete": True,
         "nobody": {"page@2": 2},
         "complete": True,
     }

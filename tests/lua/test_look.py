@@ -20,7 +20,7 @@ def tasks(
     """(whether that is all, ids)"""
     sent = [word for name, value in header.items() for word in (f"header.{name}", value)]
     if sent:
-        words = ["task_search", most, limit, "~", capability, "", "", states, len(sent), *sent, *FIELDS]
+        words = ["task_search", most, limit, "~", capability, "", "", states, *[""] * 4, len(sent), *sent, *FIELDS]
         ((_, rows, bound, _),) = shard.run("look", len(words), *words)
         return int(not bound), [row[0] for row in rows]
     words = ["tasks", most, limit, 100, capability, "", states, *FIELDS]
@@ -29,7 +29,7 @@ def tasks(
 
 
 def runs_in(shard: Shard, states: str, workflow: str = "", *, most: int = 100) -> list[str]:
-    words = ["run_search", most, 50, "~", workflow, "", "", states, 0, *HEAD, "entry"]
+    words = ["run_search", most, 50, "~", workflow, "", "", states, *[""] * 4, 0, *HEAD, "entry"]
     ((_, rows, _, others),) = shard.run("look", len(words), *words)
     return list(dict.fromkeys(row[0] for row in (*rows, *others)))
 
@@ -98,7 +98,7 @@ def test_runs_are_found_in_every_state(shard: Shard) -> None:
     assert runs_in(shard, " failed ") == ["failed"]
     assert runs_in(shard, every, "other") == []
     ((complete_, _, rows),) = shard.run("look", 2, "runs", 100)
-    assert (complete_, rows) == (1, [["w", 2, 1, "1", "1", "1", "1", "1", "1"]])
+    assert (complete_, rows) == (1, [["w", 2, 1, "1", "1", "1", "1", "1", "1", 1, 0]])
 
 
 def test_a_run_that_goes_on_is_counted_there_no_more(shard: Shard) -> None:
@@ -112,4 +112,4 @@ def test_a_run_that_goes_on_is_counted_there_no_more(shard: Shard) -> None:
     runs.act("resume")
     runs.act("terminate")
     ((_, _, rows),) = shard.run("look", 2, "runs", 100)
-    assert rows == [["w", 0, 0, "0", "0", None, None, None, "1"]]
+    assert rows == [["w", 0, 0, "0", "0", None, None, None, "1", 0, 0]]

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from streammesh import Mesh
 from streammesh.inspection.paging import Query
+from streammesh.runs.bulk_actions import belongs_to_parent
+from tests.cli.conftest import Cli
 from tests.inspection.test_complete_lists import all_pages, sweep
 from tests.releases.stored_meshes import NAMESPACE, restore
 from tests.releases.test_running_releases import released_agent
@@ -34,6 +38,25 @@ async def test_a_recorded_mesh_is_listed_before_and_after_a_sweep(url: str) -> N
         await check_lists(mesh)
         await sweep(mesh)
         await check_lists(mesh)
+
+
+@pytest.mark.parametrize("recording", ["02012eb2-1", "53baeb4f-3", "a1d1212c-3"])
+async def test_incident_filters_find_the_runs_that_a_release_ended(url: str, recording: str) -> None:
+    recorded_at = datetime.fromtimestamp(restore(recording, url) / 1000 + 1, UTC)
+    if recording.startswith("02012eb2"):
+        await asyncio.to_thread(Cli(url, NAMESPACE).ok, "migrate", "--yes")
+    async with Mesh.connect(url, namespace=NAMESPACE) as mesh:
+        every = await mesh.runs(limit=1000)
+        failed = [run.id for run in every if run.workflow == "failing"]
+        children = [run for run in every if "parent" in run.fields]
+        assert failed
+        assert children
+        assert all(map(belongs_to_parent, children))
+        for _ in ("before a sweep", "after a sweep"):
+            assert await all_pages(mesh.runs, error_type="ValueError", ended_until=recorded_at) == failed
+            assert await all_pages(mesh.runs, ended_since=recorded_at) == []
+            assert len(await all_pages(mesh.runs, top_level=True)) == len(every) - len(children)
+            await sweep(mesh)
 
 
 @pytest.mark.slow

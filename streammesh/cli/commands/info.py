@@ -71,7 +71,7 @@ async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None
 
 
 def runs_line(runs: RunNumbers) -> str:
-    """Format a line such as ``runs: 2 running · 120 parked · 4 queued · 1 stuck``."""
+    """Format a line such as ``runs: 2 running · 120 parked · 4 queued · 1 stuck · 3 failed``."""
     unserved = ", ".join(f"{count} {name}" for name, count in runs.nobody.items())
     remarks = {"queued": f" (! {unserved}, which no live agent has)" if unserved else ""}
     more = "" if runs.complete else "+"
@@ -80,6 +80,8 @@ def runs_line(runs: RunNumbers) -> str:
         for state in ("running", "parked", "queued", "paused", "stuck")
         if runs.states[state] or state != "paused"
     ]
+    if runs.failed or runs.unindexed:
+        parts.append(f"{sum(runs.failed.values())}{'+' if runs.unindexed else more} failed")
     return "runs: " + " · ".join(parts)
 
 
@@ -194,7 +196,13 @@ def as_json(
         "refused": dict(seen.refused),
         "unreadable": list(seen.unreadable),
         "gossip": convergence(status.fields.get("root", "") for status in seen.agents),
-        "runs": {**runs.states, "nobody": dict(runs.nobody), "complete": runs.complete},
+        "runs": {
+            **runs.states,
+            "failed": sum(runs.failed.values()),
+            "failed_complete": runs.complete and not runs.unindexed,
+            "nobody": dict(runs.nobody),
+            "complete": runs.complete,
+        },
     }
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -11,9 +10,9 @@ from streammesh.cli.commands.run_cancel_pause import run_command as runs
 from streammesh.cli.commands.runs import STATES
 from streammesh.cli.exit_codes import Ended, WrongState
 from streammesh.cli.input_files import read_text
-from streammesh.cli.list_options import since_option, state_option
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import UNTIL, json_of, payload_of
+from streammesh.cli.param_types import json_of, payload_of
+from streammesh.cli.run_filters import run_filters
 from streammesh.cli.session import Session, command
 
 if TYPE_CHECKING:
@@ -22,23 +21,6 @@ if TYPE_CHECKING:
 
 #: `main` loads the group from this module, so that the commands of all three run modules are registered.
 run_command = runs
-
-
-def _filters(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Declare the filters of `run ls`."""
-    options = [
-        state_option(STATES),
-        click.option("--workflow", "-w", metavar="NAME", help="Filter by workflow. Use NAME@2 for one version."),
-        click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable."),
-        since_option("Only runs started within this duration or since this time."),
-        click.option(
-            "--until", type=UNTIL, metavar="DURATION|TIME", help="Only runs started before this duration or time."
-        ),
-        click.option("--prefix", metavar="TEXT", help="Filter by the start of the ID."),
-    ]
-    for option in reversed(options):
-        function = option(function)
-    return function
 
 
 @command(
@@ -128,7 +110,7 @@ async def graph(mesh: Mesh, out: Output, id: str, form: str) -> None:
 
 @command(run_command, looks=True, epilog="Example: streammesh run export --state failed --since 1d > failed.jsonl")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@_filters
+@run_filters(STATES)
 async def export(mesh: Mesh, out: Output, ids: tuple[str, ...], **filters: Any) -> None:
     """Print runs with their journals as JSON Lines, in the archive's format.
 
@@ -157,7 +139,7 @@ async def export(mesh: Mesh, out: Output, ids: tuple[str, ...], **filters: Any) 
 )
 @click.option("--journal", metavar="FILE|-", help="Read the journal from JSON Lines instead of Redis. ID is optional.")
 @click.option("--prefixes", is_flag=True, help="Also replay every intermediate state of the run.")
-@_filters
+@run_filters(STATES)
 def replay(session: Session, id: str | None, app: str, journal: str | None, prefixes: bool, **filters: Any) -> int:
     """Check that the current workflow code can replay recorded journals.
 

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from streammesh.cli.exit_codes import Ended, WrongState, code_of
-from streammesh.cli.list_options import full_option, limit_option, search_options, since_option, start_of, state_option
+from streammesh.cli.list_options import cursor_option, full_option, limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, UNTIL, fields_argument, header_pairs, json_of, payload_of
+from streammesh.cli.run_filters import run_filters, search_of
 from streammesh.cli.session import Noun, command
 
 if TYPE_CHECKING:
@@ -155,12 +156,9 @@ async def _warn_if_no_agent(mesh: Mesh, out: Output, workflow: str, version: int
     name="ls",
     epilog="To check whether any open run still uses version 1: streammesh run ls --state open -w NAME@1",
 )
-@state_option(STATES)
+@run_filters(STATES)
 @click.option("--status", multiple=True, type=click.Choice([*STATES, "open"]), hidden=True, deprecated="Use --state.")
-@click.option("--workflow", "-w", metavar="NAME", help="Filter by workflow. Use NAME@2 for one version.")
-@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable.")
-@since_option("Only runs started within this duration or since this time.")
-@search_options("runs started")
+@cursor_option
 @limit_option()
 @click.option("--all", "everything", is_flag=True, help="List every match, ignoring --limit.")
 async def ls(
@@ -168,31 +166,18 @@ async def ls(
     out: Output,
     states: tuple[str, ...],
     status: tuple[str, ...],
-    workflow: str | None,
-    headers: tuple[str, ...],
-    since: float | datetime | None,
-    until: float | datetime | None,
-    prefix: str | None,
     cursor: str | None,
     limit: int,
     everything: bool,
+    **filters: Any,
 ) -> None:
     """List runs, newest first."""
     from streammesh.inspection.list_filters import states_of
     from streammesh.runs.record import RunState
 
     states += status
-    wanted, start = states_of(states or None, RunState), await start_of(mesh, since)
-    listed = await mesh.runlist.runs(
-        wanted,
-        workflow,
-        2**31 if everything else limit,
-        start,
-        headers=header_pairs(headers),
-        until=await start_of(mesh, until),
-        prefix=prefix,
-        cursor=cursor,
-    )
+    wanted, search = states_of(states or None, RunState), await search_of(mesh, filters)
+    listed = await mesh.runlist.runs(wanted, limit=2**31 if everything else limit, cursor=cursor, **search)
     if out.json:
         from streammesh.cli.views.run import listed_json
 
@@ -206,7 +191,7 @@ async def ls(
             COLUMNS, [_row(out, head, now) for head in await mesh.runlist.with_waits(listed.runs)], right=["ACTIVATION"]
         )
     else:
-        filtered = workflow or headers or since or until or prefix or cursor
+        filtered = cursor or any(filters.values())
         hint = " match" if filtered else " in that state" if states else "; start one: streammesh run start WORKFLOW"
         out.note(f"no runs{hint}")
     if listed.cursor:

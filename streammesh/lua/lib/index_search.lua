@@ -6,6 +6,7 @@
 --   before, since  positions must be below `before` and not below `since`
 --   states         ' <state> … '
 --   name, prefix   the capability or workflow, and the start of the ID. Both are ignored if ''.
+--   ended_since, ended_until, error_type, top_level  see inspection/run_conditions.py. Each is ignored if ''.
 --   headers        a flat list of record fields and values
 --   fields         the fields to return. The first four are the state, the time, the name and a run's version.
 --   limit, most    the maximum number of rows, and of positions to examine
@@ -79,6 +80,26 @@ local function wants_name(query, name, version)
   return query.name == '' or query.name == name or query.name == (name or '') .. '@' .. (version or '1')
 end
 
+-- Returns whether the error `message` has the class `name`, or is a StepFailed that an error of that class caused.
+local function has_error_type(message, name)
+  while true do
+    local rest = string.sub(message, 1, #name) == name and string.sub(message, #name + 1, #name + 8)
+    if rest and (rest == '' or rest == ' (note: ' or string.sub(rest, 1, 1) == ':') then return true end
+    if string.sub(message, 1, 12) ~= 'StepFailed: ' then return false end
+    message = string.sub(message, 13)
+  end
+end
+
+local function meets_conditions(query, key)
+  local from, to = query.ended_since, query.ended_until
+  if from == '' and to == '' and query.error_type == '' and query.top_level == '' then return true end
+  local record = see('HMGET', key, 'finished_at', 'error', 'parent') or {}
+  return (from == '' or record[1] and not sorts_before(record[1], from))
+    and (to == '' or record[1] and sorts_before(record[1], to))
+    and (query.error_type == '' or has_error_type(record[2] or '', query.error_type))
+    and (query.top_level == '' or not record[3])
+end
+
 -- Returns the position of the record `id` if it matches `query`. `stand_in` has the first four fields of a run that has
 -- no record yet.
 local function matching_position(kind, query, id, stand_in)
@@ -90,7 +111,7 @@ local function matching_position(kind, query, id, stand_in)
   local record = see('HMGET', TAG .. kind .. ':' .. id, unpack(query.filtered)) or {}
   if not record[1] then record = stand_in or {} end
   local matched = record[1] and wants_state(query, record[1]) and has_headers(query, record)
-    and wants_name(query, record[3], kind == 'run' and record[4])
+    and wants_name(query, record[3], kind == 'run' and record[4]) and meets_conditions(query, TAG .. kind .. ':' .. id)
   return matched and index_time(record[2]) .. ' ' .. id or nil
 end
 

@@ -86,7 +86,8 @@ local function search_runs(query)
 end
 
 -- Returns {1 if all workflows are included, workflows that live agents offer, up to `limit` rows}. Each row has the
--- name and the counts of queued, running, parked, paused, stuck, succeeded, failed and cancelled runs.
+-- name and the counts of queued, running, parked, paused, stuck, succeeded, failed and cancelled runs. Then come
+-- the number of runs in the failed index, and 1 if an earlier release may have ended runs that belong there.
 local function count_runs(limit)
   local names, size = some_members(TAG .. 'workflows', limit)
   local offered, rows = {}, {}
@@ -96,9 +97,14 @@ local function count_runs(limit)
   end
   for _, name in ipairs(names) do
     local held = (see('XPENDING', TAG .. 'runs:' .. name, 'agents') or {0})[1]
-    local tally = see('HMGET', TAG .. 'tally:' .. name, 'parked', 'paused', 'stuck', 'succeeded', 'failed', 'cancelled')
+    local tally = see('HMGET', TAG .. 'tally:' .. name, 'parked', 'paused', 'stuck', 'succeeded', 'failed', 'cancelled',
+      'indexed_ends') or {false, false, false, false, false, false}
     local waiting = math.max(0, (see('XLEN', TAG .. 'runs:' .. name) or 0) - held)
-    rows[#rows + 1] = {name, waiting, held, unpack(tally or {false, false, false, false, false, false})}
+    local failed, row = finite(tally[5]) or 0, {name, waiting, held, unpack(tally, 1, 6)}
+    local ends = (finite(tally[4]) or 0) + failed + (finite(tally[6]) or 0)
+    row[10] = failed > 0 and see('ZCARD', index_key('failed', name)) or 0
+    row[11] = failed > 0 and ends > (finite(tally[7]) or 0) and 1 or 0
+    rows[#rows + 1] = row
   end
   return {size <= limit and 1 or 0, offered, rows}
 end

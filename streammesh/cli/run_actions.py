@@ -1,0 +1,198 @@
+"""Applies an action to the runs that a command selects, or predicts its effect for `--dry-run`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from streammesh.cli.bulk_prompt_and_progress import confirmed
+from streammesh.cli.exit_codes import WrongState
+from streammesh.cli.output import Output
+from streammesh.cli.run_filters import search_of
+
+if TYPE_CHECKING:
+    from streammesh.client.mesh import Mesh
+    from streammesh.runs.record import RunRecord
+
+#: Applies an action to the run with this ID, and returns the verdict.
+Perform = Callable[[str], Awaitable[str]]
+
+
+@dataclass(frozen=True)
+class RunAction:
+    """An operation on runs.
+
+    ``verb`` and ``done`` appear in messages, ``states`` are the states that a filter can match, and ``unchanged`` is
+    the notice for a run on which the operation has no effect.
+    """
+
+    verb: str
+    done: str
+    states: tuple[str, ...]
+    unchanged: str = ""
+
+
+CANCEL = RunAction("cancel", "asked to stop", ("queued", "running", "parked", "paused", "stuck"))
+TERMINATE = RunAction("terminate", "terminated", CANCEL.states)
+PAUSE = RunAction("pause", "paused", ("queued", "running", "parked"), "nothing to pause")
+RESUME = RunAction("resume", "resumed", ("paused", "stuck"), "nothing to resume")
+RETRY = RunAction("retry", "retried", ("failed",), "nothing to retry")
+
+
+async def apply_action(
+    mesh: Mesh,
+    out: Output,
+    action: RunAction,
+    perform: Perform,
+    *,
+    ids: tuple[str, ...],
+    everything: bool,
+    dry_run: bool,
+    yes: bool,
+    **filters: Any,
+) -> None:
+    """Apply the action to the runs in ``ids``, or to all runs that match the filters."""
+    from streammesh.runs.bulk_actions import belongs_to_parent
+
+    if bool(ids) == (everything or any(filters.values())):
+        raise click.UsageError(
+            f"select the runs to {action.verb} by IDs, a filter (such as --state --workflow --header --since) or --all"
+        )
+    selection = _Selection(mesh, out, action, perform, dry_run)
+    if ids:
+        await selection.apply_to_ids(ids)
+        return
+    found = await _matching(mesh, action, filters)
+    if not (found or dry_run):
+        out.note("no runs match")
+        return
+    count = sum(action is not RETRY or not belongs_to_parent(run) for run in found)
+    if count and not dry_run:
+        confirmed(action.verb, count, "runs", yes)
+    await selection.apply_to_matches(found, count)
+
+
+async def _matching(mesh: Mesh, action: RunAction, filters: Mapping[str, Any]) -> list[RunRecord]:
+    """Return the runs that match the filters and are in a state that allows the action."""
+    from streammesh.inspection.list_filters import states_of
+    from streammesh.runs.record import RunState
+
+    try:
+        error = re.compile(filters.get("error") or "")
+    except re.error as problem:
+        raise click.UsageError(f"--error {filters['error']!r} is not a valid regular expression: {problem}") from None
+    wanted = states_of(filters["states"] or action.states, RunState) & set(action.states)
+    pages = mesh.runlist.every(wanted, **await search_of(mesh, filters))
+    return [run async for page in pages for run in page if error.search(run.fields.get("error", ""))]
+
+
+def _predicted(action: RunAction, run: RunRecord) -> str:
+    """Return the verdict that `run_act.lua` or `run_deliver.lua` would give."""
+    if run.state.final:
+        return "closed" if action is CANCEL else f"closed {run.state}"
+    # A running run has the field before it has the state.
+    paused = run.state == "paused" or "paused" in run.fields
+    if action is PAUSE and paused and run.state != "stuck":
+        return "unchanged paused"
+    if action is RESUME and not paused and run.state != "stuck":
+        return f"unchanged {run.state}"
+    return "ok"
+
+
+@dataclass(frozen=True)
+class _Selection:
+    """One command's action. A dry run takes the same path as the real command, with predicted verdicts."""
+
+    mesh: Mesh
+    out: Output
+    action: RunAction
+    perform: Perform
+    dry_run: bool
+
+    async def _verdict(self, id: str, listed: RunRecord | None = None) -> str:
+        from streammesh.runs.retry import check_retry
+
+        if not self.dry_run:
+            return await self.perform(id)
+        if self.action is RETRY:
+            return await check_retry(self.mesh.journal, id)
+        return _predicted(self.action, listed or await self.mesh.journal.head(id))
+
+    async def apply_to_ids(self, ids: Sequence[str]) -> None:
+        """Print one line per run. Raise RunNotFound at the first unknown ID, and WrongState for rejected runs."""
+        from streammesh.runs.bulk_actions import verdict_of
+
+        out, refused, done = self.out, [], 0
+        for id in dict.fromkeys(ids):
+            verdict, _, about = (await verdict_of(self._verdict(id))).partition(" ")
+            if out.json or verdict == "ok" or (verdict == "unchanged" and not self.dry_run):
+                self._print(id, verdict, about)
+            if verdict == "closed":
+                refused.append(f"run {id} has already finished" + (f" ({about})" if about else ""))
+            elif verdict == "rejected":
+                refused.append(about)
+            elif verdict == "unchanged":
+                out.note(f"run {id} is {about}: {self.action.unchanged}")
+            elif self.action is RETRY:
+                await self._warn_if_child(id)
+            done += verdict == "ok"
+        if self.dry_run:
+            out.note(f"{done} would be {self.action.done}")
+        if refused:
+            raise WrongState("; ".join(refused))
+
+    async def apply_to_matches(self, found: Sequence[RunRecord], count: int) -> None:
+        """Print one line per changed run, skipping runs that have finished in the meantime."""
+        from streammesh.runs.bulk_actions import apply_to_each, retry_each
+
+        out, action, children = self.out, self.action, []
+        done = halted = rejected = 0
+        each = retry_each if action is RETRY else apply_to_each
+        async for run, reply in each(found, lambda run: self._verdict(run.id, run)):
+            verdict, _, about = reply.partition(" ")
+            if verdict == "ok":
+                done += 1
+                halted += run.state in ("paused", "stuck")
+                self._print(run.id, verdict, about)
+            elif verdict == "rejected":
+                rejected += 1
+                out.warn(about)
+            elif verdict == "child":
+                children.append(run)
+        out.note(f"{done} {'would be ' if self.dry_run else ''}{action.done}")
+        if children:
+            out.note(
+                f"{len(children)} left to their parents, such as {children[0].id} to {children[0].fields['parent']}: "
+                "a filter retries a child run only through its parent"
+            )
+        if action is CANCEL and halted:
+            out.note(f"{halted} of them are paused or stuck and stop only when resumed; `run terminate` ends them now")
+        if rejected and self.dry_run:
+            out.note(f"{rejected} would be rejected")
+        elif rejected:
+            raise WrongState(f"{rejected} of {count} runs could not be {action.done}")
+
+    def _print(self, id: str, verdict: str, about: str) -> None:
+        if self.out.json:
+            self.out.lines([{"id": id, "verdict": verdict, **({"about": about} if about else {})}])
+        else:
+            self.out.line(id)
+        if (verdict, about) == ("ok", "nothing"):
+            self.out.warn(
+                f"no step of run {id} runs again, because the workflow's own code raised the error. Unless that code "
+                f"was fixed, the run fails the same way. To repeat a step: streammesh run fork {id} --from STEP"
+            )
+
+    async def _warn_if_child(self, id: str) -> None:
+        from streammesh.runs.bulk_actions import belongs_to_parent
+
+        if belongs_to_parent(run := await self.mesh.journal.head(id)):
+            parent = run.fields["parent"]
+            self.out.warn(
+                f"run {id} is a child of {parent}, which does not continue with the new result and may have handled "
+                f"the failure; to continue a failed parent: streammesh run retry {parent}"
+            )

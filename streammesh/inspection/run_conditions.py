@@ -1,0 +1,82 @@
+"""The run filters that no index serves: end time, error type and top-level runs.
+
+They read only fields that every release writes. `meets_conditions` in lua/lib/index_search.lua applies the same rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from streammesh.errors import InvalidPayload
+from streammesh.inspection.list_filters import since_text
+from streammesh.runs.record import RunState
+from streammesh.wire.error_text import error_type_of
+from streammesh.wire.option_checks import switch
+from streammesh.wire.text_checks import plain
+
+#: A failed step or child adds this in front of its own error.
+_STEP_FAILED = "StepFailed: "
+
+
+@dataclass(frozen=True, slots=True)
+class RunConditions:
+    """Validated conditions on a run's record. An empty value sets no condition."""
+
+    ended_since: str = ""
+    ended_until: str = ""
+    error_type: str = ""
+    top_level: bool = False
+
+    @classmethod
+    def of(
+        cls,
+        ended_since: datetime | None = None,
+        ended_until: datetime | None = None,
+        error_type: object = None,
+        top_level: bool = False,
+    ) -> RunConditions:
+        """Validate the filters of `Mesh.runs`. Raises `InvalidPayload`."""
+        if error_type is not None and not (isinstance(error_type, str) and error_type.isidentifier()):
+            raise InvalidPayload(
+                f"invalid error type {error_type!r:.80}: expected a class name without its module, such as 'KeyError'"
+            )
+        times = since_text(ended_since, "ended_since"), since_text(ended_until, "ended_until")
+        return cls(*times, plain(error_type or ""), switch(top_level, "top_level", error=InvalidPayload))
+
+    @property
+    def arguments(self) -> tuple[str, ...]:
+        """The arguments for the search script."""
+        return self.ended_since, self.ended_until, self.error_type, "1" if self.top_level else ""
+
+    def possible(self, states: Collection[str]) -> Collection[str]:
+        """Return the `states` in which a run can meet the conditions."""
+        if self.error_type:
+            return [state for state in states if state == RunState.FAILED]
+        if self.ended_since or self.ended_until:
+            return [state for state in states if RunState(state).final]
+        return states
+
+    def met_by(self, record: Mapping[str, Any]) -> bool:
+        ended = record.get("finished_at")
+        if self.ended_since and not (ended and ended >= self.ended_since):
+            return False
+        if self.ended_until and not (ended and ended < self.ended_until):
+            return False
+        if self.error_type and self.error_type not in error_types(record.get("error") or ""):
+            return False
+        return not (self.top_level and record.get("parent"))
+
+
+def error_types(error: str) -> list[str]:
+    """Return the class name of a run's error. For `StepFailed`, the class names of its causes follow."""
+    names = [error_type_of(error)]
+    while error.startswith(_STEP_FAILED):
+        error = error.removeprefix(_STEP_FAILED)
+        names.append(error_type_of(error))
+    return [name for name in names if name]
+
+
+NO_CONDITIONS = RunConditions()
