@@ -44,8 +44,13 @@ class LetterGroup:
 
 
 def cause_of(letter: DeadLetter) -> str:
-    """Return the reason and error, with `…` in place of numbers and IDs. HTTP status codes are kept."""
-    text = f"{letter.reason}: {letter.error}"[:COMPARED_CHARS]
+    """Return the `generalized` reason and error."""
+    return generalized(f"{letter.reason}: {letter.error}")
+
+
+def generalized(error: str) -> str:
+    """Return the start of an error, with `…` in place of numbers and IDs. HTTP status codes are kept."""
+    text = error[:COMPARED_CHARS]
     parts, start = [], 0
     for status in _HTTP_STATUS.finditer(text):
         parts += [_VARYING.sub("…", text[start : status.start()]), status[0]]
@@ -54,7 +59,7 @@ def cause_of(letter: DeadLetter) -> str:
 
 
 def pattern_of(cause: str) -> str:
-    """Build a regular expression for `streammesh dead --error` that matches the dead letters with this cause."""
+    """Build a regular expression for the `--error` option that matches the errors with this cause."""
     return "^" + ".*".join(_SPECIAL.sub(r"\\\g<0>", part) for part in cause.split("…"))
 
 

@@ -9,9 +9,13 @@ from typing import Any
 from urllib.parse import urlencode
 
 from streammesh.errors import InvalidPayload
+from streammesh.inspection.run_conditions import RunConditions
 
 #: Each is a query parameter and an option of `run ls` and `task ls`.
 SEARCH_PARAMETERS = ("header", "prefix", "since", "until", "cursor")
+#: The further query parameters of run lists.
+RUN_CONDITIONS = ("ended_since", "ended_until", "error_type", "top_level")
+_TIMES = ("since", "until", "ended_since", "ended_until")
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +33,7 @@ class ListFilter:
     @property
     def search(self) -> dict[str, str]:
         """The search parameters that are set."""
-        return {name: self.values[name] for name in SEARCH_PARAMETERS if name in self.values}
+        return {name: self.values[name] for name in (*SEARCH_PARAMETERS, *RUN_CONDITIONS) if name in self.values}
 
     def link(self, **changes: str | int) -> str:
         """Return the query string with `changes`. It leads to the first page unless `cursor` is among them."""
@@ -48,10 +52,18 @@ class ListFilter:
             "until": self._time("until"),
         }
 
+    def conditions(self) -> RunConditions:
+        """Return the further filters of a run list. Raises `InvalidPayload`."""
+        ended = self._time("ended_since"), self._time("ended_until")
+        return RunConditions.of(*ended, self.values.get("error_type"), "top_level" in self.values)
+
     def options(self) -> list[str]:
         """Return the search as command-line options."""
-        times = {name: time.isoformat() for name in ("since", "until") if (time := self._time(name))}
-        return [word for name, value in (self.search | times).items() for word in (f"--{name}", value)]
+        times = {name: time.isoformat() for name in _TIMES if (time := self._time(name))}
+        words = []
+        for name, value in (self.search | times).items():
+            words += ["--top-level"] if name == "top_level" else [f"--{name.replace('_', '-')}", value]
+        return words
 
     def _time(self, name: str) -> datetime | None:
         if name not in self.values:

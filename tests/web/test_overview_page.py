@@ -55,7 +55,7 @@ async def test_each_period_counts_what_agents_report(mesh: Mesh, serve: Serve, b
     statistics = TaskStatistics(mesh.store, mesh.keys)
     await eventually(lambda: reported(statistics))
     for period, label in (("15m", "15 minutes"), ("1h", "hour"), ("24h", "24 hours"), ("x", "24 hours")):
-        path, caption = f"/capabilities/read?period={period}", f"Last {label} 1 succeeded"
+        path, caption = f"/capabilities/read?period={period}", f"Last {label} 1 task succeeded"
         await eventually(lambda path=path, caption=caption: shows(browser, path, caption))
 
 

@@ -89,7 +89,7 @@ async def test_an_operators_morning(mesh: Mesh, serve: Serve, browser: Browser) 
     await mesh.results(tasks, raising=False)
     assert "3 dead" in (await browser.get("/")).words
     for place in ("/", "/capabilities/charge"):
-        await eventually(lambda place=place: _reads(browser, place, "0 succeeded, 3 did not succeed"))  # type: ignore[misc]
+        await eventually(lambda place=place: _reads(browser, place, "0 tasks succeeded, 3 did not succeed"))  # type: ignore[misc]
         assert '<path class="bad" d="M287 ' in browser.page.text
     causes = await browser.get("/dead")
     assert "failed: ValueError: order … is too large charge" in causes.words

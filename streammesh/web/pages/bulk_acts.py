@@ -32,6 +32,17 @@ _FIELDS = ("verb", "capability", "cause", "state")
 _CAPABILITY = re.compile(r"(?:^|, )capability ([^\s,]+)")
 
 
+def must_type(count: int) -> bool:
+    return count > TYPED_CONFIRMATION_ABOVE
+
+
+def check_typed_count(form: dict[str, str]) -> None:
+    """Raise InvalidPayload unless the form comes from a preview, and the user has typed a large count."""
+    counted = form.get("count", "")
+    if not counted.isdecimal() or (must_type(int(counted[:9])) and form.get("typed", "").strip() != counted):
+        raise InvalidPayload(f"nothing was done: type the number {counted[:9]} to confirm")
+
+
 def _choice(params: dict[str, str]) -> dict[str, str]:
     found = {name: text for name in _FIELDS if (text := params.get(name, "").strip())}
     if found.get("verb") not in VERBS:
@@ -97,7 +108,7 @@ async def choose(console: Console, request: Request) -> Response:
         words=_describe(choice),
         count=len(ids),
         at_least=len(ids) == MAX_COUNTED or not complete,
-        typed=len(ids) > TYPED_CONFIRMATION_ABOVE,
+        typed=must_type(len(ids)),
         examples=list(islice(ids, 10)),
         command=_command(choice),
         redis=["ZRANGE", console.mesh.keys.bulks(), "0", "-1", "WITHSCORES"],
@@ -108,11 +119,7 @@ async def begin(console: Console, request: Request) -> Response:
     """Record the items that match now, and start the action."""
     form = dict(form_of(request))
     choice, by = _choice(form), console.by(request)
-    counted = form.get("count", "")
-    if not counted.isdecimal() or (
-        int(counted[:9]) > TYPED_CONFIRMATION_ABOVE and form.get("typed", "").strip() != counted
-    ):
-        raise InvalidPayload(f"nothing was done: type the number {counted[:9]} to confirm")
+    check_typed_count(form)
     mesh, description = console.mesh, _describe(choice)
     if choice["verb"] == "cancel":
         id = await mesh.bulk.cancel((await _tasks(console, choice, MAX_ITEMS))[0], description, by=by)

@@ -61,8 +61,9 @@ async def overview(console: Console, request: Request) -> Response:
         most_workflows=MAX_WORKFLOWS,
         checked=checked is not None,
         server=next((finding.text for finding in server if finding.subject == "server"), console.mesh.store.where),
-        # Server notes rarely change, so they appear only on the Checks page.
-        findings=[f for f in server if f.verdict == "fault"] + [f for f in mesh if f.verdict != "ok"],
+        # Server notes rarely change, so they appear only on the Checks page. Failed runs have a fresher entry.
+        findings=[f for f in server if f.verdict == "fault"]
+        + [f for f in mesh if f.verdict != "ok" and f.subject != "failed runs"],
         command=["info"],
         redis=["XINFO", "STREAM", console.mesh.keys.tasks(_busiest(current))],
     )

@@ -14,13 +14,15 @@ from streammesh.inspection.run_history import RunHistory, RunSteps
 from streammesh.inspection.run_listing import offered_by
 from streammesh.inspection.run_waits import Wait
 from streammesh.inspection.step_inputs import step_inputs
+from streammesh.runs.bulk_actions import belongs_to_parent
 from streammesh.runs.record import RunState
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import whole
 from streammesh.web.console import LOOKED_AT, Console, ms_of, unknown_action
 from streammesh.web.downloads import download
 from streammesh.web.guard import form_of
-from streammesh.web.list_filter import ListFilter
+from streammesh.web.list_filter import RUN_CONDITIONS, ListFilter
+from streammesh.web.pages.failed_runs import retry_one
 from streammesh.web.redaction import redacted
 from streammesh.web.waterfall import waterfall
 
@@ -31,8 +33,8 @@ async def listing(console: Console, request: Request) -> Response:
     state = request.query_params.get("state", "all")
     workflow = request.query_params.get("workflow", "").strip()
     states = states_of(None if state == "all" else state, RunState)
-    filters = ListFilter.of(request.query_params, "state", "workflow")
-    search = filters.arguments()
+    filters = ListFilter.of(request.query_params, "state", "workflow", *RUN_CONDITIONS)
+    search = filters.arguments() | {"conditions": filters.conditions()}
     listed, known = await asyncio.gather(
         console.read(
             ("runs", *filters.values.items()),
@@ -116,6 +118,7 @@ async def show(console: Console, request: Request) -> Response:
         headers=redacted(headers),
         waits=_grouped_waits(run),
         fork=_fork(run),
+        child=belongs_to_parent(run.head),
         command=["run", "show", id],
         redis=[] if run.head.from_archive else ["LRANGE", mesh.keys.journal(id), "0", "-1"],
     )
@@ -160,7 +163,7 @@ async def act(console: Console, request: Request) -> Response:
         case "resume":
             reply, done = await run.resume(by=by), "resumed"
         case "retry":
-            reply, done = await run.retry(by=by), "reopened"
+            return await retry_one(console, request, run.id)
         case other:
             raise unknown_action(other)
     return console.done(request, {"ok": done}.get(reply.partition(" ")[0], reply.partition(" ")[0]))

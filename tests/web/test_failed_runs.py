@@ -1,0 +1,134 @@
+"""The console groups failed runs, and retries them after a preview."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shlex
+from html import unescape
+
+import pytest
+
+from streammesh import Mesh
+from streammesh.web.pages import bulk_acts, failed_runs
+from tests.cli.conftest import Cli
+from tests.support.payment_outage import Outage, outage, reruns_nothing
+from tests.web.browser import Answer, Browser
+
+__all__ = ["outage"]
+
+
+async def follow(browser: Browser, text: str) -> Answer:
+    """Open the first link on the current page whose text starts with `text`."""
+    link = re.search(rf'href="([^"]*)">{re.escape(text)}', browser.page.text)
+    assert link, browser.page.words
+    return await browser.get(unescape(link[1]))
+
+
+def shown_command(page: Answer) -> list[str]:
+    command = re.search(r"Equivalent commands</span>\s*<code>streammesh (.*?)</code>", page.text, re.DOTALL)
+    assert command
+    return shlex.split(unescape(command[1]))
+
+
+async def test_runs_are_grouped_by_workflow_and_cause_and_one_group_is_retried(
+    mesh: Mesh, browser: Browser, outage: Outage
+) -> None:
+    for number in range(2):
+        await outage.start("buggy", f"field-{number}", text=f"no field in row {number}")
+    await outage.start("buggy", "other", text="<b>no table</b>")
+    await outage.start("payment", "p-1")
+    page = await browser.get("/failed")
+    assert "2 LookupError: no field in row … buggy" in page.words
+    assert "1 LookupError: <b>no table</b> buggy" in page.words
+    assert "<b>no table" not in page.text
+    assert "field-0" in (await follow(browser, "LookupError: no field")).words
+    preview = await follow(browser, "Retry all with this cause")
+    assert "2 runs would be retried" in preview.words
+    assert await outage.retries("field-0", "field-1") == [0, 0]
+    same = await asyncio.to_thread(Cli(mesh.url, mesh.namespace).ok, *shown_command(preview))
+    assert sorted(same.lines) == ["field-0", "field-1"]
+    assert "2 runs retried" in (await browser.submit("/failed/retry", *preview.hidden)).words
+    assert await outage.retries("field-0", "field-1", "other", "p-1") == [1, 1, 0, 0]
+    retry = next(record for record in await mesh.run("field-0").history() if record["what"] == "retry")
+    assert retry["by"] == "ada via web"
+
+
+async def test_retry_all_leaves_children_to_their_parents_and_explains_rejections(
+    browser: Browser, outage: Outage
+) -> None:
+    await outage.start("with-fallback", "handled", "succeeded")
+    await outage.start("order", "o-1")
+    await outage.start("compensating", "refunded")
+    outage.down = False
+    assert "payment 2 children" in (await browser.get("/failed")).words
+    preview = await follow(browser, "Retry all")
+    for words in ("1 run would be retried", "2 left to their parents", "1 would be rejected", "compensations"):
+        assert words in preview.words
+    report = await browser.submit("/failed/retry", *preview.hidden)
+    for words in ("1 run retried", "2 left to their parents", "1 rejected"):
+        assert words in report.words
+    await outage.reaches("o-1", "succeeded")
+    assert await outage.retries("handled:pay", "refunded") == [0, 0]
+
+
+async def test_a_confirmation_skips_runs_that_failed_after_its_preview(browser: Browser, outage: Outage) -> None:
+    await outage.start("payment", "seen")
+    preview = await browser.get("/failed/retry")
+    await outage.start("payment", "later")
+    for count in ("1 run", "0 runs"):
+        assert f"{count} retried" in (await browser.submit("/failed/retry", *preview.hidden)).words
+        await outage.reaches("seen", "failed")
+    assert await outage.retries("seen", "later") == [1, 0]
+
+
+async def test_a_large_retry_is_bounded_and_needs_its_count_typed(
+    browser: Browser, outage: Outage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(failed_runs, "MAX_RETRIED", 2)
+    monkeypatch.setattr(bulk_acts, "TYPED_CONFIRMATION_ABOVE", 1)
+    ids = ["p-1", "p-2", "p-3"]
+    for id in ids:
+        await outage.start("payment", id)
+    preview = await browser.get("/failed/retry")
+    assert "More runs match" in preview.words
+    assert (await browser.submit("/failed/retry", *preview.hidden)).status == 400
+    assert (await browser.submit("/failed/retry", count="1")).status == 400
+    assert await outage.retries(*ids) == [0, 0, 0]
+    await browser.submit("/failed/retry", *preview.hidden, typed="2")
+    assert await outage.retries(*ids) == [0, 1, 1]
+
+
+async def test_lists_and_retry_all_keep_the_incident_filters(mesh: Mesh, browser: Browser, outage: Outage) -> None:
+    for workflow, id in (("order", "o-1"), ("payment", "earlier"), ("buggy", "b-1")):
+        await outage.start(workflow, id)
+    await mesh.store.command("HSET", mesh.keys.run("earlier"), "finished_at", "2020-01-01T00:00:00.000Z")
+    page = await browser.get("/runs?state=failed&error_type=ConnectionError&ended_since=2021-01-01T00:00&top_level=1")
+    assert re.findall(r'href="/runs/([^"]+)"', page.text) == ["o-1"]
+    assert (await asyncio.to_thread(Cli(mesh.url, mesh.namespace).ok, "-q", *shown_command(page))).lines == ["o-1"]
+    await follow(browser, "Group by cause")
+    assert "1 run would be retried o-1" in (await follow(browser, "Retry all")).words
+    assert "1 run would be retried earlier" in (await browser.get("/failed/retry?ended_until=2021-01-01T00:00")).words
+    assert (await browser.get("/failed?ended_since=yesterday")).status == 400
+
+
+async def test_retrying_an_awaited_child_warns_before_and_after(browser: Browser, outage: Outage) -> None:
+    await outage.start("order", "o-1")
+    outage.down = False
+    warning = "The parent does not continue"
+    assert warning not in (await browser.get("/runs/o-1")).words
+    assert warning in (await browser.get("/runs/o-1:pay")).words
+    assert warning in (await browser.submit("/runs/o-1:pay", act="retry")).words
+    await outage.reaches("o-1:pay", "succeeded")
+
+
+async def test_a_retry_that_reruns_no_step_shows_the_fork_command(
+    browser: Browser, outage: Outage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await outage.start("buggy", "b-1")
+    reruns_nothing(monkeypatch, "streammesh.web.pages.failed_runs")
+    preview = await browser.get("/failed/retry")
+    report = await browser.submit("/failed/retry", *preview.hidden)
+    for page in (preview, report, await browser.submit("/runs/b-1", act="retry")):
+        for words in ("step runs again", "fails the same way", "streammesh run fork b-1 --from"):
+            assert words in page.words
