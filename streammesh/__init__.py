@@ -6,8 +6,6 @@ Public names are imported on first use, so that `streammesh --version` does not 
 import typing as _typing
 from importlib import import_module as _import_module
 
-from streammesh._version import VERSION as _VERSION
-
 if _typing.TYPE_CHECKING:
     from streammesh import errors
     from streammesh.agent.agent import Agent
@@ -103,7 +101,8 @@ __all__ = [
     "solve",
 ]
 
-__version__ = _VERSION
+#: Loaded on first use, so that the readiness probe imports no other module.
+__version__: str
 
 #: Public name -> the module that defines it.
 _HOMES = {
@@ -163,6 +162,8 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> _typing.Any:
+    if name == "__version__":
+        return _import_module("streammesh._version").VERSION
     if name == "errors":
         return _import_module("streammesh.errors")
     if name not in _HOMES:
