@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from concurrent.futures import Executor
 from concurrent.futures import thread as pool_thread
 from contextlib import suppress
+from functools import partial
 from types import FrameType
 from typing import Any, Protocol
 
@@ -273,12 +274,18 @@ def end_with(
         _atexit_started.wait()
         _exit_after_timeout(max(grace, ATEXIT_TIMEOUT_S), exit_code)
 
-    def exit_after(others: Iterable[Joinable]) -> None:
+    others: list[Joinable] = []
+
+    def exit_after_others() -> None:
         for worker in others:
             worker.join()
         # Idle executor threads exit by themselves during this time.
         time.sleep(EXIT_WAIT_S)
         _exit(exit_code(), [worker.name for worker in leftovers if worker.is_alive()])
+
+    start_watchdog = _exit_thread(limit_atexit, "atexit watchdog")
+    start_pool_watchers = [_exit_thread(partial(_terminate_when_idle, pool), "pool watcher") for pool in pools]
+    start_forced_exit = _exit_thread(exit_after_others, "forced exit") if leftovers else None
 
     def on_exit() -> None:
         # Runs in the main thread, before Python starts to join threads.
@@ -288,13 +295,14 @@ def end_with(
         # Register now, so that it runs before all other atexit functions.
         atexit.register(_start_atexit)
         # Threads cannot be started once the atexit functions are running.
-        threading.Thread(target=limit_atexit, name="atexit watchdog", daemon=True).start()
+        start_watchdog()
         if stuck_tasks:
             _exit(exit_code(), [*running, *(task.get_name() for task in stuck_tasks)])
-        for pool in pools:
-            threading.Thread(target=_terminate_when_idle, args=(pool,), daemon=True).start()
-        if running:
-            threading.Thread(target=exit_after, args=(non_daemon_workers() - leftovers,), daemon=True).start()
+        for start in start_pool_watchers:
+            start()
+        if running and start_forced_exit:
+            others.extend(non_daemon_workers() - leftovers)
+            start_forced_exit()
 
     # The same hook that concurrent.futures uses.
     threading._register_atexit(on_exit)  # type: ignore[attr-defined]
@@ -302,6 +310,21 @@ def end_with(
     atexit.unregister(flush_files)
     atexit.register(flush_files)
     atexit.register(_limit_finalizers, max(grace, ATEXIT_TIMEOUT_S) + UNRESPONSIVE_S)
+
+
+def _exit_thread(target: Callable[[], None], name: str) -> Callable[[], None]:
+    """Return a function that runs ``target`` in a daemon thread, even if the main thread has ended."""
+    if not (3, 12) <= sys.version_info < (3, 12, 3):
+        return lambda: threading.Thread(target=target, name=name, daemon=True).start()
+    # These Python versions start no thread after the main thread has ended, so start it now and let it wait.
+    released = threading.Event()
+
+    def run_when_released() -> None:
+        released.wait()
+        target()
+
+    threading.Thread(target=run_when_released, name=name, daemon=True).start()
+    return released.set
 
 
 def _limit_finalizers(seconds: float) -> None:
