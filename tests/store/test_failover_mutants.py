@@ -1,8 +1,8 @@
-"""Each test of failovers fails where the code makes the mistake that it is there for, or it would prove nothing."""
+"""Each test here plants a bug, and expects the failover test for that bug to fail in one specific way."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ from redis.exceptions import AskError
 
 from streammesh import Mesh
 from streammesh.agent.liveness.sweep import Sweep
-from streammesh.errors import MeshError
+from streammesh.errors import MeshError, ResultTimeout, StoreUnavailable
 from streammesh.store import link
 from streammesh.store.confirmations import Confirmations
 from streammesh.store.link import Link
@@ -25,23 +25,14 @@ from tests.support.topologies import Cluster, Sentinels, ask
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 
-async def fails(test: Awaitable[None]) -> bool:
-    """Whether that test fails."""
-    try:
-        await test
-    except (Exception, pytest.fail.Exception):
-        return True
-    return False
-
-
 @pytest.fixture
 def own(tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster that a mistake may leave broken."""
+    """A separate cluster, because a planted bug may leave it broken."""
     with Cluster("valkey", tmp_path / "nodes") as found:
         yield found
 
 
-async def test_renewals_that_end_at_the_first_server_that_is_away(
+async def test_stopping_renewals_at_an_unavailable_server_is_caught(
     own: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_all = ThreadLink.run_all
@@ -55,18 +46,20 @@ async def test_renewals_that_end_at_the_first_server_that_is_away(
         return replies
 
     monkeypatch.setattr(ThreadLink, "run_all", one_by_one)
-    assert await fails(test_failovers.test_work_in_other_shards_is_renewed_while_one_is_away(own, namespace))
+    with pytest.raises(AssertionError, match=r"assert \d+ < \(1000 \* 1.0\)"):
+        await test_failovers.test_work_in_other_shards_is_renewed_while_one_is_away(own, namespace)
 
 
-async def test_cursors_that_do_not_step_back(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+async def test_not_rewinding_a_cursor_is_caught(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
     async def stay(self: Tail, _: object) -> None:
         self._checked = self.link.since
 
-    monkeypatch.setattr(Tail, "_step_back", stay)
-    assert await fails(test_stream_tail.test_a_cursor_steps_back_to_what_the_new_primary_has(pair))
+    monkeypatch.setattr(Tail, "_rewind", stay)
+    with pytest.raises(AssertionError, match=r"assert \[\] == \['2'\]"):
+        await test_stream_tail.test_a_cursor_steps_back_to_what_the_new_primary_has(pair)
 
 
-async def test_clocks_of_two_servers_that_are_compared(
+async def test_comparing_the_clocks_of_two_servers_is_caught(
     tmp_path: Path, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class OneForAll(dict[int, float]):
@@ -80,10 +73,11 @@ async def test_clocks_of_two_servers_that_are_compared(
         self._ahead = OneForAll()
 
     monkeypatch.setattr(Sweep, "__init__", begun)
-    assert await fails(test_failovers.test_the_clocks_of_two_servers_are_not_compared(tmp_path, namespace))
+    with pytest.raises(ResultTimeout, match="it is running"):
+        await test_failovers.test_the_clocks_of_two_servers_are_not_compared(tmp_path, namespace)
 
 
-async def test_a_half_moved_slot_whose_other_half_is_asked(
+async def test_following_an_ask_redirect_is_caught(
     own: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     call = Link.call
@@ -99,17 +93,19 @@ async def test_a_half_moved_slot_whose_other_half_is_asked(
                 return (await pipe.execute())[1]
 
     monkeypatch.setattr(Link, "call", followed)
-    assert await fails(test_topology.test_a_slot_that_stays_half_moved_is_named(own, namespace))
+    with pytest.raises(pytest.fail.Exception, match=r"DID NOT RAISE .*StoreUnavailable"):
+        await test_topology.test_a_slot_that_stays_half_moved_is_named(own, namespace)
 
 
-async def test_a_connection_to_a_replica_that_is_kept(
+async def test_keeping_a_connection_to_a_replica_is_caught(
     tmp_path: Path, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link, "outdated", lambda _: False)
-    assert await fails(test_topology.test_a_server_that_became_a_replica_is_left_though_it_answers(tmp_path, namespace))
+    monkeypatch.setattr(link, "is_wrong_server", lambda _: False)
+    with pytest.raises(StoreUnavailable, match="READONLY"):
+        await test_topology.test_a_server_that_became_a_replica_is_left_though_it_answers(tmp_path, namespace)
 
 
-async def test_a_confirmation_on_another_connection(
+async def test_confirming_on_another_connection_is_caught(
     tmp_path: Path, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Sentinels("valkey", tmp_path / "set") as sentinels:
@@ -120,6 +116,5 @@ async def test_a_confirmation_on_another_connection(
 
         monkeypatch.setattr(Confirmations, "confirm", confirm)
         async with Mesh.connect(sentinels.url, namespace=namespace, durability="replicas:2") as mesh:
-            assert await fails(
-                test_durability.test_a_call_that_cannot_be_confirmed_says_so_and_has_written(sentinels, mesh)
-            )
+            with pytest.raises(pytest.fail.Exception, match=r"DID NOT RAISE .*Unconfirmed"):
+                await test_durability.test_a_call_that_cannot_be_confirmed_says_so_and_has_written(sentinels, mesh)
