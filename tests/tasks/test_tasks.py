@@ -156,16 +156,22 @@ async def test_a_task_that_nobody_began_before_its_deadline_expires(mesh: Mesh) 
 
 
 async def test_the_deadline_also_ends_a_task_that_runs(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("librarian", lease=1.0)
+    agent, started = Agent("librarian", lease=1.0), []
 
     @agent.capability("ponder")
     async def ponder() -> None:
+        started.append(True)
         await eventually(lambda: False, timeout=30)
 
     await serve(agent)
-    task = await mesh.enqueue("ponder", {}, deadline=0.2)
-    with pytest.raises(TaskExpired, match="while it ran"):
-        await task.result(5)
+    # On a busy machine, a short deadline can pass before the task starts.
+    for deadline in (0.2, 1.0, 5.0):
+        task = await mesh.enqueue("ponder", {}, deadline=deadline)
+        with pytest.raises(TaskExpired) as expired:
+            await task.result(deadline + 5)
+        if started:
+            break
+    assert "while it ran" in str(expired.value)
 
 
 @pytest.mark.everywhere
