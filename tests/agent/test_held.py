@@ -19,7 +19,7 @@ from tests.support.eventually import eventually, eventually_sync
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(GIL_WATCHDOG_SIGNAL is None, reason="no timers of a process's own time"),
+    pytest.mark.skipif(GIL_WATCHDOG_SIGNAL is None, reason="not applicable: this platform has no CPU-time timers"),
 ]
 
 #: One core more or less must not make the limit longer.

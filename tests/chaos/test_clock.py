@@ -51,13 +51,13 @@ def clock(tmp_path: Path) -> Clock:
     try:
         return Clock(tmp_path)
     except FileNotFoundError as error:
-        pytest.skip(f"THE JUMPING CLOCK IS NOT TESTED HERE: {error}")
+        pytest.skip(str(error))
 
 
 @pytest.fixture(params=FLAVOURS)
 def server(request: pytest.FixtureRequest, tmp_path: Path, clock: Clock) -> Iterator[Server]:
     if find_binary(request.param) is None:
-        pytest.skip(f"THE JUMPING CLOCK IS NOT TESTED HERE: no {request.param} server")
+        pytest.skip(f"needs {request.param}-server on the PATH")
     one = Server(request.param, tmp_path, clock=clock)
     one.start()
     yield one

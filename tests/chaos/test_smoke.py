@@ -19,7 +19,8 @@ from tests.chaos import cluster
 from tests.chaos.faults import ZOMBIES
 from tests.chaos.run import Setting, play
 from tests.chaos.verdict import Outcome
-from tests.support.servers import FLAVOURS, find_binary
+from tests.support.servers import FLAVOURS
+from tests.support.skips import require_server
 
 pytestmark = pytest.mark.chaos
 
@@ -65,10 +66,18 @@ def test_an_agent_that_settles_what_it_no_longer_owns_is_caught(seed):
 @pytest.mark.parametrize("fsync", ["everysec", "always"])
 @pytest.mark.parametrize("flavour", FLAVOURS)
 def test_more_of_it_on_every_server(seed, flavour, fsync):
-    if find_binary(flavour) is None:
-        pytest.skip(f"no {flavour} server on this machine")
+    require_server(flavour)
     outcome = run(seed, tasks=3000, faults=40, flavour=flavour, fsync=fsync)
     assert not outcome.violations, outcome.text()
+
+
+@pytest.mark.full
+@pytest.mark.timeout(400)
+async def test_a_short_cluster_run_with_a_failover_loses_nothing(tmp_path):
+    # This seed's first faults include a failover and killed agents.
+    outcome = await cluster.play(tmp_path, 7, tasks=300, faults=5)
+    assert outcome.faults.keys() >= {"agent killed", "forced failover"}
+    assert (outcome.lost, outcome.twice, outcome.left) == (0, 0, 0), outcome
 
 
 @pytest.mark.slow

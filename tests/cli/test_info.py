@@ -83,7 +83,7 @@ def test_top_without_a_terminal_is_a_table_for_each_look(shop: Cli) -> None:
     assert len(shop.ok("top", "--interval", "100ms", "--count", "2", "--json").objects) == 2
 
 
-@pytest.mark.skipif(shutil.which("redis-cli") is None, reason="no redis-cli on this machine")
+@pytest.mark.skipif(shutil.which("redis-cli") is None, reason="needs redis-cli (apt-get install redis-tools)")
 @pytest.mark.full
 def test_every_line_that_keys_prints_works(shop: Cli) -> None:
     shop.ok("call", "greet", "name=x")

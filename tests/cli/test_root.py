@@ -232,7 +232,7 @@ def test_a_reader_that_has_seen_enough_is_no_error(cli: Cli) -> None:
     assert writer.wait(20) == 0
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="/dev/full is Linux's")
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux has /dev/full")
 @pytest.mark.full
 def test_a_full_disk_under_the_output_is_named(cli: Cli) -> None:
     cli.ok("enqueue", "greet")

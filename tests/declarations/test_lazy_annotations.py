@@ -50,10 +50,12 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", [way for way, (since, _) in WAYS.items() if sys.version_info >= (3, since)])
+@pytest.mark.parametrize("way", WAYS)
 async def test_a_missing_name_switches_nothing_else_off(
     mesh: Mesh, serve: Serve, tmp_path: Path, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if sys.version_info < (3, WAYS[way][0]):
+        pytest.skip("not applicable: this syntax needs a newer Python")
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / f"{tmp_path.name}.py").write_text(APP.format(**WAYS[way][1]))
     await serve(importlib.import_module(tmp_path.name).agent)

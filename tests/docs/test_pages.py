@@ -25,6 +25,7 @@ from pathlib import Path
 import click
 import pytest
 
+from ops import ci
 from streammesh.cli.main import root
 from streammesh.wire import keys
 from tests.house.rules import GROUPS
@@ -204,6 +205,11 @@ def _test(line: Line) -> None:
         assert "/" not in argument or (ROOT / argument).exists()
 
 
+@held(".ci/run")
+def _ci(line: Line) -> None:
+    assert set(line.words[1:]) <= {lane.name for lane in ci.LANES}
+
+
 @held("./ops/bench/run")
 def _bench(line: Line) -> None:
     assert os.access(ROOT / "ops" / "bench" / "run", os.X_OK)
@@ -217,7 +223,7 @@ def _chaos(line: Line) -> None:
 
 @held("pip install '.[all]'")
 def _install(line: Line) -> None:
-    """tests/house/test_packaging.py builds and installs the package."""
+    """tests/releases/test_installation.py builds and installs the package."""
     assert "all" in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 
 

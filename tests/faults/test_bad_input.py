@@ -324,7 +324,7 @@ async def test_a_result_that_cannot_be_carried_is_a_dead_letter_and_no_retry(
     mesh: Mesh, case: str, isolation: Any
 ) -> None:
     if isolation == "process" and (mesh.keys.shards > 1 or case not in ("bytes", "over 64 MiB")):
-        pytest.skip("one way is enough")
+        pytest.skip("not applicable: another case covers this input")
     result, said = RESULTS[case]
     agent = Agent("giver")
     if isolation == "process":

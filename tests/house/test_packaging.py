@@ -92,7 +92,9 @@ def test_the_package_says_that_it_is_typed_and_carries_its_scripts() -> None:
     assert list((package / "lua").glob("task_*.lua"))
 
 
-@pytest.mark.parametrize("command", ["ops/bootstrap", "ops/test", "ops/demo", "ops/site", ".ci/run"])
+@pytest.mark.parametrize(
+    "command", ["ops/bootstrap", "ops/test", "ops/release", "ops/demo", "ops/site", ".ci/install", ".ci/run"]
+)
 def test_commands_can_be_run(command: str) -> None:
     assert os.access(ROOT / command, os.X_OK)
 

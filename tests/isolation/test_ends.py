@@ -244,7 +244,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux opens a pipe anew")
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux can reopen a pipe")
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 def test_a_pipe_blocks_for_the_agent_while_a_task_has_it_non_blocking(
     url: str, namespace: str, tmp_path: Path, isolation: str

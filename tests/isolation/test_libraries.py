@@ -123,7 +123,7 @@ def test_a_task_that_is_cancelled_on_its_way_to_a_work_horse_does_not_run_to_its
 
 
 @pytest.mark.full
-@pytest.mark.skipif(sys.platform != "linux", reason="programs are found by /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: needs Linux's /proc")
 @pytest.mark.parametrize("seconds", [0, 60])
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 def test_a_program_with_its_own_environment_and_session_ends(
@@ -140,7 +140,7 @@ def test_a_program_with_its_own_environment_and_session_ends(
 
 
 @pytest.mark.full
-@pytest.mark.skipif(sys.platform != "linux", reason="programs are found by /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: needs Linux's /proc")
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 def test_a_timeout_ends_a_program_whose_parent_has_ended(url: str, tmp_path: Path, isolation: str) -> None:
     (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")

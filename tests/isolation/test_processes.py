@@ -267,7 +267,7 @@ def test_programs_of_former_tasks_end_with_a_killed_agent(url: str, tmp_path: Pa
         eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=20)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="workers are found by /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: needs Linux's /proc")
 def test_a_worker_in_c_code_ends_with_a_killed_agent(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text(
         dedent("""

@@ -12,6 +12,7 @@ from ops.bench.everyday import has_commit
 from ops.bench.figures import Figure, as_json, table
 from ops.bench.peers import PEERS
 from ops.bench.workload_size import TINY
+from tests.support.skips import NO_BENCHMARK_PEER
 
 #: The groups that are tried each time; the others with --slow.
 FIRST = frozenset(("throughput", "latency", "runs"))
@@ -23,9 +24,9 @@ FIRST = frozenset(("throughput", "latency", "runs"))
 @pytest.mark.full
 def test_every_group_runs_on_real_processes_and_loses_nothing(group: str) -> None:
     if group == "dbos":
-        pytest.importorskip("dbos", reason="DBOS is not installed: then the group says so, and has no figures")
+        pytest.importorskip("dbos", reason=NO_BENCHMARK_PEER)
     if group == "peers" and not any(peer.python.exists() for peer in PEERS):
-        pytest.skip("no peer is installed; see `ops/bench/run --help`")
+        pytest.skip(NO_BENCHMARK_PEER)
     figures = GROUPS[group](TINY, lambda line: None)
     assert figures
     for figure in figures:

@@ -1,7 +1,6 @@
-"""compose.yaml on a real Docker engine: built, started, scaled, used while a container is killed, drained. With
---docker.
+"""Runs compose.yaml on a real Docker engine. These tests need --docker, and `DOCKER_HOST` selects the engine.
 
-`DOCKER_HOST` says which engine. The image is built with the host's network, so that its package index is reached.
+The image is built with the host's network, so that the build can reach the host's package index.
 """
 
 from __future__ import annotations
@@ -14,8 +13,10 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+import httpx
 import pytest
 
+import streammesh
 from tests.support.compose import compose_program
 from tests.support.eventually import eventually_sync
 from tests.support.servers import free_port
@@ -83,7 +84,7 @@ class Project:
 @pytest.fixture(scope="module")
 def image() -> str:
     if shutil.which("docker") is None:
-        pytest.skip("no docker on this machine")
+        pytest.skip("needs Docker (apt-get install docker.io)")
     docker("info", timeout=30)
     tag = "streammesh:test"
     docker("build", "--quiet", "--network", "host", "-f", "ops/Dockerfile", "-t", tag, ".")
@@ -138,6 +139,33 @@ def test_a_folder_is_digested_while_a_container_is_killed_and_down_drains(projec
     assert set(ended.values()) == {("exited", 143)}, ended
     project("down", "--volumes")
     assert project.containers() == {}
+
+
+def test_a_call_through_the_gateway_appears_in_the_console(project: Project) -> None:
+    project.choose("gateway")
+    project("up", "-d", "--wait", "--wait-timeout", "300")
+
+    def client(service: str, port: str, token_file: str, replica: int = 1) -> httpx.Client:
+        address = project("port", "--index", str(replica), service, port).strip()
+        token = project("exec", "-T", service, "cat", f"/run/streammesh/{token_file}").split()[-1]
+        headers = {"Authorization": f"Bearer {token}"}
+        return httpx.Client(base_url=f"http://{address}", headers=headers, timeout=60, trust_env=False)
+
+    with (
+        client("gateway", "8000", "gateway-tokens") as first,
+        client("gateway", "8000", "gateway-tokens", replica=2) as second,
+        client("console", "8080", "console-token") as console,
+    ):
+        assert first.get("/v1/calls", headers={"Authorization": "Bearer wrong"}).status_code == 401
+        started = first.post("/v1/start/digest", json={"folder": "/documents", "title": "Parts"}).raise_for_status()
+        call = f"/v1/calls/{started.json()['id']}"
+        eventually_sync(lambda: second.get(call).json()["state"] not in ("submitted", "working"), timeout=300)
+        assert second.get(call).json()["result"]["documents"] == DOCUMENTS
+
+        [run] = project.streammesh("run", "ls", "--workflow", "digest", "--state", "succeeded", "-q").split()
+        assert "succeeded" in console.get(f"/runs/{run}").raise_for_status().text
+        assert f"<td>{streammesh.__version__}</td>" in console.get("/agents").raise_for_status().text
+        assert console.get("/agents", headers={"Authorization": "Bearer wrong"}).status_code == 401
 
 
 @pytest.mark.parametrize(("profile", "primary"), [("ha", "valkey"), ("cluster", "node-1")])

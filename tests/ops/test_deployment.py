@@ -28,7 +28,7 @@ def seconds(option: str, words: list[str]) -> int:
     return int(words[words.index(option) + 1])
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd-analyze on this machine")
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze (apt-get install systemd)")
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     """Here another program stands for that of the page, and another user."""
     path = tmp_path / "library.service"

@@ -31,7 +31,7 @@ def promtool(*words: str) -> str:
     """The output of promtool for an input that is right."""
     found = shutil.which("promtool")
     if found is None:
-        pytest.skip("no promtool on this machine: install Debian's prometheus")
+        pytest.skip("needs promtool (apt-get install prometheus)")
     done = subprocess.run([found, *words], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr

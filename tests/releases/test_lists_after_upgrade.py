@@ -59,7 +59,7 @@ async def test_incident_filters_find_the_runs_that_a_release_ended(url: str, rec
             await sweep(mesh)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 async def test_lists_follow_a_running_agent_of_53baeb4f(url: str, tmp_path: Path) -> None:
     async with Mesh.connect(url, namespace=NAMESPACE, shards=3) as mesh:
         with released_agent("53baeb4f", tmp_path / "release", url):

@@ -26,7 +26,7 @@ from tests.releases.stored_meshes import (
 )
 from tests.support.eventually import eventually, eventually_sync
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 SERVE = "import sys, stored_app; stored_app.make_agent('old').run(sys.argv[1], namespace='shop')"
 
@@ -50,6 +50,7 @@ def kill_migration_when(url: str, ready: Any) -> None:
     assert process.returncode == -signal.SIGKILL
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1200)
 async def test_a_large_mesh_is_migrated_despite_three_kills(url: str, tmp_path: Path) -> None:
     tasks, runs = 100_000, 1_000
@@ -103,7 +104,18 @@ def test_a_layout_1_agent_blocks_the_migration_and_cannot_come_back(url: str, tm
         assert client.execute_command("ZCARD", "{shop}:agents") == 0
 
 
-async def test_agents_of_53baeb4f_and_main_serve_one_mesh(url: str, tmp_path: Path) -> None:
+async def test_an_agent_that_reports_no_version_is_named(url: str, tmp_path: Path) -> None:
+    cli = Cli(url, NAMESPACE)
+    async with Mesh.connect(url, namespace=NAMESPACE) as mesh:
+        with released_agent("a1d1212c", tmp_path / "release", url):
+            [old] = await eventually(mesh.agents)
+            assert "<0.4" in (await asyncio.to_thread(cli.ok, "agents", "ls")).out
+            assert (await asyncio.to_thread(cli.ok, "agents", "ls", "--json")).json["version"] is None
+            assert f"{old.id} runs a release before 0.4.0" in (await asyncio.to_thread(cli, "doctor")).out
+
+
+@pytest.mark.parametrize("release", ["53baeb4f", "a1d1212c"])
+async def test_agents_of_a_release_and_main_serve_one_mesh(release: str, url: str, tmp_path: Path) -> None:
     waiting = ("steps", "concurrent", "failed-undo", "again", "parked-parent")
     workflows = (*waiting, "decisions", "saga", "parent", "busy")
     expected = RUNS | {"parked-parent": [1, 4]}
@@ -133,7 +145,7 @@ async def test_agents_of_53baeb4f_and_main_serve_one_mesh(url: str, tmp_path: Pa
     async with Mesh.connect(url, namespace=NAMESPACE, shards=3) as mesh:
         async with serving(mesh):
             await start(mesh, "main")
-        with released_agent("53baeb4f", tmp_path / "release", url) as old:
+        with released_agent(release, tmp_path / "release", url) as old:
             await agents(mesh, 1)
             await complete(mesh, "main")
             await start(mesh, "old")

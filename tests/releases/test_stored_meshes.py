@@ -44,7 +44,7 @@ def test_layout_1_journals_replay_at_every_prefix() -> None:
             assert not replay_every_prefix(workflow, records, id=key.partition(":run:")[2]).remark
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the expected order was recorded with Python 3.11")
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="not applicable: the order was recorded with Python 3.11")
 def test_asyncio_wait_keeps_its_order_in_a_layout_1_journal() -> None:
     async def workflow(run: Run) -> list[list[int]]:
         orders = []

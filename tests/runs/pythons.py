@@ -76,10 +76,7 @@ def environment(version: str) -> str:
         return str(python)
     base = interpreter(version)
     if base is None:
-        pytest.skip(
-            f"NO PYTHON {version} HERE: what runs do on it is not tested (put python{version} or micromamba on "
-            "the path)"
-        )
+        pytest.skip(f"needs python{version} or micromamba on the PATH")
     FOLDER.mkdir(parents=True, exist_ok=True)
     # The first process moves it to its place: tests may run side by side.
     making = FOLDER / f"{version}-{wanted}.{os.getpid()}"

@@ -257,7 +257,7 @@ async def test_runs_that_finished_earlier_are_archived(mesh: Mesh, directory_url
 
 async def test_the_acl_roles_suffice(mesh: Mesh, url: str, storage_url: str) -> None:
     if url.startswith("redis+cluster"):
-        pytest.skip("users are created on one server")
+        pytest.skip("not applicable: the test creates users on a single server")
     with closing(Users(url)) as users:
         async with (
             Mesh.connect(users.role("agent", mesh.namespace), namespace=mesh.namespace, storage=storage_url) as own,

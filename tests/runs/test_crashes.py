@@ -152,7 +152,7 @@ async def _dies(dying: asyncio.Task[int]) -> bool:
     return bool(done)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_the_executing_process_may_be_killed_at_every_commit(url: str, namespace: str, when: str) -> None:
     deaths = 0

@@ -200,7 +200,7 @@ async def mesh(url: str, namespace: str) -> AsyncIterator[Mesh]:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="asks Linux how much memory a process has")
+@pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="not applicable: needs Linux's /proc")
 @pytest.mark.parametrize("what", ["large signals", "small signals", "entries"])
 async def test_an_agent_stays_below_what_is_promised(mesh: Mesh, url: str, namespace: str, what: str) -> None:
     """Hundreds of MB that wait for one agent: what it holds at once is bounded, and others are served meanwhile."""

@@ -71,7 +71,7 @@ with Mesh.connect(URL, namespace=SPACE) as mesh:
     assert (code, out) == (0, "0 [1, 1, 1]\n"), err
 
 
-@pytest.mark.skipif((3, 12) <= sys.version_info < (3, 13), reason="Python 3.12 begins no thread at its exit")
+@pytest.mark.skipif((3, 12) <= sys.version_info < (3, 13), reason="not applicable: 3.12 starts no thread at exit")
 def test_a_script_ends_whose_client_is_first_used_at_exit(script: Callable[..., subprocess.Popen[str]]) -> None:
     code = """
 import atexit

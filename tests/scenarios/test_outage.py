@@ -1,8 +1,7 @@
-"""The server is killed, stands still, loses its registry, and its connections: agents outlive all of it. Each states
-its bound.
+"""Agents survive when Redis is killed, stalls, loses the registry or drops their connections.
 
-A private server that writes its append-only file before it answers; ten agents in two processes, a beat each 250 ms,
-and a client that enqueues all the while. Each task with a confirmed enqueue is done in the end, whatever happened.
+Ten agents in two processes send a heartbeat every 250 ms, while a client keeps enqueueing. Every task whose enqueue was
+confirmed must finish. CI checks that. The slow test also limits how long the recovery takes.
 """
 
 from __future__ import annotations
@@ -33,8 +32,6 @@ BEAT = LEASE / 4
 #: Seconds that an agent may take for its next connection, beyond two beats.
 RECONNECT = 1.0
 STALL = 5.0
-
-pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(params=["always", "everysec"])
@@ -151,8 +148,26 @@ TROUBLES: dict[str, Callable[[Server, Mesh], Awaitable[None]]] = {
 }
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("fsync", ["always"], indirect=True)
+@pytest.mark.parametrize("outage", [killed, stalled])
+async def test_no_agent_exits_and_no_task_is_lost_in_an_outage(
+    own: Server, namespace: str, outage: Callable[[Server, Mesh], Awaitable[None]]
+) -> None:
+    async with Mesh.connect(own.url, namespace=namespace, patience=30) as mesh, crowd(own.url, namespace) as processes:
+        async with enqueuing(mesh) as known:
+            await eventually(lambda: len(known) >= 20)
+            await outage(own, mesh)
+            so_far, now = len(known), await mesh.status.now_ms()
+            await eventually(partial(registered, mesh, now))
+            await eventually(lambda: len(known) >= so_far + 20)
+        assert set(await asyncio.gather(*(_end(mesh.task(id)) for id in known))) == {"done"}
+        assert [process.returncode for process in processes] == [None] * PROCESSES
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", TROUBLES)
-async def test_agents_outlive_it(
+async def test_agents_recover_quickly(
     own: Server, namespace: str, trouble: str, fsync: str, record_property: Callable[[str, object], None]
 ) -> None:
     """No process dies; all ten are registered again within 2 beats and a second; each leaves and joins once at most; no

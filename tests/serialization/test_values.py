@@ -454,7 +454,7 @@ HIDDEN: dict[str, Any] = {
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf, Decimal("NaN"), Decimal("Infinity")], ids=str)
 def test_nan_is_refused_wherever_it_hides(number: Any, where: str) -> None:
     if isinstance(number, Decimal) and "a model" in where:
-        pytest.skip("pydantic has a form for it")
+        pytest.skip("not applicable: Pydantic can serialize this type")
     with pytest.raises(InvalidPayload, match=r"NaN or an infinity|(NaN|Infinity) has no JSON"):
         codec.encode(HIDDEN[where](number))
 
@@ -467,7 +467,7 @@ def test_nan_is_refused_wherever_it_hides(number: Any, where: str) -> None:
 )
 def test_what_has_no_json_is_refused_wherever_it_hides(value: Any, where: str) -> None:
     if isinstance(value, bytes | complex | Generator) and "a model" in where:
-        pytest.skip("pydantic has a form for it")
+        pytest.skip("not applicable: Pydantic can serialize this type")
     with pytest.raises(InvalidPayload, match=r"is not JSON: .+ is of type"):
         codec.encode(HIDDEN[where](value))
 

@@ -159,7 +159,7 @@ def test_a_long_path_has_its_socket_in_a_folder_of_its_owner(tmp_path: Path, mon
             Embedded(tmp_path / ("long" * 25)).start()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can act for another user")
+@pytest.mark.skipif(os.geteuid() != 0, reason="not applicable: only root can act as another user")
 def test_the_folder_and_the_server_of_another_user_are_refused(tmp_path: Path) -> None:
     folder = tmp_path / "data"
     folder.mkdir()

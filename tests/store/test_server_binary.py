@@ -62,7 +62,7 @@ def test_existing_data_gets_a_server_that_loads_it(tmp_path: Path, monkeypatch, 
 @pytest.mark.parametrize("first", ["valkey", "redis"])
 def test_real_data_stays_with_its_server_when_another_is_installed(tmp_path: Path, monkeypatch, first: str) -> None:
     if not shutil.which("redis-server"):
-        pytest.skip("no redis server on this machine")
+        pytest.skip("needs redis-server on the PATH")
     programs = [find_binary(first)]
     monkeypatch.setattr(server_binary, "_programs", lambda: programs)
     with sync.Mesh.connect(f"embedded://{tmp_path}/data") as mesh:

@@ -50,7 +50,7 @@ FILES = {"cert": "server.crt", "key": "server.key", "ca-cert": "ca.crt"}
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     if shutil.which("openssl") is None or find_binary("redis") is None:
-        pytest.skip("no openssl, or no redis-server, whose wheel has no TLS, on this machine")
+        pytest.skip("needs openssl and redis-server (apt-get install openssl redis-server)")
     return Certificates(tmp_path_factory.mktemp("tls"))
 
 

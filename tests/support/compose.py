@@ -11,7 +11,7 @@ import pytest
 
 def compose_program() -> list[str]:
     """The command that starts Compose 2 or newer. Skips the test if there is none."""
-    return list(_find() or pytest.skip("no Docker Compose 2 or newer on this machine"))
+    return list(_find() or pytest.skip("needs Docker Compose 2 or newer (conda-forge: docker-compose)"))
 
 
 @cache

@@ -33,7 +33,7 @@ def seaweedfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The ``host:port`` of an S3 server that has a bucket named ``bucket``."""
     pytest.importorskip("obstore")
     if not (weed := shutil.which("weed")):
-        pytest.skip("SeaweedFS (weed) is not on the PATH")
+        pytest.skip("needs weed on the PATH (conda-forge: seaweedfs)")
     folder = tmp_path_factory.mktemp("s3")
     user = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}], "actions": ["Admin"]}
     (folder / "s3.json").write_text(json.dumps({"identities": [user]}))

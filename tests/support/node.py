@@ -22,7 +22,7 @@ def node() -> str:
     """The path of Node.js. Skips the test if Node.js is missing or too old."""
     found = shutil.which("node", path=TOOLS / "node" / "bin") or shutil.which("node")
     if found is None or int(subprocess.check_output([found, "--version"])[1:].split(b".")[0]) < OLDEST_NODE:
-        pytest.skip(f"needs Node.js {OLDEST_NODE} or newer")
+        pytest.skip(f"needs Node.js {OLDEST_NODE} or newer (conda-forge: nodejs)")
     return found
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Generator
 
 import pytest
+
+from tests.support.ci import in_ci
+from tests.support.servers import find_binary
 
 #: The test does not apply to this platform, Python version or combination of parameters. Details follow the prefix.
 NOT_APPLICABLE = "not applicable: "
@@ -16,8 +18,9 @@ ALLOWED_IN_CI = (NOT_APPLICABLE, NO_HISTORY, NO_BENCHMARK_PEER)
 Report = pytest.TestReport | pytest.CollectReport
 
 
-def in_ci() -> bool:
-    return os.environ.get("CI", "").lower() not in ("", "0", "false")
+def require_server(flavour: str) -> None:
+    if find_binary(flavour) is None:
+        pytest.skip(f"needs {flavour if '/' in flavour else f'{flavour}-server'} on the PATH")
 
 
 def _unlisted_reason(report: Report) -> str | None:

@@ -8,7 +8,8 @@ import pytest
 import redis
 
 from tests.support.eventually import eventually, eventually_sync
-from tests.support.servers import FLAVOURS, Server, find_binary
+from tests.support.servers import FLAVOURS, Server
+from tests.support.skips import require_server
 
 
 async def test_eventually_returns_the_first_true_value_of_an_async_or_plain_condition() -> None:
@@ -48,8 +49,7 @@ async def test_an_assertion_in_the_condition_means_not_yet_and_any_other_error_e
 def test_a_server_keeps_its_port_and_its_data_over_a_kill(
     flavour: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    if find_binary(flavour) is None:
-        pytest.skip(f"no {flavour} server on this machine")
+    require_server(flavour)
     server = Server(flavour, tmp_path_factory.mktemp("kept"))
     server.start()
     try:
@@ -105,3 +105,17 @@ def test_a_quick_run_takes_short_tests_and_a_sample_of_each_matrix(pytester: pyt
     """)
     pytester.runpytest().assert_outcomes(passed=121)
     pytester.runpytest("--quick").assert_outcomes(passed=108, deselected=13)
+
+
+def test_the_seed_chooses_one_variant_of_each_test(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")
+    pytester.makepyfile("import pytest\n\n@pytest.mark.parametrize('mesh', [1, 3])\ndef test_shards(mesh): pass")
+
+    def chosen(seed: str) -> str:
+        monkeypatch.setenv("STREAMMESH_TEST_SEED", seed)
+        [passed], _, _ = pytester.inline_run().listoutcomes()
+        return passed.head_line or ""
+
+    variants = [chosen(seed) for seed in "abcdef"]
+    assert set(variants) == {"test_shards[1]", "test_shards[3]"}
+    assert chosen("a") == variants[0]

@@ -53,7 +53,7 @@ def told(printed: str) -> list[str]:
     return [word for word in printed.split() if word != "ERR" and not word.isdigit()]
 
 
-@pytest.mark.skipif(shutil.which("redis-cli") is None, reason="there is no redis-cli to compare with")
+@pytest.mark.skipif(shutil.which("redis-cli") is None, reason="needs redis-cli (apt-get install redis-tools)")
 def test_it_prints_the_same(server: Server) -> None:
     def both(*arguments: str) -> None:
         real = subprocess.run(

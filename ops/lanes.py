@@ -1,0 +1,118 @@
+"""Runs named groups of commands, called lanes, and prints each lane's result, time and test counts."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shlex
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO
+
+ROOT = Path(__file__).resolve().parents[1]
+#: Where .ci/install puts the programs from conda-forge.
+TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "streammesh-ci"
+_PYTEST_SUMMARY = re.compile(rb"^(?:=+ )?(\d+ \w+(?:, \d+ \w+)*) in [\d.]+s")
+
+
+@dataclass(frozen=True)
+class Lane:
+    """A lane passes if all of its commands exit with 0. They run in order, in the root of the checkout."""
+
+    name: str
+    commands: Sequence[str]
+
+    def is_selected_by(self, name: str) -> bool:
+        return name in (self.name, self.name.partition("/")[0])
+
+
+def in_environment(name: str, python: str, pip_options: str, test_arguments: str) -> list[str]:
+    """Return the commands that install the checkout in a separate virtual environment, and test it there."""
+    venv = f".venv/environments/{name}"
+    return [
+        shlex.join([python, "-m", "venv", venv]),
+        f"{venv}/bin/python -m pip install -qq --no-input --no-compile {pip_options} --editable .[dev]",
+        f"env STREAMMESH_TEST_VENV={venv} ops/test {test_arguments}",
+    ]
+
+
+def _execute(command: str, counts: list[str]) -> bool:
+    """Run a command and copy its output. The counts from pytest's last line are appended to ``counts``."""
+
+    def copy(output: IO[bytes]) -> None:
+        with output:
+            for line in output:
+                if found := _PYTEST_SUMMARY.match(line):
+                    counts.append(found[1].decode())
+                sys.stdout.buffer.write(line)
+                sys.stdout.buffer.flush()
+
+    print(f"$ {command}", flush=True)
+    try:
+        process = subprocess.Popen(
+            shlex.split(command),
+            cwd=ROOT,
+            env={**os.environ, "CI": "true"},  # makes unexpected skips fail
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
+    except OSError as error:
+        print(error, flush=True)
+        return False
+    copier = threading.Thread(target=copy, args=(process.stdout,), daemon=True)
+    copier.start()
+    process.wait()
+    # A process that a test left behind can keep the pipe open forever.
+    copier.join(10)
+    return process.returncode == 0
+
+
+def _run(lane: Lane) -> tuple[bool, str]:
+    print(f"\n--- {lane.name}", flush=True)
+    started, counts = time.monotonic(), list[str]()
+    passed = all(_execute(command, counts) for command in lane.commands)
+    result = f"{'passed' if passed else 'FAILED'} {time.monotonic() - started:6.0f} s  {''.join(counts[-1:])}".rstrip()
+    print(f"--- {lane.name}: {result}", flush=True)
+    return passed, result
+
+
+def main(lanes: Sequence[Lane], arguments: Sequence[str], progress: Path | None = None) -> int:
+    """Run all selected lanes, and return 1 if any failed. Lanes recorded as passed in ``progress`` do not run again."""
+    parser = argparse.ArgumentParser(usage="[--list] [LANE ...]")
+    parser.add_argument("names", nargs="*", metavar="LANE", help="run only these lanes")
+    parser.add_argument("--list", action="store_true", help="print the lanes and their commands")
+    options = parser.parse_args(arguments)
+    if unknown := [name for name in options.names if not any(lane.is_selected_by(name) for lane in lanes)]:
+        parser.error(f"unknown lane {unknown[0]!r}; choose from {', '.join(lane.name for lane in lanes)}")
+    selected = [lane for lane in lanes if not options.names or any(map(lane.is_selected_by, options.names))]
+    if options.list:
+        for lane in selected:
+            print(lane.name, *lane.commands, sep="\n    ")
+        return 0
+
+    started, results, failed = time.monotonic(), {}, []
+    for lane in selected:
+        record = progress / f"{lane.name}.passed" if progress else None
+        if record and record.exists():
+            results[lane.name] = f"{record.read_text()} (earlier run)"
+            continue
+        passed, results[lane.name] = _run(lane)
+        if not passed:
+            failed.append(lane.name)
+        elif record:
+            record.parent.mkdir(parents=True, exist_ok=True)
+            record.write_text(results[lane.name])
+
+    print("\n--- summary")
+    for name, result in results.items():
+        print(f"{name:20} {result}")
+    verdict = f"FAILED: {', '.join(failed)}" if failed else "all selected lanes passed"
+    print(f"{verdict} ({time.monotonic() - started:.0f} s)")
+    return 1 if failed else 0

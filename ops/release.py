@@ -1,0 +1,54 @@
+"""The lanes of ops/release. Each lane that passes is recorded, so that an interrupted run resumes."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import sys
+from pathlib import Path
+
+from ops.lanes import ROOT, Lane, in_environment, main
+
+#: The tests in these folders measure time, so they run in one process.
+TIMED = {"chaos", "scenarios", "store"}
+
+
+def slow_lanes() -> list[Lane]:
+    """Return one lane for each folder with slow tests, so that an interruption loses little."""
+    files = [path for path in ROOT.glob("tests/*/**/test_*.py") if "mark.slow" in path.read_text(encoding="utf-8")]
+    # tests/support only mentions the marker, in the tests of the options.
+    folders = sorted({path.relative_to(ROOT).parts[1] for path in files} - {"support"})
+    return [Lane(f"slow/{name}", [f"ops/test -n {1 if name in TIMED else 2} -m slow tests/{name}"]) for name in folders]
+
+
+def newest_dependencies(test_arguments: str) -> list[str]:
+    return in_environment("newest", sys.executable, "--upgrade --upgrade-strategy eager", test_arguments)
+
+
+LANES = [
+    Lane("compose", ["ops/test -m docker tests/ops"]),
+    Lane("cluster/scripts", ["ops/test -n 2 --cluster tests/lua"]),
+    Lane("cluster/sharded", ["ops/test -n 2 --cluster -m 'sharded and not slow' --ignore tests/lua"]),
+    Lane("newest/fast", newest_dependencies("--parallel --quick")),
+    Lane("newest/long", newest_dependencies("--long")),
+    Lane("variants", ["ops/test --parallel -m 'not slow and not docker'"]),
+    *slow_lanes(),
+]
+
+
+def progress_folder(checkout: Path) -> Path:
+    """Return a folder that is specific to the commit and any uncommitted changes, so that changed code starts over."""
+
+    def git(*arguments: str) -> bytes:
+        return subprocess.check_output(["git", *arguments], cwd=checkout)
+
+    untracked = git("ls-files", "-z", "--others", "--exclude-standard").decode().split("\0")[:-1]
+    changes = git("diff", "--binary", "HEAD") + b"".join((checkout / name).read_bytes() for name in untracked)
+    suffix = f"-{hashlib.sha256(changes).hexdigest()[:8]}" if changes else ""
+    return checkout / ".venv" / "release" / f"{git('rev-parse', 'HEAD').decode()[:8]}{suffix}"
+
+
+if __name__ == "__main__":
+    progress = progress_folder(ROOT)
+    print(f"Progress is kept in {progress.relative_to(ROOT)}. Delete that folder to start over.")
+    sys.exit(main(LANES, sys.argv[1:], progress))

@@ -1,0 +1,102 @@
+"""The lane runner of .ci/run and ops/release, and the installation of the programs that the tests need."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from ops import lanes, release
+from ops.lanes import ROOT, Lane
+
+
+def test_a_failed_lane_does_not_stop_the_others(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    selection = [
+        Lane("broken", ["false", f"touch {tmp_path}/next-command"]),
+        Lane("missing", [f"{tmp_path}/no-such-program"]),
+        Lane("good", ["echo '=== 3 passed, 1 skipped in 0.50s ==='"]),
+    ]
+    assert lanes.main(selection, []) == 1
+    broken, missing, good, verdict = capsys.readouterr().out.partition("--- summary\n")[2].splitlines()
+    assert [line.split()[1] for line in (broken, missing, good)] == ["FAILED", "FAILED", "passed"]
+    assert good.endswith(" s  3 passed, 1 skipped")
+    assert verdict.startswith("FAILED: broken, missing")
+    assert not (tmp_path / "next-command").exists()
+
+
+def test_a_second_run_repeats_only_the_lanes_that_failed(tmp_path: Path) -> None:
+    once, repaired = tmp_path / "once", tmp_path / "repaired"
+    selection = [Lane("slow/first", [f"mkdir {once}"]), Lane("slow/second", [f"test -e {repaired}"])]
+    assert [lanes.main(selection, [], tmp_path / "progress") for _ in range(2)] == [1, 1]
+    repaired.touch()
+    # mkdir fails if it runs again.
+    assert lanes.main(selection, [], tmp_path / "progress") == 0
+    assert lanes.main(selection, [], tmp_path / "other-code") == 1
+
+
+def test_lanes_are_selected_by_name_or_group() -> None:
+    selection = [Lane("slow/good", ["true"]), Lane("slow/broken", ["false"]), Lane("fast", ["true"])]
+    assert [lanes.main(selection, [name]) for name in ("fast", "slow/good", "slow")] == [0, 0, 1]
+    with pytest.raises(SystemExit, match="2"):
+        lanes.main(selection, ["typo"])
+
+
+def test_release_progress_starts_over_when_the_code_changes(tmp_path: Path) -> None:
+    def commit() -> None:
+        subprocess.run(["git", "add", "."], cwd=tmp_path, check=True)
+        options = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
+        subprocess.run(["git", *options, "commit", "-qm", "change"], cwd=tmp_path, check=True)
+
+    subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
+    (tmp_path / "app.py").write_text("first")
+    commit()
+    folders = [release.progress_folder(tmp_path)]
+    assert release.progress_folder(tmp_path) == folders[0]
+    for change in (
+        lambda: (tmp_path / "app.py").write_text("2"),
+        lambda: (tmp_path / "new.py").write_text("3"),
+        commit,
+    ):
+        change()
+        folders.append(release.progress_folder(tmp_path))
+    assert len(set(folders)) == 4
+
+
+ON_PATH = ["git", "redis-server", "redis-cli", "chromium", "promtool", "openssl", "systemd-analyze", "cc"]
+IN_CACHE = [
+    *(f"{name}/bin/{name}" for name in ("valkey-server", "docker-compose", "weed", "python3.14", "node")),
+    "redis8/bin/redis-server",
+]
+
+
+def run_ci(folder: Path, hidden: str) -> subprocess.CompletedProcess[str]:
+    """Run a copy of .ci/run with stubs for all programs except ``hidden``. Its package managers always fail."""
+    stubs = {f"path/{name}": "exit 0" for name in ON_PATH if name != hidden}
+    stubs |= {f"cache/streammesh-ci/{path}": "exit 0" for path in IN_CACHE if path != hidden}
+    stubs |= {"path/apt-get": "exit 100", "path/micromamba": "exit 1", "ops/bootstrap": "exit 0"}
+    stubs |= {"tests/gateway/node/install": f"exit {int(hidden == 'npm')}", ".venv/bin/python": "echo lanes ran"}
+    for name, code in stubs.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(f"#!/bin/sh\n{code}\n")
+        (folder / name).chmod(0o755)
+    for name in ("bash", "dirname", "timeout", "rm", "mkdir", "ln"):
+        (folder / "path" / name).symlink_to(shutil.which(name) or pytest.skip(f"needs {name}"))
+    shutil.copytree(ROOT / ".ci", folder / ".ci")
+    environment = {**os.environ, "PATH": str(folder / "path"), "XDG_CACHE_HOME": str(folder / "cache")}
+    return subprocess.run([folder / ".ci" / "run"], env=environment, capture_output=True, text=True, timeout=60)
+
+
+def test_ci_runs_its_lanes_if_every_program_is_installed(tmp_path: Path) -> None:
+    done = run_ci(tmp_path, hidden="")
+    assert (done.returncode, "lanes ran" in done.stdout) == (0, True), done.stderr
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("hidden", [*ON_PATH, *IN_CACHE, "npm"])
+def test_ci_fails_if_a_program_cannot_be_installed(hidden: str, tmp_path: Path) -> None:
+    done = run_ci(tmp_path, hidden)
+    assert (done.returncode, "lanes ran" in done.stdout) == (1, False)
+    assert done.stderr.splitlines()[-1].startswith(f"ci: {Path(hidden).name} ")

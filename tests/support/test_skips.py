@@ -1,0 +1,44 @@
+"""A test that is skipped for a missing program fails in CI, and is reported elsewhere."""
+
+from __future__ import annotations
+
+import pytest
+
+TESTS = """
+import pytest
+
+@pytest.fixture
+def browser(): pytest.skip("needs Chromium")
+
+def test_fixture(browser): pass
+
+@pytest.mark.skipif(True, reason="needs promtool")
+def test_marker(): pass
+
+def test_import(): pytest.importorskip("a_missing_package")
+
+def test_platform(): pytest.skip("not applicable: needs Linux")
+
+@pytest.mark.xfail
+def test_known_bug(): assert False
+"""
+
+
+@pytest.fixture(autouse=True)
+def _project(pytester: pytest.Pytester) -> None:
+    pytester.makeconftest("pytest_plugins = ['tests.support.skips']")
+    pytester.makepyfile(test_tests=TESTS, test_module="import pytest; pytest.importorskip('a_missing_package')")
+
+
+def test_ci_fails_every_skip_that_is_not_listed(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CI", "true")
+    result = pytester.runpytest("--continue-on-collection-errors")
+    result.assert_outcomes(errors=3, failed=1, skipped=1, xfailed=1)
+
+
+def test_a_developer_sees_what_to_install(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("CI", raising=False)
+    result = pytester.runpytest()
+    result.assert_outcomes(skipped=5, xfailed=1)
+    result.stdout.fnmatch_lines(["1 skipped: needs Chromium", "1 skipped: needs promtool", "Run .ci/install *"])
+    result.stdout.no_fnmatch_line("*needs Linux")
