@@ -1,1 +1,1 @@
-"""Handlers in processes of their own: whatever their code does, its task alone feels it, and the reason is told."""
+"""Tests of process isolation: a handler can fail only its own task, and the error names the cause."""

@@ -1,4 +1,4 @@
-"""The tests of isolation share an agent as a process of its own, whose log can be read."""
+"""Fixtures that run an agent in a subprocess and expose its log."""
 
 from __future__ import annotations
 

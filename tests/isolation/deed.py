@@ -1,4 +1,4 @@
-"""How a function of `deeds` says how its task is to end."""
+"""The decorator with which a handler case declares the expected outcome of its task."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Deeds that leave something behind: threads, programs, files, signals."""
+"""Handler cases that leave threads, subprocesses, files or signal handlers behind."""
 
 from __future__ import annotations
 

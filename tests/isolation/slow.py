@@ -1,4 +1,4 @@
-"""Handlers that take their time, fail, or tell where they are, and the agent that offers them."""
+"""Handlers that are slow, fail or report their process ID, and the agent that serves them."""
 
 from __future__ import annotations
 

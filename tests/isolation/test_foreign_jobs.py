@@ -1,4 +1,4 @@
-"""Anyone who may write to the server may write into the queue of an agent's work-horses: none of their jobs is run."""
+"""Any Redis client can write to an agent's RQ queue, but the agent never runs such foreign jobs."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def callbacks(queue: Queue, path: Path, own: Job) -> Job:
     "write", [system, a_function, a_former_name, an_order_of_its_own, a_copy_of_an_order, callbacks]
 )
 @pytest.mark.full
-def test_a_job_of_somebody_else_is_refused_and_told(
+def test_foreign_rq_job_fails_without_being_run(
     deeds: AtWork, queue: Queue, tmp_path: Path, write: Callable[..., Job]
 ) -> None:
     job = write(queue, tmp_path / "mark", own_job(queue))
@@ -91,7 +91,7 @@ def own_job(queue: Queue) -> Job:
 
 
 @pytest.mark.full
-def test_what_is_hung_onto_a_job_of_the_agent_is_not_called(
+def test_code_attached_to_an_agent_job_by_another_client_is_not_called(
     deeds: AtWork, queue: Queue, tmp_path: Path, client: Redis
 ) -> None:
     job, asked = own_job(queue), []

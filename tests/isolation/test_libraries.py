@@ -1,4 +1,4 @@
-"""Handlers in other processes use pools of processes, and code in C that prints."""
+"""Handlers in worker processes can use process pools, subprocesses and C extensions that print."""
 
 from __future__ import annotations
 
@@ -88,7 +88,9 @@ if __name__ == "__main__":
 
 @pytest.mark.full
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_they_work_as_in_the_agent(url: str, tmp_path: Path, isolation: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_pools_and_c_output_work_in_a_worker(
+    url: str, tmp_path: Path, isolation: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
     with at_work(url, tmp_path, "library.py") as agent:
@@ -106,7 +108,7 @@ def test_they_work_as_in_the_agent(url: str, tmp_path: Path, isolation: str, mon
 
 
 @pytest.mark.full
-def test_a_task_that_is_cancelled_on_its_way_to_a_work_horse_does_not_run_to_its_end(url: str, tmp_path: Path) -> None:
+def test_task_cancelled_before_its_rq_work_horse_starts_does_not_complete(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text(f"ISOLATION = 'rq'{SCRIPT}")
     with at_work(url, tmp_path, "library.py") as agent:
         for _ in range(5):
@@ -126,7 +128,7 @@ def test_a_task_that_is_cancelled_on_its_way_to_a_work_horse_does_not_run_to_its
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: needs Linux's /proc")
 @pytest.mark.parametrize("seconds", [0, 60])
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_a_program_with_its_own_environment_and_session_ends(
+def test_subprocess_with_its_own_environment_and_session_is_killed(
     url: str, tmp_path: Path, isolation: str, seconds: int
 ) -> None:
     (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
@@ -142,7 +144,7 @@ def test_a_program_with_its_own_environment_and_session_ends(
 @pytest.mark.full
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: needs Linux's /proc")
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_a_timeout_ends_a_program_whose_parent_has_ended(url: str, tmp_path: Path, isolation: str) -> None:
+def test_timeout_kills_an_orphaned_subprocess(url: str, tmp_path: Path, isolation: str) -> None:
     (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
     with at_work(url, tmp_path, "library.py") as agent:
         with pytest.raises(TaskDead, match="took longer"):
@@ -163,13 +165,13 @@ if __name__ == "__main__":
 """
 
 
-def test_a_worker_takes_the_handler_of_its_own_agent(url: str, tmp_path: Path) -> None:
+def test_worker_runs_the_handler_of_its_own_agent(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text(REGIONS)
     with at_work(url, tmp_path, "library.py") as agent:
         assert agent.mesh.call("export", timeout=30) == "eu"
 
 
-def test_the_copy_of_an_error_has_its_cause_and_the_types_of_simple_attributes() -> None:
+def test_transported_error_keeps_its_cause_and_simple_attribute_types() -> None:
     error = RuntimeError("declined")
     error.__cause__ = ConnectionResetError(104, "by the peer")
     given = {"status": HTTPStatus.GONE, "amount": Decimal("1.5"), "day": date(2027, 1, 1), "pair": (1, 2)}
@@ -206,7 +208,7 @@ if __name__ == "__main__": agent.run()
     "way", ["io.TextIOWrapper(sys.stdout.buffer)", "io.TextIOWrapper(sys.stdout.detach())", "Tee(sys.stdout)"]
 )
 @pytest.mark.parametrize("place", ["module", "handler"])
-def test_stdout_that_is_wrapped_anew_loses_no_result(url: str, tmp_path: Path, way: str, place: str) -> None:
+def test_rewrapping_stdout_does_not_lose_the_task_result(url: str, tmp_path: Path, way: str, place: str) -> None:
     (tmp_path / "wraps.py").write_text(REWRAPS.format(way=way, **{"module": "", "handler": "", place: "wrap()"}))
     with at_work(url, tmp_path, "wraps.py") as agent:
         processes = {agent.mesh.call("prints", timeout=30) for _ in range(2)}
@@ -215,9 +217,7 @@ def test_stdout_that_is_wrapped_anew_loses_no_result(url: str, tmp_path: Path, w
 
 
 @pytest.mark.parametrize(("call", "log"), [("basicConfig(filename='own.log')", "own.log"), ("info('x')", "agent.log")])
-def test_the_command_line_leaves_the_log_to_an_app_that_sets_it_up(
-    url: str, tmp_path: Path, call: str, log: str
-) -> None:
+def test_cli_keeps_the_logging_configuration_of_the_app(url: str, tmp_path: Path, call: str, log: str) -> None:
     (tmp_path / "logs.py").write_text(
         f"import logging, streammesh\nlogging.{call}\n"
         "agent = streammesh.Agent('a')\nagent.capability('it')(lambda: None)"

@@ -1,6 +1,4 @@
-"""The life of worker processes: signals to the agent's group, ends of the agent, what they started, scripts, their
-warmth.
-"""
+"""The lifecycle of worker processes: signals, agent exit, subprocesses, scripts and reuse."""
 
 from __future__ import annotations
 
@@ -59,7 +57,7 @@ def pids_in(path: Path) -> list[int]:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.full
-def test_a_signal_to_the_group_drains(url: str, tmp_path: Path, number: int) -> None:
+def test_signal_to_the_process_group_drains_the_agent(url: str, tmp_path: Path, number: int) -> None:
     with served(url, tmp_path) as agent:
         task = agent.mesh.enqueue("slow", path=str(tmp_path / "pids"), until=str(tmp_path / "go"))
         pids = pids_in(tmp_path / "pids")
@@ -74,7 +72,7 @@ def test_a_signal_to_the_group_drains(url: str, tmp_path: Path, number: int) -> 
     assert not any(alive(pid) for pid in pids)
 
 
-def test_workers_and_what_they_started_die_with_the_agent(url: str, tmp_path: Path) -> None:
+def test_workers_and_their_subprocesses_die_with_the_agent(url: str, tmp_path: Path) -> None:
     with served(url, tmp_path) as agent:
         agent.mesh.enqueue("slow", path=str(tmp_path / "pids"), until=str(tmp_path / "go"))
         agent.mesh.call("where", timeout=30)
@@ -84,7 +82,7 @@ def test_workers_and_what_they_started_die_with_the_agent(url: str, tmp_path: Pa
 
 
 @pytest.mark.full
-def test_the_grace_ends_a_task_and_hands_it_back(url: str, tmp_path: Path) -> None:
+def test_task_is_killed_and_requeued_when_the_grace_period_ends(url: str, tmp_path: Path) -> None:
     with at_work(
         url, tmp_path, "-m", "streammesh", "agent", "--app", "tests.isolation.slow:app", "--grace", "0.2s"
     ) as agent:
@@ -97,7 +95,7 @@ def test_the_grace_ends_a_task_and_hands_it_back(url: str, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("way", ["timeout", "cancel", "kill"])
-def test_what_a_handler_started_ends_with_it(slow: AtWork, tmp_path: Path, way: str) -> None:
+def test_subprocesses_of_a_handler_die_when_its_task_is_stopped(slow: AtWork, tmp_path: Path, way: str) -> None:
     task = slow.mesh.enqueue(
         "late" if way == "timeout" else "slow", path=str(tmp_path / "pids"), until=str(tmp_path / "go")
     )
@@ -147,7 +145,7 @@ def order(order: Order, path: str) -> str:
 
 
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_a_script_may_hold_its_handlers(url: str, tmp_path: Path, isolation: str) -> None:
+def test_handlers_defined_in_the_main_script_run_in_workers(url: str, tmp_path: Path, isolation: str) -> None:
     (tmp_path / "library.py").write_text(
         f"ISOLATION = {isolation!r}" + SCRIPT + '\nif __name__ == "__main__":\n    agent.run()\n'
     )
@@ -163,7 +161,7 @@ def test_a_script_may_hold_its_handlers(url: str, tmp_path: Path, isolation: str
     ],
     ids=["in a child of multiprocessing", "without stdin, stdout and stderr"],
 )
-def test_a_script_may_start_its_agent_in_other_ways(url: str, tmp_path: Path, start: str) -> None:
+def test_workers_run_however_the_script_starts_its_agent(url: str, tmp_path: Path, start: str) -> None:
     (tmp_path / "library.py").write_text(
         dedent(f"""
         import multiprocessing, os, subprocess
@@ -183,7 +181,7 @@ def test_a_script_may_start_its_agent_in_other_ways(url: str, tmp_path: Path, st
         assert [agent.mesh.call("speak", timeout=30) for _ in range(2)] == [0, 0]
 
 
-def test_a_script_that_would_start_a_second_agent_gets_a_word(url: str, tmp_path: Path) -> None:
+def test_script_without_a_main_guard_fails_the_task_with_a_hint(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text("ISOLATION = 'process'" + SCRIPT + "\nagent.run()\n")
     with at_work(url, tmp_path, "library.py") as agent:
         with pytest.raises(TaskDead, match='start it under if __name__ == "__main__"'):
@@ -191,7 +189,7 @@ def test_a_script_that_would_start_a_second_agent_gets_a_word(url: str, tmp_path
         assert len(agent.mesh.agents()) == 1
 
 
-def test_what_cannot_be_loaded_there_is_told(url: str, tmp_path: Path) -> None:
+def test_handler_import_error_in_a_worker_is_reported_in_the_task_error(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text(
         dedent("""
         from streammesh import Agent
@@ -213,7 +211,7 @@ def test_what_cannot_be_loaded_there_is_told(url: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-async def test_tasks_go_to_the_new_agent_when_the_old_one_cannot_load_its_code_any_more(
+async def test_tasks_go_to_the_new_agent_when_the_old_agent_cannot_import_its_code(
     url: str, tmp_path: Path, isolation: str
 ) -> None:
     """New code lies on the disk; the agents of the new release work already, and the old ones still do."""
@@ -245,7 +243,7 @@ async def test_tasks_go_to_the_new_agent_when_the_old_one_cannot_load_its_code_a
             assert set(await mesh.results(tasks, timeout=30)) == {"new"}
 
 
-def test_programs_of_former_tasks_end_with_a_killed_agent(url: str, tmp_path: Path) -> None:
+def test_subprocesses_of_earlier_tasks_die_with_a_killed_agent(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text(
         dedent("""
         import subprocess
@@ -268,7 +266,7 @@ def test_programs_of_former_tasks_end_with_a_killed_agent(url: str, tmp_path: Pa
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: needs Linux's /proc")
-def test_a_worker_in_c_code_ends_with_a_killed_agent(url: str, tmp_path: Path) -> None:
+def test_worker_blocked_in_c_code_dies_with_a_killed_agent(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text(
         dedent("""
         import ctypes, os, pathlib, subprocess
@@ -293,7 +291,7 @@ def test_a_worker_in_c_code_ends_with_a_killed_agent(url: str, tmp_path: Path) -
         eventually_sync(lambda: not any(one.exists() and one.read_bytes() for one in programs), timeout=30)
 
 
-async def test_a_worker_stays_warm(mesh: Mesh) -> None:
+async def test_worker_process_is_reused_between_tasks(mesh: Mesh) -> None:
     agent = Agent("warm", slots=1)
     agent.capability("where", isolation="process")(where)
     agent.capability("again", isolation="process")(where)
@@ -302,7 +300,7 @@ async def test_a_worker_stays_warm(mesh: Mesh) -> None:
     assert len({await task.result() for task in tasks}) == 1
 
 
-async def test_the_start_of_a_worker_is_not_the_task_s_time(mesh: Mesh) -> None:
+async def test_worker_startup_does_not_count_toward_the_task_timeout(mesh: Mesh) -> None:
     """No interpreter starts within a tenth of what this one imports."""
     agent = Agent("warm", slots=1)
     agent.capability("where", isolation="process", timeout=0.15)(where)
@@ -312,7 +310,7 @@ async def test_the_start_of_a_worker_is_not_the_task_s_time(mesh: Mesh) -> None:
 
 
 @pytest.mark.full
-async def test_an_idle_worker_that_has_died_is_not_given_a_task(mesh: Mesh) -> None:
+async def test_dead_idle_worker_is_not_given_a_task(mesh: Mesh) -> None:
     agent = Agent("warm", slots=1, lease=2.0)
     agent.capability("where", isolation="process")(where)
     async with serving(mesh, agent):
@@ -322,9 +320,7 @@ async def test_an_idle_worker_that_has_died_is_not_given_a_task(mesh: Mesh) -> N
             assert await mesh.call("where", timeout=30) != pid
 
 
-async def test_a_task_ends_well_although_a_thread_of_an_earlier_one_ends_its_process(
-    mesh: Mesh, tmp_path: Path
-) -> None:
+async def test_task_succeeds_if_a_thread_of_an_earlier_task_kills_its_worker(mesh: Mesh, tmp_path: Path) -> None:
     agent = Agent("warm", slots=1)
     agent.capability("leaves", isolation="process")(leaves_an_end)
     agent.capability("innocent", isolation="process")(done_the_second_time)
@@ -339,7 +335,7 @@ async def test_a_task_ends_well_although_a_thread_of_an_earlier_one_ends_its_pro
     assert (await task.record()).attempt == 1
 
 
-async def test_settings_that_a_task_changes_are_put_back(mesh: Mesh) -> None:
+async def test_process_settings_changed_by_a_task_are_restored(mesh: Mesh) -> None:
     agent = Agent("warm", slots=1)
     agent.capability("unsettles", isolation="process")(unsettles)
     tasks = [await mesh.enqueue("unsettles") for _ in range(2)]
@@ -347,7 +343,7 @@ async def test_settings_that_a_task_changes_are_put_back(mesh: Mesh) -> None:
     assert [await task.result() for task in tasks] == [[None, True, True]] * 2
 
 
-async def test_a_policy_that_another_process_cannot_know_is_asked_here(mesh: Mesh, tmp_path: Path) -> None:
+async def test_unimportable_retry_policy_is_evaluated_in_the_agent(mesh: Mesh, tmp_path: Path) -> None:
     """It is declared in this test alone; the error that it sees has the class, the text and the attributes."""
     agent, seen = Agent("here", slots=1), []
 
@@ -365,7 +361,7 @@ async def test_a_policy_that_another_process_cannot_know_is_asked_here(mesh: Mes
     assert seen == [(True, "busy, 503", 503)] * 2
 
 
-async def test_an_error_keeps_its_traceback(mesh: Mesh, tmp_path: Path) -> None:
+async def test_worker_error_keeps_its_traceback(mesh: Mesh, tmp_path: Path) -> None:
     agent = Agent("here", slots=1)
     agent.capability("fails", isolation="process")(fails_until_three)
     task = await mesh.enqueue("fails", path=str(tmp_path / "x"))
@@ -387,7 +383,7 @@ class Shelf:
     [lambda: None, Shelf().method, functools.partial(where), print],
     ids=["lambda", "method", "partial", "builtin"],
 )
-def test_a_function_that_another_process_cannot_find_is_refused(isolation: str, function: object) -> None:
+def test_unimportable_handler_raises_config_error(isolation: str, function: object) -> None:
     agent = Agent("confused")
     with pytest.raises(ConfigError):
         agent.capability("a", isolation=isolation)(function)  # type: ignore[arg-type, call-overload]
@@ -402,12 +398,12 @@ def test_a_function_that_another_process_cannot_find_is_refused(isolation: str, 
         (1 << 30, "thread", "add isolation='process'"),
     ],
 )
-def test_a_memory_limit_that_cannot_be_meant_is_refused(memory: object, isolation: str, says: str) -> None:
+def test_invalid_memory_limit_raises_config_error(memory: object, isolation: str, says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         Agent("confused").capability("a", isolation=isolation, memory=memory)(where)  # type: ignore[arg-type]
 
 
-async def test_tasks_of_a_process_have_one_loop_with_the_timers_of_earlier_ones(mesh: Mesh) -> None:
+async def test_tasks_in_a_worker_share_one_event_loop_and_its_timers(mesh: Mesh) -> None:
     agent = Agent("here", slots=1)
     agent.capability("counts", isolation="process")(counts_loops)
     tasks = [await mesh.enqueue("counts") for _ in range(3)]
@@ -416,7 +412,7 @@ async def test_tasks_of_a_process_have_one_loop_with_the_timers_of_earlier_ones(
 
 
 @pytest.mark.parametrize("leaves", ["a task", "a server"])
-async def test_a_process_on_whose_loop_something_was_left_is_not_used_again(mesh: Mesh, leaves: str) -> None:
+async def test_worker_with_leftovers_on_its_event_loop_is_not_reused(mesh: Mesh, leaves: str) -> None:
     agent = Agent("here", slots=1)
     agent.capability("counts", isolation="process")(counts_loops)
     tasks = [await mesh.enqueue("counts", leaves=leaves) for _ in range(2)]

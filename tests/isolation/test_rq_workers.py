@@ -1,4 +1,4 @@
-"""The workers of ``isolation="rq"``: each task gets its own outcome, whatever happens to other tasks and to them."""
+"""With ``isolation="rq"``, each task gets its own outcome, whatever happens to other tasks or workers."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ def _script(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(SCRIPT)
 
 
-def test_a_timeout_kills_no_later_task(url: str, tmp_path: Path) -> None:
+def test_timeout_does_not_kill_a_later_task(url: str, tmp_path: Path) -> None:
     with at_work(url, tmp_path, "app.py") as agent:
         tasks = agent.mesh.enqueue_many("brief", [{"seconds": seconds} for seconds in (30, 0.05) * 12])
         assert agent.mesh.results(tasks, raising=False, timeout=100)[1::2] == [""] * 12
 
 
-def test_a_task_is_told_that_its_worker_has_died(url: str, tmp_path: Path) -> None:
+def test_task_error_reports_that_its_rq_worker_was_killed(url: str, tmp_path: Path) -> None:
     with at_work(url, tmp_path, "app.py") as agent:
         task, file = agent.mesh.enqueue("long"), tmp_path / "worker"
         os.kill(int(eventually_sync(lambda: file.exists() and file.read_text())), signal.SIGKILL)
@@ -74,7 +74,7 @@ def test_a_task_is_told_that_its_worker_has_died(url: str, tmp_path: Path) -> No
         assert agent.mesh.call("brief", seconds=0, word="next", timeout=30) == "next"
 
 
-def test_two_meshes_on_a_server_share_no_queue_and_no_job(url: str, tmp_path: Path) -> None:
+def test_two_meshes_on_one_server_share_no_rq_queue_or_job(url: str, tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     with at_work(url, tmp_path, "app.py") as one, at_work(url, tmp_path / "other", "../app.py") as other:
         for n in range(3):
@@ -83,7 +83,7 @@ def test_two_meshes_on_a_server_share_no_queue_and_no_job(url: str, tmp_path: Pa
 
 
 @pytest.mark.parametrize("fault", ["away", "full"])
-def test_a_task_that_ends_while_the_server_cannot_serve_keeps_its_result(tmp_path: Path, fault: str) -> None:
+def test_result_survives_if_redis_is_unavailable_or_full_when_the_task_ends(tmp_path: Path, fault: str) -> None:
     server = Server("valkey", tmp_path)
     server.start()
     try:
@@ -102,7 +102,7 @@ def test_a_task_that_ends_while_the_server_cannot_serve_keeps_its_result(tmp_pat
         server.kill()
 
 
-def test_it_works_behind_sentinels_and_with_a_level_of_durability(tmp_path: Path) -> None:
+def test_rq_isolation_works_with_sentinels_and_a_durability_level(tmp_path: Path) -> None:
     with (
         Sentinels("valkey", tmp_path / "set") as sentinels,
         at_work(f"{sentinels.url}?durability=primary", tmp_path, "app.py") as agent,
@@ -110,7 +110,7 @@ def test_it_works_behind_sentinels_and_with_a_level_of_durability(tmp_path: Path
         assert agent.mesh.call("brief", seconds=0, word="done", timeout=30) == "done"
 
 
-def test_an_agent_without_the_rights_of_rq_does_not_start(tmp_path: Path) -> None:
+def test_agent_without_rq_permissions_fails_to_start_and_suggests_the_acl_rules(tmp_path: Path) -> None:
     server = Server("valkey", tmp_path)
     server.start()
     url = server.url.replace("//", "//a:secret@")
@@ -138,7 +138,7 @@ def test_an_agent_without_the_rights_of_rq_does_not_start(tmp_path: Path) -> Non
         server.kill()
 
 
-def test_it_follows_a_password_that_changes_in_its_file(tmp_path: Path) -> None:
+def test_rq_workers_pick_up_a_rotated_password_file(tmp_path: Path) -> None:
     server, file = Server("valkey", tmp_path), tmp_path / "url"
     server.start()
     start = (
@@ -158,7 +158,7 @@ def test_it_follows_a_password_that_changes_in_its_file(tmp_path: Path) -> None:
         server.kill()
 
 
-def test_rq_suspend_does_not_hold_up_the_workers_of_an_agent(tmp_path: Path) -> None:
+def test_rq_suspend_does_not_pause_agent_workers(tmp_path: Path) -> None:
     server = Server("valkey", tmp_path)
     server.start()
     try:
@@ -169,7 +169,7 @@ def test_rq_suspend_does_not_hold_up_the_workers_of_an_agent(tmp_path: Path) -> 
         server.kill()
 
 
-def test_the_largest_result_arrives_though_it_is_all_quotes(url: str, tmp_path: Path) -> None:
+def test_maximum_size_result_made_of_quotes_is_delivered(url: str, tmp_path: Path) -> None:
     with at_work(url, tmp_path, "app.py") as agent:
         count = (MAX_BYTES - 2) // 2
         assert agent.mesh.call("quotes", count=count, timeout=30) == '"' * count

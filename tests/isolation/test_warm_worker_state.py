@@ -1,4 +1,4 @@
-"""A module keeps clients, caches and a queue for its log from task to task; in a warm process they go on to work."""
+"""Module-level clients, caches and log queues keep working across tasks in a warm worker process."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def agent(url: str, tmp_path: Path) -> Iterator[AtWork]:
         yield agent
 
 
-def test_a_client_stays_open_and_a_cache_expires(agent: AtWork) -> None:
+def test_module_client_and_cache_keep_working_across_tasks(agent: AtWork) -> None:
     process, is_open = agent.mesh.call("client", timeout=30)
     assert is_open
     assert agent.mesh.call("client", timeout=30) == [process, True]
@@ -123,33 +123,33 @@ def test_a_client_stays_open_and_a_cache_expires(agent: AtWork) -> None:
 
 
 @pytest.mark.parametrize("deed", ["exit", "stop", "die"])
-def test_a_timer_that_is_left_does_not_fail_the_next_task(agent: AtWork, deed: str) -> None:
+def test_leftover_timer_does_not_fail_the_next_task(agent: AtWork, deed: str) -> None:
     agent.mesh.call("timer", deed=deed, timeout=30)
     assert agent.mesh.call("next", timeout=30) == "done"
     assert ("is restarting" in agent.log) == (deed == "die")
 
 
-def test_a_task_that_begins_once_more_has_its_whole_time(agent: AtWork) -> None:
+def test_restarted_task_gets_its_full_timeout(agent: AtWork) -> None:
     agent.mesh.call("timer", deed="stop", timeout=30)
     assert agent.mesh.call("next-in-time", timeout=30) == "done"
     assert "is restarting" in agent.log
 
 
-def test_a_loop_that_is_kept_running_stays_with_its_handler(agent: AtWork) -> None:
+def test_event_loop_kept_running_by_a_handler_is_not_shared_with_other_handlers(agent: AtWork) -> None:
     first = agent.mesh.call("browses", timeout=30)
     assert agent.mesh.call("runs-a-loop", timeout=30) == "done"
     assert agent.mesh.call("client", timeout=30)[1]
     assert agent.mesh.call("browses", timeout=30) == first
 
 
-def test_a_plain_def_that_crashes_does_not_begin_again_because_of_a_timer(agent: AtWork, tmp_path: Path) -> None:
+def test_crashed_sync_handler_is_not_restarted_because_of_a_leftover_timer(agent: AtWork, tmp_path: Path) -> None:
     agent.mesh.call("timer", deed="exit", timeout=30)
     with pytest.raises(TaskDead):
         agent.mesh.call("crashes", timeout=30)
     assert (tmp_path / "notes").read_text() == "begun\n"
 
 
-def test_a_generator_that_nobody_keeps_is_closed_with_its_task(agent: AtWork, tmp_path: Path) -> None:
+def test_unreferenced_generator_is_closed_when_its_task_ends(agent: AtWork, tmp_path: Path) -> None:
     for count, how in enumerate(("break", "cycle"), 1):
         agent.mesh.call("drops", how=how, timeout=30)
         assert (tmp_path / "notes").read_text().count("closed") == count
@@ -160,14 +160,14 @@ def test_a_generator_that_nobody_keeps_is_closed_with_its_task(agent: AtWork, tm
 
 
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_records_for_a_queue_that_nobody_reads_there_reach_the_log(agent: AtWork, isolation: str) -> None:
+def test_queued_log_records_from_a_worker_reach_the_agent_log_once(agent: AtWork, isolation: str) -> None:
     for name in ("shop", "apart"):
         agent.mesh.call(f"logs-{isolation}", name=name, timeout=30)
         agent.says(f"said by {name}")
         assert agent.log.count(f"said by {name}") == 1
 
 
-def test_a_run_is_told_the_line_in_the_process(agent: AtWork) -> None:
+def test_step_error_traceback_shows_the_handler_line_in_the_worker(agent: AtWork) -> None:
     detail = agent.mesh.start("asks").result(30)
     assert 'raise ValueError("no")' in detail
     assert "process_pool.py" not in detail

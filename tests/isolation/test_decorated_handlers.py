@@ -1,4 +1,4 @@
-"""Another process finds a handler by its name, which a wrapper shares with what it wraps: no decorator is left out."""
+"""A worker imports a handler by name, which a wrapper shares with its function. No decorator may be skipped."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_a_wrapper_in_another_module_is_refused(isolation: Any) -> None:
+def test_wrapper_from_another_module_raises_config_error(isolation: Any) -> None:
     for wrapper in (functools.wraps(where)(lambda: 0), functools.update_wrapper(functools.partial(where), where)):
         with pytest.raises(
             ConfigError, match=r"imports tests\.isolation\.slow:where, but that name refers to a different"
@@ -42,7 +42,7 @@ def test_a_wrapper_in_another_module_is_refused(isolation: Any) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_a_wrapper_in_the_same_module_runs_or_is_told(url: str, tmp_path: Path, isolation: str) -> None:
+def test_wrapper_in_the_same_module_runs_or_fails_the_task(url: str, tmp_path: Path, isolation: str) -> None:
     (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
     with at_work(url, tmp_path, "library.py") as agent:
         assert [agent.mesh.call(name, timeout=30) for name in ("top", "plain")] == ["refused", "all data"]

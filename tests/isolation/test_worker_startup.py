@@ -1,4 +1,4 @@
-"""The start of another process, and the import of a module there, are not the time of the task, and lose nothing."""
+"""Worker startup and module import do not count toward the task's timeout, and lose no output."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ if __name__ == "__main__":
 
 @pytest.mark.full
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_a_module_takes_its_time_and_keeps_its_lines(url: str, tmp_path: Path, isolation: str) -> None:
+def test_slow_module_import_causes_no_timeout_and_loses_no_file_output(
+    url: str, tmp_path: Path, isolation: str
+) -> None:
     (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
     with at_work(url, tmp_path, "library.py") as agent:
         agent.mesh.call("note", timeout=30)
@@ -49,7 +51,7 @@ def test_a_module_takes_its_time_and_keeps_its_lines(url: str, tmp_path: Path, i
 
 
 @pytest.mark.full
-def test_a_module_that_needs_the_setup_of_another_one_is_told_so(url: str, tmp_path: Path) -> None:
+def test_import_that_needs_prior_setup_fails_with_a_setup_hint(url: str, tmp_path: Path) -> None:
     (tmp_path / "rows.py").write_text("import django.contrib.contenttypes.models\ndef count(): return 1\n")
     (tmp_path / "shop.py").write_text(
         "import django, django.conf, streammesh\n"
@@ -65,7 +67,7 @@ def test_a_module_that_needs_the_setup_of_another_one_is_told_so(url: str, tmp_p
 
 
 @pytest.mark.full
-async def test_no_worker_imports_a_file_of_the_current_folder(
+async def test_workers_do_not_import_files_from_the_current_directory(
     mesh: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "email.py").write_text("raise SystemExit('no standard module')")
@@ -78,7 +80,7 @@ async def test_no_worker_imports_a_file_of_the_current_folder(
 
 
 @pytest.mark.full
-async def test_a_task_fails_where_no_worker_of_rq_starts(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_task_fails_if_no_rq_worker_can_start(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_pool, "command_for", lambda *_: ["sh", "-c", "exit 3"])
     agent = Agent("mailer", slots=1)
     agent.capability("rq", isolation="rq")(where)
@@ -104,7 +106,7 @@ async def test_workers_start_under_their_former_module_names(mesh: Mesh, monkeyp
     subprocess.run(command_for("streammesh.handlers.orphan_killer", f"unused-{mesh.namespace}"), check=True)
 
 
-async def test_the_timeout_bounds_the_code_around_a_handler_in_another_process(mesh: Mesh) -> None:
+async def test_timeout_covers_the_middleware_of_an_isolated_handler(mesh: Mesh) -> None:
     agent = Agent("mailer")
     agent.capability("where", isolation="process", timeout=0.05)(where)
 
@@ -133,14 +135,16 @@ if __name__ == "__main__":
 
 @pytest.mark.full
 @pytest.mark.parametrize("before", [(), ("-m", "cProfile", "-o", "profile.out")])
-def test_a_script_gives_more_parts_than_a_result_may_have(url: str, tmp_path: Path, before: tuple[str, ...]) -> None:
+def test_script_handler_can_stream_more_data_than_the_result_size_limit(
+    url: str, tmp_path: Path, before: tuple[str, ...]
+) -> None:
     (tmp_path / "library.py").write_text(EXPORT)
     with at_work(url, tmp_path, *before, "library.py") as agent:
         assert agent.mesh.call("export", timeout=30) == 25
 
 
 @pytest.mark.full
-async def test_a_worker_that_takes_no_task_is_replaced(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_that_does_not_accept_a_task_is_replaced(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "SLOW_WORKER_S", 0.2)
     agent = Agent("shop")
     agent.capability("pid", isolation="process", retries=0)(where)
@@ -169,7 +173,7 @@ if __name__ == "__main__":
 
 @pytest.mark.full
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_a_worker_begins_where_the_agent_has(url: str, tmp_path: Path, isolation: str) -> None:
+def test_worker_starts_in_the_original_working_directory_of_the_agent(url: str, tmp_path: Path, isolation: str) -> None:
     (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{ELSEWHERE}")
     with at_work(url, tmp_path, "library.py") as agent:
         agent.mesh.call("leave", timeout=30)
@@ -177,7 +181,7 @@ def test_a_worker_begins_where_the_agent_has(url: str, tmp_path: Path, isolation
 
 
 @pytest.mark.full
-def test_an_agent_does_not_start_with_the_queues_of_gevent(url: str, namespace: str) -> None:
+def test_agent_fails_to_start_if_gevent_has_patched_the_queues(url: str, namespace: str) -> None:
     code = "import gevent.monkey as m; m.patch_all(thread=False, select=False); import streammesh as s, sys; "
     code += "a = s.Agent('a'); a.capability('b')(lambda: 1); a.run(sys.argv[1], namespace=sys.argv[2], burst=True)"
     ended = subprocess.run([sys.executable, "-c", code, url, namespace], capture_output=True, timeout=60, check=False)

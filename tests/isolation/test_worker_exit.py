@@ -1,4 +1,4 @@
-"""The start and the end of a worker process: nothing is lost there, and the log says what takes long."""
+"""No output is lost when a worker process starts or exits, and slow phases are logged."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ ENDS = {
 
 @pytest.mark.full
 @pytest.mark.parametrize(("given", "said"), ENDS.values(), ids=ENDS)
-def test_files_and_atexit_of_a_worker(
+def test_worker_exit_flushes_files_and_handles_atexit_functions(
     url: str, namespace: str, tmp_path: Path, given: dict[str, object], said: str
 ) -> None:
     assert said in burst(url, namespace, tmp_path, 1, **given)
@@ -96,20 +96,22 @@ AT_WORK = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("deed", AT_WORK.values(), ids=AT_WORK)
-def test_atexit_of_an_agent_has_the_grace_whatever_is_left(url: str, namespace: str, tmp_path: Path, deed: str) -> None:
+def test_agent_atexit_function_gets_the_grace_period_despite_leftover_work(
+    url: str, namespace: str, tmp_path: Path, deed: str
+) -> None:
     said = burst(url, namespace, tmp_path, isolation="thread", takes=3, deed=deed)
     assert (said.count("uploaded [1]"), said[-11:]) == (1, "exit code 0"), said
 
 
 @pytest.mark.full
-def test_atexit_of_an_agent_is_cut_off_with_a_word(url: str, namespace: str, tmp_path: Path) -> None:
+def test_hanging_agent_atexit_function_is_cut_off_and_logged(url: str, namespace: str, tmp_path: Path) -> None:
     said = burst(url, namespace, tmp_path, isolation="thread", takes=600, grace=0.5, deed="hang()")
     assert (said.count("atexit function is still running"), said[-11:]) == (1, "exit code 0"), said
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_records_that_a_log_holds_back_are_written_and_finalizers_run(
+def test_worker_exit_flushes_buffered_log_records_and_runs_finalizers(
     url: str, namespace: str, tmp_path: Path, isolation: str
 ) -> None:
     held = "logging.handlers.MemoryHandler(99, target=logging.FileHandler('audit'))"
@@ -120,9 +122,7 @@ def test_records_that_a_log_holds_back_are_written_and_finalizers_run(
 
 
 @pytest.mark.full
-def test_each_of_many_workers_that_end_after_one_task_writes_its_files(
-    url: str, namespace: str, tmp_path: Path
-) -> None:
+def test_every_single_task_worker_flushes_its_files_on_exit(url: str, namespace: str, tmp_path: Path) -> None:
     assert burst(url, namespace, tmp_path, 8, deed="hang()").endswith("exit code 0")
     assert (tmp_path / "rows").read_text() == "row" * 8
 
@@ -138,7 +138,7 @@ LEFT = {
 
 
 @pytest.mark.parametrize(("deed", "said"), LEFT.values(), ids=LEFT)
-def test_a_work_horse_cuts_off_nothing_in_silence(
+def test_rq_work_horse_logs_the_leftover_work_that_it_cuts_off(
     url: str, namespace: str, tmp_path: Path, deed: str, said: str
 ) -> None:
     assert said in burst(url, namespace, tmp_path, isolation="rq", deed=deed).replace(deed, "")
@@ -146,7 +146,7 @@ def test_a_work_horse_cuts_off_nothing_in_silence(
 
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 @pytest.mark.parametrize("kind", ["gzip", "bz2"])
-def test_a_compressed_file_can_be_read_afterwards(
+def test_compressed_file_left_open_by_a_handler_is_complete_after_exit(
     url: str, namespace: str, tmp_path: Path, isolation: str, kind: str
 ) -> None:
     imported = f"import {kind}; packed = {kind}.open('packed', 'at')"
@@ -154,7 +154,7 @@ def test_a_compressed_file_can_be_read_afterwards(
     assert import_module(kind).decompress((tmp_path / "packed").read_bytes()) == b"row"
 
 
-def test_a_work_horse_does_not_wait_for_a_pool_that_is_shut_down(url: str, namespace: str, tmp_path: Path) -> None:
+def test_rq_work_horse_does_not_wait_for_a_shut_down_thread_pool(url: str, namespace: str, tmp_path: Path) -> None:
     job = "lambda: time.sleep(8) or print('SENT'.lower())"
     deed = f"track.pool = futures.ThreadPoolExecutor(); track.pool.submit({job}); track.pool.shutdown(wait=False)"
     said = burst(url, namespace, tmp_path, isolation="rq", imported="from concurrent import futures", deed=deed)
@@ -162,24 +162,24 @@ def test_a_work_horse_does_not_wait_for_a_pool_that_is_shut_down(url: str, names
     assert "sent" not in said
 
 
-def test_a_slow_import_is_named(url: str, namespace: str, tmp_path: Path) -> None:
+def test_slow_handler_import_is_logged(url: str, namespace: str, tmp_path: Path) -> None:
     assert "has been importing __main__:track" in burst(url, namespace, tmp_path, imported="time.sleep(1)")
 
 
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_the_level_of_a_logger_holds_there(url: str, namespace: str, tmp_path: Path, isolation: str) -> None:
+def test_logger_level_applies_in_the_worker_process(url: str, namespace: str, tmp_path: Path, isolation: str) -> None:
     imported = "import logging.config; logging.config.dictConfig({'version': 1})"
     said = burst(url, namespace, tmp_path, isolation=isolation, imported=imported)
     assert "tracked" in said
     assert "by the script" in said
 
 
-def test_a_null_handler_of_a_library_is_no_log(url: str, namespace: str, tmp_path: Path) -> None:
+def test_null_handler_on_the_root_logger_does_not_hide_worker_logs(url: str, namespace: str, tmp_path: Path) -> None:
     assert "tracked" in burst(url, namespace, tmp_path, imported="logging.root.addHandler(logging.NullHandler())")
 
 
 @pytest.mark.full
-def test_a_finalizer_that_hangs_does_not_keep_the_agent(url: str, namespace: str, tmp_path: Path) -> None:
+def test_hanging_finalizer_does_not_block_agent_exit(url: str, namespace: str, tmp_path: Path) -> None:
     deed = "buffer.append(type('Hangs', (), {'__del__': lambda _, sleep=time.sleep: sleep(600)})())"
     said = burst(url, namespace, tmp_path, isolation="thread", deed=deed, grace=0.5)
     assert "in <lambda>" in said
@@ -187,7 +187,7 @@ def test_a_finalizer_that_hangs_does_not_keep_the_agent(url: str, namespace: str
 
 
 @pytest.mark.parametrize("tasks", [1, 2])
-def test_a_burst_ends_where_threads_hang_in_all_slots(url: str, namespace: str, tmp_path: Path, tasks: int) -> None:
+def test_burst_agent_exits_when_threads_hang_in_all_slots(url: str, namespace: str, tmp_path: Path, tasks: int) -> None:
     said = burst(url, namespace, tmp_path, tasks, isolation="thread", deed="time.sleep(600)", grace=0.5)
     assert ("ended its burst with work remaining" in said) == (tasks == 2)
     assert said.endswith(f"exit code {tasks - 1}")
@@ -213,7 +213,7 @@ if __name__ == "__main__":
 @pytest.mark.parametrize(
     "pair", [os.pipe, lambda: [one.detach() for one in socket.socketpair()]], ids=["pipe", "socket"]
 )
-def test_the_log_blocks_again_after_a_process_has_died(
+def test_log_stream_is_blocking_again_after_a_worker_dies(
     url: str, namespace: str, tmp_path: Path, isolation: str, pair: Callable[[], Sequence[int]]
 ) -> None:
     (tmp_path / "app.py").write_text(BLOCKS)
@@ -246,7 +246,7 @@ if __name__ == "__main__":
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux can reopen a pipe")
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_a_pipe_blocks_for_the_agent_while_a_task_has_it_non_blocking(
+def test_agent_pipe_stays_blocking_while_a_task_makes_it_non_blocking(
     url: str, namespace: str, tmp_path: Path, isolation: str
 ) -> None:
     (tmp_path / "app.py").write_text(BESIDE)

@@ -1,4 +1,4 @@
-"""An agent ends while it has worker processes: they learn of it, and take it for no failure of their programs."""
+"""Worker processes notice when their agent exits, and do not report it as a subprocess failure."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def agent(url: str, tmp_path: Path) -> Iterator[AtWork]:
             os.killpg(agent.process.pid, signal.SIGKILL)
 
 
-def test_a_fork_of_the_agent_does_not_keep_a_worker_from_its_end(agent: AtWork, tmp_path: Path) -> None:
+def test_worker_exits_with_its_agent_even_if_the_agent_has_forked(agent: AtWork, tmp_path: Path) -> None:
     agent.mesh.call("warm", timeout=30)
     agent.mesh.call("forks", timeout=30)
     agent.process.terminate()
@@ -57,7 +57,9 @@ def test_a_fork_of_the_agent_does_not_keep_a_worker_from_its_end(agent: AtWork, 
 
 @pytest.mark.parametrize("forks", [False, True])
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_a_handler_dies_with_its_programs(agent: AtWork, tmp_path: Path, isolation: str, forks: bool) -> None:
+def test_handler_of_a_killed_agent_dies_before_it_sees_its_subprocess_fail(
+    agent: AtWork, tmp_path: Path, isolation: str, forks: bool
+) -> None:
     agent.mesh.enqueue(f"checks-{isolation}")
     pid = eventually_sync(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text(), timeout=30)
     if forks:

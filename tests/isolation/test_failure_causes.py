@@ -1,4 +1,4 @@
-"""A task that dies in another process is told its true cause."""
+"""A task that fails in a worker process reports the real cause."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def agent(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 
 @apart
-def test_the_error_of_a_constructor_has_its_traceback(agent: AtWork, isolation: str) -> None:
+def test_payload_constructor_error_includes_its_traceback(agent: AtWork, isolation: str) -> None:
     with pytest.raises(TaskDead, match="ZeroDivisionError") as caught:
         agent.mesh.call(f"builds-{isolation}", order={"count": 0}, timeout=30)
     assert caught.value.reason == "invalid_payload"
@@ -76,31 +76,31 @@ def test_the_error_of_a_constructor_has_its_traceback(agent: AtWork, isolation: 
 
 
 @apart
-def test_a_frozen_error_of_an_async_def_arrives(agent: AtWork, isolation: str) -> None:
+def test_frozen_exception_from_an_async_handler_reaches_the_caller(agent: AtWork, isolation: str) -> None:
     with pytest.raises(TaskDead, match="Declined: 51"):
         agent.mesh.call(f"declines-{isolation}", timeout=30)
 
 
 @apart
-def test_a_policy_that_exits_is_named(agent: AtWork, isolation: str) -> None:
+def test_system_exit_in_a_retry_policy_is_reported_in_the_task_error(agent: AtWork, isolation: str) -> None:
     with pytest.raises(TaskDead, match=r"the retry policy of \S+ failed, SystemExit: 3, on ValueError: no"):
         agent.mesh.call(f"judged-{isolation}", timeout=30)
 
 
 @pytest.mark.parametrize("name", ["grows", "grows-on-the-loop"])
-def test_a_memory_limit_that_is_reached_in_small_steps_is_named(agent: AtWork, name: str) -> None:
+def test_gradual_memory_growth_is_reported_as_a_memory_limit_error(agent: AtWork, name: str) -> None:
     with pytest.raises(TaskDead, match="memory limit of grows"):
         agent.mesh.call(name, timeout=30)
 
 
-def test_a_memory_limit_does_not_count_the_cache_of_another_handler(agent: AtWork) -> None:
+def test_memory_limit_ignores_the_cache_of_another_handler(agent: AtWork) -> None:
     for _ in range(2):
         agent.mesh.call("caches", timeout=30)
         assert agent.mesh.call("small", timeout=30)
 
 
 @apart
-def test_an_agent_without_stderr_has_workers_all_the_same(url: str, tmp_path: Path, isolation: str) -> None:
+def test_workers_run_when_the_agent_has_no_stderr(url: str, tmp_path: Path, isolation: str) -> None:
     (tmp_path / "app.py").write_text(SCRIPT)
     closed = "import os, sys; os.close(2); os.execv(sys.executable, [sys.executable, 'app.py'])"
     with at_work(url, tmp_path, "-c", closed) as agent:

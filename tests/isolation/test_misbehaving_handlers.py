@@ -1,6 +1,4 @@
-"""Everything that a handler may do, in a process and in a work-horse: the reason is right,
-and the next task is done.
-"""
+"""A misbehaving handler in a worker process or RQ work horse gets the right error, and the next task succeeds."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("isolation", "one"), CASES)
-def test_it_ends_as_it_should_and_the_next_one_is_done(
+def test_handler_case_has_the_expected_outcome_and_the_next_task_succeeds(
     deeds: AtWork, isolation: str, one: Deed, tmp_path: Path
 ) -> None:
     payload = {**one.payload, "path": str(tmp_path / "flag")} if "path" in one.payload else one.payload
@@ -48,18 +46,18 @@ def test_it_ends_as_it_should_and_the_next_one_is_done(
 
 
 @pytest.mark.parametrize("name", ["sets-its-context", "sets-its-context-in-a-loop"])
-def test_each_task_has_a_context_of_its_own(deeds: AtWork, name: str) -> None:
+def test_context_variables_do_not_leak_between_tasks(deeds: AtWork, name: str) -> None:
     found = [deeds.mesh.call(name, timeout=30) for _ in range(3)]
     assert found == [["nobody", "0.3333333333333333333333333333"]] * 3
 
 
-def test_a_task_takes_nothing_away_from_the_next(deeds: AtWork) -> None:
+def test_process_state_that_a_task_removes_is_restored_for_the_next_task(deeds: AtWork) -> None:
     found = [deeds.mesh.call("process-takes-away-its-surroundings", timeout=30) for _ in range(2)]
     assert found == [[True, True, True]] * 2
 
 
 @pytest.mark.parametrize("way", ["redirected", "closed", "impatient"])
-def test_the_next_task_has_its_output(deeds: AtWork, way: str) -> None:
+def test_next_task_can_print_after_a_task_tampers_with_the_output_streams(deeds: AtWork, way: str) -> None:
     assert deeds.mesh.call(f"process-leaves-its-output-{way}", timeout=30) == "ok"
     assert deeds.mesh.call("process-speaks", words=f"after it was {way}", timeout=30)
     deeds.says(f"after it was {way}\n")
