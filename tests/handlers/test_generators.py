@@ -1,4 +1,4 @@
-"""A handler that yields gives out each part at once, and its result is made of them; wherever it runs."""
+"""A generator handler streams each chunk immediately, and the chunks form its result in every isolation mode."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from streammesh import Chunk, Mesh, Restarted
 from streammesh.errors import TaskDead
-from tests.handlers.storyteller import WORDS, agent
+from tests.handlers.streaming_agent import WORDS, agent
 from tests.isolation.conftest import ROOT, at_work
 from tests.support.serving import Serve
 from tests.tasks.test_streaming import values
@@ -20,7 +20,7 @@ from tests.tasks.test_streaming import values
 pytestmark = pytest.mark.sharded
 
 
-async def test_parts_are_given_out_and_make_the_result(mesh: Mesh, serve: Serve) -> None:
+async def test_yielded_chunks_are_streamed_and_form_the_result(mesh: Mesh, serve: Serve) -> None:
     await serve(agent)
     for capability, result in {
         "tell": "".join(WORDS),
@@ -37,7 +37,7 @@ async def test_parts_are_given_out_and_make_the_result(mesh: Mesh, serve: Serve)
         await mesh.call("both", words=WORDS)
 
 
-async def test_a_process_gives_out_by_its_context(mesh: Mesh, serve: Serve) -> None:
+async def test_isolated_handler_emits_chunks_and_progress_through_its_context(mesh: Mesh, serve: Serve) -> None:
     await serve(agent)
     task = await mesh.enqueue("count", number=5000)
     assert await values(task.stream()) == list(range(5000))
@@ -50,11 +50,11 @@ async def test_a_process_gives_out_by_its_context(mesh: Mesh, serve: Serve) -> N
 
 @pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 @pytest.mark.full
-def test_a_lost_agent_is_followed_by_the_next_attempt_from_its_start(
+def test_stream_restarts_with_the_next_attempt_after_an_agent_is_lost(
     blow: signal.Signals, url: str, tmp_path: Path
 ) -> None:
     """Read in one process, told in two others."""
-    with at_work(url, tmp_path, "-m", "tests.handlers.storyteller") as first:
+    with at_work(url, tmp_path, "-m", "tests.handlers.streaming_agent") as first:
         task = first.mesh.enqueue("dictate")
         parts: list[Chunk | Restarted] = []
         second: subprocess.Popen[bytes] | None = None
@@ -63,7 +63,7 @@ def test_a_lost_agent_is_followed_by_the_next_attempt_from_its_start(
             if len(parts) == 5:
                 first.process.send_signal(blow)
                 second = subprocess.Popen(
-                    [sys.executable, "-m", "tests.handlers.storyteller"],
+                    [sys.executable, "-m", "tests.handlers.streaming_agent"],
                     env={
                         **os.environ,
                         "PYTHONPATH": str(ROOT),

@@ -1,4 +1,4 @@
-"""Where a handler runs: on the loop, in a thread, or in a process that can be killed; and how long it may take."""
+"""Where handlers run (event loop, thread or process), and how timeouts work in each mode."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def test_plain_functions_run_in_threads(mesh: Mesh) -> None:
     assert len({await task.result() for task in tasks}) == 3
 
 
-async def test_heavy_ones_run_in_processes(mesh: Mesh) -> None:
+async def test_isolated_handlers_run_in_another_process(mesh: Mesh) -> None:
     task = await mesh.enqueue("square", n=12)
     await run_until_idle(mesh, heavy)
     result = await task.result()
@@ -90,7 +90,7 @@ async def test_a_timeout_cancels_an_async_handler(mesh: Mesh) -> None:
     assert ended == [True]
 
 
-async def test_a_timeout_gives_a_thread_up_but_cannot_stop_it(mesh: Mesh, serve: Serve) -> None:
+async def test_timeout_fails_a_thread_task_but_its_slot_stays_taken(mesh: Mesh, serve: Serve) -> None:
     """The outcome is recorded in time; the slot is free again only when the thread has ended."""
     agent, go_on, ended = Agent("middling", slots=1, lease=1.0), threading.Event(), threading.Event()
 
@@ -109,7 +109,7 @@ async def test_a_timeout_gives_a_thread_up_but_cannot_stop_it(mesh: Mesh, serve:
     await eventually(lambda: agent.serving and agent.serving.parts.tasks.slots.running == 0)
 
 
-async def test_a_timeout_is_a_failure_like_any_other_and_may_be_retried(mesh: Mesh) -> None:
+async def test_timed_out_task_can_be_retried(mesh: Mesh) -> None:
     agent = Agent("light")
 
     @agent.capability("dream", timeout=0.05, retries=2)
@@ -124,7 +124,7 @@ async def test_a_timeout_is_a_failure_like_any_other_and_may_be_retried(mesh: Me
 
 
 @pytest.mark.full
-async def test_a_busy_loop_does_not_make_an_agent_look_dead(mesh: Mesh, serve: Serve) -> None:
+async def test_blocked_event_loop_does_not_make_an_agent_look_dead(mesh: Mesh, serve: Serve) -> None:
     """The heart beats in a thread of its own, also while a careless handler blocks the loop for five leases."""
     agent, sweeper, attempts = Agent("careless", lease=0.5), Agent("sweeper", lease=0.5), []
 
@@ -157,7 +157,7 @@ async def _serve_elsewhere(agent: Agent, url: str, namespace: str) -> None:
         await agent.serve(mesh)
 
 
-def test_what_cannot_work_is_said_when_it_is_declared() -> None:
+def test_invalid_isolation_options_raise_config_error_at_declaration() -> None:
     agent = Agent("confused")
     with pytest.raises(ConfigError, match="cannot run inline"):
         agent.capability("a", isolation="inline")(lambda: None)

@@ -1,4 +1,4 @@
-"""An agent opens things, does things around its work, and has schedules that stand beside their function."""
+"""Lifespans, injected resources, `around` middleware, and schedules that are declared with decorators."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def mesh(url: str, namespace: str) -> AsyncIterator[Mesh]:
         yield mesh
 
 
-async def test_handlers_get_what_a_lifespan_yields(mesh: Mesh) -> None:
+async def test_handlers_receive_the_resource_that_a_lifespan_yields(mesh: Mesh) -> None:
     agent, pools = Agent("shop"), []
 
     @agent.lifespan
@@ -68,7 +68,7 @@ async def test_handlers_get_what_a_lifespan_yields(mesh: Mesh) -> None:
         assert len(pools) == 2, "each serving has its own"
 
 
-async def test_an_agent_does_not_start_without_what_it_needs(mesh: Mesh) -> None:
+async def test_agent_fails_to_start_if_a_lifespan_resource_is_missing_or_broken(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("a")
@@ -92,7 +92,7 @@ async def test_an_agent_does_not_start_without_what_it_needs(mesh: Mesh) -> None
         agent.capability("b", isolation="process")(at_the_top)
 
 
-async def test_code_around_tasks_runs_and_steps(mesh: Mesh) -> None:
+async def test_middleware_wraps_tasks_runs_and_steps(mesh: Mesh) -> None:
     agent, seen = Agent("shop"), []
 
     @agent.around
@@ -136,7 +136,7 @@ async def test_code_around_tasks_runs_and_steps(mesh: Mesh) -> None:
     assert ("run", "all", "ok") in seen
 
 
-async def test_an_error_keeps_its_cause_on_its_way_through_the_code_around_it(mesh: Mesh) -> None:
+async def test_error_keeps_its_cause_through_middleware(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.around
@@ -157,7 +157,7 @@ async def test_an_error_keeps_its_cause_on_its_way_through_the_code_around_it(me
 
 
 @pytest.mark.parametrize("hangs", ["before", "after"])
-async def test_the_timeout_of_a_batch_bounds_the_code_around_its_tasks(mesh: Mesh, hangs: str) -> None:
+async def test_batch_timeout_covers_the_middleware_of_its_tasks(mesh: Mesh, hangs: str) -> None:
     agent = Agent("shop")
 
     @agent.around
@@ -177,7 +177,7 @@ async def test_the_timeout_of_a_batch_bounds_the_code_around_its_tasks(mesh: Mes
         await healthy.result(10)
 
 
-async def test_an_error_around_a_task_is_that_tasks(mesh: Mesh) -> None:
+async def test_middleware_error_fails_only_its_own_task(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.around
@@ -199,7 +199,7 @@ async def test_an_error_around_a_task_is_that_tasks(mesh: Mesh) -> None:
         assert await mesh.call(good) == 1
 
 
-async def test_schedules_are_declared_beside_their_function(mesh: Mesh) -> None:
+async def test_schedule_decorators_register_their_schedules(mesh: Mesh) -> None:
     def shop(*, with_report: bool) -> Agent:
         agent = Agent("shop")
 
@@ -225,7 +225,7 @@ async def test_schedules_are_declared_beside_their_function(mesh: Mesh) -> None:
     assert await mesh.schedules.stale(await mesh.agents()) == [], "nobody knows while no agent of that name lives"
 
 
-def test_a_schedule_needs_a_declared_function() -> None:
+def test_schedule_decorator_rejects_undeclared_functions_and_duplicate_names() -> None:
     agent = Agent("shop")
 
     async def loose() -> None: ...
@@ -239,7 +239,7 @@ def test_a_schedule_needs_a_declared_function() -> None:
     assert agent.schedules["a"].options == {"every": timedelta(hours=1)}
 
 
-async def test_a_context_for_unit_tests() -> None:
+async def test_handler_can_be_called_with_a_test_context() -> None:
     async def handler(ctx: TaskContext, n: int) -> int:
         ctx.progress(n, total=3)
         return n * ctx.attempt
@@ -250,7 +250,7 @@ async def test_a_context_for_unit_tests() -> None:
     assert (seen, context.headers["user"], context.agent) == ([{"done": 3, "total": 3}], "7", "test.1")
 
 
-async def test_listeners_voters_bidders_and_steps_get_it_as_well_and_a_workflow_does_not(mesh: Mesh) -> None:
+async def test_resources_are_injected_into_listeners_voters_and_steps_but_not_workflows(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.lifespan
@@ -288,7 +288,7 @@ async def test_listeners_voters_bidders_and_steps_get_it_as_well_and_a_workflow_
         await agent.serve(mesh)
 
 
-async def test_the_code_around_a_run_sees_its_error_and_is_tried_again_until_it_can_begin(mesh: Mesh) -> None:
+async def test_run_middleware_is_retried_on_setup_failure_and_sees_the_workflow_error(mesh: Mesh) -> None:
     agent, seen, away = Agent("shop"), [], [True]
 
     @agent.around
@@ -311,7 +311,7 @@ async def test_the_code_around_a_run_sees_its_error_and_is_tried_again_until_it_
         await eventually(lambda: seen == [("run", "no pens left")])
 
 
-async def test_an_error_beside_a_run_is_that_of_the_code_around_it(
+async def test_background_task_failure_in_middleware_does_not_fail_the_run(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A TaskGroup cancels the run, whose code is not to blame."""
@@ -338,7 +338,7 @@ async def test_an_error_beside_a_run_is_that_of_the_code_around_it(
         assert await run.result(20) == "a pen"
 
 
-async def test_a_run_is_stuck_where_the_code_around_it_never_lets_it_begin(
+async def test_run_gets_stuck_if_its_middleware_keeps_failing_before_the_start(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_executor, "MAX_MIDDLEWARE_FAILURES", 1)
@@ -365,7 +365,7 @@ async def test_a_run_is_stuck_where_the_code_around_it_never_lets_it_begin(
         await run.terminate()
 
 
-async def test_an_agent_ends_though_its_lifespan_neither_opens_nor_closes(
+async def test_agent_stops_although_its_lifespan_hangs_on_startup_or_shutdown(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(lifespan, "SLOW_STARTUP_S", 0.01)
@@ -395,7 +395,7 @@ async def test_an_agent_ends_though_its_lifespan_neither_opens_nor_closes(
 
 
 @pytest.mark.parametrize("when", ["opens", "closes"])
-async def test_an_agent_ends_though_a_lifespan_swallows_its_cancellation(mesh: Mesh, when: str) -> None:
+async def test_agent_stops_although_a_lifespan_ignores_cancellation(mesh: Mesh, when: str) -> None:
     agent, begun, enough = Agent("shop", grace=0.1), asyncio.Event(), asyncio.Event()
     agent.capability("anything")(lambda: 1)
 
@@ -423,7 +423,7 @@ async def test_an_agent_ends_though_a_lifespan_swallows_its_cancellation(mesh: M
     enough.set()
 
 
-async def test_a_lifespan_gets_what_an_earlier_one_has_opened(mesh: Mesh) -> None:
+async def test_lifespan_receives_resources_from_earlier_lifespans(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.lifespan
@@ -455,7 +455,7 @@ async def test_a_lifespan_gets_what_an_earlier_one_has_opened(mesh: Mesh) -> Non
 
 
 @pytest.mark.parametrize("anyio_group", [True, False])
-async def test_an_agent_drains_when_a_task_beside_its_lifespan_fails(
+async def test_agent_drains_when_a_background_task_of_its_lifespan_fails(
     mesh: Mesh, anyio_group: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The group cancels whoever has opened it, by anyio until it is closed: tasks at work are not cut off."""
@@ -495,7 +495,7 @@ async def test_an_agent_drains_when_a_task_beside_its_lifespan_fails(
     assert await mesh.agents() == []
 
 
-async def test_a_thread_that_the_code_around_it_gives_up_takes_its_slot(mesh: Mesh) -> None:
+async def test_thread_abandoned_by_middleware_keeps_its_slot(mesh: Mesh) -> None:
     agent, go = Agent("a", slots=1), threading.Event()
 
     @agent.around
@@ -527,7 +527,7 @@ async def test_a_thread_that_the_code_around_it_gives_up_takes_its_slot(mesh: Me
         assert await task.result(10) == 1
 
 
-async def test_a_step_that_waits_for_what_its_run_holds_is_named(
+async def test_step_blocked_on_a_resource_that_its_run_middleware_holds_is_logged(
     mesh: Mesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(around, "SLOW_MIDDLEWARE_S", 0.01)
@@ -549,7 +549,7 @@ async def test_a_step_that_waits_for_what_its_run_holds_is_named(
         assert await run.result(10) == 0
 
 
-async def test_a_parameter_whose_type_is_not_known_is_named(mesh: Mesh) -> None:
+async def test_injected_parameter_of_unknown_type_raises_config_error(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.lifespan

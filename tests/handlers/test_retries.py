@@ -1,6 +1,4 @@
-"""A task that fails is tried again, in tenacity's words; the waiting is done in the server, so that no process need
-live through it.
-"""
+"""Failed tasks are retried by tenacity policies. Backoff is stored in Redis, so it survives agent restarts."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ async def unreachable() -> None:
     raise OSError("no route")
 
 
-async def test_without_a_word_about_retries_a_failure_is_final(mesh: Mesh) -> None:
+async def test_failed_task_is_not_retried_by_default(mesh: Mesh) -> None:
     agent = Agent("fragile")
 
     @agent.capability("break")
@@ -39,7 +37,7 @@ async def test_without_a_word_about_retries_a_failure_is_final(mesh: Mesh) -> No
         await task.result()
 
 
-async def test_retries_is_how_many_more_attempts_there_are(mesh: Mesh) -> None:
+async def test_retries_option_counts_additional_attempts(mesh: Mesh) -> None:
     agent, attempts = Agent("stubborn"), []
 
     @agent.capability("try", retries=3)
@@ -55,7 +53,7 @@ async def test_retries_is_how_many_more_attempts_there_are(mesh: Mesh) -> None:
     assert (report.attempts, report.fired, await task.result()) == (3, 2, "done")
 
 
-async def test_the_policy_is_tenacitys(mesh: Mesh) -> None:
+async def test_tenacity_policy_decides_which_errors_are_retried(mesh: Mesh) -> None:
     agent, seen = Agent("careful"), []
     policy = tenacity.Retrying(
         wait=tenacity.wait_fixed(60),
@@ -77,7 +75,7 @@ async def test_the_policy_is_tenacitys(mesh: Mesh) -> None:
             await task.result()
 
 
-async def test_between_attempts_the_task_waits_in_the_server(mesh: Mesh, serve: Serve) -> None:
+async def test_backoff_between_attempts_is_stored_in_redis(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("patient", lease=1.0)
 
     @agent.capability("fetch", retry=tenacity.Retrying(wait=tenacity.wait_fixed(60), stop=tenacity.stop_never))
@@ -98,7 +96,7 @@ async def test_between_attempts_the_task_waits_in_the_server(mesh: Mesh, serve: 
     await task.cancel()
 
 
-async def test_a_handler_may_say_when_to_come_back(mesh: Mesh) -> None:
+async def test_raising_retry_does_not_count_as_a_failure(mesh: Mesh) -> None:
     """That is no failure, and costs nothing of the budget."""
     agent, attempts = Agent("busy"), []
 
@@ -114,7 +112,7 @@ async def test_a_handler_may_say_when_to_come_back(mesh: Mesh) -> None:
     assert (await task.result(), attempts) == ("ready", [(1, 0), (2, 0), (3, 0), (4, 0)])
 
 
-async def test_a_handler_may_reject_a_task_for_good(mesh: Mesh) -> None:
+async def test_rejected_task_fails_without_a_retry_or_dead_letter(mesh: Mesh) -> None:
     """An answer, not an accident: no retries, and no dead letter."""
     agent = Agent("strict")
 
@@ -132,7 +130,7 @@ async def test_a_handler_may_reject_a_task_for_good(mesh: Mesh) -> None:
 @pytest.mark.parametrize("isolation", ["inline", "process"])
 @pytest.mark.parametrize("stop", [tenacity.stop_after_delay(1), tenacity.stop_before_delay(1)], ids=["after", "before"])
 @pytest.mark.full
-async def test_the_clock_of_a_policy_begins_with_the_first_attempt(
+async def test_policy_stop_delay_is_measured_from_the_first_attempt(
     mesh: Mesh, mesh_clock: MeshClock, serve: Serve, isolation: Isolation, stop: Any
 ) -> None:
     """And not when the task was enqueued, nor anew with each attempt."""
@@ -152,7 +150,7 @@ async def test_the_clock_of_a_policy_begins_with_the_first_attempt(
 
 
 @pytest.mark.parametrize("wait", [timedelta(minutes=1), -5.0], ids=["timedelta", "in-the-past"])
-async def test_a_policy_may_say_its_wait_so(mesh: Mesh, wait: Any) -> None:
+async def test_policy_wait_may_be_a_timedelta_or_negative(mesh: Mesh, wait: Any) -> None:
     agent = Agent("fetcher")
     policy = tenacity.Retrying(stop=tenacity.stop_after_attempt(3), wait=lambda _: wait)
     agent.capability("fetch", retry=policy)(unreachable)
@@ -160,7 +158,7 @@ async def test_a_policy_may_say_its_wait_so(mesh: Mesh, wait: Any) -> None:
     assert (await run_until_idle(mesh, agent)).attempts == 3
 
 
-async def test_a_policy_may_stop_by_the_time_that_it_has_waited(mesh: Mesh, serve: Serve) -> None:
+async def test_policy_can_stop_on_the_total_backoff_time(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("fetcher")
     policy = tenacity.Retrying(stop=lambda on: on.idle_for > 0.1 or on.attempt_number > 9, wait=lambda _: 0.1)
     agent.capability("fetch", retry=policy)(unreachable)

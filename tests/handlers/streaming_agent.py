@@ -1,6 +1,6 @@
-"""An agent whose handlers yield what they tell: on the loop, in threads, in processes of their own.
+"""An agent with generator handlers that run on the event loop, in threads and in worker processes.
 
-`test_yielding` has it in its own process, or as one that it kills: ``python -m tests.handlers.storyteller``.
+`test_generators` serves it in the test process, or starts and kills ``python -m tests.handlers.streaming_agent``.
 """
 
 from __future__ import annotations
