@@ -1,1 +1,1 @@
-"""Bad input, bad servers, broken lines, odd ends of a process."""
+"""Tests with invalid input, unsuitable servers, connection faults and signals."""

@@ -1,6 +1,4 @@
-"""Servers that are not what they should be, and URLs with typos: a typed error each, with cause and cure, and no
-password.
-"""
+"""Unsuitable servers and malformed URLs raise typed errors that give the cause and the fix, but no password."""
 
 from __future__ import annotations
 
@@ -76,7 +74,7 @@ def own(_own: Server) -> Iterator[Server]:
         ({"dragonfly_version": "df-v1.25.0"}, r"is Dragonfly df-v1\.25\.0, which does not run scripts as Redis does"),
     ],
 )
-async def test_an_unfit_server_is_refused_before_anything_is_written(said: dict[str, str], error: str) -> None:
+async def test_unsuitable_server_raises_server_unfit_before_any_write(said: dict[str, str], error: str) -> None:
     async with FakeServer({"INFO": info(**said)}) as server:
         with pytest.raises(ServerUnfit, match=error):
             await Mesh.connect(server.url, patience=0).open()
@@ -92,7 +90,7 @@ async def test_an_unfit_server_is_refused_before_anything_is_written(said: dict[
         (b"-ERR script tried accessing undeclared key\r\n", "access undeclared keys"),
     ],
 )
-async def test_a_server_that_cannot_run_the_scripts_is_refused_at_connect(refusal: bytes, why: str) -> None:
+async def test_server_without_scripting_raises_server_unfit_on_connect(refusal: bytes, why: str) -> None:
     async with FakeServer({"INFO": info(), "EVALSHA": refusal}) as server:
         with pytest.raises(ServerUnfit, match=why):
             await Mesh.connect(server.url, patience=10).open()
@@ -112,18 +110,18 @@ async def test_a_server_that_cannot_run_the_scripts_is_refused_at_connect(refusa
         ({"redis_version": "7.4.1"}, "replica", ""),
     ],
 )
-def test_known_mistakes_of_a_version_are_named(said: dict[str, str], durability: str, warning: str) -> None:
+def test_server_version_with_known_bugs_causes_a_warning(said: dict[str, str], durability: str, warning: str) -> None:
     told = ["; ".join(one) for one in doubts(said, Durability.named(durability))]
     assert [warning in one for one in told] == ([True] if warning else [])
 
 
-async def test_a_version_that_does_not_know_a_level_of_durability_is_refused() -> None:
+async def test_durability_level_unsupported_by_the_server_raises_config_error() -> None:
     async with FakeServer({"INFO": info(redis_version="7.0.15")}) as server:
         with pytest.raises(ConfigError, match=r"durability=disk:1 is unavailable.*WAITAOF needs Redis 7\.2"):
             await Mesh.connect(server.url, patience=0, durability="disk:1").open()
 
 
-async def test_an_evicting_server_is_taken_by_who_says_so(own: Server, namespace: str) -> None:
+async def test_server_with_eviction_is_accepted_only_on_opt_in(own: Server, namespace: str) -> None:
     async with Redis.from_url(own.url) as redis:
         await redis.config_set("maxmemory-policy", "allkeys-lru")
     with pytest.raises(ServerUnfit):
@@ -132,7 +130,7 @@ async def test_an_evicting_server_is_taken_by_who_says_so(own: Server, namespace
         assert (await mesh.enqueue("take")).created
 
 
-async def test_a_server_that_is_still_loading_is_waited_for() -> None:
+async def test_client_waits_for_a_server_that_is_loading_its_dataset() -> None:
     answers = iter(
         [b"-LOADING Redis is loading the dataset in memory\r\n"] * 3
         + [b"*6\r\n+ok\r\n+%d\r\n+1\r\n+\r\n+\r\n+\r\n" % LAYOUT]
@@ -156,7 +154,7 @@ async def test_a_server_that_is_still_loading_is_waited_for() -> None:
         (b"-ERR max number of clients reached\r\n", "max number of clients"),
     ],
 )
-async def test_a_refusal_that_does_not_pass_is_told_when_patience_ends(refusal: bytes, cause: str) -> None:
+async def test_persistent_transient_error_raises_store_unavailable_with_its_cause(refusal: bytes, cause: str) -> None:
     async with FakeServer({"INFO": info(), "EVALSHA": refusal}) as server:
         with pytest.raises(StoreUnavailable, match=cause) as caught:
             await Mesh.connect(server.url, patience=0.2).open()
@@ -164,13 +162,13 @@ async def test_a_refusal_that_does_not_pass_is_told_when_patience_ends(refusal: 
         assert len([command for command in server.asked if command[0] == b"EVALSHA"]) > 1
 
 
-async def test_what_speaks_no_redis_is_told_as_that() -> None:
+async def test_non_redis_server_raises_mesh_error_with_its_address() -> None:
     async with FakeServer({}, raw=b"HTTP/1.1 400 Bad Request\r\n\r\n") as server:
         with pytest.raises(MeshError, match=r"127\.0\.0\.1:\d+"):
             await Mesh.connect(server.url, patience=0.2).open()
 
 
-async def test_an_unreachable_address_is_named(tmp_path_factory, monkeypatch) -> None:
+async def test_unreachable_server_error_includes_the_address(tmp_path_factory, monkeypatch) -> None:
     with pytest.raises(StoreUnavailable, match=CLOSED):
         await Mesh.connect(f"redis://{CLOSED}", patience=0.2).open()
     with pytest.raises(StoreUnavailable, match=r"/nowhere\.sock"):
@@ -184,13 +182,13 @@ async def test_an_unreachable_address_is_named(tmp_path_factory, monkeypatch) ->
         await Mesh.connect("redis://no-such-host.invalid", patience=0).open()
 
 
-async def test_an_answer_to_another_question_is_no_crash() -> None:
+async def test_empty_info_reply_raises_server_unfit() -> None:
     async with FakeServer({"INFO": bulk("")}) as server:
         with pytest.raises(ServerUnfit, match="version 0"):
             await Mesh.connect(server.url, patience=0).open()
 
 
-async def test_a_full_server_refuses_new_work_and_lets_the_old_be_finished(own: Server, namespace: str) -> None:
+async def test_full_server_rejects_new_tasks_but_lets_queued_tasks_finish(own: Server, namespace: str) -> None:
     agent = Agent("finisher")
 
     @agent.capability("take")
@@ -208,7 +206,7 @@ async def test_a_full_server_refuses_new_work_and_lets_the_old_be_finished(own: 
         assert (await mesh.enqueue("take", n=99)).created
 
 
-async def test_a_primary_that_turns_into_a_replica_is_waited_for(own: Server, namespace: str) -> None:
+async def test_client_waits_while_the_primary_is_demoted_to_a_replica(own: Server, namespace: str) -> None:
     async with Redis.from_url(own.url) as redis, Mesh.connect(own.url, namespace=namespace, patience=5) as mesh:
         await redis.execute_command("REPLICAOF", "127.0.0.1", "1")
         with pytest.raises(ServerUnfit, match="replica"):
@@ -220,7 +218,7 @@ async def test_a_primary_that_turns_into_a_replica_is_waited_for(own: Server, na
         assert (await enqueueing).created
 
 
-async def test_shards_of_an_earlier_version_are_refused(own: Server, namespace: str) -> None:
+async def test_shards_created_by_an_earlier_version_raise_mesh_mismatch(own: Server, namespace: str) -> None:
     """Their keys have other hash tags: this version would find them empty."""
     async with Mesh.connect(own.url, namespace=namespace, shards=3) as mesh:
         await mesh.store.command("HDEL", mesh.keys.meta, "tags")
@@ -230,7 +228,7 @@ async def test_shards_of_an_earlier_version_are_refused(own: Server, namespace: 
                 await later.open()
 
 
-async def test_a_mesh_of_another_shape_is_refused(own: Server, namespace: str) -> None:
+async def test_different_shard_count_or_layout_raises_mesh_mismatch(own: Server, namespace: str) -> None:
     async with Mesh.connect(own.url, namespace=namespace, shards=3) as mesh:
         with pytest.raises(MeshMismatch, match="created with 3 shards, not 2; omit shards="):
             await Mesh.connect(own.url, namespace=namespace, shards=2).open()
@@ -244,7 +242,7 @@ async def test_a_mesh_of_another_shape_is_refused(own: Server, namespace: str) -
 # -- who may not
 
 
-async def test_a_wrong_password_is_told_at_once(own: Server, namespace: str) -> None:
+async def test_wrong_password_raises_config_error_without_leaking_it(own: Server, namespace: str) -> None:
     async with Redis.from_url(own.url) as redis:
         await redis.config_set("requirepass", CANARY)
     port = own.port
@@ -264,7 +262,7 @@ async def test_a_wrong_password_is_told_at_once(own: Server, namespace: str) -> 
     "rights",
     ["+@all -info ~* &*", "+@all -evalsha -eval ~* &*", "+@all -xadd ~* &*", "+@all ~another:* &*"],
 )
-async def test_a_user_without_the_rights_is_told_which(own: Server, namespace: str, rights: str) -> None:
+async def test_missing_acl_permission_raises_config_error(own: Server, namespace: str, rights: str) -> None:
     async with Redis.from_url(own.url) as redis:
         await redis.execute_command("ACL", "SETUSER", "limited", "reset", "on", f">{CANARY}", *rights.split())
     mesh = Mesh.connect(f"redis://limited:{CANARY}@127.0.0.1:{own.port}", namespace=namespace, patience=1)
@@ -296,14 +294,14 @@ TYPOS = {
 
 @pytest.mark.parametrize("typo", TYPOS)
 @pytest.mark.parametrize("secret", ["", f"ada:{CANARY}@", f":{CANARY}@"], ids=["open", "user", "password"])
-async def test_a_typo_in_a_url_is_an_error_that_tells_no_password(typo: str, secret: str) -> None:
+async def test_malformed_url_raises_config_error_without_leaking_the_password(typo: str, secret: str) -> None:
     with pytest.raises(ConfigError) as caught:
         await Mesh.connect(TYPOS[typo].format(secret=secret), patience=0).open()
     assert CANARY not in _everything(caught.value)
 
 
 @pytest.mark.parametrize("odd", ["/", "#", "?", "@", ":", "[", "%", " ", "/?#@:["])
-async def test_an_odd_character_in_a_password_lets_nothing_out(odd: str) -> None:
+async def test_special_character_in_a_password_does_not_leak_it(odd: str) -> None:
     """Such a character should have been percent-encoded; half of the password must not end up in an error."""
     url = f"redis://ada:{CANARY}{odd}{CANARY}@{CLOSED}/0"
     with pytest.raises(MeshError) as caught:
@@ -324,14 +322,14 @@ async def test_an_odd_character_in_a_password_lets_nothing_out(odd: str) -> None
     ],
 )
 @pytest.mark.parametrize("who", ["", "ada:secret@"])
-async def test_what_a_query_says_is_not_shown_whatever_its_name(query: str, who: str) -> None:
+async def test_unknown_url_query_values_are_redacted(query: str, who: str) -> None:
     with pytest.raises(MeshError) as caught:
         await Mesh.connect(f"redis://{who}{CLOSED}/0{query}", patience=0).open()
     assert CANARY not in _everything(caught.value)
     assert redacted("redis://h:1/0?db=3&port=7&x=1") == "redis://h:1/0?db=3&port=7&x=***"
 
 
-def test_hints_lead_to_the_right_url() -> None:
+def test_invalid_url_error_suggests_the_correct_url() -> None:
     for wrong, hint in (("reds", "redis://"), ("valkey", "redis://"), ("redis+ssl", "rediss://")):
         with pytest.raises(InvalidURL, match=f"did you mean {hint}"):
             Mesh.connect(f"{wrong}://127.0.0.1")
@@ -344,14 +342,14 @@ def test_hints_lead_to_the_right_url() -> None:
         Mesh.connect("amqp://localhost")
 
 
-async def test_a_folder_that_cannot_be_is_told(tmp_path: Path) -> None:
+async def test_unusable_embedded_directory_raises_mesh_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(MeshError, match="file"):
         await Mesh.connect(f"embedded://{tmp_path}/file").open()
 
 
 @pytest.mark.full
-async def test_no_password_comes_out_anywhere_while_the_server_dies(
+async def test_password_never_appears_in_errors_or_logs_when_the_server_dies(
     tmp_path: Path, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """An agent and a client at work, the server killed under them: reprs, errors and logs of all levels are clean."""

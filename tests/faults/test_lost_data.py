@@ -1,4 +1,4 @@
-"""The server loses everything while agents are at work: FLUSHALL, or a restart without a file."""
+"""Redis loses all data while agents are running, through a flush or a restart without persistence."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from tests.support.eventually import eventually
 
 
 @pytest.mark.parametrize("shards", [1, 3])
-async def test_the_mesh_is_as_it_was_for_all_who_come_later(url: str, namespace: str, shards: int) -> None:
+async def test_agent_restores_schedules_limits_and_shard_count_after_a_flush(
+    url: str, namespace: str, shards: int
+) -> None:
     agent, running, most = Agent("library", lease=1.0), 0, 0
     agent.limit("one", concurrency=1)
 
@@ -42,7 +44,7 @@ async def test_the_mesh_is_as_it_was_for_all_who_come_later(url: str, namespace:
         assert most == 1
 
 
-async def test_who_was_only_missed_changes_nothing(url: str, namespace: str) -> None:
+async def test_reregistered_agent_does_not_restore_a_removed_schedule(url: str, namespace: str) -> None:
     agent = Agent("library", lease=1.0)
 
     @agent.every(hours=1)

@@ -38,7 +38,7 @@ sys.exit(agent.run(URL, namespace=SPACE))
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_in_the_middle_of_a_workflow_is_no_fault_of_it(
+def test_signal_during_workflow_code_does_not_fail_the_run(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str, number: signal.Signals
 ) -> None:
     """Its handler starts a thread, which a workflow may not."""
@@ -58,7 +58,7 @@ def test_a_signal_in_the_middle_of_a_workflow_is_no_fault_of_it(
     "blocks", ["time.sleep(60)", "lock = threading.Lock(); lock.acquire(); lock.acquire()"], ids=["sleep", "lock"]
 )
 @pytest.mark.full
-def test_a_workflow_that_waits_in_c_is_ended_and_its_agent_goes_on(
+def test_workflow_blocked_in_c_code_is_interrupted_and_its_agent_keeps_serving(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str, blocks: str
 ) -> None:
     program = script(COMPUTING.format(blocks=blocks))
@@ -71,7 +71,7 @@ def test_a_workflow_that_waits_in_c_is_ended_and_its_agent_goes_on(
         assert ended(program)[0] == 143
 
 
-def test_a_signal_drains_an_agent_whose_handler_was_not_reached(
+def test_sigterm_drains_an_agent_whose_signal_handler_was_replaced(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     program = script(COMPUTING.format(blocks=""))
@@ -81,7 +81,7 @@ def test_a_signal_drains_an_agent_whose_handler_was_not_reached(
         assert ended(program)[0] == 143
 
 
-def test_a_signal_to_a_child_with_a_handler_of_its_own_does_not_reach_the_agent(
+def test_signal_handled_by_a_forked_child_does_not_reach_the_agent(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     """A fork shares the socket by which a signal wakes the agent's loop."""
@@ -107,7 +107,7 @@ sys.exit(agent.run(URL, namespace=SPACE))
         assert [one.state for one in mesh.agents()] == ["ready"]
 
 
-def test_no_import_makes_the_collector_call_python() -> None:
+def test_imports_register_no_garbage_collector_callback() -> None:
     """Python drops what a signal handler raises in such a callback: a script would lose its Ctrl-C."""
     program = "import gc, sys; from streammesh import *; sys.exit(len(gc.callbacks))"
     assert subprocess.run([sys.executable, "-I", "-c", program], timeout=60).returncode == 0

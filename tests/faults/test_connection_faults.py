@@ -1,6 +1,4 @@
-"""Replies that are lost, requests that are torn, connections that are killed, servers that stop: nothing lost, nothing
-twice.
-"""
+"""Lost replies, truncated requests, killed connections and stopped servers neither lose nor duplicate work."""
 
 from __future__ import annotations
 
@@ -79,7 +77,7 @@ async def entries(mesh: Mesh) -> int:
 
 @pytest.mark.parametrize("way", ["reply", "request"])
 @pytest.mark.parametrize("id", [None, "my-id"], ids=["own id", "no id"])
-async def test_a_cut_enqueue_makes_exactly_one_task(mesh: Mesh, line: Line, way: str, id: str | None) -> None:
+async def test_interrupted_enqueue_creates_exactly_one_task(mesh: Mesh, line: Line, way: str, id: str | None) -> None:
     async with client(line, mesh) as far:
         await (await far.enqueue("count", n=0)).cancel()
         (line.lose_reply_to if way == "reply" else line.tear)(digest("task_enqueue"))
@@ -92,7 +90,7 @@ async def test_a_cut_enqueue_makes_exactly_one_task(mesh: Mesh, line: Line, way:
 
 
 @pytest.mark.parametrize("way", ["reply", "request"])
-async def test_a_cut_batch_is_there_once_and_whole(mesh: Mesh, line: Line, way: str) -> None:
+async def test_interrupted_bulk_enqueue_creates_each_task_once(mesh: Mesh, line: Line, way: str) -> None:
     async with client(line, mesh) as far:
         await (await far.enqueue_many("count", [{"n": 0}]))[0].cancel()
         (line.lose_reply_to if way == "reply" else line.tear)(digest("task_enqueue_many"))
@@ -100,7 +98,7 @@ async def test_a_cut_batch_is_there_once_and_whole(mesh: Mesh, line: Line, way: 
         assert (line.cuts, len(tasks), await entries(mesh)) == (1, 2500, 2500)
 
 
-async def test_without_patience_a_cut_enqueue_is_unknown_and_safe_to_repeat(mesh: Mesh, line: Line) -> None:
+async def test_interrupted_enqueue_without_retries_raises_and_is_safe_to_repeat(mesh: Mesh, line: Line) -> None:
     async with client(line, mesh, patience=0) as far:
         await (await far.enqueue("count", n=0)).cancel()
         line.lose_reply_to(digest("task_enqueue"))
@@ -110,7 +108,7 @@ async def test_without_patience_a_cut_enqueue_is_unknown_and_safe_to_repeat(mesh
         assert await entries(mesh) == 1
 
 
-async def test_a_result_arrives_though_its_push_was_lost(mesh: Mesh, line: Line) -> None:
+async def test_result_arrives_although_its_notification_was_lost(mesh: Mesh, line: Line) -> None:
     async with client(line, mesh) as far, at_work(mesh, counter(Counter())):
         assert await far.call("count", {"n": 1}, timeout=5) == 1
         line.lose_reply_to(b"XREAD", times=2)
@@ -118,7 +116,9 @@ async def test_a_result_arrives_though_its_push_was_lost(mesh: Mesh, line: Line)
         assert line.cuts
 
 
-async def test_a_black_hole_ends_in_a_typed_error(mesh: Mesh, line: Line, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_connection_raises_store_unavailable(
+    mesh: Mesh, line: Line, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with client(line, mesh, patience=0) as far:
         line.hold()
         with pytest.raises(StoreUnavailable, match="no answer"):
@@ -127,7 +127,7 @@ async def test_a_black_hole_ends_in_a_typed_error(mesh: Mesh, line: Line, monkey
         assert (await far.enqueue("count", n=1)).created
 
 
-async def test_a_call_that_the_server_never_confirmed_says_so(mesh: Mesh, line: Line) -> None:
+async def test_unconfirmed_call_times_out_with_a_hint_to_pass_an_id(mesh: Mesh, line: Line) -> None:
     async with client(line, mesh) as far:
         line.hold()
         with pytest.raises(ResultTimeout, match=r"no answer from Redis.*Pass id="):
@@ -150,7 +150,7 @@ SCRIPTS = [
 
 
 @pytest.mark.parametrize("word", SCRIPTS)
-async def test_an_agent_whose_replies_are_lost_does_everything_once(mesh: Mesh, line: Line, word: str) -> None:
+async def test_agent_runs_each_task_once_despite_lost_replies(mesh: Mesh, line: Line, word: str) -> None:
     """The tasks of a lost claim are found as strays after half a lease; a repeated settlement changes nothing."""
     ran: Counter[int] = Counter()
     async with client(line, mesh, patience=None) as far, at_work(far, counter(ran)):
@@ -178,7 +178,7 @@ async def _done(mesh: Mesh) -> bool:
     return await entries(mesh) == 0 and await mesh.timers.waiting() == 0
 
 
-async def test_a_settlement_whose_reply_is_lost_counts_once_whatever_it_says(mesh: Mesh, line: Line) -> None:
+async def test_settlement_with_a_lost_reply_is_applied_once_for_every_outcome(mesh: Mesh, line: Line) -> None:
     agent = Agent("settler", lease=LEASE)
     again = tenacity.Retrying(wait=tenacity.wait_fixed(0.01), stop=tenacity.stop_after_attempt(3))
 
@@ -215,7 +215,7 @@ async def test_a_settlement_whose_reply_is_lost_counts_once_whatever_it_says(mes
     assert await leaked_keys(mesh) == []
 
 
-async def test_an_agent_in_a_black_hole_loses_its_work_to_another_and_settles_nothing(mesh: Mesh, line: Line) -> None:
+async def test_partitioned_agent_loses_its_task_and_cannot_settle_it(mesh: Mesh, line: Line) -> None:
     begun: list[str] = []
     go_on = asyncio.Event()
 
@@ -247,7 +247,7 @@ async def test_an_agent_in_a_black_hole_loses_its_work_to_another_and_settles_no
 
 
 @pytest.mark.full
-async def test_storms_of_killed_connections_lose_nothing(mesh: Mesh, own: Server) -> None:
+async def test_repeatedly_killed_connections_lose_no_tasks(mesh: Mesh, own: Server) -> None:
     """A storm of a hundred blows: each comes with the next results, so that a slow machine gets through as well."""
     ran: Counter[int] = Counter()
     results = []
@@ -262,7 +262,7 @@ async def test_storms_of_killed_connections_lose_nothing(mesh: Mesh, own: Server
     assert await leaked_keys(mesh) == []
 
 
-async def test_scripts_that_are_flushed_come_back(mesh: Mesh, own: Server) -> None:
+async def test_scripts_are_reloaded_after_script_flush(mesh: Mesh, own: Server) -> None:
     ran: Counter[int] = Counter()
     async with Redis.from_url(own.url) as redis, at_work(mesh, counter(ran)):
         results = []
@@ -278,7 +278,7 @@ async def test_scripts_that_are_flushed_come_back(mesh: Mesh, own: Server) -> No
 
 
 @pytest.mark.full
-async def test_a_server_that_is_started_again_goes_on_where_it_was(mesh: Mesh, own: Server) -> None:
+async def test_work_resumes_after_a_server_restart(mesh: Mesh, own: Server) -> None:
     ran: Counter[int] = Counter()
     agents = [counter(ran, "one"), counter(ran, "two")]
     serving = [asyncio.create_task(agent.serve(mesh)) for agent in agents]
@@ -299,7 +299,7 @@ async def test_a_server_that_is_started_again_goes_on_where_it_was(mesh: Mesh, o
 
 
 @pytest.mark.full
-async def test_a_server_that_stands_still_for_three_leases_moves_no_work(mesh: Mesh, own: Server) -> None:
+async def test_server_frozen_for_three_leases_causes_no_takeover(mesh: Mesh, own: Server) -> None:
     """Nobody could beat, so nobody counts as dead: what ran goes on where it is."""
     ran: Counter[int] = Counter()
     go_on = asyncio.Event()
@@ -333,7 +333,7 @@ async def test_a_server_that_stands_still_for_three_leases_moves_no_work(mesh: M
     assert {"deaths" in record.fields for record in records} == {False}
 
 
-async def test_after_a_standstill_new_work_is_done_at_once(mesh: Mesh, own: Server) -> None:
+async def test_new_call_succeeds_promptly_after_a_server_freeze(mesh: Mesh, own: Server) -> None:
     async with at_work(mesh, counter(Counter())):
         os.kill(own.pid, signal.SIGSTOP)
         try:
