@@ -1,4 +1,4 @@
-"""Every agent answers `ping`, `info` and `stats` of itself, and a handler of the user's takes the place of one."""
+"""Every agent answers `ping`, `info` and `stats`, unless a user handler overrides them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.serving import seen_ready
 
 
 @pytest.mark.anyio
-async def test_an_agent_without_message_handlers_answers(url: str, namespace: str) -> None:
+async def test_agent_without_message_handlers_answers_ping_info_and_stats(url: str, namespace: str) -> None:
     agent = Agent("quiet", slots=3, lease=2.0)
 
     @agent.capability("noop")
@@ -37,7 +37,7 @@ async def test_an_agent_without_message_handlers_answers(url: str, namespace: st
 
 
 @pytest.mark.anyio
-async def test_a_handler_of_the_user_takes_the_place(url: str, namespace: str) -> None:
+async def test_user_handler_overrides_a_builtin_message(url: str, namespace: str) -> None:
     agent = Agent("own")
 
     @agent.on("ping")
@@ -53,7 +53,7 @@ async def test_a_handler_of_the_user_takes_the_place(url: str, namespace: str) -
 
 
 @pytest.mark.anyio
-async def test_who_has_left_is_in_the_members_feed_with_what_it_offered(url: str, namespace: str) -> None:
+async def test_left_event_lists_the_capabilities_of_the_agent(url: str, namespace: str) -> None:
     agent = Agent("leaver")
 
     @agent.capability("alpha")

@@ -1,6 +1,4 @@
-"""Code that cancels whatever it finds: `asyncio.all_tasks()` lists the application's own tasks,
-and none of its agent.
-"""
+"""`asyncio.all_tasks()` lists the application's tasks but not the agent's, so cancelling them all is safe."""
 
 from __future__ import annotations
 
@@ -57,7 +55,7 @@ raise SystemExit(agent.run(URL, namespace=SPACE))
 
 
 @pytest.mark.full
-def test_code_that_cancels_every_task_it_finds_harms_no_neighbour_and_not_its_agent(
+def test_cancelling_all_asyncio_tasks_harms_neither_other_work_nor_the_agent(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     program = script(HOSTILE)
@@ -78,7 +76,7 @@ def test_code_that_cancels_every_task_it_finds_harms_no_neighbour_and_not_its_ag
 
 
 @pytest.mark.anyio
-async def test_an_application_finds_its_own_tasks_and_ends_its_agent_by_them(url: str, namespace: str) -> None:
+async def test_application_can_stop_its_agent_by_cancelling_all_tasks(url: str, namespace: str) -> None:
     agent = Agent("finding", lease=1.0)
 
     @agent.capability("find")
@@ -130,7 +128,7 @@ DRAINING = ABANDONED.replace(
 
 
 @pytest.mark.parametrize("application", [ABANDONED, DRAINING], ids=["at work", "draining"])
-def test_an_agent_that_its_application_forgets_leaves_no_task_behind(
+def test_abandoned_agent_leaves_no_pending_asyncio_task(
     script: Callable[..., subprocess.Popen[str]], application: str
 ) -> None:
     """Its mesh is closed under it, and then the loop: nobody but itself could end what is not listed."""
@@ -165,7 +163,7 @@ raise SystemExit(agent.run(URL, namespace=SPACE))
 """
 
 
-def test_a_factory_of_tasks_that_a_handler_sets_makes_none_of_the_agents(
+def test_task_factory_set_by_a_handler_does_not_create_agent_tasks(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     program = script(UNWILLING)

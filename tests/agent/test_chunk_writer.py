@@ -1,4 +1,4 @@
-"""The writer of chunks: an outcome waits for them, a full server costs chunks, and the end of the agent frees all."""
+"""The chunk writer: flushing before the outcome, dropping chunks when Redis is full, and agent shutdown."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Server:
         return ChunkWriter(mesh, "ann.1")
 
 
-async def test_an_outcome_waits_for_chunks_that_are_on_their_way() -> None:
+async def test_outcome_waits_for_chunks_in_flight() -> None:
     server, context = Server(), TaskContext.fake()
     writer = server.writer()
     writer.give(context, b"1")
@@ -54,7 +54,7 @@ async def test_an_outcome_waits_for_chunks_that_are_on_their_way() -> None:
 
 
 @pytest.mark.parametrize("rests", [False, True])
-async def test_chunks_that_a_full_server_refused_are_missed_at_the_end(
+async def test_chunks_rejected_by_a_full_server_are_reported_as_lost(
     caplog: pytest.LogCaptureFixture, rests: bool
 ) -> None:
     server, context = Server(), TaskContext.fake()
@@ -72,7 +72,7 @@ async def test_chunks_that_a_full_server_refused_are_missed_at_the_end(
     await writer.close()
 
 
-async def test_a_thread_that_waits_for_room_goes_on_when_the_agent_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_thread_blocked_on_a_full_buffer_resumes_when_the_agent_stops(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_writer, "BACKPRESSURE_BYTES", 0)
     monkeypatch.setattr(chunk_writer, "MAX_BUFFERED_BYTES", 1)
     server, context = Server(), TaskContext.fake()

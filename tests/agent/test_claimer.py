@@ -1,4 +1,4 @@
-"""Claiming under odd circumstances: fewer slots than shards, a pause that comes together with work."""
+"""Claiming in edge cases: fewer slots than shards, and a pause that arrives together with work."""
 
 from __future__ import annotations
 
@@ -39,9 +39,7 @@ async def test_one_slot_serves_any_number_of_shards_without_waiting_between_them
     assert set(at_once) == {1}
 
 
-async def test_a_run_whose_code_cannot_be_put_away_gives_its_slot_back(
-    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slot_is_released_if_closing_a_run_activation_fails(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = Agent("clumsy", slots=1)
 
     @agent.workflow("step")
@@ -61,7 +59,7 @@ async def test_a_run_whose_code_cannot_be_put_away_gives_its_slot_back(
         await eventually(lambda: runs.slots.running == 0)
 
 
-async def test_who_has_no_free_slot_keeps_nothing_from_others(mesh: Mesh) -> None:
+async def test_agent_without_a_free_slot_leaves_tasks_to_other_agents(mesh: Mesh) -> None:
     """With several shards the reads of the other ones are under way when the last slot is taken."""
     go_on = asyncio.Event()
 
@@ -93,7 +91,7 @@ async def test_who_has_no_free_slot_keeps_nothing_from_others(mesh: Mesh) -> Non
                     await long.result(5)
 
 
-async def test_work_that_comes_together_with_a_pause_waits_and_nobody_spins(mesh: Mesh, url: str) -> None:
+async def test_task_that_arrives_with_a_pause_waits_without_busy_polling(mesh: Mesh, url: str) -> None:
     agent = Agent("patient", lease=0.5)
     ran = []
 

@@ -26,7 +26,7 @@ def connections(cluster: Cluster) -> set[str]:
 
 
 @pytest.mark.full
-async def test_an_agent_has_one_connection_for_each_shard_and_few_for_each_primary(
+async def test_connection_count_is_bounded_by_shards_and_primaries(
     cluster: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also when it has done all kinds of work in all shards."""

@@ -1,4 +1,4 @@
-"""Deadlines, where they are decided: by the timer that ran out, not by a second look at a clock that moves a little."""
+"""Task deadlines are decided by the timer that fired, not by a second reading of a drifting clock."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from streammesh.testing.until_idle import run_until_idle, working
 from tests.support.eventually import eventually
 
 
-async def test_a_task_expires_though_the_servers_clock_seems_to_be_behind(mesh: Mesh) -> None:
+async def test_task_expires_even_if_the_server_clock_appears_to_lag(mesh: Mesh) -> None:
     """The agent's idea of the server's clock moves with every beat: found by a chaos run, where such tasks died as
     failed.
     """
@@ -37,7 +37,7 @@ async def test_a_task_expires_though_the_servers_clock_seems_to_be_behind(mesh: 
     await serving
 
 
-async def test_a_task_that_nobody_offers_expires_while_any_agent_lives(mesh: Mesh) -> None:
+async def test_task_without_a_capable_agent_expires_while_any_agent_runs(mesh: Mesh) -> None:
     agent = Agent("ann")
 
     @agent.workflow("asks")
@@ -59,7 +59,7 @@ async def test_a_task_that_nobody_offers_expires_while_any_agent_lives(mesh: Mes
 
 
 @pytest.mark.parametrize("deadline", ["99999999999999.5", "9e99", "99999999999999x"])
-async def test_a_raw_deadline_that_is_no_whole_number_is_a_dead_letter_or_has_passed(mesh: Mesh, deadline: str) -> None:
+async def test_non_integer_raw_deadline_dead_letters_or_expires_the_task(mesh: Mesh, deadline: str) -> None:
     agent = Agent("ann")
 
     @agent.capability("ponder")
@@ -88,7 +88,7 @@ LONG_AGO = [
 
 
 @pytest.mark.parametrize("point", LONG_AGO, ids=str)
-async def test_a_deadline_before_1970_has_passed(mesh: Mesh, point: datetime) -> None:
+async def test_deadline_before_1970_counts_as_expired(mesh: Mesh, point: datetime) -> None:
     agent, ran = Agent("ann"), list[str]()
 
     @agent.capability("ponder")
@@ -107,7 +107,7 @@ async def test_a_deadline_before_1970_has_passed(mesh: Mesh, point: datetime) ->
     assert len(ran) == 1
 
 
-async def test_a_task_that_expires_between_its_attempts_says_that_it_ran(mesh: Mesh) -> None:
+async def test_task_that_expires_between_attempts_reports_its_last_error(mesh: Mesh) -> None:
     agent = Agent("ann")
 
     @agent.capability("flaky", retry=tenacity.Retrying(wait=tenacity.wait_fixed(60)))

@@ -1,6 +1,4 @@
-"""The mesh misses a killed agent within a second or so. It misses no other agent: not one with cut connections, not one
-that stands still.
-"""
+"""A killed agent is detected within about a second. Frozen or reconnecting agents are not declared dead."""
 
 from __future__ import annotations
 
@@ -102,7 +100,7 @@ async def long_ago(mesh: Mesh) -> None:
 
 @pytest.mark.parametrize("late", [False, True])
 @pytest.mark.full
-async def test_an_agent_that_starts_after_the_death_takes_over_as_soon(url: str, namespace: str, late: bool) -> None:
+async def test_agent_started_after_a_crash_takes_over_promptly(url: str, namespace: str, late: bool) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, victim(url, namespace) as process:
         id = await held_by_the_victim(mesh)
         await noted(mesh)
@@ -115,7 +113,7 @@ async def test_an_agent_that_starts_after_the_death_takes_over_as_soon(url: str,
             assert presence(agent).found == 1
 
 
-async def test_the_work_of_a_killed_agent_moves_long_before_its_lease_ends(url: str, namespace: str) -> None:
+async def test_task_of_a_killed_agent_is_taken_over_before_its_lease_ends(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, victim(url, namespace) as process:
         id = await held_by_the_victim(mesh)
         async with Mesh.connect(url, namespace=namespace, patience=None) as other, peer(other) as agent:
@@ -127,7 +125,7 @@ async def test_the_work_of_a_killed_agent_moves_long_before_its_lease_ends(url: 
 
 
 @pytest.mark.full
-async def test_one_that_starts_takes_nothing_from_an_agent_that_stands_still(url: str, namespace: str) -> None:
+async def test_new_agent_does_not_take_over_from_a_frozen_agent(url: str, namespace: str) -> None:
     """Its lease has ended, but its connections are there: it may go on at any time."""
     async with Mesh.connect(url, namespace=namespace) as mesh, victim(url, namespace) as process:
         id = await held_by_the_victim(mesh)
@@ -144,7 +142,7 @@ async def test_one_that_starts_takes_nothing_from_an_agent_that_stands_still(url
 
 
 @pytest.mark.full
-async def test_who_stands_still_is_not_gone(url: str, namespace: str) -> None:
+async def test_frozen_agent_is_not_declared_dead(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, victim(url, namespace) as process:
         await held_by_the_victim(mesh)
         async with peer(mesh) as agent:
@@ -158,7 +156,7 @@ async def test_who_stands_still_is_not_gone(url: str, namespace: str) -> None:
 
 @pytest.mark.parametrize("whole", [True, False])
 @pytest.mark.full
-async def test_who_lost_its_connections_is_not_gone(url: str, namespace: str, whole: bool) -> None:
+async def test_agent_that_lost_its_connections_is_not_declared_dead(url: str, namespace: str, whole: bool) -> None:
     """All of them, or all of one agent whose slots are full, so that it asks the server nothing: over and over."""
     async with (
         Mesh.connect(url, namespace=namespace) as mesh,
@@ -181,7 +179,7 @@ async def test_who_lost_its_connections_is_not_gone(url: str, namespace: str, wh
 
 
 @pytest.mark.full
-async def test_a_server_that_begins_anew_makes_nobody_look_gone(tmp_path: Path, namespace: str) -> None:
+async def test_server_restart_does_not_make_agents_look_dead(tmp_path: Path, namespace: str) -> None:
     server = Server("valkey", tmp_path)
     server.start()
     try:
@@ -199,7 +197,7 @@ async def test_a_server_that_begins_anew_makes_nobody_look_gone(tmp_path: Path, 
         server.stop()
 
 
-async def test_where_it_may_not_be_asked_leases_decide(tmp_path: Path, namespace: str) -> None:
+async def test_disconnect_detection_turns_off_without_client_list_permission(tmp_path: Path, namespace: str) -> None:
     server = Server("valkey", tmp_path)
     server.start()
     try:

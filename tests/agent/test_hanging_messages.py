@@ -1,6 +1,4 @@
-"""Handlers of messages that hang: they have the time of who waits for them, and an agent that hears nothing any more
-says so.
-"""
+"""Hanging message handlers are stopped at the sender's deadline. An agent logs when they fill all its slots."""
 
 from __future__ import annotations
 
@@ -44,7 +42,7 @@ class Hanging:
 @pytest.mark.parametrize("mode", ["async", "thread"])
 @pytest.mark.parametrize("kind", ["request", "vote", "collection"])
 @pytest.mark.full
-async def test_they_are_given_up_when_nobody_waits_any_more(mesh: Mesh, mode: str, kind: str) -> None:
+async def test_hanging_handler_is_abandoned_when_the_sender_stops_waiting(mesh: Mesh, mode: str, kind: str) -> None:
     """Else as many as there are slots would make the agent deaf."""
     hanging = Hanging(mode)
 
@@ -75,7 +73,7 @@ async def test_they_are_given_up_when_nobody_waits_any_more(mesh: Mesh, mode: st
             hanging.ended.set()
 
 
-async def test_an_agent_that_hears_nothing_says_so(
+async def test_agent_logs_when_hanging_handlers_fill_all_message_slots(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Nobody waits for an answer to what is only sent: its handler may take as long as it wants, and is named."""

@@ -1,5 +1,6 @@
-"""Code that does not stop when it is asked to: its attempt is over all the same, its slot is taken until it ends, and
-that is said.
+"""Handlers that ignore cancellation.
+
+The attempt is still settled, the slot stays taken until the handler returns, and the agent logs it.
 """
 
 from __future__ import annotations
@@ -101,7 +102,9 @@ async def the_slot_is_taken(mesh: Mesh, one: Stubborn, id: str) -> None:
 
 
 @MODES
-async def test_a_timeout_settles_it(mesh: Mesh, serve: Serve, stubborn: Callable[..., Stubborn], mode: str) -> None:
+async def test_timeout_settles_a_task_that_ignores_cancellation(
+    mesh: Mesh, serve: Serve, stubborn: Callable[..., Stubborn], mode: str
+) -> None:
     one = stubborn(mode, timeout=0.1)
     await serve(one.agent)
     task = await mesh.enqueue("hold")
@@ -112,7 +115,9 @@ async def test_a_timeout_settles_it(mesh: Mesh, serve: Serve, stubborn: Callable
 
 
 @MODES
-async def test_its_deadline_settles_it(mesh: Mesh, serve: Serve, stubborn: Callable[..., Stubborn], mode: str) -> None:
+async def test_deadline_expires_a_task_that_ignores_cancellation(
+    mesh: Mesh, serve: Serve, stubborn: Callable[..., Stubborn], mode: str
+) -> None:
     one = stubborn(mode)
     await serve(one.agent)
     task = await mesh.enqueue("hold", deadline=0.3)
@@ -122,7 +127,9 @@ async def test_its_deadline_settles_it(mesh: Mesh, serve: Serve, stubborn: Calla
 
 
 @MODES
-async def test_cancelling_settles_it(mesh: Mesh, serve: Serve, stubborn: Callable[..., Stubborn], mode: str) -> None:
+async def test_cancel_settles_a_task_that_ignores_cancellation(
+    mesh: Mesh, serve: Serve, stubborn: Callable[..., Stubborn], mode: str
+) -> None:
     one = stubborn(mode)
     await serve(one.agent)
     task = await mesh.enqueue("hold")
@@ -134,7 +141,7 @@ async def test_cancelling_settles_it(mesh: Mesh, serve: Serve, stubborn: Callabl
 
 
 @MODES
-async def test_a_retry_does_not_wait_for_it(
+async def test_retry_does_not_wait_for_an_attempt_that_ignores_cancellation(
     mesh: Mesh, serve: Serve, stubborn: Callable[..., Stubborn], mode: str
 ) -> None:
     one = stubborn(mode, timeout=0.1, retries=1)
@@ -148,7 +155,9 @@ async def test_a_retry_does_not_wait_for_it(
 
 
 @MODES
-async def test_a_drain_hands_it_back(mesh: Mesh, serve: Serve, stubborn: Callable[..., Stubborn], mode: str) -> None:
+async def test_drain_requeues_a_task_that_ignores_cancellation(
+    mesh: Mesh, serve: Serve, stubborn: Callable[..., Stubborn], mode: str
+) -> None:
     one = stubborn(mode)
     await serve(one.agent)
     task = await mesh.enqueue("hold")
@@ -171,7 +180,9 @@ async def test_a_drain_hands_it_back(mesh: Mesh, serve: Serve, stubborn: Callabl
 
 
 @MODES
-async def test_a_message_handler_does_not_hold_up_the_drain(mesh: Mesh, serve: Serve, mode: str) -> None:
+async def test_message_handler_that_ignores_cancellation_does_not_block_a_drain(
+    mesh: Mesh, serve: Serve, mode: str
+) -> None:
     agent, gate, begun = Agent("stubborn", lease=1.0, grace=0.1), threading.Event(), []
 
     async def inline(_: object) -> None:
@@ -234,7 +245,7 @@ KINDS = pytest.mark.parametrize("kind", WHOLE)
 
 
 @KINDS
-async def test_what_it_returns_after_its_timeout_is_no_result(mesh: Mesh, serve: Serve, kind: str) -> None:
+async def test_value_returned_after_a_timeout_is_discarded(mesh: Mesh, serve: Serve, kind: str) -> None:
     one = Forgetful(timeout=0.2, retries=1)
     await serve(one.agent)
     task = await mesh.enqueue(kind)
@@ -244,7 +255,7 @@ async def test_what_it_returns_after_its_timeout_is_no_result(mesh: Mesh, serve:
 
 
 @KINDS
-async def test_what_it_returns_after_a_cancel_is_no_result(mesh: Mesh, serve: Serve, kind: str) -> None:
+async def test_value_returned_after_a_cancel_is_discarded(mesh: Mesh, serve: Serve, kind: str) -> None:
     one = Forgetful()
     await serve(one.agent)
     task = await mesh.enqueue(kind)
@@ -255,7 +266,7 @@ async def test_what_it_returns_after_a_cancel_is_no_result(mesh: Mesh, serve: Se
 
 
 @KINDS
-async def test_what_it_returns_at_a_drain_is_no_result(mesh: Mesh, serve: Serve, kind: str) -> None:
+async def test_value_returned_after_cancellation_by_a_drain_is_discarded(mesh: Mesh, serve: Serve, kind: str) -> None:
     one, other = Forgetful(), Forgetful()
     await serve(one.agent)
     task = await mesh.enqueue(kind)
@@ -267,7 +278,7 @@ async def test_what_it_returns_at_a_drain_is_no_result(mesh: Mesh, serve: Serve,
     assert (other.begun, (await task.record()).fields.get("failures", "0")) == ([2], "0")
 
 
-async def test_a_handler_can_say_at_a_drain_when_its_task_goes_on(mesh: Mesh, serve: Serve) -> None:
+async def test_handler_can_raise_retry_during_a_drain(mesh: Mesh, serve: Serve) -> None:
     def saving(name: str) -> tuple[Agent, list[int]]:
         agent, begun = Agent(name, lease=1.0, grace=0.1), []
 
@@ -293,7 +304,7 @@ async def test_a_handler_can_say_at_a_drain_when_its_task_goes_on(mesh: Mesh, se
     assert await task.result(5) == 0
 
 
-async def test_a_cancelled_task_does_not_come_again(mesh: Mesh, serve: Serve) -> None:
+async def test_cancelled_task_is_not_retried(mesh: Mesh, serve: Serve) -> None:
     agent, begun = Agent("again"), []
 
     @agent.capability("again")
@@ -313,7 +324,7 @@ async def test_a_cancelled_task_does_not_come_again(mesh: Mesh, serve: Serve) ->
     assert begun == [1]
 
 
-async def test_a_result_that_is_complete_before_the_stop_counts(mesh: Mesh, serve: Serve) -> None:
+async def test_result_completed_before_the_stop_is_kept(mesh: Mesh, serve: Serve) -> None:
     agent, stopped = Agent("complete"), []
 
     @agent.around
@@ -333,7 +344,7 @@ async def test_a_result_that_is_complete_before_the_stop_counts(mesh: Mesh, serv
     assert stopped
 
 
-async def test_a_message_whose_handler_returns_when_it_is_stopped_is_not_done(mesh: Mesh, serve: Serve) -> None:
+async def test_message_is_undelivered_if_its_handler_swallows_the_stop(mesh: Mesh, serve: Serve) -> None:
     agent, begun = Agent("listens", lease=1.0, grace=0.1), []
 
     @agent.on("files")
@@ -350,7 +361,7 @@ async def test_a_message_whose_handler_returns_when_it_is_stopped_is_not_done(me
     assert [letter.reason async for letter in mesh.dead.letters("inbox")] == ["message_undelivered"]
 
 
-async def test_work_that_ends_when_it_is_asked_to_has_its_say(mesh: Mesh, serve: Serve) -> None:
+async def test_handler_that_honors_a_timeout_can_clean_up_and_raise_its_own_error(mesh: Mesh, serve: Serve) -> None:
     agent, cleaned = Agent("polite", lease=1.0), []
 
     @agent.capability("cleans", timeout=0.1)
@@ -379,7 +390,7 @@ async def test_work_that_ends_when_it_is_asked_to_has_its_say(mesh: Mesh, serve:
 
 
 @pytest.mark.full
-async def test_a_task_that_waits_for_what_its_agent_has_no_slot_for_is_explained(mesh: Mesh, serve: Serve) -> None:
+async def test_explain_reports_a_task_waiting_for_a_child_that_has_no_free_slot(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("narrow", slots=1)
 
     @agent.capability("child")
@@ -406,7 +417,7 @@ async def test_a_task_that_waits_for_what_its_agent_has_no_slot_for_is_explained
     assert await mesh.call("child", timeout=20) == "done"
 
 
-async def test_a_cancellation_that_was_taken_back_and_passed_on_is_a_timeout(mesh: Mesh, serve: Serve) -> None:
+async def test_uncancelled_and_reraised_cancellation_is_still_a_timeout(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("anyio-like")
 
     @agent.capability("uncancels", timeout=0.05)
@@ -424,7 +435,7 @@ async def test_a_cancellation_that_was_taken_back_and_passed_on_is_a_timeout(mes
         await mesh.call("uncancels", timeout=5)
 
 
-async def test_a_thread_sees_that_its_time_is_over_each_attempt_its_own(mesh: Mesh, serve: Serve) -> None:
+async def test_each_thread_attempt_sees_its_own_timeout_flag(mesh: Mesh, serve: Serve) -> None:
     agent, ended = Agent("looks", slots=2), []
 
     @agent.capability("looks", timeout=0.05, retries=1)
@@ -458,7 +469,9 @@ time.sleep(1.2)
 
 
 @pytest.mark.full
-async def test_a_thread_that_outlives_the_loop_is_quiet(mesh: Mesh, url: str, namespace: str, tmp_path: Path) -> None:
+async def test_thread_that_outlives_the_event_loop_prints_no_traceback(
+    mesh: Mesh, url: str, namespace: str, tmp_path: Path
+) -> None:
     task = await mesh.enqueue("hold")
     env = {**os.environ, "STREAMMESH_REDIS_URL": url, "STREAMMESH_NAMESPACE": namespace}
     command = [sys.executable, "-c", QUIET]
@@ -472,7 +485,7 @@ async def test_a_thread_that_outlives_the_loop_is_quiet(mesh: Mesh, url: str, na
 
 
 @pytest.mark.full
-async def test_nothing_that_swallows_its_cancellation_keeps_the_agent(mesh: Mesh, serve: Serve) -> None:
+async def test_no_handler_type_blocks_shutdown_by_ignoring_cancellation(mesh: Mesh, serve: Serve) -> None:
     agent, gate, begun = Agent("stubborn", lease=1.0, grace=0.1), threading.Event(), []
 
     def swallowing(name: str) -> Callable[..., Any]:
@@ -518,7 +531,7 @@ async def test_nothing_that_swallows_its_cancellation_keeps_the_agent(mesh: Mesh
 
 
 @pytest.mark.anyio
-async def test_a_run_that_goes_on_though_it_was_cancelled_is_named(
+async def test_run_that_ignores_cancellation_is_logged(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = Agent("stubborn")

@@ -1,4 +1,4 @@
-"""Agents come and go; the work stays."""
+"""Agents join, pause, drain and leave without losing work."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def clerk(begun: list[int] | None = None, go_on: asyncio.Event | None = None, **
     return agent
 
 
-async def test_an_agent_shows_itself_in_the_registry(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_appears_in_the_registry(mesh: Mesh, serve: Serve) -> None:
     id = await serve(clerk())
     (info,) = await mesh.agents()
     assert (info.id, info.name, info.state, info.slots, info.busy) == (id, "clerk", "ready", 4, 0)
@@ -36,7 +36,7 @@ async def test_an_agent_shows_itself_in_the_registry(mesh: Mesh, serve: Serve) -
     assert info.age < 1
 
 
-async def test_two_agents_of_one_name_never_share_an_id(mesh: Mesh, serve: Serve) -> None:
+async def test_two_agents_with_the_same_name_get_different_ids(mesh: Mesh, serve: Serve) -> None:
     first, second = await serve(clerk()), await serve(clerk())
     assert first != second
     assert [first.rpartition(".")[0], second.rpartition(".")[0]] == ["clerk", "clerk"]
@@ -44,7 +44,7 @@ async def test_two_agents_of_one_name_never_share_an_id(mesh: Mesh, serve: Serve
     assert await asyncio.gather(*(mesh.call("file", {"n": n}, timeout=5) for n in range(20))) == list(range(20))
 
 
-async def test_an_agent_that_was_here_before_gets_a_new_id(mesh: Mesh) -> None:
+async def test_restarted_agent_gets_a_new_id(mesh: Mesh) -> None:
     agent, tasks = clerk(), [await mesh.enqueue("file")]
     await agent.serve(mesh, burst=True)
     tasks.append(await mesh.enqueue("file"))
@@ -52,7 +52,7 @@ async def test_an_agent_that_was_here_before_gets_a_new_id(mesh: Mesh) -> None:
     assert len({(await task.record()).agent for task in tasks}) == 2
 
 
-async def test_a_burst_ends_when_nothing_is_left(mesh: Mesh) -> None:
+async def test_burst_agent_exits_when_the_queue_is_empty(mesh: Mesh) -> None:
     """For cron, CI and tests: do what waits, then go home."""
     begun: list[int] = []
     await mesh.enqueue_many("file", [{"n": n} for n in range(50)])
@@ -61,7 +61,7 @@ async def test_a_burst_ends_when_nothing_is_left(mesh: Mesh) -> None:
     assert await mesh.agents() == []
 
 
-async def test_nobody_begins_what_is_paused_and_what_runs_is_finished(mesh: Mesh, serve: Serve) -> None:
+async def test_pause_holds_queued_tasks_and_lets_running_tasks_finish(mesh: Mesh, serve: Serve) -> None:
     begun: list[int] = []
     go_on = asyncio.Event()
     await serve(clerk(begun, go_on))
@@ -79,7 +79,7 @@ async def test_nobody_begins_what_is_paused_and_what_runs_is_finished(mesh: Mesh
     assert await waiting.result(5) == 2
 
 
-async def test_a_pause_outlives_the_agents(mesh: Mesh) -> None:
+async def test_pause_applies_to_agents_that_start_later(mesh: Mesh) -> None:
     await mesh.pause("file")
     task = await mesh.enqueue("file", n=1)
     assert (await run_until_idle(mesh, clerk())).attempts == 0
@@ -88,7 +88,7 @@ async def test_a_pause_outlives_the_agents(mesh: Mesh) -> None:
     assert await task.result() == 1
 
 
-async def test_who_drains_finishes_what_runs_and_hands_back_the_rest(mesh: Mesh, serve: Serve) -> None:
+async def test_draining_agent_finishes_running_tasks_and_requeues_the_rest(mesh: Mesh, serve: Serve) -> None:
     """Nothing is lost, and no attempt is burnt: what had not begun begins elsewhere as if nothing had been."""
     begun: list[int] = []
     go_on = asyncio.Event()
@@ -109,7 +109,7 @@ async def test_who_drains_finishes_what_runs_and_hands_back_the_rest(mesh: Mesh,
     assert not any("failures" in record.fields or "deaths" in record.fields for record in again)
 
 
-async def test_what_does_not_finish_in_its_grace_is_handed_back_too(mesh: Mesh) -> None:
+async def test_task_that_exceeds_the_grace_period_is_requeued_without_a_failure(mesh: Mesh) -> None:
     begun: list[int] = []
     leaving = clerk(begun, asyncio.Event(), grace=0.05)
     serving = asyncio.create_task(leaving.serve(mesh))
@@ -131,7 +131,7 @@ async def _state(mesh: Mesh, id: str, expected: str) -> bool:
     return next((one.state for one in await mesh.agents() if one.id == id), "") == expected
 
 
-async def test_a_handler_knows_which_agent_it_works_for(mesh: Mesh, serve: Serve) -> None:
+async def test_handler_context_has_the_agent_id(mesh: Mesh, serve: Serve) -> None:
     agent, called = Agent("clerk", lease=2.0), []
 
     @agent.capability("sign")

@@ -63,7 +63,9 @@ async def test_a_workflow_sees_middleware_variables_and_knows_when_it_replays(me
     assert seen == [("before", 1, False), ("before", 2, True), ("after", 2, False)]
 
 
-async def test_the_librarys_records_have_fields(mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+async def test_library_log_records_have_context_fields(
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("shop")
 
     @agent.capability("charge", retries=0)

@@ -1,6 +1,4 @@
-"""An agent's log has a line for each failure, with its traceback, that no stranger can forge; and it is there
-without a word of setup.
-"""
+"""An agent logs each failure with its traceback, needs no logging setup, and cannot be made to forge lines."""
 
 from __future__ import annotations
 
@@ -87,7 +85,7 @@ LEFT = ("awaits", "groups", "gathers", "leaves", "stops")
 
 
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
-async def test_what_a_handler_begins_on_the_loop_does_not_end_the_agent(
+async def test_exit_in_an_asyncio_task_of_a_handler_is_logged_and_the_agent_survives(
     mesh: Mesh, url: str, namespace: str, tmp_path: Path, loop: str
 ) -> None:
     setup = "sys.modules['uvloop'] = None" if loop == "asyncio" else ""
@@ -113,7 +111,7 @@ async def test_what_a_handler_begins_on_the_loop_does_not_end_the_agent(
     assert any('library.py", line' in line and line.startswith("  ") for line in lines)
 
 
-async def test_an_application_that_logs_in_its_own_way_is_left_alone(
+async def test_application_logging_configuration_is_respected(
     mesh: Mesh, url: str, namespace: str, tmp_path: Path
 ) -> None:
     await mesh.enqueue("awaits")
@@ -123,7 +121,9 @@ async def test_an_application_that_logs_in_its_own_way_is_left_alone(
     assert "ERROR|agent=library.1 task=" in (tmp_path / "own.log").read_text()
 
 
-async def test_a_death_is_an_error_a_retry_is_none(mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+async def test_dead_task_is_logged_as_error_and_a_retry_as_info(
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("shop")
     caplog.set_level(logging.INFO, "streammesh")
 
@@ -146,7 +146,7 @@ async def test_a_death_is_an_error_a_retry_is_none(mesh: Mesh, serve: Serve, cap
     assert said == [("INFO", False), ("ERROR", True), ("ERROR", False)]
 
 
-async def test_a_death_that_no_handler_has_caused_is_an_error(
+async def test_dead_letter_not_caused_by_a_handler_is_logged_as_error(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("shop", lease=0.5)
@@ -179,7 +179,7 @@ async def test_a_death_that_no_handler_has_caused_is_an_error(
     await is_told((await mesh.enqueue("unknown", to="shop")).id, "no_capable_agent")
 
 
-async def test_strangers_that_cannot_write_are_one_line_each(
+async def test_each_malformed_message_logs_one_warning_line(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("shop")
@@ -194,7 +194,7 @@ async def test_strangers_that_cannot_write_are_one_line_each(
     await eventually(lambda: agent.serving and not agent.serving.parts.mail.settler.held)
 
 
-def test_every_logger_of_ours_writes_one_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_every_library_logger_escapes_line_breaks(caplog: pytest.LogCaptureFixture) -> None:
     source = Path(streammesh.__file__).parent
     names = {
         name
@@ -223,7 +223,7 @@ def test_every_logger_of_ours_writes_one_line(caplog: pytest.LogCaptureFixture) 
     assert [line for line in text.split("\n") if not line.startswith("  ")] == [record.getMessage()]
 
 
-async def test_a_configuration_of_logging_leaves_the_agent_its_voice(
+async def test_logging_config_does_not_disable_the_agent_loggers(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     """By default it switches off all loggers that are there and that it does not name; migrations of a database do so
@@ -250,7 +250,7 @@ async def test_a_configuration_of_logging_leaves_the_agent_its_voice(
 
 
 @pytest.mark.parametrize("kind", [RuntimeError, SystemExit])
-async def test_a_factory_of_records_that_raises_costs_no_work(
+async def test_failing_log_record_factory_does_not_affect_tasks(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture, kind: type[BaseException]
 ) -> None:
     agent = Agent("chats", lease=2.0)
@@ -274,7 +274,7 @@ async def test_a_factory_of_records_that_raises_costs_no_work(
 
 
 @pytest.mark.parametrize("kind", [ConnectionError, SystemExit, asyncio.CancelledError, GeneratorExit])
-async def test_a_log_handler_that_raises_costs_its_line_and_no_work(
+async def test_failing_log_handler_does_not_affect_tasks(
     mesh: Mesh, serve: Serve, capsys: pytest.CaptureFixture[str], kind: type[BaseException]
 ) -> None:
     agent = Agent("chats", lease=2.0)
@@ -298,7 +298,7 @@ async def test_a_log_handler_that_raises_costs_its_line_and_no_work(
     assert f"(logging failed with {kind.__name__})" in capsys.readouterr().err
 
 
-async def test_a_null_handler_of_the_root_does_not_hide_the_log(
+async def test_null_handler_on_the_root_logger_does_not_hide_the_log(
     mesh: Mesh, url: str, namespace: str, tmp_path: Path
 ) -> None:
     await mesh.enqueue("awaits")
@@ -319,7 +319,7 @@ class Order:
 
 
 @pytest.mark.parametrize("name", ["inline", "thread"])
-async def test_a_constructor_that_refuses_a_payload_has_its_traceback(
+async def test_payload_constructor_error_is_logged_with_its_traceback(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
     agent = Agent("shop")
@@ -339,7 +339,7 @@ async def test_a_constructor_that_refuses_a_payload_has_its_traceback(
     assert "hunter2" not in caplog.text + dead.value.detail
 
 
-async def test_a_run_that_leaks_a_cancellation_within_around_is_one_line(
+async def test_run_that_leaks_cancelled_error_through_middleware_logs_one_error(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("ann")
@@ -357,7 +357,7 @@ async def test_a_run_that_leaks_a_cancellation_within_around_is_one_line(
     assert len([one for one in caplog.records if one.levelname == "ERROR"]) == 1
 
 
-async def test_a_step_that_swallows_its_cancellation_is_named(
+async def test_step_that_ignores_cancellation_is_logged(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, begun, over = Agent("ann"), asyncio.Event(), asyncio.Event()

@@ -1,4 +1,4 @@
-"""Calls that handlers leave behind in the threads of the loop hold up no others."""
+"""Abandoned `asyncio.to_thread` calls do not block other calls in the default executor."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from streammesh.runtime import to_thread_executor
 
 
-async def test_each_call_that_is_left_behind_brings_a_thread(
+async def test_default_executor_adds_a_thread_for_each_abandoned_call(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(to_thread_executor, "THREADS", 1)

@@ -1,4 +1,4 @@
-"""A thread may be done before its caller waits for it."""
+"""A thread can finish before its caller awaits it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Quick(ThreadPoolExecutor):
         return future
 
 
-async def test_what_it_has_sent_to_the_loop_comes_before_its_end() -> None:
+async def test_chunk_from_a_fast_thread_arrives_before_its_result() -> None:
     loop, chunks = asyncio.get_running_loop(), list[str]()
     with Quick() as threads:
         await in_thread(lambda: loop.call_soon_threadsafe(chunks.append, "chunk"), threads)

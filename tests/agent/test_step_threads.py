@@ -1,4 +1,4 @@
-"""The threads of users' functions: the runs of steps take turns, and nobody loses a place."""
+"""The thread pool for steps is shared fairly between runs, and never leaks capacity."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def threads(monkeypatch: pytest.MonkeyPatch) -> Threads:
     return Threads("a", 1)
 
 
-async def test_a_run_with_many_steps_lets_others_pass(threads: Threads) -> None:
+async def test_run_with_many_steps_does_not_starve_other_runs(threads: Threads) -> None:
     did: list[str] = []
     runs = ["large"] * 20 + ["small", "other"]
     asked = threading.Event()
@@ -44,7 +44,7 @@ async def test_a_run_with_many_steps_lets_others_pass(threads: Threads) -> None:
     assert sorted(did) == sorted(runs)
 
 
-async def test_a_step_that_is_given_up_passes_its_turn_on(threads: Threads) -> None:
+async def test_cancelled_step_passes_its_turn_to_the_next_step(threads: Threads) -> None:
     did: list[int] = []
     steps = [asyncio.create_task(threads.call("run", partial(did.append, number))) for number in range(9)]
     await asyncio.sleep(0)
@@ -55,7 +55,7 @@ async def test_a_step_that_is_given_up_passes_its_turn_on(threads: Threads) -> N
     assert did == [0, 2, 4, 6, 8, 9]
 
 
-async def test_where_no_thread_can_be_started_the_work_is_for_others_and_begins_at_no_later_time() -> None:
+async def test_call_is_refused_and_never_runs_if_no_thread_can_be_started() -> None:
     class Full(ThreadPoolExecutor):
         queued: Callable[[], Any]
 
@@ -71,7 +71,7 @@ async def test_where_no_thread_can_be_started_the_work_is_for_others_and_begins_
     assert did == []
 
 
-async def test_a_step_that_goes_on_after_it_was_given_up_takes_no_place(
+async def test_abandoned_step_thread_does_not_occupy_the_pool(
     threads: Threads, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(local_steps, "THREADS", 1)
@@ -92,7 +92,7 @@ async def test_a_step_that_goes_on_after_it_was_given_up_takes_no_place(
     ("function", "on_loop"),
     [(lambda: 1, False), (lambda: asyncio.sleep(0, 1), True), (partial(asyncio.sleep, 0, 1), True)],
 )
-async def test_an_answer_is_finished_where_its_function_runs(function: Any, on_loop: bool) -> None:
+async def test_finish_callback_runs_in_the_same_thread_as_the_function(function: Any, on_loop: bool) -> None:
     def fails(answer: int) -> None:
         raise LookupError(answer, threading.current_thread() is threading.main_thread())
 
@@ -102,7 +102,7 @@ async def test_an_answer_is_finished_where_its_function_runs(function: Any, on_l
     assert caught.value.error.args == (1, on_loop)
 
 
-async def test_a_run_that_holds_all_threads_leaves_one_to_each_other_run(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_run_that_fills_the_pool_leaves_a_thread_for_each_other_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_steps, "SLOT_WAIT_S", 0.0)
     monkeypatch.setattr(local_steps, "THREADS", 2)
     threads, over, begun = Threads("a", 1), threading.Event(), list[int]()

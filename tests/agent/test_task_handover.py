@@ -1,4 +1,4 @@
-"""An agent without room hands on what was meant for it, unless it is meant for that very agent."""
+"""An agent without a free slot forwards a task addressed to it, unless the task requires that very agent."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def busy(mesh: Mesh, *ids: str) -> None:
     await eventually(full, what=f"{ids} are full")
 
 
-async def test_a_task_for_a_name_goes_to_another_agent_with_room(mesh: Mesh, serve: Serve) -> None:
+async def test_task_addressed_to_a_full_agent_goes_to_an_agent_with_a_free_slot(mesh: Mesh, serve: Serve) -> None:
     go = asyncio.Event()
     ann = await serve(digger("ann", go))
     await serve(digger("bob", go))
@@ -49,7 +49,7 @@ async def test_a_task_for_a_name_goes_to_another_agent_with_room(mesh: Mesh, ser
     assert await strict.result(timeout=10) == "ann"
 
 
-async def test_without_room_anywhere_it_goes_to_the_queue(mesh: Mesh, serve: Serve) -> None:
+async def test_task_returns_to_the_queue_if_no_agent_has_a_free_slot(mesh: Mesh, serve: Serve) -> None:
     go, free = asyncio.Event(), asyncio.Event()
     ann = await serve(digger("ann", go))
     bob = await serve(digger("bob", free))
@@ -69,7 +69,7 @@ async def test_without_room_anywhere_it_goes_to_the_queue(mesh: Mesh, serve: Ser
     assert {await one.result(timeout=10) for one in deep} == {"ann", "bob"}
 
 
-async def test_where_nobody_else_offers_it_the_task_stays(mesh: Mesh, serve: Serve) -> None:
+async def test_task_stays_with_a_full_agent_if_no_other_agent_is_capable(mesh: Mesh, serve: Serve) -> None:
     go = asyncio.Event()
     ann = await serve(digger("ann", go))
     deep = await mesh.enqueue("dig", deep=True)

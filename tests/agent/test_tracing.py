@@ -1,4 +1,4 @@
-"""With tracing=True the way of tasks and runs can be followed in OpenTelemetry; without it, nothing knows of it."""
+"""With tracing=True, tasks and runs produce OpenTelemetry spans. Without it, no tracing code runs."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def storyteller() -> Agent:
     return agent
 
 
-async def test_spans_are_linked_over_the_queue(url: str, namespace: str, spans: InMemorySpanExporter) -> None:
+async def test_producer_and_consumer_spans_are_linked(url: str, namespace: str, spans: InMemorySpanExporter) -> None:
     spans.clear()
     async with Mesh.connect(url, namespace=namespace, tracing=True) as mesh:
         agent = storyteller()
@@ -102,13 +102,13 @@ async def test_spans_are_linked_over_the_queue(url: str, namespace: str, spans: 
     )
 
 
-async def test_nothing_is_in_the_way_unless_it_is_asked_for(url: str, namespace: str) -> None:
+async def test_no_tracing_wrappers_are_installed_by_default(url: str, namespace: str) -> None:
     """Not even a question whether there are spans."""
     async with Mesh.connect(url, namespace=namespace) as mesh:
         assert (mesh.spans, type(mesh.queue), type(mesh.journal)) == (None, Tasks, Journal)
 
 
-def test_without_the_package_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_opentelemetry_raises_config_error_with_the_extra_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(ConfigError, match=r"streammesh\[otel\]"):
         Mesh.connect(f"redis://{CLOSED}", tracing=True)
@@ -123,7 +123,7 @@ class Wordless(Exception):
 
 
 @pytest.mark.usefixtures("spans")
-async def test_a_span_replaces_no_error(url: str, namespace: str) -> None:
+async def test_span_does_not_replace_the_handler_error(url: str, namespace: str) -> None:
     agent = Agent("mute")
 
     @agent.capability("fail")

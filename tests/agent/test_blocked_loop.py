@@ -1,4 +1,4 @@
-"""A call in a thread or process that has returned in time has not timed out, though a neighbour holds the loop."""
+"""A thread or process call that returns in time does not time out, even if other code blocks the event loop."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ def quick(folder: str) -> str:
 
 
 @pytest.mark.parametrize("way", ["thread", "process", "batch", "can_handle"])
-async def test_its_result_counts(url: str, namespace: str, tmp_path: Path, way: Any) -> None:
+async def test_timely_result_is_accepted_despite_a_blocked_event_loop(
+    url: str, namespace: str, tmp_path: Path, way: Any
+) -> None:
     agent = Agent("shop", lease=20)
 
     def batch(payloads: list[dict[str, str]]) -> list[str]:

@@ -1,4 +1,4 @@
-"""An agent counts its tasks in memory, and its heartbeats tell the server all of them, once."""
+"""An agent counts its tasks in memory, and its heartbeats report each count to Redis once."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def read(text: str) -> dict[str, dict[str, int]]:
     return {row[0]: dict(zip(row[1::2], map(int, row[2::2]), strict=True)) for row in rows}
 
 
-def test_an_attempt_is_counted_with_its_times() -> None:
+def test_attempt_is_counted_with_its_wait_and_run_times() -> None:
     counts = counted()
     late = claim(at=iso(NOW - 2000))
     # The clock of a mesh under test was moved: the id of the entry is from before.
@@ -52,7 +52,7 @@ def test_an_attempt_is_counted_with_its_times() -> None:
     }
 
 
-def test_a_takeover_is_told_from_another_attempt() -> None:
+def test_takeover_is_counted_separately_from_other_attempts() -> None:
     counts = counted()
     counts.began(claim(attempt=2))
     again = claim(attempt=3)
@@ -63,7 +63,7 @@ def test_a_takeover_is_told_from_another_attempt() -> None:
     assert sum(count for name, count in found.items() if name.startswith("wait_to_")) == 1
 
 
-def test_a_report_stays_the_same_until_the_server_has_it() -> None:
+def test_report_is_repeated_until_redis_acknowledges_it() -> None:
     counts = counted()
     assert counts.report() == (0, "")
     counts.began(claim())
@@ -75,7 +75,7 @@ def test_a_report_stays_the_same_until_the_server_has_it() -> None:
     assert counts.report()[0] == first[0] + 1
 
 
-def test_beats_stay_small_and_every_capability_has_its_turn() -> None:
+def test_reports_stay_small_and_rotate_through_all_capabilities() -> None:
     counts = counted()
     names = [f"capability-with-a-long-name.{n}" for n in range(200)]
     told: dict[str, int] = dict.fromkeys(names, 0)
@@ -96,7 +96,7 @@ def test_beats_stay_small_and_every_capability_has_its_turn() -> None:
     assert min(told.values()) >= 3
 
 
-def test_nothing_is_lost_between_the_loop_and_the_heartbeat() -> None:
+def test_no_count_is_lost_between_the_event_loop_and_the_heartbeat_thread() -> None:
     counts, told, over = counted(), [0], threading.Event()
 
     def beat() -> None:

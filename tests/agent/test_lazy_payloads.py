@@ -1,4 +1,4 @@
-"""A handler in a thread enqueues what it reads lazily: the reading stays in its thread, and the agent goes on."""
+"""A sync handler can enqueue payloads from a lazy iterable, which is consumed in the handler's thread."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.serving import serving
 pytestmark = pytest.mark.anyio
 
 
-async def test_a_handler_in_a_thread_draws_its_payloads_there(url: str, namespace: str) -> None:
+async def test_lazy_payloads_are_consumed_in_the_handler_thread(url: str, namespace: str) -> None:
     agent, release = Agent("importer"), threading.Event()
 
     @agent.capability("row")

@@ -1,6 +1,4 @@
-"""An agent whose interpreter is held by code in C ends; one that was stopped, or whose other threads compute,
-does not.
-"""
+"""An agent exits if C code holds the GIL for too long, but not if it was suspended or its threads are busy."""
 
 from __future__ import annotations
 
@@ -45,7 +43,7 @@ def begin(code: str) -> subprocess.Popen[str]:
     return process
 
 
-def test_code_that_holds_the_interpreter_ends_the_process_with_its_place() -> None:
+def test_holding_the_gil_kills_the_process_with_a_traceback() -> None:
     assert GIL_WATCHDOG_SIGNAL is not None
     process = begin("hold()")
     _, said = process.communicate(timeout=30)
@@ -54,7 +52,7 @@ def test_code_that_holds_the_interpreter_ends_the_process_with_its_place() -> No
     assert "Current thread" in said
 
 
-def test_a_process_that_was_stopped_goes_on() -> None:
+def test_suspended_process_is_not_killed_when_it_resumes() -> None:
     process = begin(
         "sys.stdin = None; time.sleep(4); stop(); print(signal.getitimer(signal.ITIMER_VIRTUAL), flush=True)"
     )
@@ -66,7 +64,7 @@ def test_a_process_that_was_stopped_goes_on() -> None:
     assert (process.returncode, out, said) == (0, "(0.0, 0.0)\n", "")
 
 
-def test_code_that_lets_others_run_ends_nothing() -> None:
+def test_busy_code_that_releases_the_gil_is_not_killed() -> None:
     process = begin(
         "end = time.monotonic() + 3\nwhile time.monotonic() < end: sum(range(1000)); hashlib.sha256(bytes(1 << 20))\n"
     )
@@ -74,7 +72,7 @@ def test_code_that_lets_others_run_ends_nothing() -> None:
     assert (process.returncode, said) == (0, "")
 
 
-def test_a_child_has_no_timer() -> None:
+def test_child_process_does_not_inherit_the_watchdog_timer() -> None:
     process = begin(
         "child = os.fork()\n"
         "if not child: os._exit(signal.getitimer(signal.ITIMER_VIRTUAL)[0] != 0)\n"
@@ -84,7 +82,7 @@ def test_a_child_has_no_timer() -> None:
     assert process.returncode == 0
 
 
-def test_a_signal_that_the_application_uses_is_left_to_it() -> None:
+def test_watchdog_does_not_take_a_signal_that_the_application_uses() -> None:
     code = (
         "stop()\n"
         "signal.signal(forced_exit.GIL_WATCHDOG_SIGNAL, signal.SIG_IGN)\n"
@@ -119,7 +117,7 @@ stop()
         ("asyncio._set_running_loop(None); await loop.create_future()", 70),
     ],
 )
-def test_a_loop_that_stands_still_ends_the_process_in_words(then: str, code: int) -> None:
+def test_blocked_event_loop_exits_the_process_with_a_message(then: str, code: int) -> None:
     done = subprocess.run([sys.executable, "-c", STILL.format(then)], capture_output=True, text=True, timeout=30)
     assert (done.returncode, done.stdout) == (code, "moved\n")
     assert ("has been blocked for" in done.stderr) == bool(code)
@@ -143,9 +141,7 @@ if __name__ == "__main__":
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("kind", ["def", "async def"])
-async def test_a_step_that_holds_the_interpreter_makes_its_run_stuck(
-    url: str, namespace: str, tmp_path: Path, kind: str
-) -> None:
+async def test_step_that_holds_the_gil_makes_its_run_stuck(url: str, namespace: str, tmp_path: Path, kind: str) -> None:
     """Whatever watches over the agent starts it again, each time."""
     assert GIL_WATCHDOG_SIGNAL is not None
     (tmp_path / "app.py").write_text(APP.replace("def hold", f"{kind} hold"))

@@ -1,4 +1,4 @@
-"""Handlers that tidy up, as programs do at their end, end nothing that the agent or its neighbours work with."""
+"""Cleanup code in a handler cannot close resources that the agent or other handlers use."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def test_a_handler_cannot_close_the_client_of_its_agent(url: str, namespac
         assert await mesh.call("has-its-own", timeout=10)
 
 
-async def test_a_handler_cannot_end_the_threads_of_the_loop(url: str, namespace: str) -> None:
+async def test_handler_cannot_shut_down_the_default_executor(url: str, namespace: str) -> None:
     agent = Agent("tidy", lease=2.0)
 
     @agent.capability("ends")

@@ -1,4 +1,4 @@
-"""A busy agent fires the next timers at once, for a bounded time; an idle one leaves them to its loop."""
+"""A busy agent fires due timers back to back for a bounded time. An idle agent leaves them to its loop."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from streammesh.agent.liveness.maintenance import BUSY_ROUND_TRIP_S, MAX_SHARD_W
         (MAX_SHARD_WAIT_S / 4, None, 1),
     ],
 )
-async def test_how_often_it_fires_in_a_row(
+async def test_consecutive_timer_firings_are_bounded(
     monkeypatch: pytest.MonkeyPatch, round_trip: float, next_in: float | None, calls: int
 ) -> None:
     shards: list[int] = []

@@ -1,4 +1,4 @@
-"""A GeneratorExit that a future carries is an error as any other: asyncio would close the code that awaits it."""
+"""A GeneratorExit from a future is an ordinary error, although asyncio would close the awaiting coroutine."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ WAYS: dict[str, Callable[[], Awaitable[Any]]] = {
 @pytest.mark.every_case
 @pytest.mark.parametrize("place", ["task", "batch", "message", "step"])
 @pytest.mark.parametrize("way", WAYS)
-async def test_it_fails_that_one_piece_of_work(mesh: Mesh, place: str, way: str) -> None:
+async def test_generator_exit_from_a_future_fails_only_that_work(mesh: Mesh, place: str, way: str) -> None:
     agent = Agent("leaving")
 
     @agent.capability("task")

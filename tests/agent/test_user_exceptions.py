@@ -1,6 +1,4 @@
-"""Anything at all is raised everywhere that a user's function is called: that one thing fails with its reason, the
-agent goes on.
-"""
+"""Any exception from user code fails only that piece of work, with the cause, and the agent keeps running."""
 
 from __future__ import annotations
 
@@ -190,7 +188,9 @@ async def still_well(mesh: Mesh, agent: Agent) -> None:
 
 
 @MODES
-async def test_handlers(mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_any_exception_in_a_handler_dead_letters_its_task(
+    mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("odd")
 
     async def inline(way: str) -> Any:
@@ -208,14 +208,14 @@ async def test_handlers(mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogC
         record = await task.record()
         assert (record.fields["reason"], record.fields["error"]) == ("failed", str(dead.value))
         assert len(record.fields["error"]) <= LONGEST_ERROR, way
-        assert "test_raised.py" in record.fields["error_detail"], way
+        assert "test_user_exceptions.py" in record.fields["error_detail"], way
         (line,) = [one for one in caplog.records if one.levelno >= logging.ERROR]
         assert line.exc_info, way
         assert task.id in line.getMessage(), way
 
 
 @MODES
-async def test_predicates(mesh: Mesh, serve: Serve, mode: str) -> None:
+async def test_any_exception_in_a_predicate_dead_letters_its_task(mesh: Mesh, serve: Serve, mode: str) -> None:
     agent = Agent("odd")
     agent.can_handle("asked")(raising(mode, lambda payload, load: payload["way"]))
 
@@ -233,7 +233,9 @@ async def test_predicates(mesh: Mesh, serve: Serve, mode: str) -> None:
 
 @MODES
 @pytest.mark.full
-async def test_message_handlers(mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_any_exception_in_a_message_handler_reaches_the_requester(
+    mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("odd")
     agent.on("end")(raising(mode, lambda message: message.payload))
     id = await serve(agent)
@@ -257,7 +259,7 @@ async def letters(mesh: Mesh, id: str) -> list[dict[str, str]]:
 
 
 @pytest.mark.full
-async def test_subscriptions(mesh: Mesh, serve: Serve) -> None:
+async def test_any_exception_in_a_subscription_dead_letters_its_task(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("odd", slots=2)
 
     @agent.capability("listen")
@@ -278,7 +280,7 @@ async def test_subscriptions(mesh: Mesh, serve: Serve) -> None:
 
 
 @MODES
-async def test_voters(mesh: Mesh, serve: Serve, mode: str) -> None:
+async def test_any_exception_in_a_voter_invalidates_its_ballot(mesh: Mesh, serve: Serve, mode: str) -> None:
     agent = Agent("odd")
 
     def way_of(ballot: Ballot) -> str:
@@ -293,7 +295,7 @@ async def test_voters(mesh: Mesh, serve: Serve, mode: str) -> None:
 
 
 @MODES
-async def test_bidders(mesh: Mesh, serve: Serve, mode: str) -> None:
+async def test_any_exception_in_a_bidder_counts_as_a_refusal(mesh: Mesh, serve: Serve, mode: str) -> None:
     agent = Agent("odd")
 
     def way_of(call: CallForBids) -> str:
@@ -314,7 +316,9 @@ async def test_bidders(mesh: Mesh, serve: Serve, mode: str) -> None:
 
 @MODES
 @pytest.mark.full
-async def test_scores(mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_any_exception_in_a_scorer_is_logged_and_the_auction_completes(
+    mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("odd")
 
     @agent.capability("work")
@@ -339,7 +343,9 @@ async def test_scores(mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogCap
 
 
 @MODES
-async def test_watchers_of_the_members(mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_any_exception_in_a_membership_watcher_is_logged(
+    mesh: Mesh, serve: Serve, mode: str, caplog: pytest.LogCaptureFixture
+) -> None:
     agent, seen = Agent("odd"), []
 
     for way in WAYS:
@@ -358,7 +364,9 @@ async def test_watchers_of_the_members(mesh: Mesh, serve: Serve, mode: str, capl
     await still_well(mesh, agent)
 
 
-async def test_code_that_cancels_its_own_task(mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+async def test_code_that_cancels_its_own_asyncio_task_fails_only_that_work(
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
     agent, seen = Agent("odd", slots=2), []
 
     async def end(*_: Any) -> None:
@@ -408,7 +416,7 @@ class Unwritten:
         return fail(way) if name == "way" else object.__getattribute__(self, name)
 
 
-async def test_ballots_that_cannot_be_written(mesh: Mesh, serve: Serve) -> None:
+async def test_unserializable_ballot_is_invalid(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("odd")
 
     @agent.votes("odd")
@@ -424,7 +432,7 @@ async def test_ballots_that_cannot_be_written(mesh: Mesh, serve: Serve) -> None:
         await still_well(mesh, agent)
 
 
-def test_an_agents_log_takes_any_error() -> None:
+def test_log_formatter_handles_any_exception() -> None:
     for way, (make, _) in WAYS.items():
         for error in (make(), _caused(make())):
             record = logging.LogRecord("x", logging.ERROR, "x", 1, "said", (), (type(error), error, None))
@@ -439,7 +447,7 @@ def _caused(cause: BaseException) -> BaseException:
     return error
 
 
-async def test_one_error_alone_in_a_group_is_what_it_is(mesh: Mesh, serve: Serve) -> None:
+async def test_exception_group_with_a_single_error_is_unwrapped(mesh: Mesh, serve: Serve) -> None:
     from streammesh import Reject, Retry
 
     agent = Agent("odd")
@@ -478,7 +486,7 @@ async def test_one_error_alone_in_a_group_is_what_it_is(mesh: Mesh, serve: Serve
     await still_well(mesh, agent)
 
 
-async def test_a_plain_function_that_returns_an_awaitable_is_awaited() -> None:
+async def test_awaitable_returned_by_a_sync_function_is_awaited() -> None:
     async def later() -> int:
         await asyncio.sleep(0)
         return 7
@@ -493,7 +501,7 @@ async def test_a_plain_function_that_returns_an_awaitable_is_awaited() -> None:
     assert isinstance(raised.value.error, SystemExit)
 
 
-def test_a_coroutine_that_is_closed_is_closed() -> None:
+def test_closing_the_call_closes_the_user_coroutine() -> None:
     waits: list[str] = []
 
     async def wait() -> None:
@@ -512,38 +520,38 @@ def test_a_coroutine_that_is_closed_is_closed() -> None:
     assert waits == ["closed"]
 
 
-def test_the_one_error_in_a_group_is_found() -> None:
+def test_single_error_is_found_in_a_deeply_nested_group() -> None:
     assert isinstance(single_error(deep(40)), KeyboardInterrupt)
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_every_error_has_words_and_a_traceback(way: str) -> None:
+def test_every_error_has_a_bounded_message_and_traceback(way: str) -> None:
     with pytest.raises(BaseException) as raised:
         fail(way)
     error = Raised(raised.value).error
     said, detail = error_text(error), traceback_text(error)
     assert EXPECTED[way].search(said)
     assert len(said.encode()) <= 4 * LONGEST_ERROR
-    assert "test_raised.py" in detail
+    assert "test_user_exceptions.py" in detail
     assert len(detail) <= 16384
 
 
-def test_a_traceback_needs_no_source() -> None:
+def test_traceback_is_formatted_without_source_code() -> None:
     with pytest.raises(ValueError, match="line 1 of a template") as raised:
         sourceless()
-    assert "test_raised.py" in traceback_text(raised.value)
+    assert "test_user_exceptions.py" in traceback_text(raised.value)
     assert "line 1 of a template" in traceback_text(raised.value)
     assert "line 1 of a template" in logging.Formatter().formatException(exc_info(raised.value) or (None, None, None))
 
 
-def test_many_errors_in_a_group_are_few_words() -> None:
+def test_large_exception_group_is_summarized() -> None:
     said = error_text(ExceptionGroup("many", [ValueError(f"no {n} " + "x" * 5000) for n in range(1000)]))
     assert "and 995 more" in said
     assert len(said) <= LONGEST_ERROR
     assert said.count("ValueError: no") >= 3
 
 
-def test_the_last_error_of_tenacity_is_told() -> None:
+def test_tenacity_retry_error_reports_the_last_error() -> None:
     attempt = tenacity.Future(2)
     attempt.set_exception(OSError("no route"))
     assert error_text(tenacity.RetryError(attempt)) == "RetryError: the last attempt ended with OSError: no route"
@@ -552,7 +560,7 @@ def test_the_last_error_of_tenacity_is_told() -> None:
     assert "state=finished" in error_text(tenacity.RetryError(attempt))
 
 
-def test_the_text_of_an_error_that_carries_rows_is_made_once() -> None:
+def test_large_error_message_is_rendered_only_once() -> None:
     made = list[int]()
 
     class Rows:

@@ -1,4 +1,4 @@
-"""Agents and subscriptions whose task is cancelled, once or at each ``await``, as anyio does it: they end in order."""
+"""Agents and subscriptions shut down cleanly when cancelled, once or at every ``await`` as anyio does."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def test_an_agent_in_a_cancelled_scope_finishes_its_work_and_leaves(url: s
             assert (await mesh.agents(), tasks_of_agents()) == ([], [])
 
 
-async def test_an_agent_that_is_cancelled_while_it_drains_goes_on_with_that(url: str, namespace: str) -> None:
+async def test_agent_cancelled_during_a_drain_finishes_the_drain(url: str, namespace: str) -> None:
     slow = Slow("slow")
     async with Mesh.connect(url, namespace=namespace) as mesh:
         serving = asyncio.create_task(slow.agent.serve(mesh))
@@ -63,7 +63,7 @@ async def test_an_agent_that_is_cancelled_while_it_drains_goes_on_with_that(url:
         assert (await mesh.agents(), tasks_of_agents()) == ([], [])
 
 
-async def test_a_message_of_a_cancelled_reader_is_for_the_next_one_at_once(url: str, namespace: str) -> None:
+async def test_message_of_a_cancelled_reader_goes_to_the_next_reader_immediately(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         opened, got = asyncio.Event(), asyncio.Event()
 
@@ -99,7 +99,7 @@ async def test_a_mesh_drains_its_agents_before_it_closes(url: str, namespace: st
         assert await mesh.agents() == []
 
 
-async def test_a_mesh_that_is_closed_under_its_agent_is_no_failure_of_the_tasks(
+async def test_closing_the_mesh_under_its_agent_does_not_fail_tasks(
     url: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, second = Slow("first", takes=30), Slow("second", takes=0)
@@ -121,7 +121,7 @@ async def test_a_mesh_that_is_closed_under_its_agent_is_no_failure_of_the_tasks(
         await serving
 
 
-async def test_what_is_done_in_full_raises_the_cancellation_in_the_end() -> None:
+async def test_run_to_completion_finishes_the_work_and_then_raises_the_cancellation() -> None:
     done = []
 
     async def work() -> str:

@@ -1,4 +1,4 @@
-"""Work that has everything at hand leaves turns of the loop to others."""
+"""Work that never has to wait still yields to the event loop."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from streammesh.runtime.give_way import LOOP_BUDGET_S, Pieces
 pytestmark = pytest.mark.anyio
 
 
-async def test_works_that_are_ready_together_leave_turns_to_others() -> None:
+async def test_ready_coroutines_take_turns_with_other_event_loop_work() -> None:
     """Each of them may compute for long, as workflows do between two steps: all at once would end their agent."""
     loop, pieces, seen = asyncio.get_running_loop(), Pieces(), list[str]()
 

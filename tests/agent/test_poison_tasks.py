@@ -1,4 +1,4 @@
-"""Tasks with which agents have died are tried alone, one by one, so that the guilty one is found."""
+"""Tasks that were running when agents died are retried one at a time, to identify the poison task."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def lost(id: str, deaths: int) -> Any:
     return cast(Any, SimpleNamespace(id=id, deaths=deaths, attempt=1))
 
 
-async def test_one_has_its_turn_after_the_other_and_that_with_the_fewest_deaths_first(
+async def test_suspect_tasks_run_one_at_a_time_with_fewest_deaths_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(suspects, "SOLO_TURN_S", 0.01)
@@ -47,7 +47,7 @@ async def test_one_has_its_turn_after_the_other_and_that_with_the_fewest_deaths_
     assert said == [f"{id} {turn}" for id in ("first", "second", "bad", "worst") for turn in ("now", "over")]
 
 
-async def test_a_task_that_two_agents_have_died_with_is_noted_when_its_turn_comes(mesh: Mesh) -> None:
+async def test_task_with_two_agent_deaths_is_marked_as_tried_when_it_starts(mesh: Mesh) -> None:
     agent, seen = Agent("careful"), dict[str, Any]()
 
     @agent.capability("look")

@@ -1,4 +1,4 @@
-"""Lifespans, and code around runs, that fail: it is told, and it holds up nothing else."""
+"""Errors in lifespans and run middleware are reported, and block no other work."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ def leaking(when: str) -> Agent:
     return agent
 
 
-async def test_a_cancellation_out_of_a_lifespan_that_opens_is_an_error(mesh: Mesh) -> None:
+async def test_cancelled_error_during_lifespan_startup_raises_runtime_error(mesh: Mesh) -> None:
     with pytest.raises(RuntimeError, match="raised an unexpected CancelledError"):
         await leaking("opens").serve(mesh, burst=True)
 
 
-async def test_one_of_a_lifespan_that_closes_is_logged(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+async def test_cancelled_error_during_lifespan_shutdown_is_logged(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
     await leaking("closes").serve(mesh, burst=True)
     assert "raised an unexpected CancelledError while closing" in caplog.text
 
 
-async def test_a_run_around_which_code_fails_waits_in_the_server(mesh: Mesh) -> None:
+async def test_run_with_failing_middleware_backs_off_and_then_succeeds(mesh: Mesh) -> None:
     agent, away = Agent("shop"), [True]
 
     @agent.around

@@ -1,4 +1,4 @@
-"""Work that is stopped between its claim and its first step is settled, and its slot is free again."""
+"""Work that is stopped after its claim but before it starts is settled, and its slot is released."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ def stop_the_next(monkeypatch: pytest.MonkeyPatch, why: str) -> list[Slots]:
 
 @pytest.mark.parametrize("why", ["cancel", "release", "lost"])
 @pytest.mark.parametrize("kind", ["async", "thread", "batch", "run", "message"])
-async def test_its_slot_is_free_again(mesh: Mesh, monkeypatch: pytest.MonkeyPatch, kind: str, why: str) -> None:
+async def test_work_stopped_before_it_starts_releases_its_slot(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch, kind: str, why: str
+) -> None:
     agent, begun = Agent("shop", slots=1), list[str]()
 
     async def inline() -> None:
@@ -68,7 +70,7 @@ async def test_its_slot_is_free_again(mesh: Mesh, monkeypatch: pytest.MonkeyPatc
             assert begun == []
 
 
-async def test_a_call_of_a_batch_that_is_given_up_at_once_frees_its_turn(
+async def test_batch_call_cancelled_before_it_starts_releases_its_concurrency_slot(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent, begin, stopped = Agent("shop"), batch._Gatherer._schedule, list[object]()
