@@ -27,8 +27,8 @@ WITH_SERVER = (
     "runs/test_deferred_cancellation.py",
     "declarations/test_lazy_annotations.py",
     "agent/test_quick_threads.py",
-    "runtime/test_process_end.py::test_a_script_ends_whose_client_is_first_used_at_exit",
-    "runtime/test_host_loop.py::test_code_that_is_left_behind_does_not_keep_the_application[def-asyncio]",
+    "runtime/test_process_end.py::test_script_exits_if_its_client_is_first_used_in_atexit",
+    "runtime/test_host_loop.py::test_abandoned_handler_does_not_block_application_exit[def-asyncio]",
 )
 
 

@@ -1,4 +1,4 @@
-"""A script goes on after `agent.run()`: its own threads, children and exit code stay, whatever handlers have left."""
+"""After `agent.run()` returns, a script keeps its threads, children and exit code, whatever handlers left."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ ENDS = {
 @pytest.mark.full
 @pytest.mark.parametrize("leaves", LEAVES)
 @pytest.mark.parametrize("end", ENDS)
-def test_the_script_ends_as_it_would_without_the_agent(
+def test_script_exits_normally_after_the_agent_stops(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str, leaves: str, end: str
 ) -> None:
     before, after, wanted = ENDS[end]
@@ -97,7 +97,7 @@ raise SystemExit(agent.run({url!r}, namespace={namespace!r}))
 """
 
 
-def test_a_watcher_that_swallows_its_cancellation_does_not_keep_the_process(url: str, namespace: str) -> None:
+def test_watcher_that_ignores_cancellation_does_not_block_exit(url: str, namespace: str) -> None:
     code = WATCHES.format(url=url, namespace=namespace)
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
     assert done.returncode == 143, done.stderr

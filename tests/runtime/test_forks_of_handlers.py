@@ -1,4 +1,4 @@
-"""Processes that a plain handler forks end with the code that they give, as in any other program."""
+"""A process that a sync handler forks exits with its own exit code, as in any other program."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _codes() -> list[int | None]:
     return found
 
 
-async def test_a_fork_of_a_thread_has_the_exit_code_that_it_gives() -> None:
+async def test_process_forked_from_a_handler_thread_keeps_its_exit_code() -> None:
     agent = Agent("forks")
 
     @agent.capability("codes")
@@ -42,7 +42,7 @@ async def test_a_fork_of_a_thread_has_the_exit_code_that_it_gives() -> None:
         assert await (await mesh.start("step")).result(60) == [0, 4]
 
 
-def test_a_fork_is_in_no_flow() -> None:
+def test_forked_process_does_not_inherit_the_task_lineage() -> None:
     """The workers of a process pool outlive the task that made them, and its deadline."""
     code = (
         "import os; from streammesh.wire.lineage import Lineage, lineage; lineage.set(Lineage('first', 'first'))\n"
@@ -80,7 +80,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.full
-def test_a_fork_that_comes_back_from_a_handler_ends_as_a_program_does(
+def test_forked_process_exits_when_it_returns_from_the_handler(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     """It has a copy of the agent, and its connections: it would go on as a second one."""

@@ -1,4 +1,4 @@
-"""An application that serves an agent on its own loop outlives exits in handlers, and ends despite their code."""
+"""An application that serves an agent on its own event loop survives exits in handlers, and can always exit."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def run(script: Script, url: str, namespace: str, **parts: str) -> tuple[int, st
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 @pytest.mark.parametrize("error", ["SystemExit(2)", "KeyboardInterrupt(2)"])
 @pytest.mark.parametrize("way", EXITS)
-def test_an_exit_in_a_task_of_a_handler_fails_that_handler(
+def test_system_exit_in_an_asyncio_task_of_a_handler_fails_only_that_handler(
     script: Script, url: str, namespace: str, runner: str, error: str, way: str
 ) -> None:
     handler = f"async def it(): await {EXITS[way]}"
@@ -88,7 +88,7 @@ def test_an_exit_in_a_task_of_a_handler_fails_that_handler(
 
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 @pytest.mark.parametrize("way", HANGS)
-def test_code_that_is_left_behind_does_not_keep_the_application(
+def test_abandoned_handler_does_not_block_application_exit(
     script: Script, url: str, namespace: str, runner: str, way: str, tmp_path: Path
 ) -> None:
     code, out, err = run(script, url, namespace, leave="pass", handler=HANGS[way], runner=runner)
@@ -98,14 +98,14 @@ def test_code_that_is_left_behind_does_not_keep_the_application(
     assert (tmp_path / "program0.py.out").read_text() == "kept"
 
 
-def test_a_task_that_a_handler_has_left_cleans_up_when_the_loop_ends(script: Script, url: str, namespace: str) -> None:
+def test_leftover_asyncio_task_cleans_up_when_the_loop_closes(script: Script, url: str, namespace: str) -> None:
     leave = "\n    try: await asyncio.sleep(600)\n    finally: await asyncio.sleep(0.1); print('flushed')"
     handler = "async def it(): it.kept = asyncio.create_task(leave())"
     code, out, err = run(script, url, namespace, leave=leave, handler=handler, runner="asyncio")
     assert (code, out, err) == (7, "flushed\n", "")
 
 
-def test_a_signal_handler_of_the_application_ends_it_from_within_such_a_task(
+def test_application_signal_handler_can_exit_from_within_a_handler_task(
     script: Script, url: str, namespace: str
 ) -> None:
     leave = "import signal; signal.signal(15, lambda *_: sys.exit(3)); signal.raise_signal(15)"
@@ -115,7 +115,7 @@ def test_a_signal_handler_of_the_application_ends_it_from_within_such_a_task(
 
 
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
-def test_the_end_of_a_fork_of_a_handler_is_no_signal_to_the_application(
+def test_terminating_a_forked_child_does_not_signal_the_application(
     script: Script, url: str, namespace: str, runner: str
 ) -> None:
     handler = """async def it():
@@ -161,7 +161,7 @@ print(signal.getsignal(signal.SIGTERM))
 
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 @pytest.mark.parametrize("where", ["handler", "workflow", "step"])
-async def test_an_exit_by_a_signal_ends_the_application_and_fails_no_work(
+async def test_exit_from_a_signal_handler_stops_the_application_and_fails_no_work(
     script: Script, mesh: Mesh, runner: str, where: str
 ) -> None:
     work = await (mesh.enqueue("it") if where == "handler" else mesh.start("flow", where=where))
@@ -205,7 +205,7 @@ async def test_an_agent_in_a_thread_drains_when_the_main_thread_ends(script: Scr
     assert await mesh.registry.agents() == []
 
 
-async def test_no_agent_begins_after_the_main_thread(script: Script, mesh: Mesh) -> None:
+async def test_agent_cannot_start_after_the_main_thread_ends(script: Script, mesh: Mesh) -> None:
     task = await mesh.enqueue("it")
     wait = "begun.set(); threading.main_thread().join()"
     _, _, err = ended(script(BACKGROUND.format(daemon=False, wait=wait, end="begun.wait()")))
@@ -213,16 +213,14 @@ async def test_no_agent_begins_after_the_main_thread(script: Script, mesh: Mesh)
     assert (await task.record()).state == "queued"
 
 
-def test_the_log_counts_calls_that_are_left_in_the_pool_of_the_loop(script: Script, url: str, namespace: str) -> None:
+def test_abandoned_to_thread_calls_are_counted_in_the_log(script: Script, url: str, namespace: str) -> None:
     handler = "async def it(): await asyncio.gather(*(asyncio.to_thread(time.sleep, 600) for _ in range(4)))"
     code, _, err = run(script, url, namespace, leave="pass", handler=handler, runner="asyncio")
     assert code == 7, err
     assert "4 cancelled asyncio.to_thread calls" in err
 
 
-def test_a_second_signal_raises_at_once_in_a_handler_that_holds_the_loop(
-    script: Script, url: str, namespace: str
-) -> None:
+def test_second_signal_interrupts_a_handler_that_blocks_the_loop(script: Script, url: str, namespace: str) -> None:
     leave = "\n    for n in (1, 2): signal.raise_signal(15); print('after', n, flush=True)"
     handler = "async def it(): await leave()\nimport signal\nsignal.signal(15, lambda *_: sys.exit(3))"
     code, out, err = run(script, url, namespace, leave=leave, handler=handler, runner="asyncio")

@@ -1,4 +1,4 @@
-"""The end of an agent's process loses nothing that its tasks have written."""
+"""Nothing that tasks have written to open files is lost when the agent's process exits."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.conftest import ended
 
 
 @pytest.mark.parametrize("leaves", ["pass", "threading.Thread(target=time.sleep, args=(600,), daemon=False).start()"])
-def test_a_file_of_a_module_is_written_out_after_a_drain(
+def test_module_level_file_is_flushed_after_a_drain(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str, tmp_path: Path, leaves: str
 ) -> None:
     audit = tmp_path / "audit"

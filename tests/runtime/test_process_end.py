@@ -1,4 +1,4 @@
-"""A process ends, whatever its code does at the end: generators that hang, calls at exit, tasks that are cancelled."""
+"""The process exits despite hanging generators, atexit calls and cancelled tasks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.conftest import ended
 
 
 @pytest.mark.parametrize("error", ["ZeroDivisionError", "asyncio.CancelledError"])
-def test_an_agent_ends_though_an_async_generator_does_not(
+def test_agent_exits_despite_a_hanging_async_generator(
     script: Callable[..., subprocess.Popen[str]], error: str
 ) -> None:
     program = script(
@@ -45,7 +45,7 @@ print(agent.run(URL, namespace=SPACE, burst=True))
     assert (code, out) == (0, "0\n"), err
 
 
-def test_a_handler_that_cancels_all_tasks_and_waits_for_them_goes_on(
+def test_handler_that_cancels_and_awaits_all_tasks_completes(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     program = script(
@@ -72,7 +72,7 @@ with Mesh.connect(URL, namespace=SPACE) as mesh:
 
 
 @pytest.mark.skipif((3, 12) <= sys.version_info < (3, 13), reason="not applicable: 3.12 starts no thread at exit")
-def test_a_script_ends_whose_client_is_first_used_at_exit(script: Callable[..., subprocess.Popen[str]]) -> None:
+def test_script_exits_if_its_client_is_first_used_in_atexit(script: Callable[..., subprocess.Popen[str]]) -> None:
     code = """
 import atexit
 from streammesh.sync import Mesh

@@ -1,4 +1,4 @@
-"""An application changes settings of its whole process, or uses loops of its own, and the agent in it works on."""
+"""An agent keeps working when the application changes process-wide settings or uses its own event loops."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.conftest import PATIENCE, ended
 
 
 @pytest.mark.full
-def test_the_settings_of_an_application_for_its_process_harm_no_agent(
+def test_process_wide_application_settings_do_not_break_the_agent(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     program = script(
@@ -53,7 +53,7 @@ if __name__ == "__main__":
     assert "took over SIGTERM" in err
 
 
-def test_an_agent_ends_though_a_batch_swallows_its_cancellation(script: Callable[..., subprocess.Popen[str]]) -> None:
+def test_agent_exits_although_a_batch_ignores_cancellation(script: Callable[..., subprocess.Popen[str]]) -> None:
     program = script(
         """
 import asyncio, os, signal, sys, threading
@@ -78,7 +78,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.full
-def test_an_agent_whose_handlers_have_taken_all_files_ends_and_is_told(
+def test_agent_exits_with_an_error_when_file_descriptors_run_out(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     """It could connect to nothing, and would keep what it has claimed."""
@@ -105,7 +105,7 @@ if __name__ == "__main__":
     assert "has run out of file descriptors or threads (ulimit -n, -u)" in err
 
 
-def test_the_code_of_an_exit_in_a_lifespan_is_that_of_the_program(
+def test_system_exit_in_a_lifespan_sets_the_process_exit_code(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     """Also where a thread is left, for which Python would wait."""
@@ -161,7 +161,7 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("isolation", ["thread", "process"])
 @pytest.mark.full
-def test_a_signal_ends_a_fork_that_has_just_begun_and_not_the_agent(
+def test_signal_to_a_just_forked_child_does_not_stop_the_agent(
     script: Callable[..., subprocess.Popen[str]], isolation: str
 ) -> None:
     """As `multiprocessing.Pool` does at its end."""
@@ -196,7 +196,7 @@ if __name__ == "__main__":
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("verb", ["call", "enqueue", "request"])
-async def test_a_handler_that_uses_its_agents_mesh_in_a_loop_of_its_own_harms_no_other(
+async def test_handler_that_uses_the_mesh_in_another_loop_fails_only_its_task(
     url: str, namespace: str, verb: str
 ) -> None:
     """Also where it is the first one that uses the mesh at all."""
@@ -228,7 +228,7 @@ async def test_a_handler_that_uses_its_agents_mesh_in_a_loop_of_its_own_harms_no
         await asyncio.wait_for(serving, PATIENCE)
 
 
-def test_a_process_that_may_open_no_more_files_does_not_blame_the_server(
+def test_file_descriptor_exhaustion_is_named_in_the_connection_error(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     program = script(

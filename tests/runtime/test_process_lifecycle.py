@@ -1,6 +1,4 @@
-"""The life of a process around a mesh: forks, event loops one after another, ends. Each program is a process of its
-own.
-"""
+"""Meshes and agents across forks, successive event loops and process exit. Each program runs in a subprocess."""
 
 from __future__ import annotations
 
@@ -49,7 +47,9 @@ else:
         ("print(mesh.open().enqueue('x', n=1).created)", "True"),
     ],
 )
-def test_a_fork_connects_anew(script: Callable[..., subprocess.Popen[str]], work: str, says: str) -> None:
+def test_sync_client_reconnects_in_a_forked_process(
+    script: Callable[..., subprocess.Popen[str]], work: str, says: str
+) -> None:
     program = script(
         f"{FORK}    try:\n        {work}\n    except Exception as error:\n        print(type(error).__name__, error)\n"
     )
@@ -59,7 +59,7 @@ def test_a_fork_connects_anew(script: Callable[..., subprocess.Popen[str]], work
     assert "child 0 True" in out
 
 
-def test_a_fork_of_a_process_with_an_async_client_is_told_to_open_its_own(
+def test_async_client_raises_config_error_in_a_forked_process(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     program = script(
@@ -88,7 +88,7 @@ asyncio.run(main())
     assert "child 0 20" in out
 
 
-def test_a_signal_to_a_fork_of_an_agent_ends_the_fork_and_not_the_agent(
+def test_signal_to_a_forked_child_does_not_stop_the_agent(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     program = script(
@@ -142,7 +142,7 @@ print(mesh.enqueue('x', n=2).created)
 
 
 @pytest.mark.parametrize("work", LEFT_OPEN.values(), ids=LEFT_OPEN)
-def test_a_script_ends_although_its_client_was_left_open(
+def test_script_exits_although_its_client_was_left_open(
     script: Callable[..., subprocess.Popen[str]], work: str
 ) -> None:
     code, out, err = ended(
@@ -156,7 +156,7 @@ def test_a_script_ends_although_its_client_was_left_open(
     ("work", "says"),
     [("print(mesh.enqueue('x', n=2).created)", "True\nTrue\n"), ("raise TimeoutError", "late\nTrue\n")],
 )
-def test_a_signal_in_the_first_call_leaves_the_mesh_whole(
+def test_signal_during_the_first_call_leaves_the_client_usable(
     script: Callable[..., subprocess.Popen[str]], work: str, says: str
 ) -> None:
     """Its handler may use the mesh, or raise."""
@@ -184,7 +184,7 @@ print(mesh.enqueue("x", n=1).created)
     assert (code, out) == (0, says), err
 
 
-def test_an_embedded_server_ends_with_a_script_that_left_its_client_open(
+def test_embedded_server_stops_when_a_script_exits_with_its_client_open(
     script: Callable[..., subprocess.Popen[str]], tmp_path: Path
 ) -> None:
     from streammesh.store.embedded import Embedded
@@ -244,7 +244,7 @@ def _working(mesh: sync.Mesh, url: str) -> Callable[[], bool]:
 
 
 @pytest.mark.parametrize("handler", LEAVES.values(), ids=LEAVES)
-def test_an_agent_ends_after_its_grace_whatever_its_handlers_left(
+def test_agent_exits_after_the_grace_period_despite_handler_leftovers(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str, handler: str
 ) -> None:
     program = script(AGENT.format(handler=handler, options=""))
@@ -260,7 +260,7 @@ def test_an_agent_ends_after_its_grace_whatever_its_handlers_left(
 @pytest.mark.parametrize(
     "handler", [LEAVES["a thread"], LEAVES["its own thread"], LEAVES["a blocked loop"], LEAVES["a task"]]
 )
-def test_a_second_signal_ends_it_at_once(
+def test_second_signal_exits_the_agent_immediately(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str, handler: str
 ) -> None:
     program = script(AGENT.format(handler=handler, options="").replace("grace=0.5", "grace=600"))
@@ -277,7 +277,7 @@ def test_a_second_signal_ends_it_at_once(
     assert program.returncode in (143, -signal.SIGTERM, 130)
 
 
-def test_a_script_goes_on_after_a_burst_and_its_own_end_is_bounded(
+def test_script_continues_after_a_burst_and_exits_despite_abandoned_work(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
@@ -287,7 +287,7 @@ def test_a_script_goes_on_after_a_burst_and_its_own_end_is_bounded(
     assert "still running at exit and abandoned" in err
 
 
-def test_what_the_application_set_for_signals_is_set_again(script: Callable[..., subprocess.Popen[str]]) -> None:
+def test_application_signal_handlers_are_restored_after_run(script: Callable[..., subprocess.Popen[str]]) -> None:
     program = script(
         """
 import os, signal
@@ -324,12 +324,12 @@ def _idle() -> Agent:
 
 
 @pytest.mark.anyio
-async def test_run_in_a_loop_names_serve(url: str, namespace: str) -> None:
+async def test_run_inside_an_event_loop_suggests_serve(url: str, namespace: str) -> None:
     with pytest.raises(errors.ConfigError, match=r"await agent\.serve"):
         _idle().run(url, namespace=namespace)
 
 
-def test_run_in_a_thread_names_serve(url: str, namespace: str) -> None:
+def test_run_outside_the_main_thread_suggests_serve(url: str, namespace: str) -> None:
     said: list[str] = []
 
     def work() -> None:
@@ -345,7 +345,7 @@ def test_run_in_a_thread_names_serve(url: str, namespace: str) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_mesh_that_is_closed_under_an_agent_drains_it_first(url: str, namespace: str) -> None:
+async def test_closing_the_mesh_drains_its_agent_first(url: str, namespace: str) -> None:
     agent = _idle()
     mesh = await Mesh.connect(url, namespace=namespace).open()
     serving = asyncio.create_task(agent.serve(mesh))
@@ -359,7 +359,7 @@ async def test_a_mesh_that_is_closed_under_an_agent_drains_it_first(url: str, na
 
 
 @pytest.mark.anyio
-async def test_a_stop_before_the_first_step_of_serve_counts_and_an_idle_one_does_not(url: str, namespace: str) -> None:
+async def test_stop_applies_to_a_starting_agent_but_not_to_a_later_serve(url: str, namespace: str) -> None:
     agent = _idle()
     async with Mesh.connect(url, namespace=namespace) as mesh:
         serving = asyncio.create_task(agent.serve(mesh))
@@ -372,7 +372,7 @@ async def test_a_stop_before_the_first_step_of_serve_counts_and_an_idle_one_does
             assert await mesh.call("echo", timeout=PATIENCE) == "here"
 
 
-def test_stop_is_for_every_thread(url: str, namespace: str) -> None:
+def test_stop_can_be_called_from_another_thread(url: str, namespace: str) -> None:
     agent = _idle()
 
     async def serve() -> None:
@@ -391,7 +391,7 @@ def test_stop_is_for_every_thread(url: str, namespace: str) -> None:
 
 
 @pytest.mark.anyio
-async def test_blocking_on_the_agents_own_loop_is_refused_at_once(url: str, namespace: str) -> None:
+async def test_blocking_call_on_the_agent_loop_fails_immediately(url: str, namespace: str) -> None:
     agent = Agent("blocking", lease=1.0)
     blocking = sync.Mesh.connect(url, namespace=namespace).open()
 
@@ -434,7 +434,7 @@ async def test_blocking_on_the_agents_own_loop_is_refused_at_once(url: str, name
 # -- loops and openings, one after another
 
 
-def test_a_mesh_is_opened_in_one_loop_after_another(url: str, namespace: str) -> None:
+def test_mesh_can_be_opened_in_successive_event_loops(url: str, namespace: str) -> None:
     mesh = Mesh.connect(url, namespace=namespace)
 
     async def once(n: int) -> bool:
@@ -448,7 +448,7 @@ def test_a_mesh_is_opened_in_one_loop_after_another(url: str, namespace: str) ->
             assert blocking.enqueue("x", n=n).created
 
 
-def test_a_mesh_left_open_in_a_loop_that_ended_is_refused_with_the_cure_and_can_be_opened_anew(
+def test_mesh_left_open_in_a_finished_loop_raises_until_it_is_reopened(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     program = script(
@@ -484,7 +484,7 @@ asyncio.run(third())
 
 
 @pytest.mark.anyio
-async def test_another_loop_that_is_alive_is_told_to_have_its_own(url: str, namespace: str) -> None:
+async def test_using_a_mesh_from_another_running_loop_raises_an_error(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
 
         def elsewhere() -> str:
@@ -498,7 +498,7 @@ async def test_another_loop_that_is_alive_is_told_to_have_its_own(url: str, name
 
 
 @pytest.mark.anyio
-async def test_closing_ends_whoever_waits_with_a_mesh_error(url: str, namespace: str) -> None:
+async def test_closing_the_mesh_raises_mesh_error_in_waiting_callers(url: str, namespace: str) -> None:
     mesh = await Mesh.connect(url, namespace=namespace).open()
     task = await mesh.enqueue("nobody")
     run = await mesh.start("nobody")
@@ -516,7 +516,7 @@ async def test_closing_ends_whoever_waits_with_a_mesh_error(url: str, namespace:
 
 
 @pytest.mark.anyio
-async def test_a_stop_on_memory_wakes_its_reads() -> None:
+async def test_stop_wakes_blocked_reads_on_the_memory_backend() -> None:
     agent = _idle()
     async with Mesh.connect("memory://stops", namespace="stops") as mesh:
         serving = asyncio.create_task(agent.serve(mesh))
@@ -532,7 +532,7 @@ async def test_a_stop_on_memory_wakes_its_reads() -> None:
         await serving
 
 
-def test_a_private_server_is_a_warning_in_code_and_can_be_refused(
+def test_embedded_server_fallback_logs_a_warning_and_can_be_disabled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     for name in ("STREAMMESH_REDIS_URL", "STREAMMESH_REDIS_URL_FILE", "REDIS_URL"):
@@ -553,13 +553,13 @@ def test_a_private_server_is_a_warning_in_code_and_can_be_refused(
 
 
 @pytest.mark.parametrize("kind", [Path, str])
-def test_a_ready_file_that_cannot_be_written_is_refused_at_the_start(tmp_path: Path, kind: type) -> None:
+def test_unwritable_ready_file_raises_config_error_at_startup(tmp_path: Path, kind: type) -> None:
     with pytest.raises(errors.ConfigError, match=r"directory .* does not exist"):
         _idle().run(f"redis://{CLOSED}", ready_file=kind(tmp_path / "none" / "ready"))
 
 
 @pytest.mark.full
-def test_a_fork_that_changes_its_folder_keeps_the_embedded_server(
+def test_fork_that_changes_directory_keeps_the_embedded_server(
     script: Callable[..., subprocess.Popen[str]], tmp_path: Path
 ) -> None:
     program = script(
