@@ -79,7 +79,7 @@ def test_an_upgrade_replaces_the_last_release(source: str, venv: Path, tmp_path:
         old, new = build_wheel(tmp_path / "release", tmp_path / "old"), build_wheel(ROOT, tmp_path / "new")
     else:
         commits = git("rev-parse", LAST_RELEASE, "HEAD").stdout.decode().split()
-        old, new = (f"streammesh @ git+{ROOT.as_uri()}@{commit}" for commit in commits)
+        old, new = (f"streammesh @ git+file://localhost{ROOT}@{commit}" for commit in commits)
     install(venv, old)
     assert run(venv / "bin" / "streammesh", "--version") == "streammesh 0.1.0\n"
     install(venv, "--upgrade", new)
