@@ -1,4 +1,4 @@
-"""A client that is made at its first use, and is kept in another module than that of the workflow and its class."""
+"""A lazily created client, cached in a module that holds neither the workflow nor the client's class."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes programs by chance: trees of nested tuples, of what asyncio and Run offer."""
+"""Generates random workflow programs: nested tuples of asyncio and Run operations."""
 
 from __future__ import annotations
 

@@ -1,12 +1,11 @@
-"""Workflows made by chance, of what asyncio and Run offer; each is executed, replayed, forked, and compared with plain
-asyncio.
+"""Executes, replays and forks random workflows, and compares them with plain asyncio.
 
     python -m tests.runs.programs COUNT [FIRST]
 
-checks so many programs, and prints a word for all their journals: the same on every Python.
+This checks COUNT programs and prints a fingerprint of their journals, which must be equal on every Python version.
 
-A program is a tree of nested tuples, made from a number and carried out by `carry_out`. It does the same on a run and
-on a common event loop (`Plain`), where the answers come in the order in which the journal has them: the oracle.
+A program is a tree of nested tuples that is generated from a seed and interpreted by `carry_out`. It must behave the
+same in a run and on an ordinary event loop. `Plain`, the oracle, uses that loop and delivers results in journal order.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Other Pythons that are here, each with an environment that has what a run needs; they are made once, beside that of
-the checkout.
+"""Finds other Python versions, and creates a virtual environment for each next to the checkout's own.
 
-An interpreter is looked for on the path and among those of pyenv; else micromamba installs it, if that is on the path.
-Where one cannot be had, a test says so.
+Interpreters come from the PATH or from pyenv. Otherwise micromamba installs them, if it is on the PATH. A test reports
+an interpreter that is unavailable.
 """
 
 from __future__ import annotations

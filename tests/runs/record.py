@@ -1,9 +1,10 @@
-"""Records the corpus of journals: python -m tests.runs.record [FOLDER]
+"""Records the journal corpus: python -m tests.runs.record [FOLDER]
 
-Run it for each release, after its version is set in `streammesh/__init__.py`, and commit the folder it makes:
-tests/runs/journals/<version>/<shape>-<seed>.jsonl, one journal a file, one record a line. Folders of earlier releases
-are never touched: that their journals still replay is what `tests/runs/test_corpus.py` checks. A shape that has to
-change gets a new name, because runs of the old one may still be under way somewhere.
+Run it for each release, after setting the version in `streammesh/__init__.py`, and commit the new folder. It writes one
+journal per file and one record per line to tests/runs/journals/<version>/<shape>-<seed>.jsonl.
+
+Never edit the folders of earlier releases, because `tests/runs/test_corpus.py` checks that they still replay. If a
+shape must change, give it a new name, because users may still have open runs of the old shape.
 """
 
 from __future__ import annotations

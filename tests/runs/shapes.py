@@ -1,6 +1,6 @@
-"""A corpus of workflow shapes, and what the world outside answers them: nothing here knows of a server.
+"""A corpus of workflow shapes, and the simulated results of their commands. Nothing here needs Redis.
 
-Capabilities: `echo` gives its `v` back, `refuse` is answered 'failed', `lose` ends dead. Child runs give their ids
+The capability `echo` returns its `v`, `refuse` fails, and `lose` is dead-lettered. Child runs echo their own IDs
 back.
 """
 

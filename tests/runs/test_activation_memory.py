@@ -1,4 +1,4 @@
-"""An activation is freed when it ends. The collector would take a fifth of the time of a short run for that."""
+"""An activation is freed when it ends, because garbage collection would take a fifth of a short run's time."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def no_collector() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("no_collector")
-async def test_a_run_that_is_parked_or_has_ended_leaves_nothing_to_the_collector(mesh: Mesh, serve: Serve) -> None:
+async def test_parked_or_finished_run_leaves_no_reference_cycles(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("a")
 
     @agent.workflow("waits")

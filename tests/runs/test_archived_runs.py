@@ -23,7 +23,9 @@ async def mesh(url: str, namespace: str, tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("size", [3, LARGE])
-async def test_result_record_history_and_fork(mesh: Mesh, serve: Serve, size: int) -> None:
+async def test_archived_run_has_its_result_record_and_history_and_can_be_forked(
+    mesh: Mesh, serve: Serve, size: int
+) -> None:
     await serve(make_agent())
     live = await mesh.start("report", {"text": "x" * size}, id="r-1")
     result, history = await live.result(20), await live.history()
@@ -65,7 +67,7 @@ async def test_failed_and_cancelled_runs_raise_their_errors(mesh: Mesh, serve: S
     assert await asyncio.to_thread(read_blocking) == "end"
 
 
-async def test_redis_wins_and_an_outage_is_not_a_missing_run(mesh: Mesh, tmp_path: Path) -> None:
+async def test_redis_takes_precedence_and_a_storage_outage_is_not_run_not_found(mesh: Mesh, tmp_path: Path) -> None:
     for id in ("old", "reused"):
         await (await mesh.start("report", {"text": "first"}, id=id)).terminate()
         await move_to_archive(mesh, id)

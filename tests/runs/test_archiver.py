@@ -124,7 +124,7 @@ async def archive(mesh: Mesh, directory_url: str) -> Archive:
 
 
 @pytest.mark.sharded
-async def test_every_ending_is_archived_before_the_run_expires(mesh: Mesh, serve: Serve, archive: Archive) -> None:
+async def test_every_outcome_is_archived_before_the_run_expires(mesh: Mesh, serve: Serve, archive: Archive) -> None:
     await serve(make_agent())
     await (await mesh.start("echo", id="succeeded", value="é\n", retention=0)).result(10)
     await reaches(await mesh.start("pay", id="failed", retention=0), "failed")
@@ -193,7 +193,7 @@ async def test_a_reopened_run_gets_no_expiry(mesh: Mesh, archive: Archive) -> No
     assert await ttl(mesh, run.id) == -1
 
 
-async def test_a_slow_write_does_not_undo_a_retry(mesh: Mesh, serve: Serve, archive: Archive) -> None:
+async def test_slow_archive_write_does_not_overwrite_a_retried_run(mesh: Mesh, serve: Serve, archive: Archive) -> None:
     await serve(make_agent())
     run = await mesh.start("pay")
     await reaches(run, "failed")
@@ -210,7 +210,7 @@ async def test_a_slow_write_does_not_undo_a_retry(mesh: Mesh, serve: Serve, arch
 
 
 @pytest.mark.sharded
-async def test_a_run_that_was_deleted_by_hand_leaves_nothing(mesh: Mesh, archive: Archive) -> None:
+async def test_manually_deleted_run_is_not_archived(mesh: Mesh, archive: Archive) -> None:
     await (await mesh.start("unserved", id="erased")).terminate()
     await mesh.store.command("DEL", mesh.keys.run("erased"))
     assert await archive.write() == []
@@ -233,7 +233,9 @@ async def test_runs_stay_in_redis_while_the_storage_is_down(mesh: Mesh, archive:
 
 
 @pytest.mark.sharded
-async def test_turning_the_archive_off(mesh: Mesh, archive: Archive, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_turning_the_archive_off_restores_run_expiry(
+    mesh: Mesh, archive: Archive, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await mesh.start("unserved", id="reused")
     await (await mesh.start("unserved", id="reused", on_conflict="replace")).terminate()
     monkeypatch.setattr(archive_check, "UNATTENDED_AFTER_MS", -1000)
@@ -255,7 +257,7 @@ async def test_runs_that_finished_earlier_are_archived(mesh: Mesh, directory_url
     assert 0 < await ttl(mesh, "early") <= 600_000
 
 
-async def test_the_acl_roles_suffice(mesh: Mesh, url: str, storage_url: str) -> None:
+async def test_acl_roles_permit_archiving(mesh: Mesh, url: str, storage_url: str) -> None:
     if url.startswith("redis+cluster"):
         pytest.skip("not applicable: the test creates users on a single server")
     with closing(Users(url)) as users:

@@ -1,4 +1,4 @@
-"""Calls that belong into a workflow's own code, made elsewhere: in a step's function, in a callback."""
+"""Run methods that are called from a step function or a callback instead of from workflow code."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ WISHES: dict[str, Callable[[Run], Any]] = {
 
 
 @pytest.mark.parametrize("blocking", [False, True])
-async def test_a_step_that_asks_the_run_is_refused_in_words_and_leaves_no_trace(
+async def test_run_method_called_from_a_step_raises_and_is_not_journaled(
     mesh: Mesh, serve: Serve, blocking: bool
 ) -> None:
     agent = library()
@@ -73,7 +73,7 @@ async def test_a_step_that_asks_the_run_is_refused_in_words_and_leaves_no_trace(
     assert (await run.head()).fields.get("status") in (None, "{}")
 
 
-async def test_what_is_asked_in_a_callback_is_its_own(mesh: Mesh, serve: Serve) -> None:
+async def test_callback_gets_its_own_uuids_and_random_numbers(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("calls_back")

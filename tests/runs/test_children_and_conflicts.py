@@ -1,6 +1,4 @@
-"""Runs among others: children, ends and undoing, two starts with one id, operators, code that changes,
-agents that die.
-"""
+"""Child runs, cancellation, compensation, ID conflicts, operator actions, code changes and agent crashes."""
 
 from __future__ import annotations
 
@@ -30,7 +28,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # -- other runs
 
 
-async def test_a_child_is_a_run_of_its_own(mesh: Mesh, serve: Serve) -> None:
+async def test_child_is_a_separate_run_linked_to_its_parent(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("chapter")
@@ -48,7 +46,7 @@ async def test_a_child_is_a_run_of_its_own(mesh: Mesh, serve: Serve) -> None:
     assert (await mesh.run("book:second").head()).fields["parent"] == "book"
 
 
-async def test_a_child_exists_when_the_next_step_asks_for_it(
+async def test_child_is_created_before_the_following_step_runs(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent, order, commit = library(), list[str](), Journal.commit
@@ -98,7 +96,7 @@ async def test_cancel_lets_the_workflow_clean_up(mesh: Mesh, serve: Serve) -> No
     assert await run.cancel() == "closed"
 
 
-async def test_terminate_runs_no_more_of_it(mesh: Mesh, serve: Serve) -> None:
+async def test_terminate_skips_workflow_cleanup(mesh: Mesh, serve: Serve) -> None:
     agent, cleaned_up = library(), []
 
     @agent.workflow("careless")
@@ -118,7 +116,7 @@ async def test_terminate_runs_no_more_of_it(mesh: Mesh, serve: Serve) -> None:
     assert cleaned_up == []
 
 
-async def test_a_saga_undoes_what_was_done_in_reverse_order(mesh: Mesh, serve: Serve) -> None:
+async def test_saga_compensates_in_reverse_order(mesh: Mesh, serve: Serve) -> None:
     agent, done = library(), []
 
     @agent.capability("do")
@@ -139,7 +137,7 @@ async def test_a_saga_undoes_what_was_done_in_reverse_order(mesh: Mesh, serve: S
     assert done == ["book flight", "book hotel", "cancel hotel", "cancel flight"]
 
 
-async def test_how_far_it_is_can_be_read_without_waking_it(mesh: Mesh, serve: Serve) -> None:
+async def test_status_can_be_read_without_waking_the_run(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("telling")
@@ -159,7 +157,7 @@ async def test_how_far_it_is_can_be_read_without_waking_it(mesh: Mesh, serve: Se
     assert await run.status() == {"phase": "done", "pages": 3}
 
 
-async def test_a_long_one_continues_as_new(mesh: Mesh, serve: Serve) -> None:
+async def test_continue_as_new_starts_a_fresh_journal(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("count-down")
@@ -178,7 +176,7 @@ async def test_a_long_one_continues_as_new(mesh: Mesh, serve: Serve) -> None:
 # -- starts
 
 
-async def test_two_starts_with_one_id_make_one_run(mesh: Mesh, serve: Serve) -> None:
+async def test_two_starts_with_the_same_id_create_one_run(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("once")
@@ -199,7 +197,7 @@ async def test_two_starts_with_one_id_make_one_run(mesh: Mesh, serve: Serve) -> 
     assert await second.result(10) == 2
 
 
-async def test_a_run_may_be_replaced(mesh: Mesh, serve: Serve) -> None:
+async def test_start_can_replace_an_existing_run(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("wait")
@@ -233,7 +231,7 @@ async def test_a_raw_xadd_starts_a_run(mesh: Mesh, serve: Serve, redis: Redis) -
         assert await mesh.run("typed").result(10) == 42
 
 
-async def test_an_unknown_id_is_an_error_at_once(mesh: Mesh) -> None:
+async def test_unknown_run_id_raises_run_not_found(mesh: Mesh) -> None:
     with pytest.raises(RunNotFound, match="never started"):
         await mesh.run("no-such-run").result(5)
     with pytest.raises(RunNotFound):
@@ -245,7 +243,7 @@ async def test_an_unknown_id_is_an_error_at_once(mesh: Mesh) -> None:
 # -- operators, and code that changes
 
 
-async def test_a_paused_run_remembers_what_happens_and_goes_on_when_resumed(mesh: Mesh, serve: Serve) -> None:
+async def test_paused_run_keeps_its_events_and_continues_when_resumed(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("approval")
@@ -262,7 +260,7 @@ async def test_a_paused_run_remembers_what_happens_and_goes_on_when_resumed(mesh
     assert await run.result(10) == "yes"
 
 
-async def test_patched_lets_new_code_and_old_runs_live_together(mesh: Mesh, serve: Serve) -> None:
+async def test_patched_separates_old_runs_from_new_runs(mesh: Mesh, serve: Serve) -> None:
     before, after = library(), library()
 
     @before.workflow("greet")
@@ -292,7 +290,7 @@ async def test_patched_lets_new_code_and_old_runs_live_together(mesh: Mesh, serv
     assert await old.result(10) == "old"
 
 
-async def test_changed_code_is_stuck_and_says_where(mesh: Mesh, serve: Serve) -> None:
+async def test_changed_code_makes_the_run_stuck_and_names_the_line(mesh: Mesh, serve: Serve) -> None:
     before, after, mended = library(), library(), library()
 
     @before.workflow("greet")
@@ -326,7 +324,7 @@ async def test_changed_code_is_stuck_and_says_where(mesh: Mesh, serve: Serve) ->
     assert await run.result(10) == 2
 
 
-async def test_an_agent_without_the_version_leaves_it_alone(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_without_the_workflow_version_leaves_the_run_queued(mesh: Mesh, serve: Serve) -> None:
     old, new = library(), library()
 
     @old.workflow("greet")
@@ -372,7 +370,9 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("parked", [True, False], ids=["parked", "in-the-middle"])
-async def test_when_its_executor_is_killed_another_goes_on(mesh: Mesh, tmp_path: Path, parked: bool) -> None:
+async def test_another_agent_continues_the_run_when_its_executor_is_killed(
+    mesh: Mesh, tmp_path: Path, parked: bool
+) -> None:
     app = tmp_path / "mortal.py"
     app.write_text(
         APP if parked else APP.replace('await run.signal("go")', "await run.step(__import__('time').sleep, 0.5)")
@@ -430,7 +430,7 @@ async def _buried(mesh: Mesh, agent: str) -> bool:
     return not any(await mesh.store.commands([("EXISTS", inbox) for inbox in inboxes]))
 
 
-async def test_a_child_that_nobody_waits_for_outlives_its_parent(mesh: Mesh, serve: Serve) -> None:
+async def test_detached_child_outlives_its_parent(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("mailer", lease=2.0)
 
     @agent.workflow("mail")

@@ -1,6 +1,4 @@
-"""How things end: children by their parent's policy, tasks of a group, steps that run at most once, runs that go on as
-new.
-"""
+"""Parent close policies, task groups, at-most-once steps and continue-as-new."""
 
 from __future__ import annotations
 
@@ -39,7 +37,7 @@ def parents() -> tuple[Agent, list[str]]:
 
 @pytest.mark.parametrize("close", ["cancel", "terminate", "abandon"])
 @pytest.mark.parametrize("waits", [True, False], ids=["waited-for", "detached"])
-async def test_a_child_ends_with_its_parent_as_its_policy_says(
+async def test_close_policy_decides_what_happens_to_a_child_when_its_parent_ends(
     mesh: Mesh, serve: Serve, close: Any, waits: bool
 ) -> None:
     agent, cleaned = parents()
@@ -70,7 +68,7 @@ async def test_a_child_ends_with_its_parent_as_its_policy_says(
     assert cleaned == (["p:kid"] if close == "cancel" else [])
 
 
-async def test_a_detached_child_may_end_first_and_its_parent_goes_on(mesh: Mesh, serve: Serve) -> None:
+async def test_parent_continues_after_its_detached_child_ends(mesh: Mesh, serve: Serve) -> None:
     agent, _ = parents()
 
     @agent.workflow("parent")
@@ -88,7 +86,7 @@ async def test_a_detached_child_may_end_first_and_its_parent_goes_on(mesh: Mesh,
     assert await run.result(10) == [kid, 2]
 
 
-async def test_a_child_at_work_is_not_ended_by_another_run_under_its_parents_id(mesh: Mesh, serve: Serve) -> None:
+async def test_replacement_parent_cannot_take_over_a_running_child_of_the_old_run(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("post")
 
     @agent.workflow("mails")
@@ -110,7 +108,7 @@ async def test_a_child_at_work_is_not_ended_by_another_run_under_its_parents_id(
     assert await child.result(10) == 1
 
 
-async def test_a_child_that_two_wait_for_goes_on_when_one_gives_up(mesh: Mesh, serve: Serve) -> None:
+async def test_child_with_two_waiters_continues_when_one_waiter_stops(mesh: Mesh, serve: Serve) -> None:
     agent, cleaned = parents()
 
     @agent.workflow("parent")
@@ -149,7 +147,7 @@ async def test_a_child_that_two_wait_for_goes_on_when_one_gives_up(mesh: Mesh, s
 # -- groups
 
 
-async def test_a_failure_in_a_group_takes_the_others_back(mesh: Mesh, serve: Serve) -> None:
+async def test_failure_in_a_task_group_cancels_the_other_calls(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("group")
@@ -174,7 +172,7 @@ async def test_a_failure_in_a_group_takes_the_others_back(mesh: Mesh, serve: Ser
 
 
 @pytest.mark.parametrize("how", ["group", "gather", "task"])
-async def test_going_on_as_new_may_be_asked_for_in_any_task(mesh: Mesh, serve: Serve, how: str) -> None:
+async def test_continue_as_new_works_from_any_asyncio_task(mesh: Mesh, serve: Serve, how: str) -> None:
     agent = library()
 
     @agent.workflow("rounds")
@@ -203,7 +201,7 @@ async def test_going_on_as_new_may_be_asked_for_in_any_task(mesh: Mesh, serve: S
 # -- steps at most once, and what a start brings
 
 
-async def test_a_step_that_runs_at_most_once_is_on_record_before_it_runs(mesh: Mesh, serve: Serve) -> None:
+async def test_at_most_once_step_is_journaled_before_it_runs(mesh: Mesh, serve: Serve) -> None:
     agent, seen = library(), list[list[str]]()
 
     async def charge(id: str) -> str:
@@ -221,7 +219,7 @@ async def test_a_step_that_runs_at_most_once_is_on_record_before_it_runs(mesh: M
     assert await whats(run) == ["start", "begin", "step", "end"]
 
 
-async def test_signals_that_a_start_brings_say_when_they_came(mesh: Mesh, serve: Serve) -> None:
+async def test_signals_sent_with_the_start_have_its_timestamp(mesh: Mesh, serve: Serve) -> None:
     run = await mesh.start("anything", signals=[("go", 1), ("go", {"a": [2]})])
     start, first, second = await run.history()
     assert first == {"what": "signal", "name": "go", "payload": 1, "at": start["at"]}
@@ -229,7 +227,7 @@ async def test_signals_that_a_start_brings_say_when_they_came(mesh: Mesh, serve:
     await run.terminate()
 
 
-async def test_a_saga_that_is_parked_in_the_middle_undoes_nothing(mesh: Mesh, serve: Serve) -> None:
+async def test_parking_inside_a_saga_runs_no_compensation(mesh: Mesh, serve: Serve) -> None:
     agent, done = library(), list[str]()
 
     @agent.capability("do")
@@ -254,7 +252,7 @@ async def test_a_saga_that_is_parked_in_the_middle_undoes_nothing(mesh: Mesh, se
     assert done == ["book"]
 
 
-async def test_ids_of_steps_live_with_their_run_however_long_it_is_called(mesh: Mesh) -> None:
+async def test_long_run_id_works_unless_its_shard_prefix_is_too_long(mesh: Mesh) -> None:
     """Ids that grow too long are shortened behind the part that decides the shard; a run that would leave no room is
     refused.
     """

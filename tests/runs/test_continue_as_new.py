@@ -1,4 +1,4 @@
-"""A run goes on as new: signals, cancellations and children come meanwhile, or stay with it."""
+"""Signals, cancellations and children across continue-as-new, and the size limits of a journal."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def renewing() -> Agent:
     return agent
 
 
-async def test_no_signal_is_lost_while_a_run_goes_on_as_new(mesh: Mesh, serve: Serve) -> None:
+async def test_no_signal_is_lost_during_continue_as_new(mesh: Mesh, serve: Serve) -> None:
     await serve(renewing())
     run = await mesh.start("busy")
     for n in range(40):
@@ -82,7 +82,7 @@ async def test_no_signal_is_lost_while_a_run_goes_on_as_new(mesh: Mesh, serve: S
 
 
 @pytest.mark.parametrize("waits", [True, False])
-async def test_a_cancellation_is_not_lost_while_a_run_goes_on_as_new(mesh: Mesh, serve: Serve, waits: bool) -> None:
+async def test_cancellation_is_not_lost_during_continue_as_new(mesh: Mesh, serve: Serve, waits: bool) -> None:
     await serve(renewing())
     runs = [await mesh.start("stubborn", waits=waits) for _ in range(4)]
     for run in runs:
@@ -92,7 +92,7 @@ async def test_a_cancellation_is_not_lost_while_a_run_goes_on_as_new(mesh: Mesh,
             await run.result(10)
 
 
-async def test_children_that_nobody_waits_for_stay_with_the_run(mesh: Mesh, serve: Serve) -> None:
+async def test_detached_children_stay_attached_across_continue_as_new(mesh: Mesh, serve: Serve) -> None:
     await serve(renewing())
     run = await mesh.start("parent", id="r", rounds=3, wait=True)
     await reaches(run, "parked")
@@ -122,7 +122,7 @@ async def _open(mesh: Mesh, count: int) -> dict[str, str]:
     return head.open if len(head.open) == count and head.state == "parked" else {}
 
 
-async def test_signals_of_a_start_reach_a_run_that_is_there(mesh: Mesh, serve: Serve) -> None:
+async def test_start_delivers_its_signals_to_an_existing_run(mesh: Mesh, serve: Serve) -> None:
     await serve(renewing())
     run = await mesh.start("kid", id="k")
     await reaches(run, "parked")
@@ -133,7 +133,7 @@ async def test_signals_of_a_start_reach_a_run_that_is_there(mesh: Mesh, serve: S
         await mesh.start("kid", id="k", signals=[("go", "too late")])
 
 
-async def test_signals_are_bounded_where_they_are_sent(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_signal_limit_is_enforced_at_the_sender(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("streammesh.runs.run_store.MAX_RECORDS_FOR_SIGNALS", 3)
     run = await mesh.start("kid", signals=[("go", 1)])
     assert await run.signal("go", 2) == "ok"
@@ -145,7 +145,9 @@ async def test_signals_are_bounded_where_they_are_sent(mesh: Mesh, monkeypatch: 
     await run.terminate()
 
 
-async def test_signals_are_no_steps_of_a_history(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_signals_do_not_count_toward_the_command_limit(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A run that works off what others sent is not full of it."""
     monkeypatch.setattr("streammesh.agent.runs.run_activation.MAX_COMMANDS", 30)
     agent = Agent("reader", lease=3.0)
@@ -165,7 +167,7 @@ async def test_signals_are_no_steps_of_a_history(mesh: Mesh, serve: Serve, monke
 
 
 @pytest.mark.parametrize("kind", ["call", "step", "child"])
-async def test_what_a_journal_cannot_hold_does_not_begin_and_mended_code_goes_on(
+async def test_too_many_commands_make_the_run_stuck_until_the_code_is_fixed(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     monkeypatch.setattr("streammesh.agent.runs.run_activation.MAX_COMMANDS", 30)
@@ -215,7 +217,9 @@ async def test_what_a_journal_cannot_hold_does_not_begin_and_mended_code_goes_on
 
 
 @pytest.mark.parametrize("goes_on", [True, False])
-async def test_nothing_is_lost_while_a_run_leaves_its_blocks(mesh: Mesh, serve: Serve, goes_on: bool) -> None:
+async def test_no_signal_or_update_is_lost_while_continue_as_new_unwinds(
+    mesh: Mesh, serve: Serve, goes_on: bool
+) -> None:
     agent = Agent("basket", lease=3.0)
 
     @agent.workflow("basket")

@@ -1,7 +1,6 @@
-"""Journals that releases have recorded, against the shapes and the engine of now, on every Python that is here.
+"""Journals recorded by earlier releases replay with the current engine.
 
-When one of these fails, runs that are under way somewhere would be stuck after an upgrade: mend the engine, not the
-journal.
+If a test here fails, open runs would get stuck after an upgrade. Fix the engine, not the journal.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ def shape_of(journal: Path) -> str:
     return journal.stem.partition("-")[0]
 
 
-def test_there_is_a_corpus_of_every_shape() -> None:
+def test_every_shape_has_a_recorded_journal() -> None:
     assert {shape_of(journal) for journal in JOURNALS} >= set(SHAPES)
 
 
@@ -39,7 +38,7 @@ def test_a_recorded_journal_still_replays(journal: Path) -> None:
     assert_replays(SHAPES[shape_of(journal)].function, journal, id="r1")
 
 
-def test_what_would_be_recorded_now_replays_as_well(tmp_path: Path) -> None:
+def test_newly_recorded_journals_replay(tmp_path: Path) -> None:
     assert record(tmp_path / "now") >= 2 * len(SHAPES)
     for journal in sorted((tmp_path / "now").iterdir()):
         assert_replays(SHAPES[shape_of(journal)].function, journal, id="r1")
@@ -65,7 +64,7 @@ def journal_of_sequence() -> list[dict[str, Any]]:
     return world.journal
 
 
-def test_changed_code_fails_with_what_was_expected_and_where(tmp_path: Path) -> None:
+def test_assert_replays_reports_the_mismatch_and_its_location(tmp_path: Path) -> None:
     journal = journal_of_sequence()
     with pytest.raises(pytest.fail.Exception, match=r"'echo\.2'|'other'") as told:
         assert_replays(changed, journal)
@@ -81,7 +80,7 @@ def test_changed_code_fails_with_what_was_expected_and_where(tmp_path: Path) -> 
         replay(Workflow.make("sequence", 1, changed), journal)
 
 
-def test_an_agent_is_asked_for_its_workflow() -> None:
+def test_assert_replays_fails_if_the_agent_lacks_the_workflow() -> None:
     agent = Agent("tester")
     journal = journal_of_sequence()
     with pytest.raises(pytest.fail.Exception, match="has no workflow sequence; it has none"):
@@ -90,7 +89,7 @@ def test_an_agent_is_asked_for_its_workflow() -> None:
     assert_replays(agent, journal)
 
 
-def test_what_is_no_journal_is_refused(tmp_path: Path) -> None:
+def test_malformed_journal_raises_invalid_payload(tmp_path: Path) -> None:
     for text in ("", "[]", '{"what":"call"}', "[1]", '{"start":1}'):
         with pytest.raises(InvalidPayload, match="not a journal"):
             journal_of(text)
@@ -99,7 +98,7 @@ def test_what_is_no_journal_is_refused(tmp_path: Path) -> None:
     assert read(JOURNALS[0]) == journal_of(json.dumps(read(JOURNALS[0])))
 
 
-def test_other_agents_are_not_asked_in_a_replay() -> None:
+def test_replay_of_a_vote_or_auction_contacts_no_other_agent() -> None:
     async def asking(run: Run, how: str) -> Any:
         return await (run.vote("which?", ["a", "b"]) if how == "vote" else run.auction("work"))
 

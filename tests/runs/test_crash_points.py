@@ -1,4 +1,4 @@
-"""Crash points of what a commit does besides its records: a workflow's own writes happen once, whatever is lost."""
+"""A workflow's Redis writes are applied exactly once, whichever request or reply is lost."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run
 from tests.runs.test_crashes import losing
-from tests.runs.test_fences import Clerk
+from tests.runs.test_fencing import Clerk
 from tests.support.eventually import eventually
 from tests.support.serving import serving
 
@@ -27,7 +27,9 @@ def make_agent() -> Agent:
 
 @pytest.mark.parametrize("what", ["request", "reply"])
 @pytest.mark.parametrize("script", ["run_commit", "task_claim"])
-async def test_writes_happen_once_though_a_call_is_lost(url: str, namespace: str, script: str, what: str) -> None:
+async def test_redis_writes_apply_once_although_a_script_call_is_lost(
+    url: str, namespace: str, script: str, what: str
+) -> None:
     """The n-th call of the script, for each n until the run makes fewer of them."""
     for number in range(1, 13):
         async with Mesh.connect(url, namespace=f"{namespace}-{number}") as mesh:
@@ -41,8 +43,8 @@ async def test_writes_happen_once_though_a_call_is_lost(url: str, namespace: str
             return
 
 
-async def test_an_agent_that_lost_its_run_writes_nothing(url: str, namespace: str) -> None:
-    """c12: taken over in the middle, by an operator's hand here, its commit is fenced together with its writes."""
+async def test_agent_that_lost_its_run_cannot_apply_redis_writes(url: str, namespace: str) -> None:
+    """An operator takes the run away during a step. The commit is fenced together with its Redis writes."""
     clerk = Clerk("clerk", lease=5.0)
     async with Mesh.connect(url, namespace=namespace) as mesh, clerk.serving(mesh):
         run = await mesh.start("held", id="r")

@@ -1,6 +1,6 @@
-"""Crash points: a request dropped, a reply lost, the executing process killed, around every script call of a small run.
+"""Crash points: a lost request, a lost reply or a killed executor at every script call of a small run.
 
-Whatever is lost, the run ends once, with the right result, each step is recorded once, and nothing is left over.
+In each case the run ends once with the right result, each step is recorded once, and no keys leak.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import redis
 
 from streammesh import Mesh
 from streammesh.store.link import Link
-from tests.runs.tale import RESULT, make_agent
+from tests.runs.crash_workflow import RESULT, make_agent
 from tests.support.eventually import eventually
 from tests.support.run_ids import made
 from tests.support.serving import serving
@@ -107,7 +107,7 @@ async def judge(mesh: Mesh, url: str, namespace: str, *, steps: int = 1) -> None
 
 @pytest.mark.parametrize("what", ["request", "reply"])
 @pytest.mark.parametrize("script", SCRIPTS)
-async def test_every_call_may_be_lost(url: str, namespace: str, script: str, what: str) -> None:
+async def test_run_succeeds_whichever_script_call_is_lost(url: str, namespace: str, script: str, what: str) -> None:
     """The n-th call of the script, for each n until the run makes fewer of them."""
     for number in range(1, 13):
         name = f"{namespace}-{number}"
@@ -125,7 +125,7 @@ async def test_every_call_may_be_lost(url: str, namespace: str, script: str, wha
 
 async def _killed(url: str, namespace: str, when: str, commit: int) -> bool:
     """Whether the process that executes the run was killed: it has fewer commits, at some number."""
-    words = [sys.executable, "-m", "tests.runs.tale", url, namespace]
+    words = [sys.executable, "-m", "tests.runs.crash_workflow", url, namespace]
     victim = await asyncio.create_subprocess_exec(*words, when, str(commit), cwd=ROOT, stderr=subprocess.DEVNULL)
     heir: asyncio.subprocess.Process | None = None
     try:
@@ -154,7 +154,7 @@ async def _dies(dying: asyncio.Task[int]) -> bool:
 
 @pytest.mark.full
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_the_executing_process_may_be_killed_at_every_commit(url: str, namespace: str, when: str) -> None:
+async def test_run_succeeds_if_its_executor_is_killed_at_any_commit(url: str, namespace: str, when: str) -> None:
     deaths = 0
     for first in range(1, 25, 4):
         fates = await asyncio.gather(

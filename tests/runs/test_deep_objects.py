@@ -1,4 +1,4 @@
-"""An object that lies deep below a module's variable outlives the run: steps get it, and its undos are steps."""
+"""Objects nested inside module variables are passed to steps by reference, and their compensations are steps."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def steps_of(workflow: Callable[..., Any]) -> int:
         if number < 5 or kind is Plain or "argument" not in use
     ],
 )
-def test_the_names_in_the_code_lead_to_it(way: str, use: str, kind: type) -> None:
+def test_nested_module_object_named_in_the_code_is_shared_with_the_step(way: str, use: str, kind: type) -> None:
     put_everywhere(way, audit := kind())
     made: dict[str, Any] = {}
     exec(compile(f"async def deep(run):\n audit = {WAYS[way]}\n {USES[use]}", __file__, "exec"), globals(), made)  # noqa: S102
@@ -134,7 +134,7 @@ def test_the_names_in_the_code_lead_to_it(way: str, use: str, kind: type) -> Non
     assert getattr(audit, "lines", audit) == [1]
 
 
-def test_data_that_a_run_has_put_into_a_collection_is_still_its_own() -> None:
+def test_run_data_stored_in_a_shared_collection_is_still_copied() -> None:
     async def keeps(run: Run) -> Any:
         tenants["ada"].kept = {"lines": (lines := list[int]()), "record": (record := Record())}
         await run.step(lines.append, 1)
@@ -150,7 +150,7 @@ def shipping(cart: Plain) -> int:
 
 
 @pytest.mark.parametrize("way", ["key of a cache", "record in a table", "item of a table"])
-def test_an_object_of_the_run_stays_its_own_in_a_table(way: str) -> None:
+def test_run_object_stored_in_a_shared_table_is_still_copied(way: str) -> None:
     async def keeps(run: Run) -> Any:
         cart = Plain()
         if "cache" in way:
@@ -171,7 +171,7 @@ class Settings(dict[str, Any]):
 config = Settings()
 
 
-def test_a_record_that_the_run_sets_as_an_attribute_stays_its_own() -> None:
+def test_run_record_set_as_a_shared_attribute_is_still_copied() -> None:
     async def keeps(run: Run) -> Any:
         space.state.last = record = Record([*config["keys"]])
         await run.step(add, record, 1)
@@ -195,7 +195,7 @@ class Proxy:
         return self.__getattr__("__dict__")
 
 
-def test_no_code_of_a_proxy_is_called() -> None:
+def test_ownership_search_does_not_read_the_dict_of_a_proxy() -> None:
     space.state.db = proxy = Proxy()
 
     async def passes(run: Run) -> None:
@@ -206,7 +206,7 @@ def test_no_code_of_a_proxy_is_called() -> None:
     assert (steps_of(passes), "__dict__" in proxy.asked) == (1, False)
 
 
-def test_an_undo_gets_bytes_as_they_were() -> None:
+def test_compensation_receives_bytes_unchanged() -> None:
     async def fails(run: Run) -> None:
         with suppress(ZeroDivisionError):
             async with run.saga() as saga:
@@ -218,7 +218,7 @@ def test_an_undo_gets_bytes_as_they_were() -> None:
     assert (steps_of(fails), audit.lines) == (1, [[b"a"]])
 
 
-def test_an_undo_gets_the_client_that_a_function_has_named_which_has_returned() -> None:
+def test_compensation_registered_by_a_finished_task_gets_the_shared_client() -> None:
     async def prepare(saga: Any) -> None:
         saga.undo(space.state.audit.append, 1)
         saga.undo(add, space.state.audit, line := [2])
@@ -241,14 +241,14 @@ def forget(*given: Any) -> None: ...
     ("given", "steps"),
     [(lambda run: b"\xff", 1), (lambda run: {"a": b"\xff"}, 1), (lambda run: Plain(), 0), (lambda run: [run], 0)],
 )
-def test_an_undo_is_a_step_unless_it_gets_something_of_the_run(given: Callable[[Run], Any], steps: int) -> None:
+def test_compensation_is_a_step_unless_it_receives_run_state(given: Callable[[Run], Any], steps: int) -> None:
     async def undoes(run: Run) -> None:
         await undone(run, forget, given(run))
 
     assert steps_of(undoes) == steps
 
 
-def test_a_method_of_a_path_is_undone_once(tmp_path: Path) -> None:
+def test_path_method_as_a_compensation_runs_once_as_a_step(tmp_path: Path) -> None:
     (tmp_path / "draft").touch()
 
     async def undoes(run: Run) -> None:

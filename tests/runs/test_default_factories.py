@@ -1,4 +1,4 @@
-"""A class fills fields of a value that a run reads: each replay has those of the first execution."""
+"""Fields that default factories fill in have the same values in every replay as in the first execution."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def read(kind: Any, given: Any, journal: list[dict[str, Any]]) -> Any:
     ],
     ids=lambda one: getattr(one, "__name__", ""),
 )
-def test_a_replay_builds_the_same_value(kind: Any, given: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_replay_builds_the_same_default_values(kind: Any, given: Any, caplog: pytest.LogCaptureFixture) -> None:
     journal: list[dict[str, Any]] = [START]
     live = read(kind, given, journal)
     assert read(kind, given, journal) == live
@@ -145,7 +145,7 @@ def test_a_replay_builds_the_same_value(kind: Any, given: Any, caplog: pytest.Lo
         assert live.seen["anything"] == 0
 
 
-def test_a_value_that_came_whole_needs_no_record() -> None:
+def test_value_with_all_fields_given_needs_no_journal_record() -> None:
     journal: list[dict[str, Any]] = [START]
     read(Patch, {"id": str(uuid4()), "tags": []}, journal)
     assert journal == [START]
@@ -155,7 +155,9 @@ def test_a_value_that_came_whole_needs_no_record() -> None:
     ("kind", "given", "name"),
     [(WithPrivate, {}, "WithPrivate._id"), (Parent, {"children": [{}]}, "Parent.id"), (set[Guest], [{}], "set")],
 )
-def test_the_log_names_what_cannot_be_kept(kind: Any, given: Any, name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_default_that_cannot_be_journaled_is_logged(
+    kind: Any, given: Any, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
     read(kind, given, [START])
     assert f"{name} gets a different value on every replay" in caplog.text
 
@@ -172,7 +174,7 @@ class Marked:
 
 @pytest.mark.parametrize("first", ["address", "input", "paid"])
 @pytest.mark.parametrize(("before", "after"), [(Plain, Marked), (Marked, Plain), (None, Marked)])
-def test_a_release_may_give_a_class_such_a_field_or_take_it(before: type, after: type, first: str) -> None:
+def test_release_can_add_or_remove_a_default_factory_field(before: type, after: type, first: str) -> None:
     signals: list[dict[str, Any]] = [{"what": "signal", "name": name, "payload": {}} for name in (first, "paid")]
     journal: list[dict[str, Any]] = [START, *signals]
     payments = []
@@ -189,7 +191,7 @@ def test_a_release_may_give_a_class_such_a_field_or_take_it(before: type, after:
     assert payments[0] == payments[1]
 
 
-def test_a_signal_that_was_left_out_stays_out_when_its_type_is_widened() -> None:
+def test_skipped_signal_stays_skipped_when_its_type_is_widened() -> None:
     signals: list[dict[str, Any]] = [{"what": "signal", "name": "count", "payload": one} for one in ("many", 3)]
     journal, counts = [START, *signals], []
     for kind in (int, int | str):
@@ -215,7 +217,7 @@ class Patch(Order):
     email: str | None = None
 
 
-async def test_fields_that_were_not_given_stay_unset_and_a_fork_takes_its_new_input(mesh: Mesh, serve: Serve) -> None:
+async def test_omitted_fields_stay_unset_and_a_fork_uses_its_new_input(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
 
     @agent.workflow("change")
@@ -273,7 +275,7 @@ class Reminders:
 
 
 @pytest.mark.parametrize("kind", [Reminder, Reminders, FutureDate | None, list[NewPath]])
-def test_an_input_that_would_lapse_is_refused(kind: Any) -> None:
+def test_input_type_with_time_dependent_validation_raises_config_error(kind: Any) -> None:
     async def remind(run: Run, what: Path) -> None: ...
 
     Agent("fine").workflow("remind")(remind)

@@ -1,4 +1,4 @@
-"""A write, and the undos of a saga, put a cancellation off. It is not lost where their task waits for nothing more."""
+"""Redis writes and compensations defer a cancellation. It is still delivered if the task awaits nothing else."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def in_a_group(work: Work) -> None:
 @pytest.mark.parametrize("as_new", [False, True])
 @pytest.mark.parametrize("where", [itself, in_a_task, in_a_task_of_a_task, in_a_gather, in_a_group])
 @pytest.mark.parametrize("work", [writes, undoes])
-async def test_the_run_is_cancelled(
+async def test_deferred_cancellation_still_cancels_the_run(
     mesh: Mesh,
     serve: Serve,
     work: Callable[[Run], Awaitable[None]],
@@ -89,7 +89,7 @@ async def test_the_run_is_cancelled(
 
 
 @pytest.mark.leaves_work
-async def test_a_task_that_cleans_up_is_not_cancelled_by_the_task_that_it_stops(mesh: Mesh, serve: Serve) -> None:
+async def test_cleanup_task_is_not_cancelled_by_the_task_that_it_stops(mesh: Mesh, serve: Serve) -> None:
     agent, cleaned = Agent("till"), list[int]()
 
     @agent.workflow("tidy")
@@ -110,7 +110,7 @@ async def test_a_task_that_cleans_up_is_not_cancelled_by_the_task_that_it_stops(
     assert cleaned == [0]
 
 
-async def test_a_cancellation_is_not_lost_where_a_task_of_a_group_goes_on_as_new(mesh: Mesh, serve: Serve) -> None:
+async def test_cancellation_is_not_lost_when_a_group_task_continues_as_new(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("till")
 
     @agent.workflow("rounds")

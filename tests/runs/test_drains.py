@@ -1,6 +1,4 @@
-"""An agent that drains lets the local steps of its runs end, and begins no other: each runs once, whichever agent has
-the run.
-"""
+"""A draining agent finishes running local steps and starts no others, so each step runs once."""
 
 from __future__ import annotations
 
@@ -106,7 +104,7 @@ async def start(mesh: Mesh) -> AsyncIterator[Start]:
 
 @KINDS
 @pytest.mark.parametrize("once", [False, True])
-async def test_a_step_that_runs_ends_and_its_run_with_it(mesh: Mesh, start: Start, kind: str, once: bool) -> None:
+async def test_drain_lets_the_last_step_and_its_run_finish(mesh: Mesh, start: Start, kind: str, once: bool) -> None:
     first = await start("first", kind)
     run = await mesh.start("one", once=once)
     await eventually(lambda: first.begun["a"])
@@ -120,7 +118,7 @@ async def test_a_step_that_runs_ends_and_its_run_with_it(mesh: Mesh, start: Star
 
 
 @KINDS
-async def test_the_next_step_begins_elsewhere(mesh: Mesh, start: Start, kind: str) -> None:
+async def test_next_step_starts_on_another_agent_after_a_drain(mesh: Mesh, start: Start, kind: str) -> None:
     first = await start("first", kind)
     run = await mesh.start("chain")
     await eventually(lambda: first.begun["a"])
@@ -136,7 +134,9 @@ async def test_the_next_step_begins_elsewhere(mesh: Mesh, start: Start, kind: st
 
 
 @KINDS
-async def test_what_the_run_asks_for_beside_a_running_step_is_done_once(mesh: Mesh, start: Start, kind: str) -> None:
+async def test_commands_issued_alongside_a_running_step_execute_once_after_a_drain(
+    mesh: Mesh, start: Start, kind: str
+) -> None:
     first = await start("first", kind)
     run = await mesh.start("beside")
     await eventually(lambda: first.begun.total() == 2)
@@ -153,7 +153,7 @@ async def test_what_the_run_asks_for_beside_a_running_step_is_done_once(mesh: Me
     assert (first.begun, second.begun) == ({"a": 1, "b": 1}, {"c": 1})
 
 
-async def test_a_step_has_no_longer_than_the_grace(mesh: Mesh, start: Start) -> None:
+async def test_step_that_exceeds_the_grace_period_restarts_on_another_agent(mesh: Mesh, start: Start) -> None:
     first = await start("first", "async", grace=0.5)
     run = await mesh.start("one")
     await eventually(lambda: first.begun["a"])
@@ -165,7 +165,7 @@ async def test_a_step_has_no_longer_than_the_grace(mesh: Mesh, start: Start) -> 
     assert (first.ended, second.begun) == ({}, {"a": 1})
 
 
-async def test_a_run_that_is_cancelled_meanwhile_does_not_keep_the_agent(mesh: Mesh, start: Start) -> None:
+async def test_run_cancelled_during_a_drain_does_not_delay_the_agent_exit(mesh: Mesh, start: Start) -> None:
     first = await start("first", "async")
     run = await mesh.start("one")
     await eventually(lambda: first.begun["a"])
@@ -177,7 +177,7 @@ async def test_a_run_that_is_cancelled_meanwhile_does_not_keep_the_agent(mesh: M
         await run.result(1)
 
 
-async def test_an_agent_whose_runs_do_nothing_leaves_at_once(mesh: Mesh, start: Start) -> None:
+async def test_agent_with_only_finished_runs_leaves_immediately(mesh: Mesh, start: Start) -> None:
     first = await start("first", "async")
     first.let("abc")
     runs = [await mesh.start("one") for _ in range(20)]
@@ -188,7 +188,7 @@ async def test_an_agent_whose_runs_do_nothing_leaves_at_once(mesh: Mesh, start: 
 
 
 @pytest.mark.parametrize("once", [False, True])
-async def test_steps_that_wait_for_a_thread_are_left_to_others_unless_they_count_as_begun(
+async def test_drain_hands_over_queued_steps_unless_they_are_journaled_as_begun(
     mesh: Mesh, once: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "streammesh.agent")

@@ -1,6 +1,4 @@
-"""An activation that is let go of in the middle of an await leaves nothing half done: its `finally` blocks have not
-been.
-"""
+"""If an activation is evicted during an await, its `finally` blocks take effect once, when the run resumes."""
 
 from __future__ import annotations
 
@@ -99,8 +97,10 @@ def closed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return ids
 
 
-async def test_one_that_parks_in_the_middle_of_an_await(url: str, namespace: str, closed: list[str]) -> None:
-    """c16: parked, woken for nothing and parked again; what is in `finally` happens once, when the await is over."""
+async def test_finally_block_runs_once_after_parking_during_an_await(
+    url: str, namespace: str, closed: list[str]
+) -> None:
+    """The run parks, wakes spuriously and parks again. The `finally` block runs once, when the await ends."""
     async with Mesh.connect(url, namespace=namespace) as mesh:
         clerk = Clerk()
         async with clerk.serving(mesh):
@@ -118,10 +118,8 @@ async def test_one_that_parks_in_the_middle_of_an_await(url: str, namespace: str
             assert await mesh.store.command("GET", mesh.keys.user("n")) == "1"
 
 
-async def test_one_whose_agent_leaves_while_a_step_runs(url: str, namespace: str, closed: list[str]) -> None:
-    """c16: the agent drains in the middle of an await, and its grace is over before the step; another one goes on, and
-    what was in the middle is begun anew.
-    """
+async def test_finally_block_runs_once_after_a_drain_during_a_step(url: str, namespace: str, closed: list[str]) -> None:
+    """The grace period ends before the step does. Another agent continues the run and restarts the step."""
     async with Mesh.connect(url, namespace=namespace) as mesh:
         first, second = Clerk("first", grace=0.1), Clerk("second")
         async with first.serving(mesh):
@@ -141,8 +139,10 @@ async def test_one_whose_agent_leaves_while_a_step_runs(url: str, namespace: str
 
 
 @pytest.mark.parametrize("verb", ["pause", "terminate"])
-async def test_one_that_an_operator_takes_the_run_from(url: str, namespace: str, closed: list[str], verb: str) -> None:
-    """c16: what it does in `finally` after that goes nowhere. A pause keeps the step that was at work."""
+async def test_finally_block_has_no_effect_when_an_operator_stops_the_run(
+    url: str, namespace: str, closed: list[str], verb: str
+) -> None:
+    """Commands from the evicted activation's `finally` block are dropped. A pause keeps the running step."""
     async with Mesh.connect(url, namespace=namespace) as mesh:
         clerk = Clerk()
         async with clerk.serving(mesh):

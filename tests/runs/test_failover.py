@@ -1,4 +1,4 @@
-"""A replica that lagged behind is promoted, and the agents that live on go on there."""
+"""Runs continue after a lagging replica is promoted."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 import redis.asyncio
 
 from streammesh import Agent, Mesh, Run
-from tests.runs.tale import RESULT, make_agent
+from tests.runs.crash_workflow import RESULT, make_agent
 from tests.runs.test_crashes import judge
 from tests.support.cut_line import Line
 from tests.support.eventually import eventually
@@ -89,12 +89,8 @@ UNTIL_SIGNAL = 6
 
 @pytest.mark.parametrize("known", [0, 3, 7, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 6, 9))])
 @pytest.mark.full
-async def test_a_run_goes_on_at_a_replica_that_was_promoted_with_a_lag(
-    pair: Pair, line: Line, namespace: str, known: int
-) -> None:
-    """c15: the replica has seen the journal up to so many records, the run has ended since. It ends once, and steps may
-    run again.
-    """
+async def test_run_finishes_on_a_promoted_lagging_replica(pair: Pair, line: Line, namespace: str, known: int) -> None:
+    """The replica has only a prefix of a finished run's journal. The run ends once, but steps may run again."""
     agent = make_agent(line.url, namespace)
     async with (
         Mesh.connect(line.url, namespace=namespace, patience=30) as mesh,
@@ -128,10 +124,8 @@ async def test_a_run_goes_on_at_a_replica_that_was_promoted_with_a_lag(
 
 
 @pytest.mark.full
-async def test_an_execution_that_is_ahead_of_the_promoted_replica_is_not_built_upon(
-    pair: Pair, line: Line, namespace: str
-) -> None:
-    """c15: it has committed a step that the replica never saw, and is in the middle of the next one."""
+async def test_execution_ahead_of_the_promoted_replica_is_discarded(pair: Pair, line: Line, namespace: str) -> None:
+    """The executor has committed a step that the replica never saw, and is running the next step."""
     agent = Agent("clerk", lease=2.0)
     ran: list[str] = []
     first, second, go, held = asyncio.Event(), asyncio.Event(), asyncio.Event(), asyncio.Event()

@@ -1,4 +1,4 @@
-"""Old and new code side by side, what fails again and again, clocks that leap, commits of any size."""
+"""Mixed code versions, repeatedly failing activations, clock jumps and large commits."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def ready(mesh: Mesh, count: int) -> None:
 
 
 @pytest.mark.full
-async def test_old_and_new_code_side_by_side_end_every_run(url: str, namespace: str) -> None:
+async def test_mixed_old_and_new_agents_finish_every_run(url: str, namespace: str) -> None:
     agents = [clerk("old", False), clerk("older", False), clerk("new", True)]
     async with Mesh.connect(url, namespace=namespace) as mesh:
         working = await serving(url, namespace, *agents)
@@ -71,7 +71,7 @@ async def test_old_and_new_code_side_by_side_end_every_run(url: str, namespace: 
         await asyncio.gather(*working)
 
 
-async def test_code_that_fits_nowhere_is_stuck_when_all_have_tried(url: str, namespace: str) -> None:
+async def test_run_gets_stuck_when_no_agent_matches_its_journal(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         new, old, older = clerk("new", True), clerk("old", False), clerk("older", False)
         working = await serving(url, namespace, new)
@@ -109,7 +109,7 @@ async def test_code_that_fits_nowhere_is_stuck_when_all_have_tried(url: str, nam
 
 
 @pytest.mark.full
-async def test_an_activation_that_always_fails_is_stuck_and_harms_no_other(
+async def test_always_failing_activation_gets_stuck_without_affecting_other_runs(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     former = Journal.commit
@@ -151,7 +151,7 @@ async def test_an_activation_that_always_fails_is_stuck_and_harms_no_other(
         await asyncio.gather(*working)
 
 
-async def test_a_timer_outlives_a_leap_of_the_clock(url: str, namespace: str) -> None:
+async def test_clock_jump_does_not_lengthen_later_timers(url: str, namespace: str) -> None:
     """A year ahead for a moment, as one record says: later sleeps are as long as they say."""
     agent = Agent("clerk", lease=3.0)
 
@@ -174,9 +174,7 @@ async def test_a_timer_outlives_a_leap_of_the_clock(url: str, namespace: str) ->
         await asyncio.gather(*working)
 
 
-async def test_a_commit_of_any_size_is_written_in_parts(
-    url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_large_commit_is_split_into_parts(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("streammesh.agent.runs.run_activation.COMMIT_PART_BYTES", 20_000)
     agent = Agent("clerk", lease=3.0)
     weights: list[int] = []
@@ -215,7 +213,7 @@ async def test_a_commit_of_any_size_is_written_in_parts(
     replay.close()
 
 
-async def test_a_replay_gives_way(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_replay_yields_to_the_event_loop(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("streammesh.runs.engine.execution.RECORDS_PER_SLICE", 10)
     for module in ("execution", "cpython.event_loop"):
         monkeypatch.setattr(f"streammesh.runs.engine.{module}.SLICE_S", 3_600)
@@ -235,7 +233,7 @@ async def test_a_replay_gives_way(url: str, namespace: str, monkeypatch: pytest.
     execution.close()
 
 
-async def test_a_run_that_is_refused_tells_its_cause(url: str, namespace: str) -> None:
+async def test_rejected_run_reports_the_underlying_error(url: str, namespace: str) -> None:
     agent = Agent("clerk", lease=3.0)
 
     @agent.workflow("asks")

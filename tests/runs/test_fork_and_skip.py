@@ -1,4 +1,4 @@
-"""Running a part anew: forks begin where another run was, and an operator may answer for a step that never will."""
+"""Forks, skipped steps, delayed starts and run deadlines."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.sharded
 # -- forks
 
 
-async def test_a_fork_keeps_what_was_done_before_and_runs_the_rest_anew(mesh: Mesh, serve: Serve) -> None:
+async def test_fork_keeps_earlier_steps_and_reruns_the_rest(mesh: Mesh, serve: Serve) -> None:
     agent, done, broken = library(), list[str](), True
 
     @agent.capability("do")
@@ -55,7 +55,7 @@ async def test_a_fork_keeps_what_was_done_before_and_runs_the_rest_anew(mesh: Me
     assert (await run.head()).state == "failed"
 
 
-async def test_of_a_running_run_what_was_open_is_set_in_motion_again(mesh: Mesh, serve: Serve) -> None:
+async def test_fork_of_a_running_run_reissues_its_open_commands(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("kid")
@@ -93,7 +93,7 @@ async def test_of_a_running_run_what_was_open_is_set_in_motion_again(mesh: Mesh,
         assert await one.result(10) == [2, 4, 5, f"{one.id}:kid heard {one.id}"]
 
 
-async def test_a_stuck_run_is_forked_at_the_step_that_the_new_code_changed(mesh: Mesh, serve: Serve) -> None:
+async def test_stuck_run_can_be_forked_at_the_changed_step(mesh: Mesh, serve: Serve) -> None:
     before, after = library(), library()
 
     @before.workflow("sum")
@@ -120,7 +120,7 @@ async def test_a_stuck_run_is_forked_at_the_step_that_the_new_code_changed(mesh:
     await run.terminate()
 
 
-async def test_a_fork_may_have_another_input_and_needs_a_step(mesh: Mesh, serve: Serve) -> None:
+async def test_fork_accepts_new_input_and_rejects_an_unknown_step_or_run(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("add")
@@ -140,7 +140,7 @@ async def test_a_fork_may_have_another_input_and_needs_a_step(mesh: Mesh, serve:
 # -- skipping
 
 
-async def test_an_operator_may_answer_for_a_step(mesh: Mesh, serve: Serve) -> None:
+async def test_operator_can_skip_a_step_with_a_result(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("patient")
@@ -162,7 +162,7 @@ async def test_an_operator_may_answer_for_a_step(mesh: Mesh, serve: Serve) -> No
     assert await run.skip("double.0") == "closed succeeded"
 
 
-async def test_a_stuck_run_is_answered_for_and_goes_on_with_mended_code(mesh: Mesh, serve: Serve) -> None:
+async def test_stuck_run_resumes_with_fixed_code_after_a_skip(mesh: Mesh, serve: Serve) -> None:
     before, changed, mended = library(), library(), library()
 
     @before.workflow("ask")
@@ -199,7 +199,7 @@ async def _nobody(mesh: Mesh) -> bool:
     return not await mesh.agents()
 
 
-async def test_the_journal_of_old_code_fits_a_change_that_is_guarded(mesh: Mesh) -> None:
+async def test_old_journal_replays_with_a_change_guarded_by_a_patch(mesh: Mesh) -> None:
     before, after = library(), library()
 
     @before.workflow("shelve")
@@ -219,7 +219,7 @@ async def test_the_journal_of_old_code_fits_a_change_that_is_guarded(mesh: Mesh)
     assert_replays(after, await run.history())
 
 
-async def test_what_is_written_at_once_is_tried_at_once(mesh: Mesh) -> None:
+async def test_redis_write_concurrent_with_a_timer_replays(mesh: Mesh) -> None:
     agent = library()
 
     @agent.workflow("both")
@@ -240,7 +240,7 @@ async def test_what_is_written_at_once_is_tried_at_once(mesh: Mesh) -> None:
     await mesh.store.command("DEL", mesh.keys.user("n", mesh.keys.shard_of(run.id)))
 
 
-async def test_a_run_may_begin_later(mesh: Mesh, serve: Serve) -> None:
+async def test_run_start_can_be_delayed(mesh: Mesh, serve: Serve) -> None:
     agent, begun = Agent("later", lease=2.0), list[str]()
 
     @agent.workflow("remind")
@@ -267,7 +267,7 @@ async def test_a_run_may_begin_later(mesh: Mesh, serve: Serve) -> None:
     await later.terminate()
 
 
-async def test_one_run_at_a_time(mesh: Mesh, serve: Serve) -> None:
+async def test_on_conflict_again_joins_an_open_run_and_restarts_a_finished_run(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("import", lease=2.0)
 
     @agent.workflow("import")
@@ -331,7 +331,7 @@ async def _due(mesh: Mesh, expected: list[str]) -> bool:
     return [member for member in found if member.startswith("end ")] == expected
 
 
-async def test_of_a_run_that_waits_for_a_child_it_is_told_why_that_does_not_begin(mesh: Mesh, serve: Serve) -> None:
+async def test_explain_reports_why_an_awaited_child_has_not_started(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("parent")

@@ -1,6 +1,4 @@
-"""A fork whose executor is killed around its first commits: what was open is set in motion again once,
-whoever goes on.
-"""
+"""If a fork's executor is killed around its first commits, open commands are still reissued exactly once."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from streammesh import Mesh
-from tests.runs.tale import make_agent
+from tests.runs.crash_workflow import make_agent
 from tests.support.eventually import eventually
 from tests.support.run_ids import made
 
@@ -23,8 +21,8 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("commit", [1, 2])
 @pytest.mark.full
-async def test_what_was_open_is_set_in_motion_once(url: str, namespace: str, when: str, commit: int) -> None:
-    words = [sys.executable, "-m", "tests.runs.tale", url, namespace]
+async def test_open_commands_are_reissued_once_despite_a_kill(url: str, namespace: str, when: str, commit: int) -> None:
+    words = [sys.executable, "-m", "tests.runs.crash_workflow", url, namespace]
     async with Mesh.connect(url, namespace=namespace) as mesh:
         agent = make_agent(url, namespace)
         serving = asyncio.create_task(agent.serve(mesh))

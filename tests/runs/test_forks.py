@@ -1,7 +1,6 @@
-"""Forks, over every shape of the corpus and every step of its journal: what was done before is kept, the rest runs
-anew.
+"""Forks of every shape at every step keep the earlier results and rerun the rest.
 
-No server: `tests.runs.world` answers, a day after the run that is forked.
+These tests need no Redis. `tests.runs.world` answers the commands, with its clock a day after the original run.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from streammesh.errors import StepNotFound
 from streammesh.runs.engine.run_fork import taken_over
 from streammesh.runs.run import Run
 from tests.runs.shapes import SHAPES, Shape
-from tests.runs.test_laws import some
+from tests.runs.test_replay_invariants import some
 from tests.runs.world import World, commands, execute, replayed
 
 EACH = pytest.mark.parametrize("name", SHAPES)
@@ -36,7 +35,7 @@ def paths(journal: list[dict[str, Any]]) -> list[str]:
 @EACH
 @some(range(3), 1)
 @pytest.mark.parametrize("crash", [0.0, 0.8])
-def test_a_fork_from_any_step_ends_and_its_journal_replays(name: str, seed: int, crash: float) -> None:
+def test_fork_from_any_step_finishes_and_its_journal_replays(name: str, seed: int, crash: float) -> None:
     shape = SHAPES[name]
     journal = ended(name, seed).journal
     for path in paths(journal):
@@ -58,7 +57,7 @@ def test_a_fork_from_any_step_ends_and_its_journal_replays(name: str, seed: int,
 
 
 @EACH
-def test_what_was_done_before_keeps_its_results_and_is_not_asked_for_again(name: str) -> None:
+def test_fork_keeps_earlier_results_without_repeating_their_calls(name: str) -> None:
     journal = ended(name, 1).journal
     for path in paths(journal):
         places, after = taken_over(journal, path)
@@ -84,7 +83,7 @@ async def chain(run: Run) -> Any:
     return [one, side, kid, two, three, run.now().isoformat()]
 
 
-def test_what_was_open_is_set_in_motion_again_under_the_new_id() -> None:
+def test_fork_reissues_open_commands_under_the_new_id() -> None:
     world = World(Shape("chain", chain), ordered=True)
     world.run()
     journal = world.journal
@@ -108,7 +107,7 @@ def test_what_was_open_is_set_in_motion_again_under_the_new_id() -> None:
     assert [id for id in fork.ids if "kid" in id or "side" in id] == []
 
 
-def test_a_signal_that_stands_before_the_step_comes_along_unread() -> None:
+def test_signal_journaled_before_the_fork_step_is_carried_over_unread() -> None:
     """It was told while the step was on its way to the journal: the step was given before it was heard."""
 
     async def reads(run: Run) -> Any:
@@ -122,7 +121,7 @@ def test_a_signal_that_stands_before_the_step_comes_along_unread() -> None:
     assert (state, value[0], value[2]) == ("succeeded", "first", "second")
 
 
-def test_time_goes_on_from_when_the_fork_was_made() -> None:
+def test_fork_clock_continues_from_the_time_of_the_fork() -> None:
     async def patient(run: Run) -> Any:
         async with asyncio.timeout(3_600):
             await run.call("echo", v=1)
@@ -147,7 +146,7 @@ def test_time_goes_on_from_when_the_fork_was_made() -> None:
     assert datetime.fromisoformat(fork.journal[-1]["at"]).timestamp() >= now
 
 
-def test_a_fork_of_a_fork_keeps_both_times_and_the_chance_of_the_first() -> None:
+def test_fork_of_a_fork_keeps_both_clocks_and_the_original_random_seed() -> None:
     world = World(SHAPES["chance"], 3)
     world.run()
     fork = World(SHAPES["chance"], 3).forked(world.journal, "echo.0")
@@ -159,7 +158,7 @@ def test_a_fork_of_a_fork_keeps_both_times_and_the_chance_of_the_first() -> None
     assert again.run() == first
 
 
-def test_an_unknown_path_lists_those_that_there_are() -> None:
+def test_unknown_step_error_lists_the_existing_steps() -> None:
     with pytest.raises(StepNotFound, match=r"'echo\.9'; the run has: echo\.0, echo\.1, echo\.2, echo\.3"):
         taken_over(ended("sequence", 0).journal, "echo.9")
 
@@ -200,7 +199,7 @@ def test_a_fork_waits_for_the_calls_that_a_saga_has_cancelled(seed: int) -> None
 
 
 @pytest.mark.parametrize(("close", "started"), [("abandon", 0), ("cancel", 1)])
-def test_a_child_that_goes_on_by_itself_is_not_started_again(close: Any, started: int) -> None:
+def test_fork_does_not_restart_an_abandoned_child(close: Any, started: int) -> None:
     async def order(run: Run) -> Any:
         mail = await run.child("mail", wait=False, close=close)
         await run.step(int)

@@ -1,4 +1,4 @@
-"""Sagas and `finally` blocks in async generators, which end where nobody goes on with them."""
+"""Sagas and `finally` blocks in async generators that the workflow does not exhaust."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def goes_on(run: Run, again: bool = False) -> str:
     ("function", "undone"),
     [(left, [0]), (closed, [0]), (fails, [1, 0]), (held, [0, 0]), (cancelled, [0]), (whole, []), (goes_on, [])],
 )
-def test_a_saga_is_undone_where_its_generator_is_not_ended(function: Callable[..., Any], undone: list[int]) -> None:
+def test_saga_in_an_unfinished_generator_is_compensated(function: Callable[..., Any], undone: list[int]) -> None:
     world = World(Shape(function.__name__, function, cancel=function is cancelled), ordered=True)
     ended = world.run()
     assert ended[0] == {fails: "failed", held: "failed", cancelled: "cancelled"}.get(function, "succeeded")
@@ -155,7 +155,7 @@ COLLECTS = cycle([True, False, False])
         (goes_on_beside_a_reader, "succeeded", "a"),
     ],
 )
-def test_a_run_ends_when_its_generators_are_closed(function: Callable[..., Any], state: str, closed: str) -> None:
+def test_run_closes_its_generators_before_it_ends(function: Callable[..., Any], state: str, closed: str) -> None:
     shape = Shape(function.__name__, function, signals=(("mail", "kept"),), cancel=function is body_is_cancelled)
     for seed in range(10):
         world = World(shape, seed, crash=0.3, ordered=function is body_is_cancelled)
@@ -168,14 +168,14 @@ def test_a_run_ends_when_its_generators_are_closed(function: Callable[..., Any],
         assert replayed(function, world.journal)[:2] == ([], [])
 
 
-def test_an_earlier_journal_ends_without_that() -> None:
+def test_journal_from_an_earlier_release_ends_without_closing_generators() -> None:
     world = World(Shape("earlier", returns_inside), ordered=True)
     world.run()
     execution = execute(returns_inside, [*world.journal[:3], world.journal[-1]])
     assert (execution.ending(), execution.outbox.records) == (("succeeded", b"1"), [])
 
 
-def test_a_run_ends_though_a_finally_waits_for_a_task_that_was_cancelled() -> None:
+def test_run_ends_although_a_finally_block_awaits_a_cancelled_task() -> None:
     async def joins(run: Run) -> int:
         queue: asyncio.Queue[int] = asyncio.Queue()
 
@@ -196,7 +196,7 @@ def test_a_run_ends_though_a_finally_waits_for_a_task_that_was_cancelled() -> No
 
 
 @pytest.mark.parametrize("by", ["new tasks", "a task from before"])
-def test_a_finally_behind_continue_as_new_gets_signals_by_other_tasks(by: str) -> None:
+def test_finally_block_after_continue_as_new_receives_signals_through_other_tasks(by: str) -> None:
     async def renews(run: Run, again: bool = False) -> bool:
         if again:
             return True

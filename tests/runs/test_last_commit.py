@@ -1,4 +1,4 @@
-"""A run that has succeeded is freed before its last commit is sent; signals that overtake that commit stay unread."""
+"""A successful run is freed before its last commit is sent. Signals that arrive before that commit stay unread."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.serving import serving
 
 
 @pytest.mark.parametrize("early", [0, 1])
-async def test_signals_that_overtake_the_end_are_unread(
+async def test_signals_that_race_with_the_last_commit_stay_unread(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, early: int
 ) -> None:
     agent, send, alive = Agent("shop"), Journal.commit, list[int]()

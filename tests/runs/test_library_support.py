@@ -86,7 +86,7 @@ async def test_error_data_reaches_a_replay(mesh: Mesh, serve: Serve, error_data:
     assert seen == [("OSError", data)] * 2
 
 
-async def test_a_section_survives_extra_tasks_but_not_another_fingerprint(mesh: Mesh, serve: Serve) -> None:
+async def test_section_tolerates_extra_tasks_but_not_a_changed_fingerprint(mesh: Mesh, serve: Serve) -> None:
     def version(extra_tasks: int, model: str) -> Agent:
         async def job(run: Run) -> None:
             with run.section("support"):

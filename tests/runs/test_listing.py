@@ -1,4 +1,4 @@
-"""Finding runs again: the newest first, by state, by workflow, by when they were started."""
+"""Runs are listed newest first, and can be filtered by state, workflow and start time."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def test_runs_are_listed_newest_first_and_by_state(mesh: Mesh, serve: Serv
     await first.result(10)
 
 
-async def test_what_cannot_be_meant_is_refused(mesh: Mesh) -> None:
+async def test_invalid_filter_raises_invalid_payload(mesh: Mesh) -> None:
     with pytest.raises(InvalidPayload, match=r"'done' is not a run state; expected open, queued"):
         await mesh.runs("done")
     with pytest.raises(InvalidPayload, match="no time zone"):

@@ -1,4 +1,4 @@
-"""The loop of a run beside the loop that drives it: neither knows the other's tasks."""
+"""A run's event loop and the loop that drives it do not see each other's tasks."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def nothing_of_others() -> None:
     collect_what_others_left()
 
 
-async def test_the_task_that_drives_is_not_current_while_a_workflow_moves() -> None:
+async def test_driver_task_is_not_current_while_workflow_code_runs() -> None:
     """A thread has one current task: from Python 3.14 on no other can be entered meanwhile, so a workflow would not
     move at all.
     """
@@ -52,14 +52,14 @@ async def test_the_task_that_drives_is_not_current_while_a_workflow_moves() -> N
     assert asyncio.current_task() is mine
 
 
-async def test_every_shape_moves_inside_of_a_running_task() -> None:
+async def test_every_shape_executes_inside_a_running_asyncio_task() -> None:
     mine = asyncio.current_task()
     for shape in SHAPES.values():
         assert World(shape, 1).run()[0] in ("succeeded", "cancelled")
         assert asyncio.current_task() is mine
 
 
-async def test_the_driver_is_current_again_after_a_workflow_that_cannot_go_on() -> None:
+async def test_driver_task_is_current_again_after_a_workflow_fails() -> None:
     mine = asyncio.current_task()
 
     async def broken(run: Run) -> None:
@@ -71,7 +71,7 @@ async def test_the_driver_is_current_again_after_a_workflow_that_cannot_go_on() 
     assert asyncio.current_task() is mine
 
 
-async def test_a_task_runs_in_the_context_that_it_is_given() -> None:
+async def test_task_runs_in_the_context_passed_to_it() -> None:
     name = ContextVar("name", default="")
 
     async def sets(run: Run) -> list[str]:
@@ -98,7 +98,7 @@ async def exits_in_a_callback(run: Run) -> str:
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit, GeneratorExit, BaseException, MemoryError])
-def test_an_exception_of_any_kind_is_a_failure_of_the_run(error: type[BaseException]) -> None:
+def test_any_base_exception_fails_the_run(error: type[BaseException]) -> None:
     async def raises(run: Run) -> None:
         await run.call("echo", v=1)
         raise error("mine")
@@ -111,7 +111,7 @@ def test_an_exception_of_any_kind_is_a_failure_of_the_run(error: type[BaseExcept
 
 
 @pytest.mark.parametrize("undo", [False, True])
-def test_a_group_of_any_depth_is_a_failure_with_its_cause(undo: bool) -> None:
+def test_deeply_nested_exception_group_fails_the_run_with_its_cause(undo: bool) -> None:
     async def wraps(run: Run) -> None:
         error: Exception = ValueError("the cause")
         for _ in range(5_000):
@@ -124,7 +124,7 @@ def test_a_group_of_any_depth_is_a_failure_with_its_cause(undo: bool) -> None:
     assert "ValueError: the cause" in why
 
 
-def test_a_wish_to_go_on_as_new_is_heard_out_of_any_depth() -> None:
+def test_continue_as_new_is_found_in_a_nested_exception_group() -> None:
     wish = ContinueAsNew({})
     error: BaseException = wish
     for _ in range(5_000):
@@ -133,7 +133,7 @@ def test_a_wish_to_go_on_as_new_is_heard_out_of_any_depth() -> None:
     assert asked_again(BaseExceptionGroup("failed as well", [error, ValueError()])) is None
 
 
-def test_an_exit_in_a_callback_is_told_and_ends_nothing() -> None:
+def test_system_exit_in_a_callback_is_reported_and_the_run_continues() -> None:
     said: list[tuple[str, BaseException | None]] = []
     journal = World(Shape("exits", exits_in_a_callback)).journal
     execution = execute(exits_in_a_callback, journal, report=lambda *what: said.append(what[:2]))
@@ -158,7 +158,7 @@ async def fails_aside(run: Run) -> str:
     return "ended"
 
 
-def test_an_error_that_nobody_awaits_is_told_once_and_not_in_a_replay() -> None:
+def test_unretrieved_task_error_is_logged_once_and_not_in_a_replay() -> None:
     said: list[tuple[str, BaseException | None]] = []
     world = World(Shape("fails", fails_aside), ordered=True)
     world.report = lambda *what: said.append(what[:2])
@@ -175,7 +175,7 @@ def test_an_error_that_nobody_awaits_is_told_once_and_not_in_a_replay() -> None:
 # -- what an ended run leaves behind
 
 
-def test_what_is_left_is_unwound_at_the_end_on_its_own_loop() -> None:
+def test_leftover_tasks_are_unwound_on_the_run_loop_at_the_end() -> None:
     seen: list[Any] = []
 
     async def leaves(run: Run) -> str:
@@ -240,7 +240,7 @@ async def leaves_generators(run: Run) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_generator_that_is_left_is_closed_as_asyncio_does_it(seed: int) -> None:
+def test_abandoned_generator_is_closed_as_in_asyncio(seed: int) -> None:
     world = World(Shape("leaves_generators", leaves_generators), seed)
     state, log = world.run()
     assert state == "succeeded"
@@ -262,7 +262,7 @@ class Foreign:
         self.deed()
 
 
-def test_the_collector_in_the_middle_of_a_drive_touches_nothing_of_it() -> None:
+def test_finalizers_during_an_activation_cannot_affect_the_run() -> None:
     seen: list[Any] = []
 
     async def collects(run: Run) -> Any:
@@ -288,7 +288,7 @@ def test_the_collector_in_the_middle_of_a_drive_touches_nothing_of_it() -> None:
     assert len([one for one in seen if "outside of its workflow" in str(one)]) == 3
 
 
-def test_a_task_that_nobody_refers_to_is_not_collected() -> None:
+def test_unreferenced_task_is_not_garbage_collected() -> None:
     async def forgets(run: Run) -> Any:
         log: list[Any] = []
 
@@ -307,7 +307,7 @@ def test_a_task_that_nobody_refers_to_is_not_collected() -> None:
     assert World(Shape("forgets", forgets)).run() == ("succeeded", [])
 
 
-def test_a_replay_pauses_between_steps_that_compute() -> None:
+def test_replay_yields_between_cpu_heavy_steps() -> None:
     async def computes(run: Run) -> None:
         for _ in range(5):
             await run.call("echo")

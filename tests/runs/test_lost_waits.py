@@ -1,4 +1,4 @@
-"""Runs that wait in vain: hands and lost data leave nothing behind a wait, and it ends."""
+"""Runs recover when the task, timer or child that they wait for is deleted or lost."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def mended(mesh: Mesh) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.full
-async def test_a_wait_with_nothing_behind_it_is_named_and_ends(
+async def test_wait_for_lost_data_is_reported_and_repaired(
     url: str, namespace: str, shards: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("streammesh.agent.liveness.maintenance.AUDIT_INTERVAL_S", 1e9)
@@ -119,7 +119,7 @@ async def test_a_wait_with_nothing_behind_it_is_named_and_ends(
         await working
 
 
-async def test_a_wake_up_that_is_gone_comes_again(url: str, namespace: str) -> None:
+async def test_lost_wakeup_is_restored(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         run = await mesh.start("waits", id="wake", what="wake")
         await mesh.store.command("DEL", mesh.keys.runs("waits"))
@@ -133,7 +133,9 @@ async def test_a_wake_up_that_is_gone_comes_again(url: str, namespace: str) -> N
         await working
 
 
-async def test_agents_look_by_themselves(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_agents_repair_lost_waits_automatically(
+    url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("streammesh.agent.liveness.maintenance.AUDIT_INTERVAL_S", 0.1)
     monkeypatch.setattr("streammesh.runs.lost_waits.CHECK_INTERVAL_S", 0.0)
     async with Mesh.connect(url, namespace=namespace) as mesh:
@@ -151,7 +153,7 @@ async def test_agents_look_by_themselves(url: str, namespace: str, monkeypatch: 
         await working
 
 
-async def test_a_run_that_nothing_can_move_is_named_with_its_place(url: str, namespace: str) -> None:
+async def test_deadlocked_run_is_reported_with_its_source_line(url: str, namespace: str) -> None:
     agent = Agent("waiter", lease=2.0)
 
     @agent.workflow("waits")
@@ -195,7 +197,7 @@ async def test_a_run_that_nothing_can_move_is_named_with_its_place(url: str, nam
 
 
 @pytest.mark.parametrize("lost", ["entry", "time"])
-async def test_a_task_whose_record_alone_is_left_is_found(mesh: Mesh, lost: str) -> None:
+async def test_task_with_only_its_record_left_is_detected_as_lost(mesh: Mesh, lost: str) -> None:
     run, agent = await mesh.start("waits", id="task", what="task"), waiter()
     async with working(mesh, agent):
         (target,) = await eventually(lambda: open_ones(mesh))

@@ -1,6 +1,4 @@
-"""The worst that users' code does to a run: each way in which a step or an activation ends is an end, and nobody else
-feels it.
-"""
+"""However user code ends a step or an activation, the run gets an outcome and other runs are unaffected."""
 
 from __future__ import annotations
 
@@ -95,7 +93,7 @@ def worst_agent() -> Agent:
 
 
 @pytest.mark.parametrize("kind", ["def", "async def"])
-async def test_a_step_may_raise_anything(mesh: Mesh, serve: Serve, kind: str) -> None:
+async def test_any_exception_in_a_step_reaches_the_workflow(mesh: Mesh, serve: Serve, kind: str) -> None:
     await serve(worst_agent())
     runs = [await mesh.start("step", name=name, kind=kind, retries=n % 2) for n, name in enumerate(WORST)]
     said = await asyncio.gather(*(run.result(15) for run in runs))
@@ -103,7 +101,7 @@ async def test_a_step_may_raise_anything(mesh: Mesh, serve: Serve, kind: str) ->
     assert "no error" not in said
 
 
-async def test_how_one_rounds_decimals_is_its_own_affair(mesh: Mesh, serve: Serve) -> None:
+async def test_decimal_context_does_not_leak_between_runs_and_tasks(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("bank")
     # Now this thread has a context of decimals, which all that begins here would share.
     exact = str(Decimal("1234567.89") * 2)
@@ -148,14 +146,14 @@ async def test_how_one_rounds_decimals_is_its_own_affair(mesh: Mesh, serve: Serv
         assert await mesh.call("rough") == await mesh.call("rough-thread") == "2.47E+6"
 
 
-async def test_a_workflow_may_raise_anything_and_its_parent_hears_it(mesh: Mesh, serve: Serve) -> None:
+async def test_any_exception_in_a_child_workflow_reaches_its_parent(mesh: Mesh, serve: Serve) -> None:
     await serve(worst_agent())
     runs = [await mesh.start("parent", name=name) for name in WORST]
     said = await asyncio.gather(*(run.result(15) for run in runs))
     assert "no error" not in said
 
 
-async def test_a_cancellation_that_nobody_asked_for_is_a_failure(
+async def test_spurious_cancelled_error_fails_the_run(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("leaking")
@@ -174,7 +172,7 @@ async def test_a_cancellation_that_nobody_asked_for_is_a_failure(
     assert line.exc_info
 
 
-async def test_a_step_that_nobody_waits_for_is_stopped_and_holds_nothing(mesh: Mesh, serve: Serve) -> None:
+async def test_timed_out_step_is_cancelled_and_its_run_can_park(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("late", lease=2.0)
     stopped = asyncio.Event()
 
@@ -245,7 +243,7 @@ async def _under_a_timeout() -> None:
 
 @pytest.mark.parametrize("retries", [0, 1])
 @pytest.mark.parametrize("worst", [_waits, _raises, _returns, _takes_back, _in_a_group, _under_a_timeout])
-async def test_a_step_that_cancels_its_own_task_ends(
+async def test_step_that_cancels_its_own_task_gets_an_outcome(
     mesh: Mesh, serve: Serve, worst: Callable[[], Any], retries: int
 ) -> None:
     agent = Agent("selfish", lease=2.0)
@@ -265,7 +263,7 @@ async def test_a_step_that_cancels_its_own_task_ends(
         assert result.startswith(("CancelledError (note: nobody asked for it", "ValueError: as well"))
 
 
-async def test_a_step_that_others_cancel_before_it_began_ends(mesh: Mesh, serve: Serve) -> None:
+async def test_step_cancelled_externally_before_it_starts_fails(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("hostile", lease=2.0)
 
     async def cancels_the_next() -> None:
@@ -285,7 +283,7 @@ async def test_a_step_that_others_cancel_before_it_began_ends(mesh: Mesh, serve:
     assert "nobody asked for it" in said[1]
 
 
-async def test_a_step_that_was_given_up_is_not_tried_again(mesh: Mesh, serve: Serve) -> None:
+async def test_cancelled_step_is_not_retried(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("late", lease=2.0)
     begun: list[int] = []
 
@@ -311,7 +309,7 @@ async def test_a_step_that_was_given_up_is_not_tried_again(mesh: Mesh, serve: Se
 
 
 @pytest.mark.parametrize("method", ["close", "stop", "run_forever"])
-async def test_a_workflow_cannot_end_its_loop(mesh: Mesh, serve: Serve, method: str) -> None:
+async def test_workflow_cannot_run_stop_or_close_its_loop(mesh: Mesh, serve: Serve, method: str) -> None:
     agent = Agent("closer", lease=2.0)
 
     @agent.workflow("closer")
@@ -328,7 +326,7 @@ async def test_a_workflow_cannot_end_its_loop(mesh: Mesh, serve: Serve, method: 
 
 
 @pytest.mark.full
-async def test_many_retries_do_not_overflow(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_step_survives_over_a_thousand_retries(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("streammesh.agent.runs.local_steps.MAX_RETRY_DELAY_S", 0.0)
     agent = Agent("stubborn", lease=2.0)
     tries: list[int] = []
@@ -347,7 +345,9 @@ async def test_many_retries_do_not_overflow(mesh: Mesh, serve: Serve, monkeypatc
     assert await (await mesh.start("stubborn")).result(15) == 1100
 
 
-async def test_a_failed_run_keeps_where_and_how(mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failed_run_records_the_error_location_and_traceback(
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("buggy", lease=2.0)
 
     async def deeper() -> None:
@@ -374,7 +374,7 @@ async def test_a_failed_run_keeps_where_and_how(mesh: Mesh, serve: Serve, caplog
     assert lines[0].exc_info
 
 
-async def test_one_item_of_a_batch_fails_alone(mesh: Mesh) -> None:
+async def test_one_failing_item_does_not_fail_its_batch(mesh: Mesh) -> None:
     from streammesh.store.batcher import Batch
 
     sent: list[list[int]] = []
@@ -393,7 +393,7 @@ async def test_one_item_of_a_batch_fails_alone(mesh: Mesh) -> None:
     assert len(sent) < 20
 
 
-async def test_a_step_that_waits_for_another_run_does_not_take_its_thread(mesh: Mesh, serve: Serve) -> None:
+async def test_step_waiting_for_another_run_does_not_starve_it_of_threads(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("narrow", lease=3.0, slots=1)
     loop = asyncio.get_running_loop()
 

@@ -1,4 +1,4 @@
-"""A parked workflow leaves no settings in the process; a handler of `logging` may do there what a workflow may not."""
+"""A parked workflow does not change process-wide settings. Log handlers are exempt from workflow restrictions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def surroundings() -> list[Any]:
     return [type(sys.stdout).__name__, type(sys.stderr).__name__, warnings.filters[0][0], warnings.showwarning.__name__]
 
 
-async def test_output_and_warnings_are_those_of_the_process_while_a_run_is_parked(mesh: Mesh, serve: Serve) -> None:
+async def test_parked_run_does_not_redirect_process_output_or_warnings(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("library", lease=2.0)
 
     @agent.workflow("quiet")
@@ -63,7 +63,7 @@ async def test_output_and_warnings_are_those_of_the_process_while_a_run_is_parke
     assert await mesh.call("neighbour", timeout=10) == before
 
 
-async def test_the_folder_of_the_process_is_not_changed(mesh: Mesh, serve: Serve) -> None:
+async def test_changing_the_working_directory_fails_the_run(mesh: Mesh, serve: Serve) -> None:
     agent, here = Agent("library", lease=2.0), os.getcwd()
 
     @agent.workflow("moves")
@@ -96,7 +96,7 @@ class Lazy(logging.Handler):
         self.sent.put(self.waiting.get())
 
 
-async def test_a_workflow_may_log_whatever_the_handler_needs_for_it(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_can_log_through_a_handler_that_uses_forbidden_operations(mesh: Mesh, serve: Serve) -> None:
     agent, log, handler = Agent("library", lease=2.0), logging.getLogger("tests.lazy"), Lazy()
     log.addHandler(handler)
 
@@ -113,7 +113,7 @@ async def test_a_workflow_may_log_whatever_the_handler_needs_for_it(mesh: Mesh, 
         log.removeHandler(handler)
 
 
-async def test_a_lock_of_a_module_fails_every_run_and_keeps_none_waiting(mesh: Mesh, serve: Serve) -> None:
+async def test_module_level_lock_fails_runs_instead_of_hanging_them(mesh: Mesh, serve: Serve) -> None:
     """Each parked run would keep its place, and the last ones would wait for ever."""
     agent, limit = Agent("limits", lease=2.0), asyncio.Semaphore(3)
 
@@ -134,7 +134,7 @@ async def test_a_lock_of_a_module_fails_every_run_and_keeps_none_waiting(mesh: M
             await run.result(10)
 
 
-async def test_an_agent_starts_whatever_the_module_of_a_workflow_holds(
+async def test_agent_starts_with_proxies_and_unhashable_objects_in_the_workflow_module(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Proxy:
@@ -156,7 +156,7 @@ async def test_an_agent_starts_whatever_the_module_of_a_workflow_holds(
     await (await mesh.start("nothing")).result(10)
 
 
-async def test_a_module_that_a_workflow_imports_is_refused_nothing(
+async def test_module_imported_by_a_workflow_is_exempt_from_io_restrictions(
     mesh: Mesh, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """urllib3 asks for a socket to know whether there is IPv6, and keeps the answer for all tasks."""

@@ -1,4 +1,4 @@
-"""Programs made by chance keep the laws of replay, on every Python; `--programs N` checks more of them."""
+"""Random programs satisfy the replay invariants on every Python version. `--programs N` checks more programs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from tests.runs import program_maker, programs, pythons
 from tests.runs.test_corpus import JOURNALS
-from tests.runs.test_laws import fingerprint
+from tests.runs.test_replay_invariants import fingerprint
 
 #: Nobody cares what the oracle leaves behind on its own loops.
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
@@ -19,10 +19,17 @@ PROGRAMS = (500, 100)
 #: On each other Python, and those with --slow.
 ELSEWHERE = (40, 400)
 #: The tests that need neither a server nor an agent.
-SUITE = ("test_loop", "test_dropping", "test_waits", "test_given", "test_outside", "test_corpus")
+SUITE = (
+    "test_loop",
+    "test_parking",
+    "test_waits",
+    "test_argument_matching",
+    "test_forbidden_operations",
+    "test_corpus",
+)
 #: Those that need the fixtures.
 WITH_SERVER = (
-    "runs/test_laws.py",
+    "runs/test_replay_invariants.py",
     "runs/test_crash_points.py",
     "runs/test_deferred_cancellation.py",
     "declarations/test_lazy_annotations.py",
@@ -34,7 +41,7 @@ WITH_SERVER = (
 
 @pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.timeout(3600)
-def test_programs_keep_the_laws(part: int, pytestconfig: pytest.Config) -> None:
+def test_random_programs_satisfy_the_replay_invariants(part: int, pytestconfig: pytest.Config) -> None:
     count = max(1, (pytestconfig.getoption("--programs") or PROGRAMS[pytestconfig.getoption("--quick")]) // PARTS)
     programs.main(count, part * count)
 
@@ -42,12 +49,20 @@ def test_programs_keep_the_laws(part: int, pytestconfig: pytest.Config) -> None:
 @pytest.mark.parametrize("version", pythons.PYTHONS)
 @pytest.mark.timeout(900)
 @pytest.mark.full
-def test_runs_are_the_same_on_every_python(version: str, pytestconfig: pytest.Config) -> None:
+def test_journals_are_identical_on_every_python_version(version: str, pytestconfig: pytest.Config) -> None:
     """With other hashes, and memory that is laid out otherwise; the suite of runs passes there as well."""
     count = ELSEWHERE[pytestconfig.getoption("--slow")]
     files = [f"tests/runs/{name}.py" for name in SUITE] if version in pythons.OTHERS else []
     said = pythons.run(
-        version, "-W", "ignore", "-m", "tests.runs.elsewhere", str(count), *files, timeout=600, PYTHONHASHSEED="77"
+        version,
+        "-W",
+        "ignore",
+        "-m",
+        "tests.runs.other_python_checks",
+        str(count),
+        *files,
+        timeout=600,
+        PYTHONHASHSEED="77",
     )
     assert said.split()[:3] == [fingerprint(), programs.main(count, thorough=False), str(len(JOURNALS))]
 
@@ -55,12 +70,12 @@ def test_runs_are_the_same_on_every_python(version: str, pytestconfig: pytest.Co
 @pytest.mark.parametrize("version", pythons.OTHERS)
 @pytest.mark.timeout(900)
 @pytest.mark.full
-def test_laws_and_crash_points_hold_on_every_python(version: str, tmp_path: Path) -> None:
+def test_invariant_and_crash_tests_pass_on_every_python_version(version: str, tmp_path: Path) -> None:
     options = "-q", "-x", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'p'}"
     pythons.run(version, "-m", "pytest", *options, *(f"tests/{name}" for name in WITH_SERVER), timeout=600)
 
 
-def test_every_construct_is_in_some_program() -> None:
+def test_generator_covers_every_construct() -> None:
     seen: set[str] = set()
 
     def look(node: object) -> None:

@@ -101,7 +101,7 @@ async def test_steps_of_every_kind_that_succeeded_after_the_failure_are_reused(m
     await mesh.store.command("DEL", mesh.keys.user("count", mesh.keys.shard_of("r")))
 
 
-async def test_a_handled_failure_stays_and_an_error_handler_gives_way(mesh: Mesh, serve: Serve) -> None:
+async def test_retry_keeps_a_handled_failure_and_discards_the_error_handler_steps(mesh: Mesh, serve: Serve) -> None:
     async def flow(run: Run) -> Any:
         try:
             paid = await run.call("work", n="card")
@@ -125,7 +125,7 @@ async def test_a_handled_failure_stays_and_an_error_handler_gives_way(mesh: Mesh
     assert await (await run.fork("work.3", id="f")).result(WAIT) == ["invoice", "thank"]
 
 
-async def test_failed_and_cancelled_children_continue_too(mesh: Mesh, serve: Serve) -> None:
+async def test_retry_also_resumes_failed_and_cancelled_children(mesh: Mesh, serve: Serve) -> None:
     shop = Shop("b2")
 
     @shop.agent.workflow("part")
@@ -265,7 +265,7 @@ async def test_a_failed_fork_is_retried(mesh: Mesh, serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("recorded", [True, False], ids=["this release", "an earlier release"])
-async def test_a_run_whose_compensations_ran_is_refused(mesh: Mesh, serve: Serve, recorded: bool) -> None:
+async def test_retry_raises_run_conflict_if_compensations_have_run(mesh: Mesh, serve: Serve, recorded: bool) -> None:
     async def flow(run: Run) -> None:
         async with run.saga() as saga:
             saga.undo("work", n="refund")

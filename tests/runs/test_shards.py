@@ -1,6 +1,4 @@
-"""A run and all that belongs to it live in one shard, so that a commit needs no outbox; and a lost reply changes
-nothing.
-"""
+"""A run, its children and its tasks share one shard, so a commit needs no outbox and survives a lost reply."""
 
 from __future__ import annotations
 
@@ -67,11 +65,10 @@ async def homes(mesh: Mesh) -> dict[str, set[str]]:
 
 @pytest.mark.parametrize("what", ["request", "reply"])
 @pytest.mark.full
-async def test_a_run_its_children_and_tasks_live_together_whatever_commit_is_lost(
+async def test_run_children_and_tasks_share_a_shard_whichever_commit_is_lost(
     url: str, namespace: str, what: str, pytestconfig: pytest.Config
 ) -> None:
-    """c10: the n-th commit of all is lost, for each n (without --slow every fourth) until there are fewer: neither
-    twice nor none, in any shard."""
+    """Loses the n-th commit for each n (every fourth without --slow). No work is lost or repeated in any shard."""
     for number in range(1, 41, 1 if pytestconfig.option.slow else 4):
         done: Counter[str] = Counter()
         async with Mesh.connect(url, namespace=f"{namespace}-{number}", shards=SHARDS) as mesh:
@@ -106,7 +103,7 @@ def _long(n: int, root: int, length: int) -> str:
 
 
 @pytest.mark.parametrize(("root", "length"), [(80, 80), (80, 128), (20, 128)])
-async def test_what_belongs_to_a_run_with_a_long_id_lives_with_it(
+async def test_children_and_tasks_of_a_run_with_a_long_id_share_its_shard(
     url: str, namespace: str, root: int, length: int
 ) -> None:
     """There is not room for all of it in the ids of its tasks and children: several,

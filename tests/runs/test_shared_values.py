@@ -1,4 +1,4 @@
-"""A workflow goes on using what it has given to a step or an undo, and keeps tasks that it does not await."""
+"""Values that a workflow keeps using after passing them to a step or compensation, and tasks it never awaits."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def release_here(request: dict[str, int]) -> int:
 
 
 @pytest.mark.parametrize("way", ["name", "declared", "step"])
-async def test_an_undo_gets_its_arguments_as_they_were(mesh: Mesh, way: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_compensation_receives_its_arguments_as_registered(
+    mesh: Mesh, way: str, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("theatre")
 
     @agent.capability("release")
@@ -68,7 +70,7 @@ def change(numbers: Any, parts: dict[str, Element]) -> None:
     parts["head"].set("signed", "yes")
 
 
-async def test_a_step_gets_copies_of_arrays_and_elements(mesh: Mesh) -> None:
+async def test_step_receives_copies_of_arrays_and_xml_elements(mesh: Mesh) -> None:
     agent = Agent("office")
 
     @agent.workflow("file")
@@ -95,7 +97,9 @@ def test_steps_share_the_copy_of_a_large_array_until_it_changes() -> None:
 
 
 @pytest.mark.parametrize("parks", [True, False])
-async def test_the_error_of_a_kept_task_is_logged(mesh: Mesh, parks: bool, caplog: pytest.LogCaptureFixture) -> None:
+async def test_error_of_a_referenced_but_unawaited_task_is_logged(
+    mesh: Mesh, parks: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("office")
 
     async def remind() -> None:
@@ -114,7 +118,7 @@ async def test_the_error_of_a_kept_task_is_logged(mesh: Mesh, parks: bool, caplo
         await run.terminate()
 
 
-def test_a_copy_has_all_values_of_a_key() -> None:
+def test_copy_of_a_multidict_keeps_all_values_of_a_key() -> None:
     form = MultiValueDict({"a": [{"x": 1}, {"x": 2}]})
     assert snapshot(form).getlist("a") == [{"x": 1}, {"x": 2}]
 
@@ -131,7 +135,7 @@ class Report:
         return [self.text.getvalue(), self.packed.getvalue()[:2].decode()]
 
 
-async def test_a_buffer_stays_with_the_writer_that_cannot_be_copied(mesh: Mesh) -> None:
+async def test_buffer_of_an_uncopyable_writer_is_not_copied(mesh: Mesh) -> None:
     agent = Agent("office")
 
     def write(text: io.StringIO, rows: Any) -> str:
@@ -153,7 +157,7 @@ async def test_a_buffer_stays_with_the_writer_that_cannot_be_copied(mesh: Mesh) 
 
 
 @pytest.mark.parametrize("recorded", [True, False])
-def test_a_client_of_a_package_in_any_folder_is_not_copied(
+def test_client_from_a_package_in_any_directory_is_not_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded: bool
 ) -> None:
     """As `pip install --target` leaves it, beside the files of the application."""
@@ -188,7 +192,9 @@ def cancel(order: str) -> Payments:
 
 
 @pytest.mark.parametrize("way", ["cached client", "result without JSON", "object of the run"])
-async def test_an_undo_is_a_step_or_the_log_says_so(mesh: Mesh, way: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_compensation_runs_as_a_step_or_logs_a_warning(
+    mesh: Mesh, way: str, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("shop")
 
     @agent.workflow("order")
@@ -207,7 +213,9 @@ async def test_an_undo_is_a_step_or_the_log_says_so(mesh: Mesh, way: str, caplog
     assert (is_step, warned) == ((False, True) if way == "object of the run" else (True, False))
 
 
-async def test_a_task_that_swallows_its_end_never_runs_again(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+async def test_task_that_ignores_its_final_cancellation_is_dropped_and_logged(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture
+) -> None:
     agent, turns = Agent("shop"), itertools.count()
 
     @agent.workflow("order")
@@ -229,7 +237,9 @@ async def test_a_task_that_swallows_its_end_never_runs_again(mesh: Mesh, caplog:
     assert f"{said} [{__file__}" in caplog.text
 
 
-async def test_the_log_says_where_continue_as_new_was_caught(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+async def test_swallowed_continue_as_new_is_logged_with_its_location(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("shop")
 
     @agent.workflow("poll")
@@ -245,7 +255,7 @@ async def test_the_log_says_where_continue_as_new_was_caught(mesh: Mesh, caplog:
     assert (said.levelname, f"[{__file__}:" in said.getMessage()) == ("ERROR", True)
 
 
-def test_a_lock_of_anyio_is_not_copied() -> None:
+def test_anyio_lock_is_not_copied() -> None:
     for lock in (anyio.Lock(), anyio.Semaphore(1)):
         assert snapshot(lock) is lock
 
@@ -260,7 +270,7 @@ def refund_now(order: str, client: Payments = injected):
 
 
 @pytest.mark.parametrize("undo", [refund_later, refund_now, functools.partial(refund_now)])
-async def test_an_undo_gets_what_a_lifespan_yields(mesh: Mesh, undo: Any) -> None:
+async def test_compensation_receives_lifespan_resources(mesh: Mesh, undo: Any) -> None:
     agent = Agent("shop")
 
     @agent.lifespan
@@ -291,7 +301,7 @@ UNSET, OUTBOX, SEEN = object(), Outbox(), list[str]()
 
 
 @pytest.mark.parametrize("by_partial", [False, True])
-async def test_defaults_that_others_know_are_not_copied(mesh: Mesh, by_partial: bool) -> None:
+async def test_shared_default_arguments_are_not_copied(mesh: Mesh, by_partial: bool) -> None:
     async def notify(run: Run, name: Any = UNSET, other: Any = MISSING, outbox: Any = OUTBOX, seen: Any = SEEN):
         await run.step(outbox.add, run.id)
         seen.append(run.id)
@@ -309,7 +319,7 @@ def yields():
     yield
 
 
-async def test_an_undo_that_yields_has_not_been_done(mesh: Mesh) -> None:
+async def test_generator_as_a_compensation_counts_as_failed(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.workflow("order")

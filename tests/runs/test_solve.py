@@ -1,4 +1,4 @@
-"""Solving a problem together: ideas, what is said of them, a vote, and one agent that does it."""
+"""The solve workflow: agents propose ideas, critique them and vote, and one agent implements the winner."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def thinker(name: str, idea: Any, likes: str = "", *, heard: list[Ballot] | None
     return agent
 
 
-async def test_brainstorm_critique_vote_implement(mesh: Mesh, serve: Serve) -> None:
+async def test_solve_runs_brainstorm_critique_vote_and_implement_phases(mesh: Mesh, serve: Serve) -> None:
     heard: list[Ballot] = []
     ann = await serve(thinker("ann", "bridge", "bridge", heard=heard))
     bob = await serve(thinker("bob", "boat", "bridge", heard=heard))
@@ -84,7 +84,7 @@ async def test_the_same_inputs_have_the_same_hash(mesh: Mesh, serve: Serve) -> N
 
 
 @pytest.mark.full
-async def test_who_is_silent_is_on_record_and_holds_nobody_up(mesh: Mesh, serve: Serve) -> None:
+async def test_silent_agent_is_recorded_and_does_not_block_a_phase(mesh: Mesh, serve: Serve) -> None:
     never = asyncio.Event()
     ann = await serve(thinker("ann", "bridge"))
     bob = await serve(thinker("bob", never, builds=False))
@@ -99,7 +99,7 @@ async def test_who_is_silent_is_on_record_and_holds_nobody_up(mesh: Mesh, serve:
     never.set()
 
 
-async def test_the_idea_of_an_agent_that_cannot_do_it_is_given_to_one_that_can(mesh: Mesh, serve: Serve) -> None:
+async def test_idea_of_an_incapable_author_is_assigned_to_a_capable_agent(mesh: Mesh, serve: Serve) -> None:
     await serve(thinker("ann", "bridge", builds=False))
     builder = Agent("builder", lease=1.0)
 
@@ -113,7 +113,7 @@ async def test_the_idea_of_an_agent_that_cannot_do_it_is_given_to_one_that_can(m
     assert (solved["idea"]["idea"], solved["owner"], solved["result"]) == ("bridge", id, "a bridge")
 
 
-async def test_no_idea_and_no_decision_are_failures_that_say_so(mesh: Mesh, serve: Serve) -> None:
+async def test_solve_fails_with_a_reason_without_ideas_or_a_majority(mesh: Mesh, serve: Serve) -> None:
     await serve(thinker("ann", None))
     run = await mesh.start("solve", problem={"goal": "cross the river"})
     with pytest.raises(RunFailed, match="none had an idea"):
@@ -125,7 +125,7 @@ async def test_no_idea_and_no_decision_are_failures_that_say_so(mesh: Mesh, serv
         await run.result(20)
 
 
-async def test_it_is_a_function_for_workflows_of_your_own(mesh: Mesh, serve: Serve) -> None:
+async def test_solve_can_be_called_from_a_user_workflow(mesh: Mesh, serve: Serve) -> None:
     agent = thinker("ann", "bridge")
 
     @agent.workflow("travel")

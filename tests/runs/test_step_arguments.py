@@ -1,4 +1,4 @@
-"""Arguments as a step's function gets them: what it changes of them is seen by nobody."""
+"""A step receives copies of its arguments, so its changes are invisible to the workflow."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ HOLDERS: list[Any] = [
 ]
 
 
-def test_a_mock_of_a_client_is_no_iterator() -> None:
+def test_mock_client_is_not_mistaken_for_an_iterator() -> None:
     client = MagicMock()
     assert copied(len, (client,), {})[1] == (client,)
 
@@ -92,7 +92,7 @@ def given(tables: Tables, *args: Any) -> tuple[Any, ...]:
 
 
 @pytest.mark.parametrize("make", [lambda n: {"row": n}, lambda n: [n], lambda n: Order("pen", [n])])
-def test_steps_share_the_copy_of_a_table_until_somebody_changes_it(make: Any) -> None:
+def test_steps_share_the_copy_of_a_table_until_it_changes(make: Any) -> None:
     tables, rows = Tables(), [make(n) for n in range(LARGE_ITEMS)]
     (first,) = given(tables, rows)
     assert first is not rows
@@ -107,7 +107,7 @@ def test_steps_share_the_copy_of_a_table_until_somebody_changes_it(make: Any) ->
     assert given(tables, rows)[0] == rows != second
 
 
-def test_a_row_is_the_same_object_in_its_table() -> None:
+def test_row_keeps_its_identity_within_the_copied_table() -> None:
     tables, rows = Tables(), [{"row": n} for n in range(LARGE_ITEMS)]
     for _ in range(2):
         row, table = given(tables, rows[3], rows)
@@ -171,13 +171,13 @@ def test_a_list_that_stops_growing_becomes_a_table() -> None:
     assert clone[3] is row
 
 
-def test_each_step_has_a_copy_of_its_own_of_what_is_small() -> None:
+def test_each_step_gets_its_own_copy_of_a_small_value() -> None:
     tables, rows = Tables(), [{"row": n} for n in range(LARGE_ITEMS // 2)]
     assert given(tables, rows)[0] is not given(tables, rows)[0]
 
 
 @pytest.mark.full
-async def test_a_step_for_each_row_of_a_table_holds_up_nobody(mesh: Mesh, serve: Serve) -> None:
+async def test_one_step_per_row_of_a_large_table_stays_fast(mesh: Mesh, serve: Serve) -> None:
     """With a copy for each step, this would take minutes."""
     agent = Agent("mailer")
 
@@ -195,7 +195,7 @@ async def test_a_step_for_each_row_of_a_table_holds_up_nobody(mesh: Mesh, serve:
 
 
 @pytest.mark.parametrize("value", HOLDERS, ids=repr)
-def test_what_is_in_an_argument_is_copied_however_deep(value: Any) -> None:
+def test_nested_argument_contents_are_copied(value: Any) -> None:
     _, (made,), named = copied(len, (value,), {"one": value})
     assert made == value
     assert type(made) is type(value)
@@ -239,7 +239,7 @@ def test_attributes_of_a_collection_are_copied_with_it(kind: Any) -> None:
     assert value.log == []
 
 
-def test_a_letter_is_copied() -> None:
+def test_email_message_is_copied() -> None:
     letter = EmailMessage()
     (made,) = copied(len, (letter,), {})[1]
     made["To"] = "ada"
@@ -255,7 +255,7 @@ def test_sets_are_copied_and_cycles_stay_cycles() -> None:
     assert made[0] is made
 
 
-async def test_what_is_no_value_is_passed_as_it_is() -> None:
+async def test_clients_and_locks_are_passed_by_reference() -> None:
     client, desk = object(), Desk(asyncio.Lock(), [])
     _, (one, many, whole, asked), _ = copied(len, (client, [client], desk, copied), {})
     assert one is client
@@ -266,9 +266,7 @@ async def test_what_is_no_value_is_passed_as_it_is() -> None:
 
 
 @pytest.mark.parametrize("retries", [0, 1])
-async def test_a_step_that_changes_its_arguments_changes_nothing_of_the_workflow(
-    mesh: Mesh, serve: Serve, retries: int
-) -> None:
+async def test_mutating_step_arguments_does_not_affect_the_workflow(mesh: Mesh, serve: Serve, retries: int) -> None:
     agent = Agent("clerk", lease=2.0)
     seen: list[Any] = []
 
@@ -291,7 +289,7 @@ async def test_a_step_that_changes_its_arguments_changes_nothing_of_the_workflow
     assert seen == [({"item": "pen"}, [0])] * (retries + 1)
 
 
-async def test_an_attempt_does_not_see_the_changes_of_an_earlier_one(mesh: Mesh, serve: Serve) -> None:
+async def test_retry_does_not_see_mutations_of_an_earlier_attempt(mesh: Mesh, serve: Serve) -> None:
     agent, outside = Agent("clerk", lease=2.0), list[int]()
 
     @agent.workflow("order")
@@ -312,7 +310,7 @@ async def test_an_attempt_does_not_see_the_changes_of_an_earlier_one(mesh: Mesh,
     assert outside == [1] * 4
 
 
-async def test_a_final_answer_of_a_step_is_not_asked_for_again(mesh: Mesh, serve: Serve) -> None:
+async def test_step_that_rejects_is_not_retried(mesh: Mesh, serve: Serve) -> None:
     agent, asked = Agent("clerk", lease=2.0), list[str]()
 
     def charge(card: str) -> None:
@@ -329,7 +327,7 @@ async def test_a_final_answer_of_a_step_is_not_asked_for_again(mesh: Mesh, serve
     assert asked == ["4711"]
 
 
-async def test_a_step_that_was_called_is_told_how_to_give_it(mesh: Mesh, serve: Serve) -> None:
+async def test_passing_a_call_result_to_step_raises_config_error_with_a_hint(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("clerk", lease=2.0)
 
     async def charge(amount: int) -> int:
@@ -351,7 +349,7 @@ async def test_a_step_that_was_called_is_told_how_to_give_it(mesh: Mesh, serve: 
     assert all("as in run.step(charge, 5); it got a " in one for one in others)
 
 
-async def test_an_option_that_its_function_takes_as_well_is_refused_with_the_cure(mesh: Mesh, serve: Serve) -> None:
+async def test_option_that_collides_with_a_step_parameter_raises_config_error(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("clerk", lease=2.0)
 
     def download(url: str, retries: int = 1) -> str:
@@ -384,7 +382,7 @@ def charge(cart: Cart) -> bool:
     return cart.pay()
 
 
-async def test_a_step_changes_no_object_of_the_workflow_live_as_in_a_replay(mesh: Mesh, serve: Serve) -> None:
+async def test_step_cannot_mutate_workflow_objects_live_or_in_a_replay(mesh: Mesh, serve: Serve) -> None:
     agent, outside = Agent("shop", lease=2.0), list[str]()
 
     @agent.workflow("buy")
@@ -416,7 +414,7 @@ async def test_each_execution_has_its_own_defaults(mesh: Mesh, serve: Serve) -> 
         assert await (await mesh.start("collect")).result(30) == [1, 2]
 
 
-async def test_a_child_gets_its_input_whole_or_as_fields_in_the_given_order(mesh: Mesh, serve: Serve) -> None:
+async def test_child_input_keeps_its_field_order(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop", lease=2.0)
 
     @agent.workflow("kid")
@@ -432,7 +430,7 @@ async def test_a_child_gets_its_input_whole_or_as_fields_in_the_given_order(mesh
     assert await (await mesh.start("parent")).result(30) == [[2, "name", "age", "born"], [3, "name", "age", "born"]]
 
 
-async def test_a_run_with_an_id_gets_its_input_in_the_given_order(mesh: Mesh, serve: Serve) -> None:
+async def test_run_with_an_explicit_id_keeps_its_input_field_order(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop", lease=2.0)
 
     @agent.workflow("order")
@@ -469,7 +467,7 @@ def _use(held: dict[str, Any]) -> None:
     """A step."""
 
 
-async def test_what_is_used_up_or_waited_for_is_refused_at_any_depth(mesh: Mesh, serve: Serve) -> None:
+async def test_nested_iterators_events_and_queues_are_rejected_as_arguments(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop", lease=2.0)
 
     @agent.workflow("give")
@@ -510,7 +508,7 @@ class Declined:
     order: int
 
 
-async def test_a_result_of_a_step_that_would_be_of_another_class_is_refused(mesh: Mesh, serve: Serve) -> None:
+async def test_step_result_that_would_change_class_in_a_replay_is_rejected(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop", lease=2.0)
 
     def account(premium: bool) -> Account:

@@ -1,4 +1,4 @@
-"""A step that its run no longer wants is told so at once, and not by the next heartbeat."""
+"""A cancelled step is notified immediately, not at the next heartbeat."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.serving import Serve
 pytestmark = pytest.mark.sharded
 
 
-async def test_a_task_of_a_cancelled_run_is_stopped_at_once(mesh: Mesh, serve: Serve) -> None:
+async def test_task_of_a_cancelled_run_is_stopped_immediately(mesh: Mesh, serve: Serve) -> None:
     agent, stopped, begun = Agent("bank", lease=60.0), list[float](), asyncio.Event()
 
     @agent.capability("charge")

@@ -1,4 +1,4 @@
-"""A step changes nothing of its workflow, by whatever way it comes to it: live is as in a replay."""
+"""A step cannot change workflow state through closures or arguments, so live runs and replays agree."""
 
 from __future__ import annotations
 
@@ -104,14 +104,14 @@ async def handlers(run: Run) -> Any:
     ("function", "result"),
     [(variables, [1, 1, 0, []]), (helpers, [[[], []], []]), (defaults, [2, []]), (objects, [1, 0, []]), (handlers, [])],
 )
-def test_a_step_leaves_the_variables_of_its_workflow(function: Callable[..., Any], result: Any) -> None:
+def test_step_cannot_change_workflow_variables(function: Callable[..., Any], result: Any) -> None:
     world = World(Shape(function.__name__, function))
     assert world.run() == ("succeeded", result)
     records, starts, end = replayed(function, world.journal)
     assert (records, starts, end[0]) == ([], [], "succeeded")
 
 
-def test_a_step_keeps_what_is_outside_of_the_workflow() -> None:
+def test_step_can_change_objects_outside_the_workflow() -> None:
     cache = list[int]()
 
     async def keeps(run: Run) -> None:
@@ -123,7 +123,7 @@ def test_a_step_keeps_what_is_outside_of_the_workflow() -> None:
     assert (cache, OUTSIDE) == ([1], [1])
 
 
-def test_a_step_cannot_tell_the_tasks_of_its_workflow_anything() -> None:
+def test_step_that_signals_a_workflow_task_raises_config_error() -> None:
     async def tells(run: Run) -> int:
         event, queue = asyncio.Event(), asyncio.Queue[int]()
         for step in (event.set, lambda: event.set(), partial(lambda n: queue.put_nowait(n), 1)):
@@ -222,7 +222,7 @@ MAKERS: dict[str, Callable[[Run], Any]] = {
 
 
 @pytest.mark.parametrize("kind", MAKERS)
-def test_a_step_leaves_an_object_that_holds_more_than_values(kind: str) -> None:
+def test_step_cannot_change_a_workflow_object_that_also_holds_resources(kind: str) -> None:
     async def changes(run: Run) -> Any:
         box, told = MAKERS[kind](run), []
         for step in (box.change, lambda: box.change(), partial(type(box).change, box)):
@@ -244,7 +244,7 @@ def test_a_step_leaves_an_object_that_holds_more_than_values(kind: str) -> None:
     ],
     ids=["random", "namespace", "chain-map", "array", "text"],
 )
-def test_a_step_leaves_a_thing_of_the_standard_library(
+def test_step_cannot_change_standard_library_objects_of_the_workflow(
     make: Callable[[], Any], change: Callable[[Any], Any], seen: Callable[[Any], bool]
 ) -> None:
     async def changes(run: Run) -> bool:
@@ -256,7 +256,7 @@ def test_a_step_leaves_a_thing_of_the_standard_library(
     assert World(Shape("changes", changes)).run() == ("succeeded", True)
 
 
-def test_a_function_among_the_arguments_changes_nothing_of_the_workflow() -> None:
+def test_function_passed_as_an_argument_cannot_change_workflow_state() -> None:
     async def asks(run: Run) -> Any:
         found = list[int]()
 
@@ -276,7 +276,7 @@ def test_a_function_among_the_arguments_changes_nothing_of_the_workflow() -> Non
     assert World(Shape("asks", asks)).run() == ("succeeded", [])
 
 
-def test_an_event_among_the_arguments_is_refused_where_it_is_the_workflows() -> None:
+def test_workflow_owned_event_as_an_argument_raises_config_error() -> None:
     async def gives(run: Run) -> bool:
         event = asyncio.Event()
         with pytest.raises(ConfigError, match="let the step return a value"):
@@ -292,7 +292,7 @@ def test_an_event_among_the_arguments_is_refused_where_it_is_the_workflows() -> 
 LASTING, DATABASE = asyncio.Event(), Locked()
 
 
-def test_a_step_gets_the_applications_own_database_itself() -> None:
+def test_application_database_is_passed_to_a_step_by_reference() -> None:
     async def stores(run: Run) -> None:
         await run.step(lambda database: database.change(), DATABASE)
 
@@ -301,7 +301,7 @@ def test_a_step_gets_the_applications_own_database_itself() -> None:
     assert DATABASE.found == [1]
 
 
-def test_a_step_uses_up_no_iterator_of_the_workflow() -> None:
+def test_step_cannot_consume_a_workflow_iterator() -> None:
     async def reads(run: Run) -> Any:
         rows, files = (n for n in range(3)), zip([1, 2], [3, 4], strict=True)
         for step in (lambda: next(rows), partial(next, rows), rows.__next__, lambda: list(files)):
@@ -315,7 +315,7 @@ def test_a_step_uses_up_no_iterator_of_the_workflow() -> None:
     assert World(Shape("reads", reads)).run() == ("succeeded", [6, 0, 1, 2])
 
 
-def test_a_step_gets_a_row_of_a_database_itself() -> None:
+def test_database_row_is_passed_to_a_step_by_reference() -> None:
     async def saves(run: Run) -> int:
         # Such packages keep a state in each row, which leads back to it.
         row = Holder(tenacity.Retrying())

@@ -1,4 +1,4 @@
-"""A run has one stream: the workflow gives out by `run.emit`, and its steps where they are called so."""
+"""A run has one chunk stream, which carries `run.emit` values and the chunks of steps that opt in."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.tasks.test_streaming import values
 pytestmark = pytest.mark.sharded
 
 
-async def test_a_run_gives_out_once_and_its_steps_into_its_stream(mesh: Mesh, serve: Serve) -> None:
+async def test_run_stream_has_workflow_and_step_chunks_exactly_once(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.capability("write", retries=1)
@@ -62,7 +62,7 @@ async def test_a_run_gives_out_once_and_its_steps_into_its_stream(mesh: Mesh, se
 
 
 @pytest.mark.full
-async def test_a_workflow_gives_out_thousands_without_waiting_in_between(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_can_emit_thousands_of_chunks_without_waiting(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("many")
@@ -84,7 +84,7 @@ async def _parts(mesh: Mesh, id: str) -> list[Chunk | Restarted]:
     return [part async for part in mesh.run(id).stream()]
 
 
-async def test_a_run_that_goes_on_as_new_goes_on_in_its_stream(mesh: Mesh, serve: Serve) -> None:
+async def test_stream_continues_across_continue_as_new(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.capability("tell")
@@ -107,7 +107,7 @@ async def test_a_run_that_goes_on_as_new_goes_on_in_its_stream(mesh: Mesh, serve
     assert await values(run.stream()) == ["1a", "1!", "1b"]
 
 
-async def test_what_cannot_be_given_out_is_refused(mesh: Mesh, serve: Serve) -> None:
+async def test_invalid_emit_or_stream_request_raises_an_error(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("wrong")

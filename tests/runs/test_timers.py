@@ -1,4 +1,4 @@
-"""A span begins when the code asks for it, however long the run had waited for an agent; a point in time stays."""
+"""A duration starts when the workflow requests it, however long the run was queued. An absolute time is fixed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def timers(later: float, *, signal: bool = False) -> list[tuple[Any, ...]]:
     return asked
 
 
-def test_a_wait_without_an_end_needs_no_timer() -> None:
+def test_infinite_timeout_creates_no_timer() -> None:
     async def endless(run: Run) -> str:
         async with anyio.create_task_group() as group:
             group.start_soon(anyio.sleep_forever)
@@ -48,13 +48,13 @@ def test_a_wait_without_an_end_needs_no_timer() -> None:
     assert [record["path"] for record in world.journal if record["what"] == "timer"] == ["timer.0"]
 
 
-def test_what_came_before_the_commit_shortens_no_span() -> None:
+def test_delay_before_the_commit_does_not_shorten_a_timer() -> None:
     began = int(BEGAN * 1000)
     assert timers(0) == [(began + 60_001, 60_001), (began + 5_001, 5_001)]
     assert timers(8, signal=True) == timers(0)
 
 
-def test_a_point_in_time_is_sent_as_one() -> None:
+def test_absolute_time_is_sent_as_an_absolute_timer() -> None:
     async def until(run: Run) -> None:
         await run.sleep_until(datetime.fromtimestamp(BEGAN - 1, UTC))
         await run.sleep_until(datetime.fromtimestamp(BEGAN + 90, UTC))
@@ -66,7 +66,7 @@ def test_a_point_in_time_is_sent_as_one() -> None:
     assert world.run() == ("succeeded", None)
 
 
-async def test_a_run_that_waited_for_an_agent_has_its_whole_time(url: str, namespace: str) -> None:
+async def test_time_in_the_queue_does_not_shorten_a_timer(url: str, namespace: str) -> None:
     agent = Agent("late", lease=3.0)
 
     @agent.workflow("order")

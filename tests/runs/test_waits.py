@@ -1,4 +1,4 @@
-"""The wait functions of asyncio are the same on every Python and in every process, and for everybody else as before."""
+"""asyncio's wait functions are deterministic in workflows on every Python version, and unchanged elsewhere."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def gathers(run: Run) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_groups_have_one_order(seed: int) -> None:
+def test_task_sets_are_iterated_in_a_deterministic_order(seed: int) -> None:
     world = World(Shape("gathers", gathers), seed)
     state, pairs = world.run()
     assert state == "succeeded"
@@ -61,7 +61,7 @@ async def waits_for_one(run: Run) -> Any:
     return len(done)
 
 
-def test_a_set_without_an_order_is_refused_in_words() -> None:
+def test_waiting_on_an_unordered_set_fails_the_run_with_a_hint() -> None:
     for function in (waits_for_foreign_futures, waits_for_foreign_tasks):
         state, text = World(Shape("foreign", function)).run()
         assert state == "failed"
@@ -84,7 +84,7 @@ async def races_for_a_lock(run: Run) -> Any:
     return log
 
 
-def test_waiting_for_something_takes_no_turn() -> None:
+def test_wait_for_does_not_add_an_event_loop_iteration() -> None:
     assert World(Shape("lock", races_for_a_lock), ordered=True).run() == ("succeeded", [0, 1])
 
 
@@ -122,14 +122,14 @@ async def waited(run: Run | None) -> Any:
     return log
 
 
-async def test_wait_for_ends_as_elsewhere() -> None:
+async def test_wait_for_has_the_same_outcomes_as_in_asyncio() -> None:
     state, log = World(Shape("waited", waited), ordered=True).run()
     assert state == "succeeded"
     assert log == [1, 2, "TimeoutError", "TimeoutError", "ValueError", "stubborn", 5]
     assert await waited(None) == log
 
 
-async def test_outside_of_runs_all_is_as_it_was() -> None:
+async def test_asyncio_wait_functions_are_unchanged_outside_runs() -> None:
     group = asyncio.gather(asyncio.sleep(0, 1), asyncio.sleep(0, 2))
     assert type(group).__module__ == "asyncio.tasks"
     assert list(await group) == [1, 2]
@@ -174,7 +174,7 @@ def trip(ending: str) -> Function:
 )
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("crash", [0.0, 0.5])
-def test_a_run_ends_when_all_its_sagas_are_undone(ending: str, state: str, seed: int, crash: float) -> None:
+def test_run_ends_only_after_all_its_sagas_are_compensated(ending: str, state: str, seed: int, crash: float) -> None:
     world = World(Shape("trip", trip(ending), cancel=ending == "cancelled"), seed, crash=crash)
     assert world.run()[0] == state
     told = [record.get("of") for record in world.journal if is_told(record)]
@@ -190,7 +190,7 @@ def test_a_run_ends_when_all_its_sagas_are_undone(ending: str, state: str, seed:
             assert mine or call["path"] not in told[:ended]
 
 
-def test_a_cancelled_scope_of_anyio_lets_a_run_wait_for_what_it_needs() -> None:
+def test_cleanup_can_await_inside_a_cancelled_anyio_scope() -> None:
     async def late(run: Run) -> str:
         async def work() -> None:
             try:
@@ -209,7 +209,7 @@ def test_a_cancelled_scope_of_anyio_lets_a_run_wait_for_what_it_needs() -> None:
     assert World(Shape("late", late)).run() == ("succeeded", "tidied")
 
 
-def test_many_cancelled_scopes_of_anyio_end_at_once() -> None:
+def test_run_with_many_cancelled_anyio_scopes_finishes() -> None:
     async def many(run: Run) -> int:
         async def one(n: int) -> int:
             with anyio.move_on_after(0):
@@ -221,7 +221,7 @@ def test_many_cancelled_scopes_of_anyio_end_at_once() -> None:
     assert World(Shape("many", many)).run() == ("succeeded", 600)
 
 
-def test_going_on_as_new_cuts_no_undo_off() -> None:
+def test_continue_as_new_does_not_interrupt_compensations() -> None:
     async def again(run: Run, round: int = 0) -> str:
         async def fails() -> None:
             async with run.saga() as saga:

@@ -1,4 +1,4 @@
-"""A workflow that computes for long is named, with its line, while it does; one that waits is not."""
+"""The watchdog logs the line at which a workflow blocks the event loop, and ignores waiting workflows."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.serving import serving
 pytestmark = pytest.mark.anyio
 
 
-async def test_where_a_workflow_computes_is_said_once(
+async def test_cpu_bound_workflow_is_logged_once_with_its_line(
     url: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("busy", lease=2.0)
@@ -128,7 +128,7 @@ def watched() -> Iterator[None]:
 # A coroutine that was about to become a task.
 @pytest.mark.filterwarnings("ignore:coroutine 'sleep' was never awaited:RuntimeWarning")
 @pytest.mark.parametrize("function", [spins, asks_for_much, spins_in_a_callback, leaves_a_spinner])
-def test_a_drive_that_never_comes_back_is_ended_with_its_place(
+def test_endless_workflow_code_raises_workflow_runaway_with_its_line(
     function: Function, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The exception may be raised in a callback of a weak reference, where Python reports and drops it: it is raised
@@ -145,7 +145,7 @@ def test_a_drive_that_never_comes_back_is_ended_with_its_place(
 
 
 @pytest.mark.full
-def test_a_workflow_that_is_ended_while_the_collector_is_at_work_leaves_nothing_behind(
+def test_interrupting_a_workflow_during_garbage_collection_leaves_no_loop_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The collector takes most of its time, and calls ours: an exception that arrives there reaches nobody."""
@@ -164,12 +164,12 @@ def test_a_workflow_that_is_ended_while_the_collector_is_at_work_leaves_nothing_
     assert not [one for one in unseen if "on_garbage_collection" in str(one.object)]
 
 
-def test_other_code_is_not_its_business() -> None:
+def test_watchdog_ignores_code_outside_workflows() -> None:
     watchdog = Watchdog(threading.get_ident(), limit=0.0)
     assert watchdog.look(time.monotonic()) is None
 
 
-def test_the_time_for_which_the_whole_process_was_stopped_is_no_computing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_suspension_does_not_count_as_blocking(monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[str] = []
     loop = SimpleNamespace(run="r1", drives=1, waits_at=str, interrupt=lambda _, reason: ended.append(reason))
     monkeypatch.setitem(driving, threading.get_ident(), loop)
@@ -185,7 +185,7 @@ def test_the_time_for_which_the_whole_process_was_stopped_is_no_computing(monkey
     assert ended[0].startswith("the workflow blocked the event loop for 30 s")
 
 
-async def test_an_async_step_that_blocks_the_loop_is_noted_on_its_run(mesh: Mesh, url: str) -> None:
+async def test_async_step_that_blocks_the_loop_is_recorded_on_its_run(mesh: Mesh, url: str) -> None:
     """Where its agent is lost then, no other one tries it."""
     agent = Agent("blocked", lease=0.2)
 

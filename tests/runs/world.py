@@ -1,7 +1,7 @@
-"""A world for one run without a server: a dict and a list play Redis, a seed decides what happens next.
+"""An in-memory stand-in for Redis that drives one run. A seed decides the order of events.
 
-It says what `run_commit`, `run_deliver` and the firing of timers say, one run at a time: records are appended, an open
-command is answered once, a commit may find that something was told meanwhile.
+It imitates `run_commit`, `run_deliver` and timer firing. Records are appended, each open command is answered once, and
+a commit can find that new records have arrived in the meantime.
 """
 
 from __future__ import annotations

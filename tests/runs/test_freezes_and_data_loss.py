@@ -1,4 +1,4 @@
-"""Crash points beyond lost calls: an executor that is frozen past its lease, a server that lost the end of its data."""
+"""Runs survive an executor that is frozen past its lease, a truncated AOF and agents with a newer version."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from tests.runs.tale import RESULT
+from tests.runs.crash_workflow import RESULT
 from tests.runs.test_crashes import judge
 from tests.support.eventually import eventually
 from tests.support.programs import program
@@ -20,12 +20,12 @@ pytestmark = pytest.mark.anyio
 
 
 def teller(url: str, namespace: str) -> AbstractAsyncContextManager[asyncio.subprocess.Process]:
-    return program("-m", "tests.runs.tale", url, namespace, "never", "0")
+    return program("-m", "tests.runs.crash_workflow", url, namespace, "never", "0")
 
 
 @pytest.mark.full
-async def test_an_executor_frozen_past_its_lease_changes_nothing_when_it_comes_back(url: str, namespace: str) -> None:
-    """c13: it goes on where it stood, and everything it says is refused."""
+async def test_executor_frozen_past_its_lease_changes_nothing_when_it_resumes(url: str, namespace: str) -> None:
+    """The executor continues where it was frozen, and all its commits are rejected."""
     async with Mesh.connect(url, namespace=namespace) as mesh, teller(url, namespace) as frozen:
         run = await mesh.start("tale", id="r")
 
@@ -66,10 +66,8 @@ def cut(folder: Path, commands: int) -> None:
 
 
 @pytest.mark.parametrize("commands", [1, 7, 19, 60, 150])
-async def test_a_server_that_lost_the_end_of_its_data_goes_on_from_what_it_has(
-    tmp_path: Path, namespace: str, commands: int
-) -> None:
-    """c14: the run ends once; what was lost is done again. Clients say again what they said, as after a restore."""
+async def test_run_finishes_after_redis_loses_its_latest_writes(tmp_path: Path, namespace: str, commands: int) -> None:
+    """The run ends once, and lost work is repeated. Clients repeat their calls, as they would after a restore."""
     server = Server("valkey", tmp_path, {"appendfsync": "always"})
     server.start()
     try:
@@ -90,8 +88,8 @@ async def test_a_server_that_lost_the_end_of_its_data_goes_on_from_what_it_has(
         server.stop()
 
 
-async def test_an_agent_of_a_newer_version_does_not_touch_runs_of_the_old_one(url: str, namespace: str) -> None:
-    """c17: it waits for an agent that has its version, and goes on there."""
+async def test_agent_with_a_newer_workflow_version_leaves_old_runs_queued(url: str, namespace: str) -> None:
+    """The run waits for an agent that has its version, and continues there."""
 
     def make(name: str, version: int) -> Agent:
         agent = Agent(name, lease=1.0)

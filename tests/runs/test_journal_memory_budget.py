@@ -1,4 +1,4 @@
-"""An agent holds only so much of long journals at once, and nobody waits in it for ever."""
+"""An agent limits the memory used by loaded journals, and no run waits for that budget forever."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.anyio
 MB = 1_000_000
 
 
-async def test_who_comes_first_goes_in_first() -> None:
+async def test_budget_admits_waiters_in_arrival_order() -> None:
     space, inside = JournalMemory(10), []
 
     async def come(weight: int) -> None:
@@ -41,7 +41,7 @@ async def test_who_comes_first_goes_in_first() -> None:
     assert space.taken == 10
 
 
-async def test_what_is_larger_than_the_room_is_alone_in_it() -> None:
+async def test_journal_larger_than_the_budget_is_admitted_alone() -> None:
     space = JournalMemory(10)
     await space.enter(1)
     large = asyncio.create_task(space.enter(50))
@@ -57,7 +57,7 @@ async def test_what_is_larger_than_the_room_is_alone_in_it() -> None:
     assert space.taken == 1
 
 
-async def test_who_is_cancelled_in_line_takes_nothing() -> None:
+async def test_cancelled_waiter_takes_no_budget() -> None:
     space = JournalMemory(10)
     await space.enter(10)
     line = [asyncio.create_task(space.enter(10)) for _ in range(3)]
@@ -70,7 +70,7 @@ async def test_who_is_cancelled_in_line_takes_nothing() -> None:
     assert space.taken == 10
 
 
-async def test_who_waits_for_whom_it_keeps_out_is_let_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiter_is_admitted_over_budget_after_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.02)
     space = JournalMemory(10)
     await space.enter(10)
@@ -78,7 +78,7 @@ async def test_who_waits_for_whom_it_keeps_out_is_let_go_on(monkeypatch: pytest.
     assert space.taken == 20
 
 
-async def test_who_stays_for_long_keeps_others_out_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_running_holder_delays_other_runs_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.02)
     space = JournalMemory(10)
     await space.enter(10)
@@ -106,7 +106,7 @@ async def test_runs_with_large_results_do_not_wait_for_each_other(mesh: Mesh, mo
         assert await mesh.results([await mesh.start("crawl") for _ in range(3)], timeout=30) == [800_000] * 3
 
 
-async def test_long_journals_are_held_one_after_the_other(
+async def test_long_journals_are_loaded_only_within_the_budget(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Eight runs of 2 MB, in room for 5: at most two at a time, whether they end or are parked again."""
@@ -202,7 +202,7 @@ async def mesh(url: str, namespace: str) -> AsyncIterator[Mesh]:
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="not applicable: needs Linux's /proc")
 @pytest.mark.parametrize("what", ["large signals", "small signals", "entries"])
-async def test_an_agent_stays_below_what_is_promised(mesh: Mesh, url: str, namespace: str, what: str) -> None:
+async def test_agent_memory_stays_below_the_documented_limit(mesh: Mesh, url: str, namespace: str, what: str) -> None:
     """Hundreds of MB that wait for one agent: what it holds at once is bounded, and others are served meanwhile."""
     runs = []
     size, signals, count = (1_000_000, 12, 30) if what == "large signals" else (1, 3_000, 60)

@@ -1,6 +1,4 @@
-"""The arguments of commands are compared with the journal: a replay that gives others is stuck, and says what and
-where.
-"""
+"""Replay compares command arguments with the journal, and reports a difference with its location."""
 
 from __future__ import annotations
 
@@ -67,7 +65,7 @@ PAIRS: list[tuple[Any, Any]] = [
 
 @pytest.mark.parametrize("how", HOW)
 @pytest.mark.parametrize(("one", "other"), PAIRS, ids=lambda value: str(value)[:12])
-def test_another_payload_at_a_path_is_found(how: str, one: Any, other: Any) -> None:
+def test_changed_payload_raises_non_determinism(how: str, one: Any, other: Any) -> None:
     world = World(Shape("gives", giving(how, [one])), ordered=True)
     assert world.run() == ("succeeded", "ended")
     assert replayed(giving(how, [one]), world.journal)[2] == ("succeeded", b'"ended"')
@@ -78,7 +76,7 @@ def test_another_payload_at_a_path_is_found(how: str, one: Any, other: Any) -> N
             execute(giving(how, [other]), world.journal[:length])
 
 
-def test_the_order_of_keys_is_no_difference() -> None:
+def test_key_order_does_not_affect_the_comparison() -> None:
     one = {f"key{n}": "value" * 10 for n in range(20)}
     world = World(Shape("gives", giving("call", [one])), ordered=True)
     world.run()
@@ -86,7 +84,7 @@ def test_the_order_of_keys_is_no_difference() -> None:
     assert given(codec.encode(one), one) == given(codec.encode(dict(reversed(one.items()))), one)
 
 
-def test_journals_of_before_have_less_to_compare() -> None:
+def test_old_journal_without_digests_accepts_changed_arguments() -> None:
     for how in HOW:
         world = World(Shape("gives", giving(how, ["ada"])), ordered=True)
         world.run()
@@ -96,7 +94,7 @@ def test_journals_of_before_have_less_to_compare() -> None:
         assert replayed(giving(how, ["bob"]), world.journal)[2] == ("succeeded", b'"ended"')
 
 
-def test_where_nobody_knows_the_id_of_the_run_it_may_be_in_a_payload() -> None:
+def test_payload_containing_the_run_id_replays_if_the_id_is_not_given() -> None:
     async def says_its_id(run: Run) -> Any:
         return await run.call("echo", v=run.id)
 
@@ -114,7 +112,7 @@ async def forked(run: Run) -> Any:
     return [first, await run.call("echo", v=2)]
 
 
-def test_a_fork_keeps_what_it_took_over() -> None:
+def test_fork_accepts_inherited_payloads_with_the_original_run_id() -> None:
     """Also where the other run's id is in it."""
     shape = Shape("forked", forked)
     world = World(shape, ordered=True)
@@ -143,13 +141,13 @@ def test_a_fork_keeps_what_it_took_over() -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_arguments_of_a_step_may_be_anything_of_any_size(value: Any) -> None:
+def test_digest_is_short_and_stable_for_any_step_argument(value: Any) -> None:
     sketch = sketched(len, (value,), {})
     assert sketch == sketched(len, (value,), {})
     assert all(len(digest) == 6 for digest in sketch.values())
 
 
-def test_what_can_be_compared_of_arguments() -> None:
+def test_different_argument_values_have_different_digests() -> None:
     values = [
         1,
         2,
@@ -214,7 +212,7 @@ async def _steps(name: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("way", ["lambda", "default", "partial", "inner", "inner of inner", "inner of lambda"])
 @pytest.mark.anyio
-async def test_what_a_function_brings_along_is_compared(way: str) -> None:
+async def test_closure_values_defaults_and_partial_arguments_are_compared(way: str) -> None:
     known, same, other = [sketched((await _steps(name))[way], (), {}) for name in ("ada", "ada", "bob")]
     assert difference(known, same) == ""
     assert "uses" in difference(known, other)
@@ -222,7 +220,7 @@ async def test_what_a_function_brings_along_is_compared(way: str) -> None:
 
 
 @pytest.mark.anyio
-async def test_what_a_step_may_have_changed_is_not_compared() -> None:
+async def test_mutable_closure_values_are_not_compared() -> None:
     async def step(rates: dict[str, int], seen: list[str]) -> dict[str, str]:
         began = time.monotonic()
         return sketched(lambda: (rates, seen, _price("a"), began), (), {})
@@ -232,7 +230,7 @@ async def test_what_a_step_may_have_changed_is_not_compared() -> None:
     assert known["uses"] == "_price"
 
 
-def test_a_lambda_is_known_by_the_names_that_it_uses() -> None:
+def test_lambda_is_identified_by_the_names_that_it_uses() -> None:
     known = sketched(lambda: _price("a"), (), {})
     assert difference(known, sketched(lambda: _cached("a"), (), {}))
     # A release may add something, or leave something out.
@@ -240,7 +238,7 @@ def test_a_lambda_is_known_by_the_names_that_it_uses() -> None:
     assert sketched(_price, (), {}) == {} == sketched(_cached_price, (), {}), "a cache differs from process to process"
 
 
-def test_another_member_of_an_enum_is_found() -> None:
+def test_different_enum_member_is_detected() -> None:
     one, other = uuid.SafeUUID.safe, uuid.SafeUUID.unsafe
     known = sketched(identity, (one,), {})
     assert (difference(known, sketched(identity, (one,), {})), "uses" in known) == ("", True)
@@ -261,7 +259,7 @@ async def inner_functions(name: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_what_an_inner_function_has_by_a_default_or_under_a_decorator_is_compared(which: int) -> None:
+def test_defaults_of_inner_and_decorated_functions_are_compared(which: int) -> None:
     def record(name: str) -> dict[str, str]:
         with pytest.raises(StopIteration) as made:
             inner_functions(name).send(None)
@@ -271,7 +269,7 @@ def test_what_an_inner_function_has_by_a_default_or_under_a_decorator_is_compare
     assert difference(record("ada"), record("bob"))
 
 
-def test_digests_of_nested_arguments_are_those_of_earlier_releases() -> None:
+def test_digests_of_nested_arguments_match_earlier_releases() -> None:
     values = [
         {"a": "it's"},
         {"b": ['say "hi"', {"c": "\\ é\n", "d": 1.5}], 1: None},

@@ -1,4 +1,4 @@
-"""An agent that lost a run writes nothing, whatever it knows: the fence of a commit is the agent and the attempt."""
+"""Commits are fenced by agent and attempt, so an agent that has lost a run cannot write to it."""
 
 from __future__ import annotations
 
@@ -43,12 +43,10 @@ class Clerk:
 
 
 @pytest.mark.parametrize("shards", [1, 3])
-async def test_an_executor_whose_heartbeat_is_lost_while_it_works_is_fenced(
+async def test_executor_that_lost_its_heartbeat_is_fenced(
     url: str, namespace: str, shards: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """c12: its loop works and its connections hold, only the beats do not come through; its journal is as long as the
-    other's.
-    """
+    """Only the heartbeats are lost, not the connections. Both executors have journals of the same length."""
     async with Mesh.connect(url, namespace=namespace, shards=shards) as mesh:
         late, other = Clerk("late"), Clerk("other")
         async with late.serving(mesh):
@@ -90,7 +88,7 @@ async def test_an_executor_whose_heartbeat_is_lost_while_it_works_is_fenced(
 
 @pytest.mark.parametrize("then", ["continue", "park", "succeeded", "failed", "stuck", "again"])
 @pytest.mark.parametrize("zombie", ["another agent, in this attempt", "this agent, in an attempt before", "both"])
-async def test_a_commit_by_anybody_else_changes_nothing(url: str, namespace: str, zombie: str, then: str) -> None:
+async def test_commit_by_another_agent_or_attempt_is_fenced(url: str, namespace: str, zombie: str, then: str) -> None:
     """It knows the journal to its end, and has never said this before."""
     async with Mesh.connect(url, namespace=namespace) as mesh:
         clerk = Clerk("clerk", lease=10.0)

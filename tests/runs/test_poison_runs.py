@@ -1,4 +1,4 @@
-"""Runs with which several agents in a row were lost are begun one at a time; none waits for another for long."""
+"""Runs whose agents died repeatedly are suspects. Suspects start one at a time, with a bounded wait."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def suspects(url: str, namespace: str, deaths: int, begun: list[str], go: 
             yield mesh
 
 
-async def test_suspects_are_begun_one_at_a_time(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_suspect_runs_start_one_at_a_time(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("streammesh.agent.claiming.suspects.SOLO_TURN_S", 60.0)
     begun: list[str] = []
     go = asyncio.Event()
@@ -57,7 +57,9 @@ async def test_suspects_are_begun_one_at_a_time(url: str, namespace: str, monkey
         assert not {"deaths", "tried"} & (await mesh.run("a").head()).fields.keys()
 
 
-async def test_a_turn_ends_in_a_moment(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_suspect_run_does_not_block_other_suspects_for_long(
+    url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("streammesh.agent.claiming.suspects.SOLO_TURN_S", 0.01)
     begun: list[str] = []
     go = asyncio.Event()
@@ -65,7 +67,9 @@ async def test_a_turn_ends_in_a_moment(url: str, namespace: str, monkeypatch: py
         await eventually(lambda: len(begun) == 3)
 
 
-async def test_one_death_makes_no_suspect(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_single_agent_death_does_not_make_a_run_suspect(
+    url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("streammesh.agent.claiming.suspects.SOLO_TURN_S", 60.0)
     begun: list[str] = []
     go = asyncio.Event()
@@ -74,7 +78,7 @@ async def test_one_death_makes_no_suspect(url: str, namespace: str, monkeypatch:
 
 
 @pytest.mark.parametrize(("seconds", "deaths"), [(600, "1"), (0, None)])
-async def test_a_timer_beside_the_step_of_a_death_is_no_progress_at_first(
+async def test_timer_alongside_a_crashing_step_does_not_reset_the_death_count_immediately(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, seconds: int, deaths: str | None
 ) -> None:
     monkeypatch.setattr("streammesh.agent.runs.local_steps.SUSPECTED_S", seconds)

@@ -1,6 +1,4 @@
-"""A run that is parked runs nothing more, and leaves nothing in memory; one that ends runs its `finally` blocks,
-once.
-"""
+"""Parking runs no workflow code and frees its memory. A run that ends executes its `finally` blocks once."""
 
 from __future__ import annotations
 
@@ -128,7 +126,7 @@ def begun(function: Any) -> list[dict[str, Any]]:
     return world.journal
 
 
-def test_parking_runs_nothing_and_frees_everything_at_once() -> None:
+def test_parking_frees_locals_without_running_finally_blocks() -> None:
     deep = Deep()
     gc.collect()
     gc.disable()
@@ -145,7 +143,7 @@ def test_parking_runs_nothing_and_frees_everything_at_once() -> None:
     assert deep.ran == []
 
 
-def test_the_end_runs_everything_once() -> None:
+def test_finishing_runs_every_cleanup_block_once() -> None:
     deep = Deep()
     journal = [*begun(deep), *({"what": "signal", "name": "go", "payload": n} for n in range(20))]
     for length in range(1, len(journal)):
@@ -163,7 +161,7 @@ def test_the_end_runs_everything_once() -> None:
     assert deep.ran.count("async generator") == 1
 
 
-def test_every_shape_is_dropped_anywhere() -> None:
+def test_every_shape_can_be_dropped_at_any_journal_prefix() -> None:
     for shape in SHAPES.values():
         world = World(shape, 3)
         world.run()
@@ -173,7 +171,7 @@ def test_every_shape_is_dropped_anywhere() -> None:
     gc.collect()
 
 
-def test_where_it_cannot_be_done_it_is_closed_as_python_does_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_coroutines_are_closed_normally_if_dropping_is_unsupported(monkeypatch: pytest.MonkeyPatch) -> None:
     assert coroutine_drop._works()
     monkeypatch.setattr(coroutine_drop, "_works", lambda: False)
     deep = Deep()
@@ -182,7 +180,7 @@ def test_where_it_cannot_be_done_it_is_closed_as_python_does_it(monkeypatch: pyt
     assert deep.ran.count("root") == 1
 
 
-def test_a_parked_run_holds_no_signal_that_it_did_not_read() -> None:
+def test_parked_run_does_not_keep_unread_signals_in_memory() -> None:
     """They are large, and come again with the journal."""
 
     async def waits(run: Run) -> None:
@@ -195,7 +193,7 @@ def test_a_parked_run_holds_no_signal_that_it_did_not_read() -> None:
     assert [*execution.signals.unread()] == []
 
 
-def test_a_run_that_is_parked_in_a_scope_of_anyio_is_freed() -> None:
+def test_run_parked_in_an_anyio_scope_is_freed() -> None:
     held = []
 
     async def scoped(run: Run) -> None:

@@ -1,6 +1,4 @@
-"""Changed code against recorded journals: it is told what does not fit, and where; it never guesses. Patches let both
-go on.
-"""
+"""Changed code that does not match a journal raises NonDeterminism with its location, unless a patch guards it."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ async def first_version(run: Run) -> Any:
     return [one, two, three, await run.step(len, "four")]
 
 
-def test_an_input_that_changed_code_does_not_take_is_the_cause() -> None:
+def test_input_rejected_by_changed_code_is_reported_as_the_cause() -> None:
     async def before(run: Run, page: int = 1) -> None:
         await run.call("echo", v=page)
 
@@ -159,7 +157,7 @@ CHANGED = [
 
 
 @pytest.mark.parametrize("changed", CHANGED, ids=lambda function: function.__name__)
-def test_changed_code_is_told_and_never_guesses(changed: Function) -> None:
+def test_changed_code_raises_non_determinism_and_issues_no_commands(changed: Function) -> None:
     world = World(Shape("first_version", first_version))
     world.run()
     with pytest.raises(NonDeterminism) as told:
@@ -183,7 +181,7 @@ def test_changed_code_is_told_and_never_guesses(changed: Function) -> None:
     assert "told" in seen or changed in (added_at_the_end, removed_at_the_end)
 
 
-def test_the_line_that_is_named_is_the_line_that_gives_the_command() -> None:
+def test_non_determinism_names_the_line_that_issued_the_command() -> None:
     world = World(Shape("first_version", first_version))
     world.run()
     with pytest.raises(NonDeterminism) as told:
@@ -216,7 +214,7 @@ async def patched_first(run: Run) -> Any:
 
 @pytest.mark.parametrize("changed", [with_patch, patched_first], ids=lambda function: function.__name__)
 @pytest.mark.parametrize("crash", [0.0, 1.0])
-def test_a_patch_lets_old_runs_and_new_ones_go_on(changed: Function, crash: float) -> None:
+def test_patch_lets_both_old_and_new_runs_finish(changed: Function, crash: float) -> None:
     world = World(Shape("unpatched", unpatched))
     old = world.run()
     execute(changed, world.journal)

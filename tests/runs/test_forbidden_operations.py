@@ -1,4 +1,4 @@
-"""The things that a workflow may not do, and those that it may not do to the agent that executes it."""
+"""Operations that workflow code may not perform, and workflow errors that must not affect the agent."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ OUTSIDE = [
 
 
 @pytest.mark.parametrize("function", OUTSIDE, ids=lambda function: function.__name__)
-def test_the_world_outside_is_refused_and_a_step_is_offered(function: Function) -> None:
+def test_direct_io_fails_the_run_and_suggests_a_step(function: Function) -> None:
     state, text = World(Shape("outside", function)).run()
     assert state == "failed"
     assert "run.step(" in text, text
@@ -89,17 +89,17 @@ async def wants_more(run: Run, path: str) -> Any:
     return path
 
 
-def test_a_workflow_cannot_take_its_agent_along() -> None:
+def test_exit_in_a_workflow_fails_the_run_and_not_the_agent() -> None:
     assert World(Shape("exits", exits)).run()[0] == "failed"
 
 
-def test_input_that_does_not_fit_ends_the_run_rather_than_its_executor() -> None:
+def test_invalid_input_fails_the_run_and_not_its_executor() -> None:
     state, text = World(Shape("wants_more", wants_more)).run()
     assert state == "failed"
     assert "path" in text
 
 
-def test_closing_starts_nothing_on_the_loop_outside() -> None:
+def test_closing_an_execution_leaves_no_task_on_the_outer_loop() -> None:
     """A run that is parked in the middle of a saga or a group leaves no task behind."""
 
     async def outside() -> set[str]:
@@ -115,7 +115,7 @@ def test_closing_starts_nothing_on_the_loop_outside() -> None:
     assert asyncio.run(outside()) == set()
 
 
-def test_a_saga_that_is_closed_anywhere_undoes_nothing_more() -> None:
+def test_closing_an_execution_inside_a_saga_issues_no_compensation() -> None:
     """A run that is parked or lost has not ended."""
     world = World(SHAPES["saga"], 1)
     world.run()

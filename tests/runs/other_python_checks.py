@@ -1,8 +1,9 @@
-"""All that runs promise without a server, in one process of another Python: `python -m tests.runs.elsewhere COUNT
-[FILE…]`.
+"""Runs the replay checks that need no Redis, in one process of another Python version.
 
-The first line has a word for the journals of every shape, one for those of COUNT programs made by chance, and the
-number of recorded journals that replay. Then the tests in the FILEs have to pass.
+    python -m tests.runs.other_python_checks COUNT [FILE…]
+
+The first output line has a fingerprint of the journals of all shapes, a fingerprint of COUNT random programs, and the
+number of recorded journals that replay. Then the tests in the FILEs must pass.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ def main(count: int, files: list[str]) -> int:
 
     import pytest
 
-    from tests.runs import programs, test_laws
+    from tests.runs import programs, test_replay_invariants
 
-    print(test_laws.fingerprint(), programs.main(count), asyncio.run(replay_corpus()), flush=True)  # noqa: T201
+    print(test_replay_invariants.fingerprint(), programs.main(count), asyncio.run(replay_corpus()), flush=True)  # noqa: T201
     assert ballast
     return pytest.main(["-q", "-x", "--noconftest", "-p", "no:cacheprovider", *files]) if files else 0
 

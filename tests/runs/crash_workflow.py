@@ -1,6 +1,6 @@
-"""One small workflow with everything in it, and an agent that executes it; as a process, it kills itself at a commit.
+"""A small workflow that uses every feature, and an agent process that kills itself at a chosen commit.
 
-python -m tests.runs.tale URL NAMESPACE before|after|never COMMIT
+python -m tests.runs.crash_workflow URL NAMESPACE before|after|never COMMIT
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Laws of replay, over every shape of the corpus: the same journal makes the same commands and the same result, always.
+"""Replay invariants for every shape: the same journal always produces the same commands and the same result.
 
-No server: `tests.runs.world` answers. A seed decides the order in which things happen.
+These tests need no Redis. `tests.runs.world` answers the commands, in an order that a seed decides.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def test_replaying_every_prefix_gives_the_commands_that_were_recorded(name: str,
 
 @EACH
 @some(range(4), 1)
-def test_going_on_from_any_prefix_ends_in_the_same_way(name: str, seed: int) -> None:
+def test_resuming_from_any_prefix_gives_the_same_outcome(name: str, seed: int) -> None:
     """With a world that answers in one order, whoever goes on from whatever was recorded comes to the same journal."""
     shape = SHAPES[name]
     world = World(shape, seed, ordered=True)
@@ -81,9 +81,7 @@ def test_going_on_from_any_prefix_ends_in_the_same_way(name: str, seed: int) -> 
 
 @EACH
 @pytest.mark.parametrize("crash", [0.0, 0.3, 1.0])
-def test_any_order_gives_an_outcome_that_its_replay_gives_again(
-    name: str, crash: float, pytestconfig: pytest.Config
-) -> None:
+def test_any_event_order_gives_an_outcome_that_replays(name: str, crash: float, pytestconfig: pytest.Config) -> None:
     shape = SHAPES[name]
     for seed in range(25 if pytestconfig.getoption("--slow", False) else 8):
         world = World(shape, f"{seed}/{crash}", crash=min(crash, 0.9) if name in ("local", "once") else crash)
@@ -100,7 +98,7 @@ def test_any_order_gives_an_outcome_that_its_replay_gives_again(
 
 
 @EACH
-def test_a_lost_executor_changes_nothing(name: str) -> None:
+def test_executor_crashes_do_not_change_the_outcome(name: str) -> None:
     """In one order of answers, an executor lost at every turn comes to the result of one that never was lost."""
     if name == "once":
         return
@@ -109,7 +107,7 @@ def test_a_lost_executor_changes_nothing(name: str) -> None:
     assert World(shape, 1, ordered=True).run() == World(shape, 1, ordered=True, crash=crash).run()
 
 
-def test_paths_are_unique_in_a_run() -> None:
+def test_command_paths_are_unique_within_a_run() -> None:
     for shape in SHAPES.values():
         for seed in SEEDS:
             world = World(shape, seed)
@@ -119,7 +117,7 @@ def test_paths_are_unique_in_a_run() -> None:
                 assert len(paths) == len(set(paths))
 
 
-def test_a_race_has_the_winner_that_was_first_in_the_journal() -> None:
+def test_race_winner_is_the_first_result_in_the_journal() -> None:
     winners = set()
     for seed in range(40):
         world = World(SHAPES["race"], seed)
@@ -130,7 +128,7 @@ def test_a_race_has_the_winner_that_was_first_in_the_journal() -> None:
     assert winners == {0, 1, 2}
 
 
-def test_what_was_lost_in_the_middle_of_a_step_at_most_once_is_in_doubt() -> None:
+def test_interrupted_at_most_once_step_raises_step_in_doubt() -> None:
     world = World(SHAPES["once"])
     world.run()
     begun = [record for record in world.journal if record["what"] in ("start", "begin")]
@@ -154,7 +152,7 @@ async def impatient(run: Run) -> Any:
         return "late"
 
 
-def test_a_step_that_was_given_up_is_not_begun_again() -> None:
+def test_cancelled_step_is_not_restarted_by_a_replay() -> None:
     start = {"what": "start", "workflow": "impatient", "version": 1, "input": {}, "at": "2026-01-01T00:00:00.000Z"}
     timer = {"what": "timer", "path": "timer.0", "name": "timer", "due": 1767225601001, "after": 0}
     records, starts, ending = replayed(impatient, [start, timer, {"what": "fired", "of": "timer.0"}])
@@ -176,10 +174,10 @@ def fingerprint() -> str:
 
 
 @pytest.mark.parametrize("seed", ["0", "1"])
-def test_no_hash_and_no_address_decides_anything(seed: str) -> None:
+def test_journals_do_not_depend_on_the_hash_seed(seed: str) -> None:
     # Memory that is laid out differently, besides: addresses order sets, too.
     code = (
-        f"ballast = [object() for _ in range({int(seed) * 999})]; from tests.runs.test_laws import fingerprint; "
+        f"ballast = [object() for _ in range({int(seed) * 999})]; from tests.runs.test_replay_invariants import fingerprint; "
         "print(fingerprint())"
     )
     assert pythons.run(MINE, "-c", code, PYTHONHASHSEED=seed).strip() == fingerprint()

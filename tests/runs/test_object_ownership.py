@@ -1,4 +1,4 @@
-"""Whose an object is decides what a step gets: a copy of the run's, and itself where it outlives the run."""
+"""A step gets a copy of an object that the run owns, and a reference to an object that outlives the run."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ async def handed(run: Run) -> Any:
         (handed, [1, 1]),
     ],
 )
-def test_a_step_changes_nothing_of_the_run_wherever_it_begins(function: Callable[..., Any], result: Any) -> None:
+def test_step_cannot_change_run_state_wherever_it_is_started(function: Callable[..., Any], result: Any) -> None:
     assert World(Shape(function.__name__, function)).run() == ("succeeded", result)
     assert World(Shape(function.__name__, function), crash=0.3).run() == ("succeeded", result)
 
@@ -177,7 +177,7 @@ def get(client: Client, path: str) -> int:
 CLIENT = Client()
 
 
-def test_an_object_that_does_something_at_its_end_is_not_copied() -> None:
+def test_object_with_a_finalizer_is_not_copied() -> None:
     async def asks(run: Run) -> Any:
         mine, service = Client(), Service(CLIENT)
         await run.step(get, CLIENT, "/a")
@@ -213,7 +213,7 @@ def same(*given: object, level: object = UNSET) -> list[bool]:
     return [given[0] is HIGH, given[1] is Level.LOW, given[2][0] is UNSET, level is UNSET]  # type: ignore[index]
 
 
-def test_what_outlives_the_run_is_given_itself() -> None:
+def test_object_that_outlives_the_run_is_passed_by_reference() -> None:
     async def gives(run: Run) -> Any:
         level = HIGH
         return [
@@ -232,7 +232,7 @@ def test_what_outlives_the_run_is_given_itself() -> None:
 RNG = random.Random(1)
 
 
-def test_each_step_gets_random_numbers_of_its_own() -> None:
+def test_each_step_gets_distinct_random_numbers() -> None:
     async def draws(run: Run) -> Any:
         rng = run.random()
         codes = [await run.step(random.Random.random, rng), await run.step(rng.random)]
@@ -260,11 +260,11 @@ class Application:
         return len(self.cart.items)
 
 
-def test_the_object_whose_method_is_the_workflow_outlives_the_run() -> None:
+def test_instance_of_a_workflow_method_is_passed_by_reference() -> None:
     assert World(Shape("buy", Application().buy)).run() == ("succeeded", 2)
 
 
-def test_an_iterator_that_others_have_is_refused_at_any_depth() -> None:
+def test_shared_iterator_is_rejected_at_any_depth() -> None:
     async def reads(run: Run) -> Any:
         held = {"rows": [iter([1, 2])]}
         with pytest.raises(ConfigError, match="give the step a list"):
@@ -274,7 +274,7 @@ def test_an_iterator_that_others_have_is_refused_at_any_depth() -> None:
     assert World(Shape("reads", reads)).run() == ("succeeded", [3, 3])
 
 
-async def test_a_look_at_the_variables_keeps_none_of_them_alive(mesh: Mesh) -> None:
+async def test_inspecting_workflow_variables_does_not_keep_them_alive(mesh: Mesh) -> None:
     """A generator that the workflow drops ends at once, live as in a replay."""
     agent = Agent("drops")
 
@@ -302,7 +302,7 @@ async def test_a_look_at_the_variables_keeps_none_of_them_alive(mesh: Mesh) -> N
         assert await (await mesh.start("drops")).result(10) == 1
 
 
-async def test_a_step_that_may_be_tried_again_takes_no_iterator(mesh: Mesh) -> None:
+async def test_step_with_retries_rejects_an_iterator(mesh: Mesh) -> None:
     agent, tries = Agent("sends"), list[list[int]]()
 
     def send(rows: Iterator[int]) -> int:
@@ -325,7 +325,7 @@ async def test_a_step_that_may_be_tried_again_takes_no_iterator(mesh: Mesh) -> N
 
 
 @pytest.mark.parametrize("kind", [list, set, dict.fromkeys])
-def test_thousands_of_steps_share_the_copy_of_a_long_list_of_texts(kind: Any) -> None:
+def test_thousands_of_steps_share_the_copy_of_a_long_string_list(kind: Any) -> None:
     async def crawl(run: Run) -> None:
         job = {"urls": kind(map(str, range(4_000)))}
         await asyncio.gather(*(run.step(len, job) for _ in range(1_000)))
@@ -344,7 +344,7 @@ class Pool:
         self.idle.append(connection)
 
 
-def test_a_client_that_another_module_keeps_is_not_copied() -> None:
+def test_client_cached_in_another_module_is_not_copied() -> None:
     async def uses(run: Run) -> list[int]:
         own = Pool()
         for pool in (get_client(Pool), own):
