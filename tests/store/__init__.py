@@ -1,1 +1,1 @@
-"""Connections, rights, and the embedded server."""
+"""Tests of connections, permissions and the embedded server."""

@@ -1,4 +1,4 @@
-"""Callers share round trips, and never each other's fate."""
+"""Concurrent callers share round trips, but one caller's failure does not affect the others."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Line:
         return [item.upper() for item in items]
 
 
-async def test_callers_of_the_same_turn_share_a_call_in_their_order() -> None:
+async def test_concurrent_callers_share_one_call_in_order() -> None:
     line = Line()
     batch = Batch(line.send)
     line.go.set()
@@ -37,7 +37,7 @@ async def test_callers_of_the_same_turn_share_a_call_in_their_order() -> None:
     assert line.calls == [[*"abcd"]]
 
 
-async def test_callers_during_a_call_go_together_in_the_next_one() -> None:
+async def test_callers_that_arrive_during_a_call_share_the_next_call() -> None:
     line = Line()
     batch = Batch(line.send)
     first = asyncio.create_task(batch.put("a"))
@@ -49,7 +49,7 @@ async def test_callers_during_a_call_go_together_in_the_next_one() -> None:
     assert line.calls == [["a"], [*"bcd"]]
 
 
-async def test_a_caller_that_is_cancelled_at_once_sends_nothing_and_holds_up_nobody() -> None:
+async def test_cancelled_caller_sends_nothing_and_blocks_no_other_caller() -> None:
     line = Line()
     batch = Batch(line.send)
     line.go.set()
@@ -61,7 +61,7 @@ async def test_a_caller_that_is_cancelled_at_once_sends_nothing_and_holds_up_nob
     assert line.calls == [["b"], ["c"]]
 
 
-async def test_an_item_that_is_refused_fails_alone() -> None:
+async def test_rejected_item_fails_alone() -> None:
     line = Line(broken="c")
     batch = Batch(line.send)
     line.go.set()
@@ -69,7 +69,7 @@ async def test_an_item_that_is_refused_fails_alone() -> None:
     assert [str(end) for end in ends] == ["A", "B", "c is refused", "D"]
 
 
-async def test_a_server_that_is_away_is_not_asked_for_each_item() -> None:
+async def test_unavailable_server_is_not_retried_per_item() -> None:
     calls = 0
 
     async def away(items: list[str]) -> list[str]:
@@ -90,7 +90,7 @@ async def test_a_server_that_is_away_is_not_asked_for_each_item() -> None:
         (False, SPLIT_THRESHOLD, [SPLIT_THRESHOLD]),
     ],
 )
-async def test_many_callers_go_in_two_halves(halves: bool, callers: int, sizes: list[int]) -> None:
+async def test_large_batch_is_split_into_two_calls(halves: bool, callers: int, sizes: list[int]) -> None:
     line, items = Line(), [*map(str, range(callers))]
     line.go.set()
     assert await asyncio.gather(*map(Batch(line.send, halves=halves).put, items)) == items

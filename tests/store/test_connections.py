@@ -1,4 +1,4 @@
-"""The meaning of a server's refusal: which errors pass, and which error of ours each one becomes."""
+"""Which Redis errors are transient, and which streammesh error each one becomes."""
 
 from __future__ import annotations
 
@@ -40,19 +40,19 @@ def parsed(line: str) -> BaseException:
 
 
 @pytest.mark.parametrize("line", PASSING, ids=lambda line: line.partition(" ")[0])
-def test_what_passes_is_tried_again(line: str) -> None:
+def test_transient_error_becomes_store_unavailable(line: str) -> None:
     assert is_transient(parsed(line))
     assert type(translate_error(parsed(line), "there")) is StoreUnavailable
 
 
 @pytest.mark.parametrize(("line", "expected"), FINAL.items(), ids=lambda line: str(line).partition(" ")[0])
-def test_what_does_not_pass_is_told(line: str, expected: type[MeshError]) -> None:
+def test_permanent_error_becomes_its_specific_exception(line: str, expected: type[MeshError]) -> None:
     assert not is_transient(parsed(line))
     assert type(translate_error(parsed(line), "there")) is expected
 
 
 @pytest.mark.anyio
-async def test_a_connection_that_breaks_between_two_calls_mixes_up_no_replies(
+async def test_connection_lost_between_two_calls_does_not_mix_up_replies(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:

@@ -119,7 +119,7 @@ async def test_an_outcome_waits_for_a_token_that_comes_late(server, url, namespa
         await serving
 
 
-async def test_a_failing_or_hanging_provider_leaves_the_old_token(url, namespace, tokens, monkeypatch, caplog) -> None:
+async def test_failing_or_hanging_provider_keeps_the_old_token(url, namespace, tokens, monkeypatch, caplog) -> None:
     monkeypatch.setattr(credentials, "RECHECK", 0.0)
     async with Mesh.connect(url, namespace=namespace, credential_provider=tokens) as mesh:
         tokens.error = RuntimeError("secret=hunter2")
@@ -132,14 +132,14 @@ async def test_a_failing_or_hanging_provider_leaves_the_old_token(url, namespace
     assert "hunter2" not in caplog.text
 
 
-async def test_a_provider_that_fails_at_first_is_named_without_its_message(url, namespace, tokens) -> None:
+async def test_initial_provider_failure_is_reported_without_its_message(url, namespace, tokens) -> None:
     tokens.error = RuntimeError("secret=hunter2")
     with pytest.raises(StoreUnavailable, match="the credential provider raised RuntimeError") as caught:
         await Mesh.connect(url, namespace=namespace, patience=0, credential_provider=tokens).open()
     assert "hunter2" not in str(caught.value)
 
 
-def test_the_sync_client_and_the_client_for_rq(url, namespace, tokens) -> None:
+def test_sync_and_rq_clients_use_the_credential_provider(url, namespace, tokens) -> None:
     with sync.Mesh.connect(url, namespace=namespace, credential_provider=tokens) as mesh:
         assert mesh.wait(lambda m: m.store.command("ACL", "WHOAMI")) == tokens.user
     with blocking_client(credentials.with_provider(url, tokens)) as client:

@@ -1,4 +1,4 @@
-"""The promise of a call at each level of durability, while replicas are away and primaries are lost."""
+"""What each durability level guarantees when replicas are unavailable or primaries are lost."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def test_a_write_is_on_all_replicas_before_its_call_returns(sentinels: Sen
         assert await run.result(5) == 1
 
 
-async def test_a_call_that_cannot_be_confirmed_says_so_and_has_written(sentinels: Sentinels, mesh: Mesh) -> None:
+async def test_unconfirmed_write_raises_but_exists_on_the_primary(sentinels: Sentinels, mesh: Mesh) -> None:
     replica = sentinels.nodes[1]
     os.kill(replica.pid, signal.SIGSTOP)
     try:
@@ -78,7 +78,7 @@ async def test_a_call_that_cannot_be_confirmed_says_so_and_has_written(sentinels
 
 
 @pytest.mark.full
-async def test_what_was_confirmed_outlives_a_forced_failover(sentinels: Sentinels, mesh: Mesh) -> None:
+async def test_confirmed_writes_survive_a_forced_failover(sentinels: Sentinels, mesh: Mesh) -> None:
     """The old primary goes on accepting for a moment, and what only it has is lost."""
     accepted, over = set[str](), asyncio.Event()
 
@@ -105,7 +105,9 @@ async def test_what_was_confirmed_outlives_a_forced_failover(sentinels: Sentinel
 
 
 @pytest.mark.full
-async def test_who_waits_for_a_task_that_a_failover_lost_is_told_soon(sentinels: Sentinels, namespace: str) -> None:
+async def test_waiting_for_a_task_lost_in_a_failover_raises_task_not_found(
+    sentinels: Sentinels, namespace: str
+) -> None:
     first, *replicas = sentinels.nodes
     async with Mesh.connect(sentinels.url, namespace=namespace, patience=30) as mesh:
         await mesh.enqueue("later", id="before", durability="replicas:2")
@@ -127,7 +129,7 @@ async def test_who_waits_for_a_task_that_a_failover_lost_is_told_soon(sentinels:
         kept.cancel()
 
 
-async def test_disk_is_promised_only_where_it_can_be_known(server: Server, namespace: str) -> None:
+async def test_disk_durability_requires_appendfsync_always(server: Server, namespace: str) -> None:
     with pytest.raises(ConfigError, match="appendfsync everysec; CONFIG SET appendfsync always"):
         await Mesh.connect(server.url, namespace=namespace, durability="disk").open()
     ask(server, "CONFIG", "SET", "appendfsync", "always")

@@ -1,4 +1,4 @@
-"""The embedded server: one for all who name its folder, stopped by the last one, its data kept."""
+"""Clients of one directory share an embedded server. The last client stops it, and the data is kept."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.servers import free_port
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_users_share_one_server_and_the_last_one_stops_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_share_one_server_and_the_last_client_stops_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     one, two = Embedded(tmp_path), Embedded(tmp_path)
     one.start()
     two.start()
@@ -37,7 +37,7 @@ def test_users_share_one_server_and_the_last_one_stops_it(tmp_path: Path, monkey
     assert not two.alive()
 
 
-def test_a_user_that_was_killed_does_not_count(tmp_path: Path) -> None:
+def test_killed_client_does_not_keep_the_server_running(tmp_path: Path) -> None:
     program = (
         f"import time; from streammesh.store.embedded import Embedded; Embedded({str(tmp_path)!r}).start(); "
         "print('up', flush=True); time.sleep(60)"
@@ -53,7 +53,7 @@ def test_a_user_that_was_killed_does_not_count(tmp_path: Path) -> None:
     assert one.release() is True
 
 
-def test_a_client_that_came_by_the_socket_keeps_it_up(tmp_path: Path) -> None:
+def test_direct_socket_connection_keeps_the_server_running(tmp_path: Path) -> None:
     one = Embedded(tmp_path)
     one.start()
     with socket.socket(socket.AF_UNIX) as visitor:
@@ -67,7 +67,7 @@ def test_a_client_that_came_by_the_socket_keeps_it_up(tmp_path: Path) -> None:
 
 
 @pytest.mark.anyio
-async def test_the_data_is_there_again(tmp_path: Path) -> None:
+async def test_data_survives_a_server_restart(tmp_path: Path) -> None:
     for created in (True, False):
         async with Mesh.connect(f"embedded://{tmp_path}") as mesh:
             task = await mesh.enqueue("greet", name="Ada", id="kept")
@@ -113,7 +113,7 @@ def test_no_other_user_can_read_the_data_or_reach_the_socket(tmp_path: Path) -> 
 
 
 @pytest.mark.usefixtures("open_umask")
-def test_a_folder_of_the_server_that_was_made_by_hand_is_closed_to_others(tmp_path: Path) -> None:
+def test_manually_created_server_directory_is_made_private(tmp_path: Path) -> None:
     folder = tmp_path / "data"
     folder.mkdir(0o777)
     one = Embedded(folder)
@@ -122,7 +122,7 @@ def test_a_folder_of_the_server_that_was_made_by_hand_is_closed_to_others(tmp_pa
     assert readable_by_others(folder) == []
 
 
-def test_a_folder_with_other_things_in_which_others_may_write_is_refused(tmp_path: Path) -> None:
+def test_shared_directory_writable_by_other_users_raises_config_error(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").touch()
     tmp_path.chmod(0o777)
     with pytest.raises(ConfigError, match=f"other users can write to {tmp_path}; .* chmod go-w"):
@@ -135,7 +135,7 @@ def test_a_folder_with_other_things_in_which_others_may_write_is_refused(tmp_pat
 
 
 @pytest.mark.parametrize("name", ["lock", "users", "valkey.log", "password"])
-def test_no_link_is_followed(tmp_path: Path, name: str) -> None:
+def test_symlinks_in_the_directory_are_not_followed(tmp_path: Path, name: str) -> None:
     folder, victim = tmp_path / "data", tmp_path / "victim"
     folder.mkdir()
     victim.write_text("precious")
@@ -145,7 +145,7 @@ def test_no_link_is_followed(tmp_path: Path, name: str) -> None:
     assert victim.read_text() == "precious"
 
 
-def test_a_long_path_has_its_socket_in_a_folder_of_its_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_socket_for_a_long_path_goes_in_a_private_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with tempfile.TemporaryDirectory() as short:
         monkeypatch.setattr(tempfile, "tempdir", short)
         one = Embedded(tmp_path / ("long" * 25))
@@ -160,7 +160,7 @@ def test_a_long_path_has_its_socket_in_a_folder_of_its_owner(tmp_path: Path, mon
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="not applicable: only root can act as another user")
-def test_the_folder_and_the_server_of_another_user_are_refused(tmp_path: Path) -> None:
+def test_directory_or_server_of_another_user_raises_config_error(tmp_path: Path) -> None:
     folder = tmp_path / "data"
     folder.mkdir()
     os.chown(folder, 65534, 65534)
@@ -191,7 +191,7 @@ def test_the_folder_and_the_server_of_another_user_are_refused(tmp_path: Path) -
 
 
 @pytest.mark.anyio
-async def test_a_port_wants_a_password_that_only_its_owner_can_read(tmp_path: Path) -> None:
+async def test_tcp_port_requires_a_password_that_only_the_owner_can_read(tmp_path: Path) -> None:
     port = free_port()
     async with Mesh.connect(f"embedded://{tmp_path}?port={port}") as mesh:
         task = await mesh.enqueue("greet", name="Ada")
@@ -218,6 +218,6 @@ async def test_a_port_wants_a_password_that_only_its_owner_can_read(tmp_path: Pa
     assert not Embedded(tmp_path).alive()
 
 
-def test_signs_that_mean_something_in_a_url_may_be_in_the_path(tmp_path: Path) -> None:
+def test_path_may_contain_url_special_characters(tmp_path: Path) -> None:
     with redis.Redis.from_url(Embedded(tmp_path / "a b?c#d%41@e").url) as client:
         assert client.get_connection_kwargs()["path"] == f"{tmp_path}/a b?c#d%41@e/valkey.sock"

@@ -1,4 +1,4 @@
-"""Each test here plants a bug, and expects the failover test for that bug to fail in one specific way."""
+"""Mutation tests: each failover test must fail when the bug that it guards against is injected."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_stopping_renewals_at_an_unavailable_server_is_caught(
 
     monkeypatch.setattr(ThreadLink, "run_all", one_by_one)
     with pytest.raises(AssertionError, match=r"assert \d+ < \(1000 \* 1.0\)"):
-        await test_failovers.test_work_in_other_shards_is_renewed_while_one_is_away(own, namespace)
+        await test_failovers.test_leases_in_other_shards_are_renewed_while_one_server_is_down(own, namespace)
 
 
 async def test_not_rewinding_a_cursor_is_caught(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
@@ -56,7 +56,7 @@ async def test_not_rewinding_a_cursor_is_caught(pair: Pair, monkeypatch: pytest.
 
     monkeypatch.setattr(Tail, "_rewind", stay)
     with pytest.raises(AssertionError, match=r"assert \[\] == \['2'\]"):
-        await test_stream_tail.test_a_cursor_steps_back_to_what_the_new_primary_has(pair)
+        await test_stream_tail.test_cursor_rewinds_to_the_last_entry_of_the_new_primary(pair)
 
 
 async def test_comparing_the_clocks_of_two_servers_is_caught(
@@ -74,7 +74,7 @@ async def test_comparing_the_clocks_of_two_servers_is_caught(
 
     monkeypatch.setattr(Sweep, "__init__", begun)
     with pytest.raises(ResultTimeout, match="it is running"):
-        await test_failovers.test_the_clocks_of_two_servers_are_not_compared(tmp_path, namespace)
+        await test_failovers.test_takeover_works_despite_clock_skew_between_servers(tmp_path, namespace)
 
 
 async def test_following_an_ask_redirect_is_caught(
@@ -94,7 +94,7 @@ async def test_following_an_ask_redirect_is_caught(
 
     monkeypatch.setattr(Link, "call", followed)
     with pytest.raises(pytest.fail.Exception, match=r"DID NOT RAISE .*StoreUnavailable"):
-        await test_topology.test_a_slot_that_stays_half_moved_is_named(own, namespace)
+        await test_topology.test_stalled_slot_migration_is_named_in_the_error(own, namespace)
 
 
 async def test_keeping_a_connection_to_a_replica_is_caught(
@@ -102,7 +102,7 @@ async def test_keeping_a_connection_to_a_replica_is_caught(
 ) -> None:
     monkeypatch.setattr(link, "is_wrong_server", lambda _: False)
     with pytest.raises(StoreUnavailable, match="READONLY"):
-        await test_topology.test_a_server_that_became_a_replica_is_left_though_it_answers(tmp_path, namespace)
+        await test_topology.test_client_leaves_a_demoted_primary_that_still_answers(tmp_path, namespace)
 
 
 async def test_confirming_on_another_connection_is_caught(
@@ -117,4 +117,4 @@ async def test_confirming_on_another_connection_is_caught(
         monkeypatch.setattr(Confirmations, "confirm", confirm)
         async with Mesh.connect(sentinels.url, namespace=namespace, durability="replicas:2") as mesh:
             with pytest.raises(pytest.fail.Exception, match=r"DID NOT RAISE .*Unconfirmed"):
-                await test_durability.test_a_call_that_cannot_be_confirmed_says_so_and_has_written(sentinels, mesh)
+                await test_durability.test_unconfirmed_write_raises_but_exists_on_the_primary(sentinels, mesh)

@@ -1,7 +1,6 @@
-"""Faults of several servers under load, each judged by the same figures: tasks lost, tasks recorded twice, and how long
-the shards that were hit, and the others, did no work.
+"""Server faults under load, checked for lost tasks, duplicate results and the pause in each shard.
 
-A few run always; with --slow all do, with three seeds, which choose the shard and the moment.
+A few cases always run. With --slow, all cases run with three seeds, which choose the shard and the time of the fault.
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ async def _played(cluster: Cluster, work: Work, name: str, seed: int) -> tuple[f
 
 @pytest.mark.parametrize(("name", "seed"), CASES)
 @pytest.mark.full
-async def test_a_fault_in_a_cluster_loses_nothing_and_stops_no_other_shard(
+async def test_cluster_fault_loses_no_task_and_stops_no_other_shard(
     cluster: Cluster, namespace: str, name: str, seed: int
 ) -> None:
     cluster.settled()
@@ -81,7 +80,7 @@ async def test_a_fault_in_a_cluster_loses_nothing_and_stops_no_other_shard(
 
 
 @pytest.mark.slow
-async def test_connections_that_are_kept_after_a_failover_are_noticed(
+async def test_pause_check_detects_stale_connections_after_a_failover(
     cluster: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or the test above would prove nothing."""
@@ -107,7 +106,7 @@ async def test_connections_that_are_kept_after_a_failover_are_noticed(
 
 
 @pytest.mark.full
-async def test_work_in_other_shards_is_renewed_while_one_is_away(cluster: Cluster, namespace: str) -> None:
+async def test_leases_in_other_shards_are_renewed_while_one_server_is_down(cluster: Cluster, namespace: str) -> None:
     cluster.settled()
     agent, lease, over = Agent("one", lease=1.0, slots=8), 1.0, asyncio.Event()
 
@@ -145,7 +144,7 @@ async def test_work_in_other_shards_is_renewed_while_one_is_away(cluster: Cluste
 
 
 @pytest.mark.full
-async def test_the_clocks_of_two_servers_are_not_compared(tmp_path: Path, namespace: str) -> None:
+async def test_takeover_works_despite_clock_skew_between_servers(tmp_path: Path, namespace: str) -> None:
     """One is half a minute ahead of that of the first shard: the work of a killed agent moves there as well."""
     clock = Clock(tmp_path)
     # It is that of the server with the upper half of the slots.
@@ -175,7 +174,7 @@ async def test_the_clocks_of_two_servers_are_not_compared(tmp_path: Path, namesp
 
 
 @pytest.mark.full
-async def test_an_agent_that_does_not_reach_one_server_keeps_no_work(cluster: Cluster, namespace: str) -> None:
+async def test_agent_partitioned_from_one_server_loses_no_tasks(cluster: Cluster, namespace: str) -> None:
     """Nothing passes between them, and nothing is closed; the other agent takes over."""
     cluster.settled()
     server = cluster.owner(slot_of(Keys(namespace, 6).prefix(1)))
@@ -201,7 +200,7 @@ def sentinels(tmp_path: Path) -> Iterator[Sentinels]:
 
 
 @pytest.mark.full
-async def test_work_goes_on_when_all_sentinels_are_gone(sentinels: Sentinels, namespace: str) -> None:
+async def test_work_continues_when_all_sentinels_are_down(sentinels: Sentinels, namespace: str) -> None:
     async with working(sentinels.url, namespace) as work:
         steady = asyncio.create_task(work.go_on(2.0))
         await asyncio.sleep(0.5)
@@ -214,7 +213,7 @@ async def test_work_goes_on_when_all_sentinels_are_gone(sentinels: Sentinels, na
 
 
 @pytest.mark.full
-async def test_a_sentinel_that_dies_with_the_primary_is_not_needed(sentinels: Sentinels, namespace: str) -> None:
+async def test_failover_works_when_a_sentinel_dies_with_the_primary(sentinels: Sentinels, namespace: str) -> None:
     """The one that was asked so far."""
     async with working(sentinels.url, namespace, "replica") as work:
         await work.go_on(0.5)

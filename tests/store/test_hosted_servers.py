@@ -76,7 +76,7 @@ async def test_an_agent_works_if_the_acl_forbids_client(server: Server, namespac
     assert warnings(caplog) == []
 
 
-async def test_an_agent_with_unnamed_connections_is_not_taken_for_gone(server: Server, namespace, caplog) -> None:
+async def test_agent_with_unnamed_connections_is_not_declared_dead(server: Server, namespace, caplog) -> None:
     caplog.set_level(logging.INFO)
     with HostedProxy(server.port, missing=["CLIENT SETNAME"]) as proxy:
         async with Mesh.connect(proxy.url, namespace=namespace) as mesh, serving(shop(), mesh):
@@ -115,7 +115,7 @@ async def test_an_agent_whose_claim_loop_only_fails_is_not_ready(mesh: Mesh, tmp
 # -- WAIT
 
 
-async def test_replica_durability_is_refused_without_wait(server: Server, namespace: str) -> None:
+async def test_replica_durability_raises_config_error_without_the_wait_command(server: Server, namespace: str) -> None:
     with HostedProxy(server.port, missing=["WAIT"]) as proxy:
         with pytest.raises(ConfigError, match="durability=replica needs the WAIT command"):
             await Mesh.connect(f"{proxy.url}?durability=replica", namespace=namespace).open()
@@ -125,7 +125,7 @@ async def test_replica_durability_is_refused_without_wait(server: Server, namesp
             assert not await mesh.store.command("EXISTS", mesh.keys.task("unsent"))
 
 
-async def test_a_wait_that_is_rejected_later_repeats_no_work(server: Server, namespace: str) -> None:
+async def test_wait_command_rejected_after_startup_repeats_no_work(server: Server, namespace: str) -> None:
     with HostedProxy(server.port) as proxy:
         async with Mesh.connect(proxy.url, namespace=namespace, durability="replica") as mesh:
             proxy.missing.append("WAIT")
@@ -205,7 +205,7 @@ def distant(stack: ExitStack, servers: list[int]) -> tuple[dict[int, int], str]:
 
 
 @pytest.mark.full
-async def test_a_cluster_at_a_150_ms_round_trip(cluster: Cluster, namespace: str) -> None:
+async def test_cluster_works_with_a_150_ms_round_trip(cluster: Cluster, namespace: str) -> None:
     for node in cluster.nodes:
         ask(node, "ACL", "SETUSER", namespace, "on", ">pw", "~*", "+@all")
     with ExitStack() as stack:
@@ -216,7 +216,7 @@ async def test_a_cluster_at_a_150_ms_round_trip(cluster: Cluster, namespace: str
 
 
 @pytest.mark.full
-async def test_sentinels_at_a_150_ms_round_trip(tmp_path: Path, namespace: str) -> None:
+async def test_sentinels_work_with_a_150_ms_round_trip(tmp_path: Path, namespace: str) -> None:
     with Sentinels("valkey", tmp_path / "servers", replicas=1) as group, ExitStack() as stack:
         ports, mapped = distant(stack, [*(node.port for node in group.nodes), *group.ports])
         hosts = ",".join(f"127.0.0.1:{ports[port]}" for port in group.ports)
@@ -228,7 +228,7 @@ async def test_sentinels_at_a_150_ms_round_trip(tmp_path: Path, namespace: str) 
             assert await mesh.call("double", {"n": 4}, timeout=60) == 8
 
 
-def test_an_unknown_hostname_is_not_the_node_that_was_asked() -> None:
+def test_node_with_an_unknown_hostname_is_not_mistaken_for_the_seed_node() -> None:
     url = topology_url("redis+cluster://seed")
     assert url is not None
     ranges = [[0, 99, ["", 6379]], [100, 199, [None, 6380], ["?", 6381]], [200, 16383, ["?", 6379]]]

@@ -1,4 +1,4 @@
-"""The rights of the server's user: known by name before an agent is ready, and told when one is lost later."""
+"""Missing ACL permissions are reported by name before an agent is ready, and when they are revoked later."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def rule(right: str) -> str:
 # -- the table
 
 
-def test_the_table_has_every_command_that_scripts_call() -> None:
+def test_permission_table_has_every_command_that_scripts_call() -> None:
     called: dict[bool, set[str]] = {True: set(), False: set()}
     for path in (PACKAGE / "lua").rglob("*.lua"):
         for function, name, second in re.findall(r"(redis\.p?call|soft|see)\('(\w+)'(?:, *'(\w+)')?", path.read_text()):
@@ -61,7 +61,7 @@ def test_the_table_has_every_command_that_scripts_call() -> None:
     assert called[True] <= RIGHTS.keys() | LOOKING.keys()
 
 
-def test_no_script_makes_the_name_of_a_command() -> None:
+def test_no_script_builds_a_command_name_dynamically() -> None:
     odd = [
         f"{path.name}: {line.strip()}"
         for path in (PACKAGE / "lua").rglob("*.lua")
@@ -81,7 +81,7 @@ def test_no_script_makes_the_name_of_a_command() -> None:
 
 @pytest.mark.everywhere
 @pytest.mark.full
-def test_the_table_has_every_command_that_is_called_otherwise(users: Users) -> None:
+def test_permission_table_has_every_command_that_python_code_calls(users: Users) -> None:
     # LATENCY is also the head of a column, ASKING the name of a constant, READONLY a refusal; CLUSTER is for clusters,
     # and WAIT for those who ask for a level of durability.
     known = {name.decode().upper() for name in users.client.execute_command("COMMAND LIST")} - {
@@ -99,7 +99,7 @@ def test_the_table_has_every_command_that_is_called_otherwise(users: Users) -> N
     assert called.keys() >= LOOKING.keys()
 
 
-async def test_to_ask_for_rights_changes_nothing(users: Users, namespace: str) -> None:
+async def test_permission_check_changes_no_data(users: Users, namespace: str) -> None:
     async with Mesh.connect(users.url, namespace=namespace) as mesh:
         before = {key: users.client.dump(key) for key in users.client.scan_iter(f"{{{namespace}}}*", count=1000)}
         await mesh.store.check_rights(mesh.keys.prefix())
@@ -116,7 +116,7 @@ EACH = [pytest.param(right, marks=() if n % 6 == 0 else pytest.mark.slow) for n,
 
 
 @pytest.mark.parametrize("right", EACH)
-async def test_a_right_that_is_missing_is_named_before_the_agent_is_ready(
+async def test_missing_permission_is_reported_before_the_agent_is_ready(
     users: Users, namespace: str, right: str
 ) -> None:
     url = users("+@all", f"-{rule(right)}")
@@ -128,7 +128,7 @@ async def test_a_right_that_is_missing_is_named_before_the_agent_is_ready(
     assert users.client.zcard(f"{{{namespace}}}:agents") == 0
 
 
-async def test_what_only_those_need_who_look_an_agent_can_do_without(users: Users, namespace: str) -> None:
+async def test_agent_works_without_inspection_permissions(users: Users, namespace: str) -> None:
     url = users(
         "+@all", *(f"-{rule(right)}" for right in LOOKING), "-config", "-keys", "-flushall", "-debug", "-shutdown"
     )
@@ -139,7 +139,7 @@ async def test_what_only_those_need_who_look_an_agent_can_do_without(users: User
 
 
 @pytest.mark.everywhere
-async def test_exactly_these_rights_are_enough(users: Users, namespace: str) -> None:
+async def test_listed_permissions_are_sufficient_for_an_agent(users: Users, namespace: str) -> None:
     url = users("-@all", *(f"+{rule(right)}" for right in RIGHTS))
     async with Mesh.connect(url, namespace=namespace) as mesh:
         task = await mesh.enqueue("sound")
@@ -147,7 +147,7 @@ async def test_exactly_these_rights_are_enough(users: Users, namespace: str) -> 
         assert await task.result(5) == 1
 
 
-async def test_keys_that_may_not_be_touched_are_named(users: Users, namespace: str) -> None:
+async def test_forbidden_key_pattern_is_named_in_the_error(users: Users, namespace: str) -> None:
     async with Mesh.connect(users.url, namespace=namespace):
         pass
     url = users("+@all", "resetkeys", f"~{{{namespace}}}:meta")
@@ -161,7 +161,7 @@ async def test_keys_that_may_not_be_touched_are_named(users: Users, namespace: s
     ["zrem", pytest.param("xgroup|create", marks=pytest.mark.slow), pytest.param("evalsha", marks=pytest.mark.slow)],
 )
 @pytest.mark.full
-def test_an_agent_that_may_not_do_its_work_ends_with_2_and_says_what(
+def test_agent_without_a_permission_exits_with_code_2_and_names_it(
     users: Users, namespace: str, tmp_path: Path, right: str
 ) -> None:
     spawn = Spawner(tmp_path, users("+@all", f"-{right}"), namespace)
@@ -191,7 +191,7 @@ async def losing(users: Users, namespace: str) -> AsyncIterator[tuple[Mesh, str]
     ["xack", *(pytest.param(right, marks=pytest.mark.slow) for right in ("xreadgroup", "zrangebyscore", "evalsha"))],
 )
 @pytest.mark.full
-async def test_a_right_that_is_lost_is_told_once_and_the_agent_is_not_ready(
+async def test_revoked_permission_is_logged_once_and_makes_the_agent_unready(
     users: Users,
     losing: tuple[Mesh, str],
     tmp_path: Path,
@@ -224,7 +224,7 @@ async def test_a_right_that_is_lost_is_told_once_and_the_agent_is_not_ready(
 
 
 @pytest.mark.parametrize("name", [name for name, command in every() if command.looks and not name.startswith("rq")])
-def test_whoever_may_only_read_can_look(users: Users, namespace: str, name: str) -> None:
+def test_read_only_user_can_run_inspection_commands(users: Users, namespace: str, name: str) -> None:
     own = Cli(users.url, namespace)
     own.ok("enqueue", "greet", "--id", "t1", "-q")
     own.ok("run", "start", "page", "--id", "r1", "-q")

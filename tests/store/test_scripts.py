@@ -1,4 +1,4 @@
-"""The text of a script, as the server gets it."""
+"""The assembled Lua scripts, as Redis receives them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NAMES = sorted(path.stem for path in LUA.glob("*.lua"))
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_script_brings_no_function_that_nothing_calls(name: str) -> None:
+def test_script_includes_no_unused_library_function(name: str) -> None:
     code = re.sub(r"--.*", "", load_script(name).text)
     made = re.findall(r"if name == '(\w+)' then made = function\(", code)
     assert made
@@ -38,7 +38,7 @@ def test_no_variable_has_the_name_of_a_shared_function() -> None:
     ] == []
 
 
-def test_every_script_is_one_for_the_server(url: str) -> None:
+def test_every_script_loads_with_its_expected_digest(url: str) -> None:
     with Redis.from_url(url, decode_responses=True) as client:
         for name in NAMES:
             assert client.script_load(load_script(name).text) == load_script(name).digest

@@ -1,4 +1,4 @@
-"""Readers go on after a failover to a server that never had the last entries, and gives new ones smaller ids."""
+"""Stream readers continue after a failover to a server that lacks the last entries and assigns smaller IDs."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
 
 
 @pytest.mark.full
-async def test_a_cursor_steps_back_to_what_the_new_primary_has(pair: Pair) -> None:
+async def test_cursor_rewinds_to_the_last_entry_of_the_new_primary(pair: Pair) -> None:
     store = Store(pair.line.url, patience=10)
     tail = Tail(store, "reader", {"news": "0-0"})
 
@@ -84,7 +84,7 @@ async def test_a_cursor_steps_back_to_what_the_new_primary_has(pair: Pair) -> No
 
 
 @pytest.mark.full
-async def test_an_agent_obeys_and_knows_its_peers_after_such_a_failover(pair: Pair, namespace: str) -> None:
+async def test_agent_receives_commands_and_membership_after_a_lossy_failover(pair: Pair, namespace: str) -> None:
     async with (
         Mesh.connect(pair.line.url, namespace=namespace, patience=None) as own,
         Mesh.connect(pair.line.url, namespace=namespace) as mesh,

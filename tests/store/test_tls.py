@@ -1,4 +1,4 @@
-"""TLS: certificates that fit work, and each mistake is told at once, with its cure."""
+"""Valid TLS certificates work, and each configuration mistake fails immediately with a suggested fix."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ async def opened(url: str, namespace: str) -> None:
 
 
 @pytest.mark.full
-async def test_certificates_that_fit_and_are_renewed(
+async def test_valid_certificates_connect_and_invalid_certificates_raise_with_a_fix(
     secured: Server, certificates: Certificates, namespace: str
 ) -> None:
     authority = str(certificates.folder / "ca.crt")
@@ -93,7 +93,7 @@ async def test_certificates_that_fit_and_are_renewed(
 
 
 @pytest.mark.full
-async def test_certificates_and_passwords_change_under_load(
+async def test_certificates_and_passwords_can_be_rotated_under_load(
     secured: Server, certificates: Certificates, namespace: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every connection has to be made anew."""
@@ -120,7 +120,9 @@ async def test_certificates_and_passwords_change_under_load(
         assert work.gap(0) < 1.5 + work.slow
 
 
-async def test_a_server_that_wants_to_know_the_client(certificates: Certificates, namespace: str) -> None:
+async def test_missing_or_mismatched_client_certificate_raises_config_error(
+    certificates: Certificates, namespace: str
+) -> None:
     certificates.sign("IP:127.0.0.1")
     server = certificates.server(**{"tls-auth-clients": "yes"})
     server.start()

@@ -1,4 +1,4 @@
-"""Several servers: URLs, which server is asked, and what happens while primaries fail over and slots move."""
+"""Sentinel and Cluster: URLs, routing, failovers and slot migration."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from tests.support.topologies import Cluster, Sentinels, ask
         ("redis+cluster://a:7000,b", [("a", 7000), ("b", 6379)], "", "redis://localhost/0", "redis://localhost/0"),
     ],
 )
-def test_a_url_names_who_is_asked_and_how_the_servers_are_reached(
+def test_url_is_parsed_into_seed_hosts_and_connection_options(
     url: str, hosts: list[tuple[str, int]], service: str, servers: str, asked: str
 ) -> None:
     found = topology_url(url)
@@ -48,7 +48,7 @@ def test_a_url_names_who_is_asked_and_how_the_servers_are_reached(
     assert (list(found.hosts), found.service, found.servers, found.asked) == (hosts, service, servers, asked)
 
 
-def test_addresses_behind_a_translation_are_mapped() -> None:
+def test_addresses_behind_nat_are_mapped() -> None:
     found = topology_url("redis+cluster://a?map=10.0.0.5:6379>localhost:16379&map=10.0.0.6:6379>localhost:16380")
     assert found is not None
     assert found.reached("10.0.0.6", 6379) == ("localhost", 16380)
@@ -67,13 +67,13 @@ def test_addresses_behind_a_translation_are_mapped() -> None:
         ("sentinel://a/mesh", "did you mean redis.sentinel"),
     ],
 )
-def test_a_wrong_url_is_refused_with_its_cause(url: str, cause: str) -> None:
+def test_invalid_url_raises_with_the_cause_but_no_password(url: str, cause: str) -> None:
     with pytest.raises(InvalidURL, match=cause) as refused:
         Mesh.connect(url)
     assert "geheim" not in str(refused.value)
 
 
-async def test_the_wrong_kind_of_server_is_told_at_once(
+async def test_wrong_kind_of_server_is_reported_on_connect(
     server: Server, sentinels: Sentinels, cluster: Cluster, namespace: str
 ) -> None:
     wrong = {
@@ -98,7 +98,7 @@ def sentinels(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sentinels]:
 
 
 @pytest.mark.full
-async def test_a_server_that_became_a_replica_is_left_though_it_answers(tmp_path: Path, namespace: str) -> None:
+async def test_client_leaves_a_demoted_primary_that_still_answers(tmp_path: Path, namespace: str) -> None:
     """The address moves to the new primary; connections to the old one stay open, and refuse every write."""
     servers = []
     for name in ("old", "new"):
@@ -126,7 +126,7 @@ async def test_a_server_that_became_a_replica_is_left_though_it_answers(tmp_path
 
 @pytest.mark.parametrize("fault", [killed, frozen])
 @pytest.mark.full
-async def test_work_goes_on_after_sentinels_have_chosen_another_primary(
+async def test_work_continues_after_a_sentinel_failover(
     sentinels: Sentinels, namespace: str, fault: Callable[[Server], Callable[[], None]]
 ) -> None:
     async with working(sentinels.url, namespace) as work:
@@ -144,7 +144,7 @@ async def test_work_goes_on_after_sentinels_have_chosen_another_primary(
         assert set(work.done) == set(work.sent)
 
 
-async def test_a_slot_that_stays_half_moved_is_named(cluster: Cluster, namespace: str) -> None:
+async def test_stalled_slot_migration_is_named_in_the_error(cluster: Cluster, namespace: str) -> None:
     cluster.settled()
     async with Mesh.connect(cluster.url, namespace=namespace, patience=0.3) as mesh:
         slot = slot_of(mesh.keys.prefix())
@@ -160,7 +160,7 @@ async def test_a_slot_that_stays_half_moved_is_named(cluster: Cluster, namespace
 
 
 @pytest.mark.full
-async def test_a_slot_that_moves_shows_no_error(cluster: Cluster, namespace: str) -> None:
+async def test_slot_migration_causes_no_errors_or_duplicates(cluster: Cluster, namespace: str) -> None:
     cluster.settled()
     async with working(cluster.url, namespace) as work:
         keys = work.mesh.keys
