@@ -1,1 +1,1 @@
-"""Agents among themselves: who is here, whom to doubt, and what they tell each other."""
+"""Multi-agent scenarios: membership, failure detection and messaging."""

@@ -1,8 +1,9 @@
-"""Several agents in one process, to be killed, frozen and counted: ``python -m tests.scenarios.crowd URL NAMESPACE NAME
-COUNT LEASE SLOTS [EXPECTED]``.
+"""Runs several agents in one process, for tests that kill, freeze and count agents.
 
-`work` takes ``ms``, and notes each start; `news` is counted. Prints `knows <ms since 1970>` once every agent here knows
-EXPECTED ready ones, by its own picture.
+    python -m tests.scenarios.crowd URL NAMESPACE NAME COUNT LEASE SLOTS [EXPECTED]
+
+`work` takes ``ms`` milliseconds and records each start. `news` messages are counted. The process prints `knows <Unix
+time in ms>` when each of its agents sees EXPECTED ready agents in its own roster.
 """
 
 from __future__ import annotations

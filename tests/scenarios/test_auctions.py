@@ -1,6 +1,6 @@
-"""Auctions under trouble: silence, refusals, many at once, and kill -9 of winner, initiator and executor.
+"""Auctions with silent or refusing bidders, under load, and when the winner, initiator or executor is killed.
 
-Agents that are killed are processes of their own. The profile: a lease of one second, a confirmation of 300 ms.
+Agents that get killed run in separate processes. The lease is one second, and the confirmation timeout is 300 ms.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ def painter(name: str, answer: Any, slots: int = 1) -> Agent:
 
 
 @pytest.mark.full
-async def test_silence_ends_in_no_bids_when_the_window_does(mesh: Mesh) -> None:
+async def test_auction_without_bids_raises_no_bids_when_its_window_closes(mesh: Mesh) -> None:
     async def never(call: CallForBids) -> Bid:
         await asyncio.Event().wait()
         raise AssertionError
@@ -159,7 +159,7 @@ async def ended(auction: Auction) -> bool:
     return (await auction.record()).ended
 
 
-async def test_when_all_refuse_it_ends_with_the_last_refusal(mesh: Mesh) -> None:
+async def test_auction_closes_as_soon_as_all_bidders_have_refused(mesh: Mesh) -> None:
     async with here(mesh, *(painter(f"p{number}", Refusal("no")) for number in range(5))):
         auction = await mesh.auction("paint", window=30, fallback="none")
         with pytest.raises(errors.NoBids, match="all_refused"):
@@ -170,7 +170,7 @@ async def test_when_all_refuse_it_ends_with_the_last_refusal(mesh: Mesh) -> None
 
 
 @pytest.mark.full
-async def test_fifty_auctions_among_twenty_slots_never_meet_in_one(mesh: Mesh) -> None:
+async def test_fifty_auctions_never_double_book_one_of_twenty_slots(mesh: Mesh) -> None:
     running, most, done = Counter[str](), Counter[str](), Counter[int]()
 
     def single(name: str) -> Agent:
@@ -207,7 +207,7 @@ async def test_fifty_auctions_among_twenty_slots_never_meet_in_one(mesh: Mesh) -
         )
 
 
-async def test_a_winner_that_is_killed_before_it_confirms(mesh: Mesh) -> None:
+async def test_runner_up_wins_if_the_winner_is_killed_before_confirming(mesh: Mesh) -> None:
     async with elsewhere(mesh, ("best", 1, "die", ""), ("second", 2, "", ""), ("third", 3, "", "")):
         auction = await mesh.auction("paint", confirm=CONFIRM)
         assert await auction.result(10) == "second"
@@ -220,7 +220,7 @@ async def test_a_winner_that_is_killed_before_it_confirms(mesh: Mesh) -> None:
         assert awards[1] - awards[0] <= CONFIRM + 0.3
 
 
-async def test_a_winner_that_is_killed_at_work(mesh: Mesh) -> None:
+async def test_task_moves_to_another_bidder_if_the_winner_is_killed_while_running(mesh: Mesh) -> None:
     async with elsewhere(mesh, ("best", 1, "", "die"), ("second", 2, "", ""), ("third", 3, "", "")):
         auction = await mesh.auction("paint", confirm=CONFIRM)
         assert await auction.result(20) == "second"
@@ -229,7 +229,7 @@ async def test_a_winner_that_is_killed_at_work(mesh: Mesh) -> None:
 
 
 @pytest.mark.full
-async def test_an_initiator_that_is_killed(mesh: Mesh) -> None:
+async def test_auction_completes_after_its_initiator_is_killed(mesh: Mesh) -> None:
     async def never(call: CallForBids) -> Bid:
         await asyncio.Event().wait()
         raise AssertionError
@@ -247,7 +247,7 @@ async def test_an_initiator_that_is_killed(mesh: Mesh) -> None:
 
 
 @pytest.mark.full
-async def test_a_run_whose_executor_and_winner_are_killed(mesh: Mesh) -> None:
+async def test_run_holds_one_auction_although_its_executor_and_winner_are_killed(mesh: Mesh) -> None:
     bidders = [("best", 1.0, "", "die"), ("second", 2.0, "", ""), ("third", 3.0, "", "")]
     async with elsewhere(mesh, *bidders) as processes:
         run = await mesh.start("gallery", id="g-1")

@@ -1,7 +1,6 @@
-"""Brainstorm, critique, vote, implement, with an agent killed in each phase; and what can be said of it afterwards,
-from one id.
+"""An agent is killed in each phase of brainstorm, critique, vote and implement. The flow stays traceable.
 
-Seven agents in processes of their own, a lease of one second. The bound: done within half a minute, whoever dies.
+Seven agents run in separate processes with a one-second lease. The flow must finish within 30 seconds.
 """
 
 from __future__ import annotations
@@ -197,7 +196,9 @@ async def flat(mesh: Mesh, key: str) -> dict[str, str]:
 
 
 @pytest.mark.full
-async def test_four_phases_with_a_death_in_each(mesh: Mesh, members: list[Process]) -> None:
+async def test_four_phase_flow_finishes_and_is_traceable_despite_a_kill_in_each_phase(
+    mesh: Mesh, members: list[Process]
+) -> None:
     m0 = await mesh.registry.resolve("m0")
     problem = {"id": "solved", "question": "How?"}
     root = await mesh.messages.publish(f"agent {m0.id}", "problem", problem, extra=("traceparent", TRACE))
@@ -231,7 +232,7 @@ async def test_four_phases_with_a_death_in_each(mesh: Mesh, members: list[Proces
     assert {(await flat(mesh, key)).get("traceparent", "")[:35] for key in keys} == {TRACE[:35]}
 
 
-async def test_what_others_read_is_what_they_expect(mesh: Mesh, members: list[Process]) -> None:
+async def test_agent_cards_and_cloudevents_match_their_schemas(mesh: Mesh, members: list[Process]) -> None:
     """The card of every agent, and every message, are what the specifications say they are."""
     for one in await mesh.peers(fresh=True):
         skills = [(capability, await flat(mesh, mesh.keys.cap(capability))) for capability in one.capabilities]

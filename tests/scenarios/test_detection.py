@@ -1,7 +1,7 @@
-"""Failure detection under the troubles that make observers see ghosts: delayed beats, frozen observers, frozen agents.
+"""Failure detection with delayed heartbeats, frozen observers and frozen agents.
 
-In virtual time where chance matters, with real processes and signals where the operating system does. The profile: a
-beat every quarter of a lease of one second.
+Randomized tests use virtual time. Tests that depend on the operating system use real processes and signals. The lease
+is one second, with four heartbeats per lease.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def beats(agent: int, until: float, rng: random.Random) -> Iterator[float]:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.full
-def test_starved_agents_are_not_taken_for_dead_and_seldom_for_suspects(seed: int) -> None:
+def test_starved_agents_are_never_declared_dead_and_rarely_suspected(seed: int) -> None:
     rng, minutes = random.Random(seed), 10
     times = {f"w.{agent}": list(beats(agent, 60.0 * minutes, rng)) for agent in range(50)}
     at = Counter[str]()
@@ -73,7 +73,7 @@ def test_starved_agents_are_not_taken_for_dead_and_seldom_for_suspects(seed: int
     assert max(flaps.values(), default=0) <= 2, "the first minute teaches"
 
 
-def test_an_observer_that_was_frozen_suspects_nobody_and_may_say_so_of_nobody_for_three_ticks() -> None:
+def test_observer_suspects_no_agent_for_three_ticks_after_being_frozen() -> None:
     suspicion = FailureDetector(BEAT)
 
     def step(now: float, seen: float) -> tuple[bool, int]:
@@ -122,7 +122,7 @@ async def told(mesh: Mesh, kind: str) -> list[str]:
 
 
 @pytest.mark.full
-async def test_an_agent_that_was_frozen_buries_nobody_when_it_goes_on(url: str, namespace: str) -> None:
+async def test_resumed_agent_does_not_declare_its_peers_dead(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, workers(mesh, url, 4) as processes:
         frozen, *_ = processes
         processes[frozen].send_signal(signal.SIGSTOP)
@@ -136,7 +136,7 @@ async def test_an_agent_that_was_frozen_buries_nobody_when_it_goes_on(url: str, 
         assert await _count(mesh, 4)
 
 
-async def test_when_most_are_frozen_together_for_a_moment_nobody_is_buried(url: str, namespace: str) -> None:
+async def test_brief_freeze_of_most_agents_causes_no_deaths(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, workers(mesh, url, 4) as processes:
         for id in list(processes)[1:]:
             processes[id].send_signal(signal.SIGSTOP)
@@ -158,7 +158,7 @@ async def _count(mesh: Mesh, wanted: int) -> bool:
 
 
 @pytest.mark.slow
-async def test_how_long_it_takes_to_doubt_and_to_bury(
+async def test_suspicion_and_death_are_detected_within_their_time_bounds(
     url: str, namespace: str, record_property: Callable[[str, object], None]
 ) -> None:
     observer = Agent("observer", lease=LEASE)

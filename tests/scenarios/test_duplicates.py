@@ -1,6 +1,4 @@
-"""Ten thousand tasks, each enqueued one to three times, in disorder, by several clients, while agents are killed. It
-states its bound.
-"""
+"""Several clients enqueue 10,000 shuffled tasks one to three times each, while agents are killed."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ from collections import Counter
 import pytest
 
 from streammesh import Mesh, Task
-from tests.scenarios.test_nodes import Crowd, crowd, starts
+from tests.scenarios.test_killed_and_frozen_agents import Crowd, crowd, starts
 from tests.support.eventually import eventually
 
 __all__ = ["crowd"]
@@ -22,7 +20,7 @@ TASKS, CLIENTS, SLOTS, SEED = 10_000, 3, 4, 12
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-async def test_ten_thousand_in_disorder_are_each_done_once(mesh: Mesh, crowd: Crowd) -> None:
+async def test_ten_thousand_shuffled_duplicate_tasks_each_succeed_once(mesh: Mesh, crowd: Crowd) -> None:
     """Every id ends once, succeeded; no more begin twice than the killed agent (one of twenty) had slots; and what is
     enqueued once more afterwards is known."""
     victim = await crowd("victim", 1, SLOTS)

@@ -1,7 +1,6 @@
-"""The elements of an agent mesh, each with the flaw that its naive version has: these tests fail when the flaw is put
-in.
+"""Properties of a mesh that a naive implementation would get wrong.
 
-The flaws that belong to one part are held by that part's tests; here is what lies between them.
+Each component's own tests cover its flaws. These tests cover the interactions between components.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ def listener(name: str, heard: list[Any], *, lease: float = 1.0) -> Agent:
 # -- broadcast, send
 
 
-async def test_a_broadcast_is_for_those_who_are_here_and_not_for_its_sender(mesh: Mesh, serve: Serve) -> None:
+async def test_broadcast_reaches_current_agents_except_its_sender(mesh: Mesh, serve: Serve) -> None:
     early: list[Any] = []
     late: list[Any] = []
     shouts: list[Any] = []
@@ -76,7 +75,7 @@ async def test_a_broadcast_is_for_those_who_are_here_and_not_for_its_sender(mesh
 
 
 @on_server
-async def test_who_missed_more_broadcasts_than_are_kept_is_told_so(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_that_missed_trimmed_broadcasts_is_notified_of_the_gap(mesh: Mesh, serve: Serve) -> None:
     heard: list[Any] = []
     agent, gaps = listener("slow", heard), []
 
@@ -101,7 +100,7 @@ async def test_who_missed_more_broadcasts_than_are_kept_is_told_so(mesh: Mesh, s
     assert gaps, "and that is said"
 
 
-async def test_no_name_is_a_word_of_the_protocol(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_names_do_not_collide_with_protocol_words(mesh: Mesh, serve: Serve) -> None:
     heard: dict[str, list[Any]] = {"broadcast": [], "agent": [], "all": []}
     for name, what in heard.items():
         await serve(listener(name, what))
@@ -113,7 +112,7 @@ async def test_no_name_is_a_word_of_the_protocol(mesh: Mesh, serve: Serve) -> No
 
 @on_server
 @pytest.mark.full
-async def test_mail_that_nobody_has_read_yet_is_never_cut(mesh: Mesh, serve: Serve) -> None:
+async def test_unread_messages_are_never_trimmed(mesh: Mesh, serve: Serve) -> None:
     agent, heard, open_now = Agent("slow", lease=5.0), Counter[int](), asyncio.Event()
 
     @agent.on("news")
@@ -129,7 +128,7 @@ async def test_mail_that_nobody_has_read_yet_is_never_cut(mesh: Mesh, serve: Ser
     assert heard == Counter(range(3000))
 
 
-async def test_what_an_agent_does_not_know_it_says_once_and_goes_on(mesh: Mesh, serve: Serve) -> None:
+async def test_unknown_message_type_raises_not_understood_and_the_agent_continues(mesh: Mesh, serve: Serve) -> None:
     """An older agent beside newer ones: an unknown type is no poison, unknown fields are headers."""
     heard: list[Any] = []
     id = await serve(listener("older", heard))
@@ -147,7 +146,7 @@ async def test_what_an_agent_does_not_know_it_says_once_and_goes_on(mesh: Mesh, 
     assert [one.state for one in await mesh.agents()] == ["ready"]
 
 
-async def test_whoever_fails_at_a_broadcast_fails_alone(mesh: Mesh, serve: Serve) -> None:
+async def test_failing_broadcast_handler_does_not_affect_other_agents(mesh: Mesh, serve: Serve) -> None:
     heard: list[Any] = []
     bad = Agent("bad", lease=1.0)
 
@@ -163,7 +162,7 @@ async def test_whoever_fails_at_a_broadcast_fails_alone(mesh: Mesh, serve: Serve
     assert len(await mesh.agents()) == 2
 
 
-async def test_what_is_heard_is_a_copy_whatever_carries_it(mesh: Mesh, serve: Serve) -> None:
+async def test_handler_receives_a_copy_of_the_message_payload(mesh: Mesh, serve: Serve) -> None:
     agent, said = Agent("editor", lease=1.0), {"words": ["a"]}
 
     @agent.on("edit")
@@ -176,7 +175,7 @@ async def test_what_is_heard_is_a_copy_whatever_carries_it(mesh: Mesh, serve: Se
     assert said == {"words": ["a"]}
 
 
-async def test_a_message_has_a_largest_size_however_it_is_sent(mesh: Mesh, serve: Serve) -> None:
+async def test_message_size_limit_applies_to_every_send_method(mesh: Mesh, serve: Serve) -> None:
     await serve(listener("any", []))
     large = "x" * (1 << 20)
     for call in (mesh.send("any", "news", large), mesh.broadcast("news", large), mesh.request("echo", large, to="any")):
@@ -190,7 +189,7 @@ async def test_a_message_has_a_largest_size_however_it_is_sent(mesh: Mesh, serve
 
 @on_server
 @pytest.mark.parametrize("hours", [-2, 2])
-async def test_the_clock_of_a_client_decides_nothing(
+async def test_client_clock_skew_does_not_affect_deadlines_or_membership(
     mesh: Mesh, serve: Serve, hours: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = listener("any", [])
@@ -223,9 +222,7 @@ agent.run(sys.argv[1], namespace=sys.argv[2])
 
 
 @on_server
-async def test_a_request_to_one_that_is_killed_ends_with_its_lease_and_not_with_its_deadline(
-    mesh: Mesh, serve: Serve
-) -> None:
+async def test_request_to_a_killed_agent_raises_agent_died_before_its_deadline(mesh: Mesh, serve: Serve) -> None:
     """The request raises AgentDied. Waiting for its deadline would raise RequestTimeout."""
     await serve(listener("witness", []))
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", VICTIM, mesh.url, mesh.namespace, stdout=PIPE)
@@ -248,7 +245,7 @@ async def test_a_request_to_one_that_is_killed_ends_with_its_lease_and_not_with_
 
 
 @on_server
-async def test_an_id_is_known_as_long_as_its_record_and_then_new_again(mesh: Mesh, serve: Serve) -> None:
+async def test_task_id_can_be_reused_after_its_record_expires(mesh: Mesh, serve: Serve) -> None:
     agent, ran = Agent("forgetful", lease=1.0), []
 
     @agent.capability("once", retention=0.5)
@@ -273,7 +270,7 @@ async def _gone(mesh: Mesh, id: str) -> bool:
 # -- who is here
 
 
-async def test_a_thousand_looks_at_the_peers_are_one_read_at_most(
+async def test_thousand_peer_lookups_need_at_most_one_redis_read(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await serve(listener("one", []))
@@ -295,7 +292,7 @@ async def test_a_thousand_looks_at_the_peers_are_one_read_at_most(
         peer.busy = 7  # type: ignore[misc]
 
 
-async def test_all_agents_come_in_pages(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_list_is_paginated(mesh: Mesh, serve: Serve) -> None:
     ids = [await serve(listener(f"a{n}", [], lease=30.0)) for n in range(5)]
     seen: list[str] = []
     cursor, pages = 0, 0
@@ -309,7 +306,7 @@ async def test_all_agents_come_in_pages(mesh: Mesh, serve: Serve) -> None:
     assert (sorted(seen), pages) == (sorted(ids), 3)
 
 
-async def test_the_feed_alone_keeps_the_picture_true(mesh: Mesh) -> None:
+async def test_membership_feed_alone_keeps_the_roster_correct(mesh: Mesh) -> None:
     def told(place: int, type: str, agent: str) -> str:
         name = agent.partition(".")[0]
         mesh.roster.take(
@@ -325,7 +322,7 @@ async def test_the_feed_alone_keeps_the_picture_true(mesh: Mesh) -> None:
     assert told(4, "died", "bob.2") == ""
 
 
-def test_why_nobody_can_be_given_work() -> None:
+def test_why_none_gives_the_reason_that_no_agent_is_available() -> None:
     ready = AgentInfo("a.1", "a", 1, ("work",), (), "ready", 2, 0)
     draining, suspect, full = replace(ready, state="draining"), replace(ready, status="suspect"), replace(ready, busy=2)
     assert why_none([]) == "none_registered"
@@ -336,7 +333,7 @@ def test_why_nobody_can_be_given_work() -> None:
     assert [one.willing for one in (ready, draining, suspect)] == [True, False, False]
 
 
-async def test_who_watches_and_fails_does_not_keep_it_from_others(mesh: Mesh, serve: Serve) -> None:
+async def test_failing_membership_watcher_does_not_block_other_watchers(mesh: Mesh, serve: Serve) -> None:
     observer, told = listener("observer", []), []
 
     @observer.on_join

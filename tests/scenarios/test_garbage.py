@@ -1,8 +1,7 @@
-"""Nobody behind a bad thing waits: one element of garbage in each list that a mesh goes through, and all else is done.
+"""One garbage element in any Redis collection that the mesh reads blocks no other work.
 
-The table is generated: lists times what may be in them that is none of ours. After each, on a mesh at work, a call, a
-delayed task, a retry, a timer of a run, a signal, a message, and a broadcast come through, and (slow) what a dead agent
-left is taken over.
+The cases combine each collection with each kind of garbage. After each case, a call, a delayed task, a retry, a run
+timer, a signal, a message and a broadcast must succeed. Slow cases also check the takeover from a dead agent.
 """
 
 from __future__ import annotations
@@ -182,7 +181,7 @@ async def everything_works(mesh: Mesh, heard: list[str], n: int) -> None:
 
 
 @pytest.mark.parametrize("place", sorted(lists()))
-async def test_one_element_of_garbage_holds_up_nothing(url: str, namespace: str, place: str) -> None:
+async def test_one_garbage_element_blocks_no_other_work(url: str, namespace: str, place: str) -> None:
     spoil, sorts = lists()[place]
     heard: list[str] = []
     async with (
@@ -203,7 +202,7 @@ USED_UP = ("tasks:other", "runs:other", "mail:gone.7", "events", "control", "mem
 
 
 @pytest.mark.parametrize("stream", USED_UP)
-async def test_a_stream_whose_ids_are_used_up_stops_nothing_else(url: str, namespace: str, stream: str) -> None:
+async def test_stream_with_exhausted_ids_blocks_no_other_work(url: str, namespace: str, stream: str) -> None:
     heard: list[str] = []
     async with Mesh.connect(url, namespace=namespace) as mesh, Redis.from_url(url) as redis:
         key = mesh.keys.prefix() + stream
@@ -245,7 +244,7 @@ TYPED = (
 
 
 @pytest.mark.parametrize("word", TYPED)
-async def test_a_key_of_another_type_stops_only_what_needs_it(url: str, namespace: str, word: str) -> None:
+async def test_wrong_type_key_blocks_only_the_work_that_needs_it(url: str, namespace: str, word: str) -> None:
     """An agent works, another one joins, calls are answered; what needs the key says which it is."""
     heard: list[str] = []
     async with Mesh.connect(url, namespace=namespace) as mesh, Redis.from_url(url) as redis, at_work(mesh, heard):

@@ -1,6 +1,4 @@
-"""Gossip between agents at work: what one tells, all know; what one suffers from a peer, all know of; nobody needs the
-registry for it.
-"""
+"""Gossip between running agents spreads values and suspicions without the registry."""
 
 from __future__ import annotations
 
@@ -59,7 +57,7 @@ async def working(mesh: Mesh, *agents: Agent) -> AsyncIterator[list[GossipLoop]]
         await asyncio.gather(*began)
 
 
-async def test_what_one_tells_all_know(mesh: Mesh) -> None:
+async def test_value_set_by_one_agent_reaches_all_agents(mesh: Mesh) -> None:
     async with working(mesh, *(worker(f"w{n}") for n in range(4))) as told:
         one, *others = told
         one.set("mood", {"is": "good"})
@@ -82,7 +80,7 @@ async def test_what_one_tells_all_know(mesh: Mesh) -> None:
 
 
 @pytest.mark.full
-async def test_what_one_suffers_from_a_peer_all_know_of(mesh: Mesh) -> None:
+async def test_suspicion_of_a_peer_spreads_to_other_agents(mesh: Mesh) -> None:
     agents = [worker(f"w{n}") for n in range(3)]
 
     @agents[1].on("never")
@@ -110,7 +108,7 @@ async def test_what_one_suffers_from_a_peer_all_know_of(mesh: Mesh) -> None:
         await eventually(lambda: third.serving and third.serving.parts.detection.suspicion.why(bad) == "peers")
 
 
-async def test_who_reads_that_he_is_suspected_beats_at_once(mesh: Mesh) -> None:
+async def test_suspected_agent_sends_a_heartbeat_immediately(mesh: Mesh) -> None:
     one, two = worker("one"), worker("two")
     async with working(mesh, one, two) as told:
         hurried = asyncio.Event()
@@ -121,7 +119,7 @@ async def test_who_reads_that_he_is_suspected_beats_at_once(mesh: Mesh) -> None:
             await hurried.wait()
 
 
-async def test_nobody_gossips_below_ten_unless_asked_for(mesh: Mesh) -> None:
+async def test_gossip_is_off_below_ten_agents_unless_enabled(mesh: Mesh) -> None:
     async with working(mesh, worker("quiet", gossip=None), worker("never", gossip=False)) as told:
         assert [each.active for each in told] == [False, False]
         assert [each.root for each in told] == ["", ""]
@@ -130,7 +128,7 @@ async def test_nobody_gossips_below_ten_unless_asked_for(mesh: Mesh) -> None:
         assert [each.active for each in told] == [True, False]
 
 
-async def test_a_lost_registry_is_whole_again_before_anybody_beats_in_turn(url: str, namespace: str) -> None:
+async def test_lost_registry_is_rebuilt_before_the_next_regular_heartbeat(url: str, namespace: str) -> None:
     agents = [worker(f"w{n}", gossip=None) for n in range(4)]
     for agent in agents:
         agent.lease = 20.0
@@ -148,7 +146,7 @@ async def test_a_lost_registry_is_whole_again_before_anybody_beats_in_turn(url: 
         await eventually(whole, 2, "beats come every five seconds, yet all are back at once")
 
 
-async def test_operators_are_answered(mesh: Mesh) -> None:
+async def test_agents_answer_operator_gossip_requests(mesh: Mesh) -> None:
     async with working(mesh, worker("one"), worker("two")) as told:
         me = told[0].state.me
 

@@ -1,4 +1,4 @@
-"""A message is gone once it is heard. Its story stays for an hour, and that is small."""
+"""A handled message is deleted. Its trace is small and expires after an hour."""
 
 from __future__ import annotations
 

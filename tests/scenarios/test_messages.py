@@ -1,6 +1,6 @@
-"""Messages under stress: requests that nobody can answer, chains that run away, duplicates. Each states its bound.
+"""Messaging under stress: unanswerable requests, runaway chains and duplicates.
 
-On `memory://` and on a real server alike; what needs a process to be killed runs on the real one.
+The tests run on `memory://` and on a real server. Tests that kill a process need the real server.
 """
 
 from __future__ import annotations
@@ -62,12 +62,12 @@ async def quiet(mesh: Mesh, count: Callable[[], int]) -> int:
 # -- requests: known at once, or at the deadline
 
 
-async def test_a_request_that_nobody_can_answer_fails_at_once(mesh: Mesh) -> None:
+async def test_request_without_a_capable_agent_fails_immediately(mesh: Mesh) -> None:
     with pytest.raises(NoCapableAgent):
         await asyncio.wait_for(mesh.request("sing", timeout=3600), 30)
 
 
-async def test_an_answer_that_comes_too_late_is_dropped_and_counted_once(mesh: Mesh, serve: Serve) -> None:
+async def test_late_reply_is_dropped_and_counted_once(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("slow")
     release = asyncio.Event()
 
@@ -91,7 +91,7 @@ async def test_an_answer_that_comes_too_late_is_dropped_and_counted_once(mesh: M
     assert mesh.replies.late == 1
 
 
-async def test_a_request_in_a_handler_has_its_deadline_at_most(mesh: Mesh, serve: Serve) -> None:
+async def test_nested_request_inherits_the_deadline_of_its_handler(mesh: Mesh, serve: Serve) -> None:
     front, back = Agent("front"), Agent("back")
     seen: list[Message] = []
 
@@ -134,7 +134,7 @@ async def test_a_request_in_a_handler_has_its_deadline_at_most(mesh: Mesh, serve
 # -- chains that run away: each ends at its limit, with one event
 
 
-async def test_two_that_forward_to_each_other_end_in_a_cycle(mesh: Mesh, serve: Serve) -> None:
+async def test_two_agents_forwarding_to_each_other_raise_cycle(mesh: Mesh, serve: Serve) -> None:
     heard: Counter[str] = Counter()
     for name, other in (("ann", "bob"), ("bob", "ann")):
         agent = Agent(name)
@@ -158,7 +158,7 @@ async def test_two_that_forward_to_each_other_end_in_a_cycle(mesh: Mesh, serve: 
 
 @pytest.mark.parametrize("mesh", ["server"], indirect=True)  # twenty agents in one process are slow on memory://
 @pytest.mark.full
-async def test_a_ring_of_twenty_ends_at_the_hop_limit(mesh: Mesh, serve: Serve) -> None:
+async def test_ring_of_twenty_agents_stops_at_the_hop_limit(mesh: Mesh, serve: Serve) -> None:
     heard: list[str] = []
     for n in range(20):
         agent = Agent(f"ring-{n}")
@@ -178,7 +178,7 @@ async def test_a_ring_of_twenty_ends_at_the_hop_limit(mesh: Mesh, serve: Serve) 
 
 
 @pytest.mark.full
-async def test_an_echo_of_broadcasts_ends_at_the_budget(mesh: Mesh, serve: Serve) -> None:
+async def test_broadcast_storm_stops_at_the_message_budget(mesh: Mesh, serve: Serve) -> None:
     heard: list[str] = []
     agents = [Agent(f"echo-{n}") for n in range(4)]
     for agent in agents:
@@ -199,7 +199,7 @@ async def test_an_echo_of_broadcasts_ends_at_the_budget(mesh: Mesh, serve: Serve
 
 
 @pytest.mark.full
-async def test_two_that_chat_end_at_the_hop_limit(mesh: Mesh, serve: Serve) -> None:
+async def test_two_agents_replying_to_each_other_stop_at_the_hop_limit(mesh: Mesh, serve: Serve) -> None:
     heard: list[Message] = []
     for name, other in (("ann", "bob"), ("bob", "ann")):
         agent = Agent(name)
@@ -218,7 +218,7 @@ async def test_two_that_chat_end_at_the_hop_limit(mesh: Mesh, serve: Serve) -> N
     assert len(await events(mesh, "boundary.reached")) == 1
 
 
-async def test_one_message_may_cause_so_many_and_no_more(mesh: Mesh, serve: Serve) -> None:
+async def test_one_message_can_cause_at_most_256_messages(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shouter")
     errors: list[Exception] = []
 
@@ -269,7 +269,7 @@ async def test_tasks_that_enqueue_themselves_end_at_the_hop_limit(mesh: Mesh, se
     assert len(set(ran)) == 31
 
 
-async def test_a_task_in_a_handler_has_its_deadline_at_most(mesh: Mesh, serve: Serve) -> None:
+async def test_task_enqueued_by_a_handler_cannot_exceed_its_deadline(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("under-pressure")
     ids: list[str] = []
 
@@ -287,7 +287,7 @@ async def test_a_task_in_a_handler_has_its_deadline_at_most(mesh: Mesh, serve: S
     assert found[2] < limit
 
 
-async def test_a_run_that_a_chain_of_tasks_starts_is_part_of_the_chain(mesh: Mesh, serve: Serve) -> None:
+async def test_run_started_by_a_task_chain_counts_toward_the_hop_limit(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("mixed")
     runs: list[str] = []
 
@@ -312,7 +312,7 @@ async def test_a_run_that_a_chain_of_tasks_starts_is_part_of_the_chain(mesh: Mes
 
 
 @pytest.mark.full
-async def test_duplicates_and_disorder_have_one_effect_each(mesh: Mesh, serve: Serve) -> None:
+async def test_shuffled_duplicate_tasks_have_one_effect_each(mesh: Mesh, serve: Serve) -> None:
     """Ids are keys of idempotency: 1000 tasks come one to three times each, shuffled; each has its effect once."""
     agent = Agent("effects", slots=64)
     effects: Counter[int] = Counter()
@@ -336,7 +336,7 @@ async def test_duplicates_and_disorder_have_one_effect_each(mesh: Mesh, serve: S
 
 
 @pytest.mark.full
-async def test_a_message_published_again_since_its_reply_was_lost_is_heard_once(mesh: Mesh, serve: Serve) -> None:
+async def test_message_republished_after_a_lost_reply_is_delivered_once(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("once")
     heard: list[str] = []
 
@@ -353,7 +353,7 @@ async def test_a_message_published_again_since_its_reply_was_lost_is_heard_once(
     assert 0 < ttl <= 3_600_000, "after this window a duplicate is a message again"
 
 
-def test_a_message_as_a_cloudevent() -> None:
+def test_message_converts_to_a_valid_cloudevent() -> None:
     message = Message(
         "m1",
         "order.placed",

@@ -1,6 +1,4 @@
-"""A flow of everything there is, from one task: one tree without orphans, and one trace id. And what fell out of sight
-is told.
-"""
+"""A flow that uses every feature forms one trace tree with one trace ID. Dropped broadcasts are reported."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ __all__ = ["mesh"]
 
 
 @pytest.mark.full
-async def test_a_flow_of_everything_is_one_tree_with_one_trace_id(mesh: Mesh, serve: Serve) -> None:
+async def test_flow_using_every_feature_is_one_tree_with_one_trace_id(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("all")
     seen: dict[str, str] = {}
 
@@ -133,7 +131,7 @@ async def test_a_flow_of_everything_is_one_tree_with_one_trace_id(mesh: Mesh, se
     assert under.state == "succeeded"
 
 
-async def test_an_agent_that_missed_broadcasts_is_told_how_many(
+async def test_gap_event_reports_how_many_broadcasts_an_agent_missed(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = Agent("late")

@@ -1,7 +1,7 @@
-"""Agents survive when Redis is killed, stalls, loses the registry or drops their connections.
+"""Agents survive when Redis is killed or frozen, or loses its registry or its connections.
 
-Ten agents in two processes send a heartbeat every 250 ms, while a client keeps enqueueing. Every task whose enqueue was
-confirmed must finish. CI checks that. The slow test also limits how long the recovery takes.
+A private server writes its append-only file before it replies. Ten agents run in two processes with a heartbeat every
+250 ms, while a client enqueues continuously. Every task with a confirmed enqueue must finish.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""Five hundred requests a second, whether or not the ones before are answered: how long each takes. It states its
-bound.
-"""
+"""Request latency at 500 requests per second, sent without waiting for earlier replies."""
 
 from __future__ import annotations
 
@@ -10,7 +8,7 @@ import sys
 import pytest
 
 from streammesh import Mesh
-from tests.scenarios.test_nodes import Crowd, crowd
+from tests.scenarios.test_killed_and_frozen_agents import Crowd, crowd
 
 __all__ = ["crowd"]
 
@@ -18,7 +16,7 @@ RATE, SECONDS = 500, 5
 
 
 @pytest.mark.slow
-async def test_five_hundred_requests_a_second(mesh: Mesh, crowd: Crowd) -> None:
+async def test_p99_latency_is_at_most_25_ms_at_500_requests_per_second(mesh: Mesh, crowd: Crowd) -> None:
     """Four agents answer; 99 of 100 requests take at most 25 ms from when they were due, and none fails."""
     await crowd("answers", 4, 4)
     await asyncio.gather(*(mesh.request("ping", to="answers", timeout=5) for _ in range(50)))

@@ -1,6 +1,4 @@
-"""Seven agents solve a problem, and one is killed in each phase: it is solved all the same, once, and the record says
-all of it.
-"""
+"""Seven agents solve a problem once, although one is killed in each phase. The result records every death."""
 
 from __future__ import annotations
 
@@ -93,7 +91,7 @@ def answers_in(mesh: Mesh, vote: str, count: int) -> Callable[[], Awaitable[bool
 
 
 @pytest.mark.full
-async def test_seven_agents_of_which_one_is_killed_in_each_phase(
+async def test_solve_finishes_although_an_agent_is_killed_in_each_phase(
     mesh: Mesh, processes: list[subprocess.Popen[bytes]]
 ) -> None:
     alive = await ready(mesh, processes)

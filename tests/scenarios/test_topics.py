@@ -1,4 +1,4 @@
-"""Members of a group that are killed in the middle of a message: another takes over, and nothing is lost."""
+"""If a group member is killed while it handles a message, another member takes over and nothing is lost."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def handled(mesh: Mesh) -> list[str]:
     return list(await mesh.store.command("LRANGE", f"{mesh.namespace}-handled", 0, -1))
 
 
-async def test_a_member_killed_in_the_middle_of_a_message_is_replaced(mesh: Mesh, member: Member) -> None:
+async def test_message_of_a_killed_group_member_is_handled_by_another_member(mesh: Mesh, member: Member) -> None:
     victim = await member(ponders=True)
     sent = [await mesh.publish("news", n) for n in range(20)]
     assert victim.stdout

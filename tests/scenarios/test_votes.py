@@ -1,6 +1,4 @@
-"""Votes while agents die: nine voters in nine processes, some of which are killed, and openers and executors that are,
-too.
-"""
+"""Votes with nine voter processes, while voters, openers and executors are killed."""
 
 from __future__ import annotations
 
@@ -127,7 +125,9 @@ async def one_outcome(mesh: Mesh, id: str) -> Decision:
 
 @pytest.mark.parametrize(("killed", "outcome"), [(4, "decided"), (5, "no_quorum")])
 @pytest.mark.full
-async def test_nine_voters_quorum_five_and_some_are_killed(mesh: Mesh, start: Start, killed: int, outcome: str) -> None:
+async def test_vote_with_killed_voters_is_decided_only_if_a_quorum_remains(
+    mesh: Mesh, start: Start, killed: int, outcome: str
+) -> None:
     # Others are there too: where most of a mesh falls silent at once, everybody holds back for a lease and asks whether
     # it is he.
     for n in range(3):
@@ -155,7 +155,7 @@ async def test_nine_voters_quorum_five_and_some_are_killed(mesh: Mesh, start: St
 
 
 @pytest.mark.full
-async def test_the_first_five_of_nine_agree(mesh: Mesh, start: Start) -> None:
+async def test_vote_closes_early_when_five_of_nine_voters_agree(mesh: Mesh, start: Start) -> None:
     await voters(mesh, start, "aaaaabbbb", "     hhhh")
     decision = await mesh.vote("?", ["a", "b"], id="v", quorum=5, deadline=30)
     assert (decision.winner, decision.reason, len(decision.silent)) == ("a", "early", 4)
@@ -170,7 +170,7 @@ async def audit(mesh: Mesh, kind: str, count: int) -> bool:
 
 
 @pytest.mark.parametrize("then", ["they vote", "the deadline comes"])
-async def test_the_opener_is_killed(mesh: Mesh, start: Start, then: str) -> None:
+async def test_vote_closes_although_its_opener_is_killed(mesh: Mesh, start: Start, then: str) -> None:
     ids = await voters(mesh, start, "aab", "hhh")
     opener = start(OPENER, "2" if then == "the deadline comes" else "60")
     await eventually(lambda: mesh.store.command("EXISTS", mesh.keys.vote("v")), what="it is open")
@@ -188,7 +188,7 @@ async def test_the_opener_is_killed(mesh: Mesh, start: Start, then: str) -> None
     assert (decision.outcome, decision.winner) == (("decided", "a") if then == "they vote" else ("no_quorum", None))
 
 
-async def test_the_executor_of_a_run_that_votes_is_killed(mesh: Mesh, start: Start) -> None:
+async def test_run_votes_once_although_its_executor_is_killed(mesh: Mesh, start: Start) -> None:
     processes = await voters(mesh, start, "aaa", "hhh")
     handle = await mesh.start("choose", id="r")
 

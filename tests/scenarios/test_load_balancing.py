@@ -1,6 +1,4 @@
-"""Scenario 10, live: tasks that agents pull go to whoever is free,
-so none waits while another agent has nothing to do.
-"""
+"""Agents pull tasks when they are free, so no task waits while an agent is idle."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ WORKERS, SERVICE, LOAD, TASKS = 20, 0.05, 0.8, 3000
 
 
 @pytest.mark.slow
-async def test_twenty_workers_that_pull(url: str, namespace: str) -> None:
+async def test_twenty_pulling_workers_share_load_fairly_with_low_latency(url: str, namespace: str) -> None:
     """At a load of 0.8, with one slot each and service times as they come (exponential), a task is in the system for at
     most 1.3 mean service times, its own among them; and the work is shared evenly (Jain's index at least 0.95)."""
     dice = random.Random(10)

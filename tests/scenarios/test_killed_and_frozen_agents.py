@@ -1,6 +1,4 @@
-"""Agents that are killed and frozen in the middle of their work, with real processes.
-Each scenario states its bound.
-"""
+"""Agent processes are killed or frozen while they run tasks. Each test states its limits."""
 
 from __future__ import annotations
 
@@ -66,7 +64,7 @@ async def server_ms(mesh: Mesh) -> float:
 
 
 @pytest.mark.slow
-async def test_what_killed_agents_ran_is_finished_by_others(mesh: Mesh, crowd: Crowd) -> None:
+async def test_tasks_of_killed_agents_are_finished_by_other_agents(mesh: Mesh, crowd: Crowd) -> None:
     """20 agents in 4 processes, 2,000 tasks, one process (5 agents of 4 slots) is killed: nothing is lost or done twice
     for good, at most as many tasks begin twice as the killed had slots, and 99 % of those begin again within 2.5 s."""
     rng = random.Random(7)
