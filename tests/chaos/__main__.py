@@ -1,4 +1,4 @@
-"""`python -m tests.chaos`: a chaos run by hand, with a line for every fault and a report at the end."""
+"""`python -m tests.chaos` starts a chaos run, prints each fault, and ends with a report."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from dataclasses import fields
 from pathlib import Path
 
 from tests.chaos.faults import EVERYTHING, KINDS, ZOMBIES
+from tests.chaos.instrumentation import MUTANTS
 from tests.chaos.run import Setting, play
-from tests.chaos.watch import MUTANTS
 
 
 def main() -> int:

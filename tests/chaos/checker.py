@@ -1,9 +1,9 @@
-"""This module checks a chaos run: the histories of all processes, the ledger of effects, the end state of Redis.
+"""Checks a chaos run against the process histories, the effect ledger and the final state of Redis.
 
     report = check(read_history(folder), read_final(redis, "mesh"), ledger.read(), grace=3 * lease)
     assert report.ok, str(report)
 
-The rules are those of `RULES`. Number 6, the journals of runs, is for later.
+`RULES` lists the invariants. Rule 6, on run journals, is not checked here.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""`python -m tests.chaos.cluster`: a long run on a Redis Cluster of three primaries with a replica each.
+"""`python -m tests.chaos.cluster` starts a long chaos run on a Redis Cluster with three replicated primaries.
 
-Agents are killed and frozen; primaries are killed, frozen and replaced; slots move; in an order that the seed decides.
-Writes are confirmed by all replicas (`replicas:1`): then no single failover may lose a task, or let a task have another
-result than the one that its caller got. Faults of servers come one after the other, each when all replicas have their
-data again; faults of agents come at any time.
+Agents are killed and frozen, primaries are killed, frozen and replaced, and slots migrate. The seed decides the order.
+All replicas confirm each write (`replicas:1`), so no single failover may lose a task or change a delivered result. A
+server fault starts only when all replicas have caught up. Agent faults happen at any time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which faults a run suffers, and when: a list that the seed alone decides."""
+"""The fault schedule of a chaos run, which depends only on the seed."""
 
 from __future__ import annotations
 

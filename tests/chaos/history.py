@@ -1,20 +1,20 @@
-"""The history of a chaos run, written down by everybody who took part, and the data that Redis held at the end.
+"""The history that each process records during a chaos run, and the final state of Redis.
 
-Each process appends JSON lines to a file of its own, one `write` a line with O_APPEND: what was written survives its
-SIGKILL. Before a call it writes `invoke`; after it `ok`, `fail` (surely not done) or `info` (nobody knows). Every line
-has the monotonic clock of the machine, by which the files are merged, and where it is known the clock of Redis.
+Each process appends JSON lines to a separate file, with one O_APPEND `write` per line, so that lines survive SIGKILL.
+It writes `invoke` before a call. Afterwards it writes `ok`, `fail` (certainly not applied) or `info` (unknown). Every
+line has the machine's monotonic time, which orders the merged files, and the Redis time if it is known.
 
     recorder = Recorder(folder, "client-1")
-    with recorder.call("enqueue", "doc-17") as call:             # an error in here writes `info`, and goes on
+    with recorder.call("enqueue", "doc-17") as call:             # an error writes `info` and propagates
         task = await mesh.enqueue("echo", {"n": 17}, id="doc-17")
         call.ok(created=task.created)
     recorder.start("doc-17", attempt=1, agent="echo.3")          # in the handler: (task, attempt, agent)
     recorder.end("doc-17", attempt=1, agent="echo.3")            # in a `finally`
-    recorder.settling("doc-17", 1, "echo.3", "complete", "17")   # around tasks.settle, verbs and words of task_settle
+    recorder.settling("doc-17", 1, "echo.3", "complete", "17")   # before tasks.settle, with task_settle's arguments
     recorder.settled("doc-17", 1, "echo.3", "ok")                # 'ok', 'stale', or '' when the call failed
-    recorder.fault("pause", "echo.3", begun, ended)              # by the driver; `EVERYBODY` when nobody was spared
+    recorder.fault("pause", "echo.3", begun, ended)              # by the driver; `EVERYBODY` if all are affected
 
-`checker.py` judges what `read_history`, `read_final` and `Ledger.read` return.
+`checker.py` checks the results of `read_history`, `read_final` and `Ledger.read`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The work of a chaos run, and the producer that brings it: every error is *unknown*, and the same call is made again.
+"""The tasks of a chaos run and their producer, which treats every error as an unknown outcome and retries.
 
-The seed decides which tasks are enqueued; the faults decide when each call gets through.
+The seed decides which tasks are enqueued. The faults decide when each call succeeds.
 """
 
 from __future__ import annotations

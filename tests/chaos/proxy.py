@@ -1,10 +1,11 @@
-"""A TCP proxy that a test can make treacherous: it cuts requests or replies in the middle, or swallows everything.
+"""A TCP proxy that injects faults: it truncates requests, drops replies or blocks all traffic.
 
     async with Proxy(port) as proxy:            # proxy.port leads to 127.0.0.1:port
-        proxy.cut_replies(3)                    # the next three answers never arrive, though the server did the work
-        await proxy.swallow(1.5)                # nothing passes for so long, then connections are cut or go on
+        proxy.cut_replies(3)                    # the server executes three commands, but their replies are lost
+        await proxy.swallow(1.5)                # blocks traffic for 1.5 s, then closes or resumes connections
 
-A cut reply is what a client cannot tell from a request that never arrived; a torn request is half of one, then the end.
+A client cannot tell a cut reply from a request that never arrived. A torn request is cut in half, and its connection is
+closed.
 """
 
 from __future__ import annotations

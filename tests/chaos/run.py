@@ -1,4 +1,4 @@
-"""One chaos run: a load, a list of faults, and afterwards the truth from the histories and the server.
+"""One chaos run: applies a load and a fault schedule, then checks the histories and the state of Redis.
 
 outcome = await play(Setting(seed=7, tasks=3000, faults=40, folder=folder), say=print)
 assert not outcome.violations
@@ -17,10 +17,10 @@ import redis
 from streammesh import Mesh
 from tests.chaos import faults
 from tests.chaos.history import Final, Recorder, read_final, read_history
+from tests.chaos.instrumentation import Ledger, mutated
 from tests.chaos.load import Producer, make_load
 from tests.chaos.stage import NAMESPACE, Stage
 from tests.chaos.verdict import FINAL, Outcome, Played, judge
-from tests.chaos.watch import Ledger, mutated
 
 __all__ = ["Setting", "play"]
 

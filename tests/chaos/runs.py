@@ -1,7 +1,7 @@
-"""Chaos with runs: workflows of ten steps while agents and their server are killed, frozen and cut off.
+"""Chaos runs with ten-step workflows, while agents and Redis are killed, frozen and disconnected.
 
-`python -m tests.chaos.runs --runs 500 --faults 40 --seed 7` by hand; `play` for a test. `tales.py` has the workflows,
-`endings.py` judges.
+Start one with `python -m tests.chaos.runs --runs 500 --faults 40 --seed 7`, or call `play` from a test. `workflows.py`
+has the workflows, and `run_checks.py` checks the results.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ import redis
 
 from streammesh import Mesh, MeshError
 from tests.chaos import faults
-from tests.chaos.endings import Judgement, Tale, judge, leftovers, read_runs
 from tests.chaos.history import read_history
+from tests.chaos.run_checks import Judgement, Tale, judge, leftovers, read_runs
 from tests.chaos.stage import NAMESPACE, Stage
-from tests.chaos.tales import deeds, make_tale
+from tests.chaos.workflows import deeds, make_tale
 
 __all__ = ["Setting", "play"]
 
@@ -168,7 +168,7 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
         lease=setting.lease,
         seed=setting.seed,
         fsync=setting.fsync,
-        victim="tests.chaos.tales",
+        victim="tests.chaos.workflows",
     )
     async with stage:
         async with asyncio.timeout(30):

@@ -1,6 +1,6 @@
-"""The stage of a chaos run: one server, agents behind a proxy each, and the hand that does each fault.
+"""The environment of a chaos run: one server, agents that each have a proxy, and the fault injection.
 
-Only processes that were started here are ever signalled, by their own handle.
+Signals go only to processes that this module started, through their handles.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""The server's clock jumps, for seconds, while an agent dies or times are set: that costs leases, never the hour of the
-jump.
-"""
+"""When the Redis clock jumps briefly, work is delayed by a few leases, not by the size of the jump."""
 
 from __future__ import annotations
 
@@ -113,7 +111,9 @@ CASES = [
 
 @pytest.mark.parametrize(("jump", "dies"), CASES)
 @pytest.mark.full
-async def test_a_clock_that_jumps_costs_leases(server: Server, clock: Clock, jump: int, dies: str) -> None:
+async def test_clock_jump_delays_takeover_only_by_a_few_leases(
+    server: Server, clock: Clock, jump: int, dies: str
+) -> None:
     async with Mesh.connect(server.url) as mesh:
         victim = subprocess.Popen([sys.executable, "-c", VICTIM, server.url])
         try:
@@ -183,7 +183,9 @@ async def kinds_due(mesh: Mesh) -> list[str]:
     ],
 )
 @pytest.mark.full
-async def test_a_time_that_a_wrong_clock_set_costs_leases(server: Server, clock: Clock, jumps: tuple[int, ...]) -> None:
+async def test_timers_set_during_a_clock_jump_are_late_only_by_a_few_leases(
+    server: Server, clock: Clock, jumps: tuple[int, ...]
+) -> None:
     async with Mesh.connect(server.url) as mesh:
         voice = asyncio.Event()
         agent = second(voice)

@@ -1,7 +1,6 @@
-"""The checker is fair: good histories pass, each bad one breaks its own rule and no other.
+"""The checker accepts valid histories, and each invalid history violates exactly one rule.
 
-A checker that never complains proves nothing. So every rule has hand-made histories here that break it and nothing
-else.
+A checker that never fails proves nothing, so every rule has a synthetic history that violates it.
 """
 
 from __future__ import annotations
@@ -12,11 +11,21 @@ import pytest
 
 from tests.chaos.checker import RULES
 from tests.chaos.history import Execution
-from tests.chaos.story import GOOD, STREAM, Story, begun, in_order_and_on_time, plain, poison, retried, zombie
+from tests.chaos.sample_histories import (
+    GOOD,
+    STREAM,
+    Story,
+    begun,
+    in_order_and_on_time,
+    plain,
+    poison,
+    retried,
+    zombie,
+)
 
 
 @pytest.mark.parametrize("story", GOOD, ids=lambda story: story.__name__)
-def test_good_histories_pass(story: Callable[[], Story]) -> None:
+def test_checker_accepts_valid_histories(story: Callable[[], Story]) -> None:
     report = story().judge(ordered=story is in_order_and_on_time)
     assert report.ok, str(report)
     assert not report.lost
@@ -290,7 +299,7 @@ def two_at_a_time() -> Story:
 
 
 @pytest.mark.parametrize(("rule", "text", "story"), BAD, ids=[f"{rule}-{story.__name__}" for rule, _, story in BAD])
-def test_bad_histories_break_their_rule(rule: int, text: str, story: Callable[[], Story]) -> None:
+def test_invalid_history_violates_only_its_expected_rule(rule: int, text: str, story: Callable[[], Story]) -> None:
     report = story().judge(ordered=rule == 8)
     assert {violation.rule for violation in report.violations} == {rule}, str(report)
     assert any(text in violation.text for violation in report.violations), str(report)
@@ -300,6 +309,6 @@ def test_every_rule_has_a_history_that_breaks_it() -> None:
     assert {rule for rule, _, _ in BAD} == set(RULES)
 
 
-def test_lost_and_settled_twice_are_named() -> None:
+def test_report_lists_lost_and_twice_settled_tasks() -> None:
     assert lost_without_a_trace().judge().lost == ("t",)
     assert two_winners().judge().settled_twice == ("t",)

@@ -1,4 +1,4 @@
-"""The proxy does what it says, and the schedule holds what a run needs: else a chaos run would be calm in secret."""
+"""The proxy and the fault schedule really inject faults. Otherwise a chaos run would pass without testing anything."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def port(server):
     return port
 
 
-async def test_what_is_not_cut_passes(port):
+async def test_proxy_forwards_traffic_by_default(port):
     async with Proxy(port) as proxy:
         assert await say(proxy.port, "PING") == b"+PONG\r\n"
 
 
-async def test_a_cut_answer_leaves_the_work_done(port, namespace):
+async def test_cut_reply_still_executes_the_command(port, namespace):
     async with Proxy(port) as proxy:
         proxy.cut_replies(1)
         assert await say(proxy.port, f"INCR {namespace}") == b""
@@ -46,7 +46,7 @@ async def test_a_cut_answer_leaves_the_work_done(port, namespace):
         assert proxy.cut_count == {"reply": 1, "request": 0}
 
 
-async def test_a_torn_request_leaves_nothing_done(port, namespace):
+async def test_truncated_request_does_not_execute_the_command(port, namespace):
     async with Proxy(port) as proxy:
         proxy.tear_requests(1)
         assert await say(proxy.port, f"INCR {namespace}") == b""
@@ -55,7 +55,7 @@ async def test_a_torn_request_leaves_nothing_done(port, namespace):
 
 
 @pytest.mark.parametrize(("cut", "answer"), [(True, b""), (False, b"+PONG\r\n")])
-async def test_swallowed_traffic_is_cut_or_goes_on(port, cut, answer):
+async def test_blackholed_connection_is_closed_or_resumes(port, cut, answer):
     async with Proxy(port) as proxy:
         reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
         swallowing = asyncio.create_task(proxy.swallow(0.2, cut=cut))
@@ -73,13 +73,13 @@ async def test_swallowed_traffic_is_cut_or_goes_on(port, cut, answer):
         writer.transport.abort()
 
 
-async def test_without_a_server_the_client_sees_its_connection_end():
+async def test_proxy_closes_the_client_connection_if_the_server_is_down():
     async with Proxy(1) as proxy:
         assert await say(proxy.port, "PING") == b""
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_schedule_is_the_same_for_the_same_seed_and_has_enough_kills(seed):
+def test_fault_schedule_is_deterministic_and_has_enough_kills(seed):
     faults = schedule(seed, 40, 4)
     assert faults == schedule(seed, 40, 4)
     kinds = Counter(fault.kind for fault in faults)

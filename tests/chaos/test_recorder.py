@@ -1,4 +1,4 @@
-"""The recorder keeps every line whatever happens to its process, and the end state is read whole from a real server."""
+"""The recorder keeps every line even if its process is killed, and the final Redis state is read completely."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def test_lines_survive_sigkill(tmp_path: Path) -> None:
+def test_recorded_lines_survive_sigkill(tmp_path: Path) -> None:
     root = Path(__file__).resolve().parents[2]
     ended = subprocess.run([sys.executable, "-c", WRITES_AND_DIES, str(tmp_path)], cwd=root, check=False)
     assert ended.returncode == -signal.SIGKILL
     assert [event.id for event in read_history(tmp_path)] == [f"t{number}" for number in range(100)]
 
 
-def test_files_are_merged_by_the_clock(tmp_path: Path) -> None:
+def test_history_files_are_merged_by_timestamp(tmp_path: Path) -> None:
     one, two = Recorder(tmp_path, "one"), Recorder(tmp_path, "two")
     for number in range(3):
         one.start(f"one-{number}", 1, "one.1")
@@ -40,7 +40,7 @@ def test_files_are_merged_by_the_clock(tmp_path: Path) -> None:
     assert [event.id for event in read_history(tmp_path)] == ["one-0", "two-0", "one-1", "two-1", "one-2", "two-2"]
 
 
-def test_a_torn_last_line_is_left_out_and_a_torn_middle_is_an_error(tmp_path: Path) -> None:
+def test_truncated_line_is_ignored_only_at_the_end_of_a_file(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path, "one")
     recorder.start("t", 1, "a.1")
     path = tmp_path / "one.jsonl"
@@ -53,7 +53,7 @@ def test_a_torn_last_line_is_left_out_and_a_torn_middle_is_an_error(tmp_path: Pa
         read_history(tmp_path)
 
 
-def test_a_call_is_known_or_unknown(tmp_path: Path) -> None:
+def test_call_is_recorded_as_ok_failed_or_unknown(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path, "client")
     with recorder.call("enqueue", "good", due=17) as call:
         call.ok(created=True)
@@ -73,7 +73,7 @@ def test_a_call_is_known_or_unknown(tmp_path: Path) -> None:
     assert read_history(tmp_path)[0].data == {"due": 17}
 
 
-def test_words_of_a_settlement_become_phases(tmp_path: Path) -> None:
+def test_settlement_results_map_to_history_phases(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path, "a")
     for word in ("ok", "stale", ""):
         recorder.settling("t", 1, "a.1", "complete", "17")
@@ -81,12 +81,12 @@ def test_words_of_a_settlement_become_phases(tmp_path: Path) -> None:
     assert [event.phase for event in read_history(tmp_path)[1::2]] == ["ok", "fail", "info"]
 
 
-def test_an_unknown_fault_is_refused(tmp_path: Path) -> None:
+def test_unknown_fault_raises_value_error(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="meteor"):
         Recorder(tmp_path, "driver").fault("meteor", "a.1", 0.0)
 
 
-def test_the_end_state_is_read_whole(server: Server) -> None:
+def test_final_redis_state_is_read_completely(server: Server) -> None:
     client = redis.Redis.from_url(server.url, decode_responses=True, protocol=2)
     prefix = "{recorded}:"
     stream = f"{prefix}tasks:echo"
@@ -111,7 +111,7 @@ def test_the_end_state_is_read_whole(server: Server) -> None:
     assert 0 < (final.ttls[f"{prefix}task:t2"] or 0) <= 60_000
 
 
-def test_the_ledger_keeps_executions_and_does_an_effect_once(server: Server) -> None:
+def test_ledger_records_every_execution_but_each_effect_once(server: Server) -> None:
     client = redis.Redis.from_url(server.url, decode_responses=True, protocol=2)
     ledger = Ledger(client, "recorder-ledger")
     assert ledger.execute("t", 1, "a.1") <= ledger.execute("t", 2, "b.2")
@@ -121,7 +121,7 @@ def test_the_ledger_keeps_executions_and_does_an_effect_once(server: Server) -> 
     assert ledger.effects() == {"t": 1}
 
 
-def test_the_report_reads_well() -> None:
+def test_report_text_lists_counts_and_violations() -> None:
     events = [
         Event(1.0, "client", "enqueue", "invoke", "t"),
         Event(1.5, "client", "enqueue", "ok", "t", data={"created": True}),
@@ -147,7 +147,7 @@ def test_the_report_reads_well() -> None:
     ]
 
 
-def test_a_key_that_has_just_ended_is_not_one_without_a_time_to_live(url: str, namespace: str) -> None:
+def test_just_expired_key_is_not_reported_as_lacking_a_ttl(url: str, namespace: str) -> None:
     with redis.Redis.from_url(url, decode_responses=True) as client:
         client.set(f"{{{namespace}}}:lasts", "1")
         # The look for keys still sees what the next one does not.

@@ -1,6 +1,7 @@
-"""Chaos with runs: each ends once with the right result, whatever is killed, frozen or cut off.
+"""Every workflow run ends once with the right result, whatever is killed, frozen or disconnected.
 
-`--chaos-seed N` chooses the runs and the faults; `--slow` runs it in full. A test that fails keeps its histories.
+`--chaos-seed N` chooses the runs and the faults, and `--slow` adds the full-size test. A failed test keeps its
+histories.
 """
 
 from __future__ import annotations
@@ -40,5 +41,5 @@ def test_runs_end_once_with_the_right_result(seed):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("more", range(3))
-def test_many_runs_under_many_faults(seed, more):
+def test_five_hundred_runs_survive_forty_faults(seed, more):
     _passes(seed + more, runs=500, faults=40)

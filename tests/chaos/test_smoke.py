@@ -1,9 +1,9 @@
-"""Whole chaos runs: a few thousand tasks, agents and their server killed, frozen and cut off; nothing lost, nothing
-done twice.
+"""Full chaos runs: no task is lost or settled twice while agents and Redis are killed, frozen and disconnected.
 
-`--chaos-seed N` chooses the tasks and the faults. A run that fails prints its report and keeps its histories. The
-server fsyncs always: with everysec, a disk that is slow to sync lets a killed server lose up to two seconds that it had
-acknowledged, which is the disk's doing (see docs/guarantees.md) and would be blamed on the scripts here.
+`--chaos-seed N` chooses the tasks and the faults. A failed run prints its report and keeps its histories.
+
+The server uses `appendfsync always`. With `everysec` and a slow disk, a killed server can lose up to two seconds of
+acknowledged writes (see docs/guarantees.md), which would look like a bug in the scripts.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def test_nothing_is_lost_and_nothing_is_settled_twice(seed):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_an_agent_that_settles_what_it_no_longer_owns_is_caught(seed):
+def test_checker_detects_unfenced_settlements(seed):
     """The same run with agents whose settlements are not fenced has to fail, or the runs above prove nothing."""
     for one in range(seed, seed + 3):
         outcome = run(one, tasks=600, faults=12, shares=ZOMBIES, mutant="unfenced")
@@ -65,7 +65,7 @@ def test_an_agent_that_settles_what_it_no_longer_owns_is_caught(seed):
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("fsync", ["everysec", "always"])
 @pytest.mark.parametrize("flavour", FLAVOURS)
-def test_more_of_it_on_every_server(seed, flavour, fsync):
+def test_chaos_run_has_no_violations_on_any_server_or_fsync_policy(seed, flavour, fsync):
     require_server(flavour)
     outcome = run(seed, tasks=3000, faults=40, flavour=flavour, fsync=fsync)
     assert not outcome.violations, outcome.text()
@@ -82,13 +82,13 @@ async def test_a_short_cluster_run_with_a_failover_loses_nothing(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-async def test_servers_that_fail_over_lose_nothing_that_was_confirmed(tmp_path, seed):
+async def test_cluster_failovers_lose_no_confirmed_task(tmp_path, seed):
     outcome = await cluster.play(tmp_path, seed, tasks=1500, faults=20)
     assert (outcome.lost, outcome.twice, outcome.left) == (0, 0, 0), outcome
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_a_long_run(seed):
+def test_long_chaos_run_has_no_violations(seed):
     outcome = run(seed, tasks=20_000, faults=250, fsync="always")
     assert not outcome.violations, outcome.text()

@@ -1,7 +1,7 @@
-"""The judgement on a chaos run: what `checker.py` says, and what only the driver can know of its own load.
+"""The verdict on a chaos run: the findings of `checker.py`, plus the driver's checks of its own load.
 
-Every line in ``Outcome.violations`` is a promise that was broken; figures beside it (executed again, stale, told late)
-are not broken promises but the price of the faults.
+Each line in ``Outcome.violations`` is a broken guarantee. The other counts, such as repeated executions, stale
+settlements and late notifications, are expected costs of the faults.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The agent program that the chaos run kills, freezes and cuts off: the public Agent with handlers of every kind.
+"""The agent program that a chaos run kills, freezes and disconnects. It has handlers of every kind.
 
-Each payload says what its task does, so that a run is the same for the same seed: ``ms`` of work, ``fails`` and
-``again`` before it succeeds, ``reject``, ``child`` to enqueue. Every attempt writes its begin into this process's
-history and its end, its effect into the ledger that all share; both are O_APPEND, and outlive SIGKILL.
+Each payload describes its task, so the same seed gives the same run: ``ms`` of work, ``fails`` and ``again`` before
+success, ``reject``, and a ``child`` to enqueue. Every attempt records its start and end in the process history, and its
+effect in the shared ledger. Both files use O_APPEND and survive SIGKILL.
 
     python -m tests.chaos.victim --url … --name a0 --folder … [--mutant unfenced]
 """
@@ -24,9 +24,9 @@ import tenacity
 
 from streammesh import Agent, Reject, Retry, TaskContext
 from streammesh.errors import ServerFull
-from tests.chaos import watch
+from tests.chaos import instrumentation
 from tests.chaos.history import Recorder
-from tests.chaos.watch import Ledger
+from tests.chaos.instrumentation import Ledger
 
 #: Every capability that the victims offer; `flaky` and `doomed` have a budget of RETRIES more attempts.
 CAPABILITIES = ("quick", "thread", "flaky", "doomed", "slow", "chain")
@@ -128,14 +128,14 @@ def main() -> int:
     parser.add_argument("--lease", type=float, required=True)
     parser.add_argument("--slots", type=int, required=True)
     parser.add_argument("--grace", type=float, required=True)
-    parser.add_argument("--mutant", choices=["", *watch.MUTANTS], default="")
+    parser.add_argument("--mutant", choices=["", *instrumentation.MUTANTS], default="")
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s.%(msecs)03d %(levelname)s %(message)s", datefmt="%T")
     recorder = Recorder(given.folder, f"{given.name}-{os.getpid()}")
     ledger = Ledger(given.folder)
-    watch.listen_in(recorder)
+    instrumentation.listen_in(recorder)
     if given.mutant:
-        watch.mutate(given.mutant)
+        instrumentation.mutate(given.mutant)
     agent = make_agent(
         given.name, slots=given.slots, lease=given.lease, grace=given.grace, recorder=recorder, ledger=ledger
     )

@@ -1,7 +1,7 @@
-"""This module shows what an agent process of the chaos run does, and makes the process wrong on purpose.
+"""Records what an agent process does during a chaos run, and injects bugs into it.
 
-`listen_in` puts an ear to the store's one door: every claim with what it brought, every settlement with its verdict.
-`mutate` changes a script in this process alone, to see whether the checker notices.
+`listen_in` hooks the store's entry point to record every claim and every settlement with its result. `mutate` changes a
+script in this process only, to show that the checker detects the bug.
 """
 
 from __future__ import annotations

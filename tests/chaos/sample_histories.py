@@ -1,4 +1,4 @@
-"""Histories made by hand: a short way to write them, and the good ones, which no checker may complain about."""
+"""A builder for synthetic histories, and the valid histories that the checker must accept."""
 
 from __future__ import annotations
 

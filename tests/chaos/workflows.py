@@ -1,8 +1,9 @@
-"""The workflows of the chaos with runs, and the agent that executes them: `python -m tests.chaos.tales --url … --folder
-…`.
+"""The workflows for chaos runs, and the agent that executes them.
 
-A tale is a list of words, one for each step; what each step has to return is known beforehand, up to a token that says
-which execution of it was the one. Everything that runs writes a line into the ledger before and after.
+    python -m tests.chaos.workflows --url … --folder …
+
+A tale is a list of words, one per step. Each step's result is known in advance, except for a token that identifies the
+execution. Every execution writes a ledger line before and after it runs.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
-"""The rules for runs after chaos: each ended once with the right result, what is on record ran once in effect,
-its journal replays, and nothing is left over."""
+"""Checks workflow runs after a chaos run.
+
+Each run must end once with the right result, each journaled step must take effect once, each journal must replay, and
+no keys may leak.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from streammesh.runs.run import Run
 from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
 from tests.chaos.history import EVERYBODY, KILLS, STALLS, Event
-from tests.chaos.tales import WORKFLOWS, Deed
+from tests.chaos.workflows import WORKFLOWS, Deed
 
 __all__ = ["Found", "Judgement", "Tale", "judge", "leftovers", "read_runs"]
 
