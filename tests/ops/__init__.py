@@ -1,1 +1,1 @@
-"""Commands of the checkout, the demo, compose, figures."""
+"""Tests of the checkout's scripts, the demo, the deployment files and the benchmarks."""

@@ -1,4 +1,4 @@
-"""The bench runs, all of it, and its arithmetic is right. It measures too little here to mean anything."""
+"""Every benchmark runs, and its arithmetic is correct. The workloads here are too small to measure anything."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FIRST = frozenset(("throughput", "latency", "runs"))
     "group", [pytest.param(group, marks=() if group in FIRST else pytest.mark.slow) for group in GROUPS]
 )
 @pytest.mark.full
-def test_every_group_runs_on_real_processes_and_loses_nothing(group: str) -> None:
+def test_every_benchmark_group_runs_and_loses_no_tasks(group: str) -> None:
     if group == "dbos":
         pytest.importorskip("dbos", reason=NO_BENCHMARK_PEER)
     if group == "peers" and not any(peer.python.exists() for peer in PEERS):
@@ -38,7 +38,7 @@ def test_every_group_runs_on_real_processes_and_loses_nothing(group: str) -> Non
 
 
 @pytest.mark.slow
-def test_against_measures_another_commit_and_names_the_machine(
+def test_against_option_measures_another_commit_and_names_the_machine(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if not has_commit("HEAD"):
@@ -53,7 +53,7 @@ def test_against_measures_another_commit_and_names_the_machine(
 
 
 @pytest.mark.parametrize(("group", "message"), [("everyday", "is not a commit"), ("latency", "only to the everyday")])
-def test_against_rejects_an_unknown_commit_and_other_groups(
+def test_against_option_rejects_an_unknown_commit_and_other_groups(
     group: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
@@ -61,7 +61,7 @@ def test_against_rejects_an_unknown_commit_and_other_groups(
     assert message in capsys.readouterr().err
 
 
-def test_what_is_not_installed_is_left_out_and_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_benchmark_with_a_missing_package_is_skipped_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
     monkeypatch.setattr("ops.bench.dbos_comparison.find_spec", lambda name: None)
     assert GROUPS["dbos"](TINY, said.append) == []
@@ -76,19 +76,19 @@ def test_missing_peers_are_named_with_the_command_that_installs_them(monkeypatch
     assert "--install-peers" in said[0]
 
 
-def test_a_ratio_is_the_median_of_the_rounds_own_ratios() -> None:
+def test_ratio_is_the_median_of_the_per_round_ratios() -> None:
     figure = Figure.against("ours", "/s", [50, 10, 30], "bare", [100, 10, 100], least=0.5)
     assert (figure.value, figure.ratio, figure.met, figure.target) == (30, 0.5, True, ">= 0.5 x bare")
     assert Figure.against("wait", "ms", [3.0], "bare", [1.0], most=1.6).met is False
 
 
-def test_a_figure_is_met_or_missed_by_its_median() -> None:
+def test_target_is_checked_against_the_median() -> None:
     assert Figure.at_most("cost", "s", [0.1, 0.2, 9.0], 0.2).met
     assert Figure.at_least("rate", "/s", [1, 2, 100], 40).met is False
     assert Figure.shown("told", "/s", [1]).met is None
 
 
-def test_the_table_and_the_json_say_the_same() -> None:
+def test_table_and_json_report_the_same_values() -> None:
     groups = {"waits": [Figure.against("ours", "ms", [2.0, 3.0], "bare", [1.0, 1.0], most=1.6)]}
     lines = table(groups).splitlines()
     assert lines[0].split() == ["figure", "median", "spread", "ratio", "target"]
@@ -97,7 +97,7 @@ def test_the_table_and_the_json_say_the_same() -> None:
     assert (said["value"], said["ratio"], said["met"], said["values"]) == (2.5, 2.5, False, (2.0, 3.0))
 
 
-def test_the_command_writes_json_and_its_exit_code_says_whether_all_is_met(
+def test_command_writes_json_and_exits_nonzero_if_a_target_is_missed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "figures.json"
@@ -108,7 +108,7 @@ def test_the_command_writes_json_and_its_exit_code_says_whether_all_is_met(
 
 
 @pytest.mark.parametrize("words", [["nonsense"], ["--rounds", "0"]])
-def test_a_wrong_command_line_is_refused_with_what_is_right(
+def test_invalid_arguments_exit_with_code_2_and_list_valid_values(
     words: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as refusal:

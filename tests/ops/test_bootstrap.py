@@ -49,21 +49,21 @@ def program(checkout: Path, name: str, script: str) -> Path:
     return path
 
 
-def test_without_python_it_says_what_to_install(checkout: Path) -> None:
+def test_missing_python_fails_with_install_instructions(checkout: Path) -> None:
     code, words = bootstrap(checkout)
     assert code == 1
     assert "streammesh needs Python 3.11 or newer, and there is no python3 on the PATH" in words
     assert words.count("fix: ") == 2
 
 
-def test_an_old_python_is_named(checkout: Path) -> None:
+def test_too_old_python_is_reported_with_its_version(checkout: Path) -> None:
     program(checkout, "python3", '[ "$1" = --version ] && echo Python 3.9.2 && exit 0; exit 1')
     code, words = bootstrap(checkout)
     assert code == 1
     assert "there is only Python 3.9.2 on the PATH" in words
 
 
-def test_a_newer_python_behind_an_old_one_is_found(checkout: Path) -> None:
+def test_newer_python_later_on_the_path_is_found(checkout: Path) -> None:
     """Found, and then stopped at its missing venv module, so that nothing is installed here."""
     program(checkout, "python3", "exit 1")
     newer = program(checkout, "python3.12", 'case "$*" in *ensurepip*) exit 1;; esac; exit 0')
@@ -73,19 +73,19 @@ def test_a_newer_python_behind_an_old_one_is_found(checkout: Path) -> None:
     assert "apt-get install python3-venv" in words
 
 
-def test_an_interpreter_that_was_asked_for_is_never_replaced_by_another(checkout: Path) -> None:
+def test_explicitly_chosen_interpreter_has_no_fallback(checkout: Path) -> None:
     program(checkout, "python3", "exit 0")
     code, words = bootstrap(checkout, PYTHON="/nowhere/python3")
     assert code == 1
     assert "PYTHON=/nowhere/python3 is not Python 3.11 or newer" in words
 
 
-def test_when_all_is_there_it_says_nothing_and_needs_no_python(checkout: Path) -> None:
+def test_current_install_is_silent_and_needs_no_python_on_the_path(checkout: Path) -> None:
     ready(checkout)
     assert bootstrap(checkout) == (0, "")
 
 
-def test_the_demo_is_satisfied_by_a_full_install(checkout: Path) -> None:
+def test_full_install_satisfies_the_demo_extras(checkout: Path) -> None:
     ready(checkout)
     assert bootstrap(checkout, "cli,embedded") == (0, "")
 
@@ -103,7 +103,7 @@ def test_the_demo_installs_its_extras_and_the_tests_add_the_rest(checkout: Path)
 
 
 @pytest.mark.parametrize("change", ["another folder", "another pyproject.toml", "no interpreter"])
-def test_it_starts_over_when_something_has_changed(change: str, checkout: Path) -> None:
+def test_stale_install_is_rebuilt(change: str, checkout: Path) -> None:
     ready(checkout)
     if change == "another folder":
         checkout = checkout.rename(checkout.with_name("moved"))
@@ -117,7 +117,7 @@ def test_it_starts_over_when_something_has_changed(change: str, checkout: Path) 
 
 
 @pytest.mark.slow
-def test_without_a_network_it_says_so(checkout: Path) -> None:
+def test_unreachable_package_index_is_reported(checkout: Path) -> None:
     """The index is a port on which nobody listens, the nearest thing to a cable that is not plugged in."""
     (checkout / "README.md").touch()
     environment = {"PATH": os.environ["PATH"], "PYTHON": sys.executable, "PIP_RETRIES": "0", "PIP_NO_CACHE_DIR": "1"}

@@ -1,7 +1,7 @@
-"""compose.yaml is valid for the real Compose, says what it must, and its commands work as plain processes.
+"""Compose accepts compose.yaml, the file has the required settings, and its commands work as plain processes.
 
-No Docker engine is needed: the Compose on the PATH resolves the file; what it resolves to is checked, and
-then started without containers: the same commands, as many replicas, the same probes, the same way to stop.
+No Docker engine is needed. The Compose binary resolves the file, and the tests check the result. They then start it
+without containers, with the same commands, replica counts, probes and stop signals.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def test_compose_accepts_the_file() -> None:
 
 
 @pytest.mark.parametrize("key", ["stop_grace_period", "replicas", "healthcheck", "read_only", "cap_drop", "test"])
-def test_compose_refuses_the_file_when_a_key_is_misspelt(key: str, tmp_path: Path) -> None:
+def test_compose_rejects_the_file_when_a_key_is_misspelled(key: str, tmp_path: Path) -> None:
     """Or the test above would prove nothing."""
     text, count = re.subn(rf"\b{key}:", f"{key}x:", (ROOT / "compose.yaml").read_text())
     assert count
@@ -109,7 +109,7 @@ def test_there_is_one_service_for_each_agent_in_workers(agents: dict[str, dict[s
         ("cluster", {f"node-{number}" for number in range(1, 7)}),
     ],
 )
-def test_a_profile_brings_servers_that_outlive_each_other(
+def test_ha_and_cluster_profiles_add_redundant_servers(
     resolved: dict[str, Any], profile: str, servers: set[str]
 ) -> None:
     services = resolve(COMPOSE_PROFILES=profile)["services"]
@@ -129,7 +129,7 @@ def test_a_profile_brings_servers_that_outlive_each_other(
         assert {other for other in waits if other in servers} == servers - {"replica-1", "replica-2"}
 
 
-def test_replicas_are_these(agents: dict[str, dict[str, Any]]) -> None:
+def test_agents_have_the_expected_replica_counts(agents: dict[str, dict[str, Any]]) -> None:
     replicas = {name: service["deploy"]["replicas"] for name, service in agents.items()}
     assert replicas == {"reader": 1, "keywords": 2, "summarizer": 3, "critic": 3, "editor": 1, "digest": 2}
 
@@ -141,12 +141,12 @@ def test_every_agent_can_be_scaled(agents: dict[str, dict[str, Any]]) -> None:
         assert "ports" not in service
 
 
-def test_an_agent_is_not_killed_while_it_drains(agents: dict[str, dict[str, Any]]) -> None:
+def test_stop_grace_period_exceeds_the_agent_grace_period(agents: dict[str, dict[str, Any]]) -> None:
     for service in agents.values():
         assert seconds(service["stop_grace_period"]) >= float(option(service, "--grace")) + 10
 
 
-def test_no_service_may_more_than_it_needs(resolved: dict[str, Any]) -> None:
+def test_services_have_minimal_privileges(resolved: dict[str, Any]) -> None:
     check_rights(resolved["services"])
 
 
@@ -164,7 +164,7 @@ def check_rights(services: Mapping[str, dict[str, Any]]) -> None:
         assert all(mount["type"] == "volume" or mount["read_only"] for mount in service.get("volumes", ()))
 
 
-def test_nothing_is_reachable_from_outside_and_no_secret_is_written_down(resolved: dict[str, Any]) -> None:
+def test_ports_bind_to_loopback_and_the_environment_has_no_secrets(resolved: dict[str, Any]) -> None:
     published = [port for service in resolved["services"].values() for port in service.get("ports", ())]
     assert [port["host_ip"] for port in published] == ["127.0.0.1", "127.0.0.1"]
     written = {entry for service in resolved["services"].values() for entry in service.get("environment", {}).items()}
@@ -175,15 +175,13 @@ def test_nothing_is_reachable_from_outside_and_no_secret_is_written_down(resolve
     }
 
 
-def test_agents_are_in_a_network_without_a_way_out(resolved: dict[str, Any], agents: dict[str, dict[str, Any]]) -> None:
+def test_agents_are_on_an_internal_network(resolved: dict[str, Any], agents: dict[str, dict[str, Any]]) -> None:
     assert resolved["networks"]["mesh"]["internal"] is True
     assert all(list(service["networks"]) == ["mesh"] for service in agents.values())
     assert set(resolved["services"]["valkey"]["networks"]) == {"mesh", "loopback"}
 
 
-def test_the_password_is_in_a_file_that_agents_can_only_read(
-    resolved: dict[str, Any], agents: dict[str, dict[str, Any]]
-) -> None:
+def test_password_file_is_read_only_for_agents(resolved: dict[str, Any], agents: dict[str, dict[str, Any]]) -> None:
     for name, service in resolved["services"].items():
         (secret,) = [mount for mount in service["volumes"] if mount["source"] == "secret"]
         assert secret["target"] == "/run/streammesh"
@@ -191,26 +189,26 @@ def test_the_password_is_in_a_file_that_agents_can_only_read(
     assert resolved["volumes"]["secret"]["driver_opts"]["type"] == "tmpfs"
 
 
-def test_the_server_has_more_memory_than_it_may_fill(resolved: dict[str, Any]) -> None:
+def test_server_memory_limit_exceeds_maxmemory(resolved: dict[str, Any]) -> None:
     """A rewrite of the append-only file copies what changes meanwhile."""
     valkey = resolved["services"]["valkey"]
     assert option(valkey, "--maxmemory") == "1gb"
     assert int(valkey["mem_limit"]) >= 1.5 * 2**30
 
 
-def test_the_readers_root_is_what_is_mounted_for_it(resolved: dict[str, Any]) -> None:
+def test_reader_document_root_is_mounted(resolved: dict[str, Any]) -> None:
     reader = resolved["services"]["reader"]
     assert reader["environment"]["STREAMMESH_DOCUMENTS"] in {mount["target"] for mount in reader["volumes"]}
 
 
-def test_agents_are_healthy_when_ready_and_start_when_the_server_answers(agents: dict[str, dict[str, Any]]) -> None:
+def test_agents_use_the_ready_probe_and_wait_for_a_healthy_server(agents: dict[str, dict[str, Any]]) -> None:
     for service in agents.values():
         assert service["healthcheck"]["test"][:4] == ["CMD", "python", "-m", "streammesh.health"]
         assert service["healthcheck"]["test"][-1] == option(service, "--ready-file")
         assert service["depends_on"]["valkey"]["condition"] == "service_healthy"
 
 
-def test_the_server_keeps_what_it_accepted(resolved: dict[str, Any]) -> None:
+def test_server_persists_data_and_never_evicts(resolved: dict[str, Any]) -> None:
     valkey = resolved["services"]["valkey"]
     assert option(valkey, "--appendonly") == "yes"
     assert option(valkey, "--appendfsync") == "everysec"
@@ -222,7 +220,7 @@ def test_the_server_keeps_what_it_accepted(resolved: dict[str, Any]) -> None:
     assert valkey["healthcheck"]["test"][1].endswith("valkey-cli --user streammesh -e ping")
 
 
-def test_what_can_be_set_from_outside_is_passed_on() -> None:
+def test_environment_overrides_reach_the_services() -> None:
     services = resolve(
         STREAMMESH_REDIS_URL="redis://elsewhere:6379/3",
         STREAMMESH_NAMESPACE="orders",
@@ -243,7 +241,7 @@ def test_what_can_be_set_from_outside_is_passed_on() -> None:
     assert "/srv/documents" in [mount["source"] for mount in services["reader"]["volumes"]]
 
 
-def test_the_image_is_made_of_what_the_build_may_see(agents: dict[str, dict[str, Any]]) -> None:
+def test_dockerfile_copies_exactly_the_build_context(agents: dict[str, dict[str, Any]]) -> None:
     visible = {line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")}
     lines = (ROOT / "ops" / "Dockerfile").read_text().splitlines()
     copied = {word for line in lines if re.match(r"COPY (?!--from)", line) for word in line.split()[1:-1]}
@@ -318,7 +316,7 @@ def compose_server(resolved: dict[str, Any], tmp_path: Path) -> Iterator[Server]
         server.stop()
 
 
-def test_the_user_of_the_server_may_do_what_is_needed_and_no_more(compose_server: Server) -> None:
+def test_redis_user_has_only_the_required_permissions(compose_server: Server) -> None:
     with socket.create_connection(("127.0.0.1", compose_server.port), 5) as stranger:
         stranger.sendall(b"PING\r\n")
         assert stranger.recv(100).startswith(b"-NOAUTH")

@@ -1,6 +1,6 @@
-"""Runs compose.yaml on a real Docker engine. These tests need --docker, and `DOCKER_HOST` selects the engine.
+"""Builds, starts, scales and drains compose.yaml on a Docker engine while containers are killed. Needs --docker.
 
-The image is built with the host's network, so that the build can reach the host's package index.
+`DOCKER_HOST` selects the engine. The image is built on the host network, so that it can reach the package index.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ def project(tmp_path: Path, image: str) -> Iterator[Project]:
         project("down", "--volumes", "--timeout", "5", good=(0, 1))
 
 
-def test_a_folder_is_digested_while_a_container_is_killed_and_down_drains(project: Project) -> None:
+def test_digest_survives_a_killed_container_and_compose_down_drains(project: Project) -> None:
     project("up", "-d", "--wait", "--wait-timeout", "300", "--scale", "summarizer=5")
     agents = project.streammesh("agents", "ls", "--json").splitlines()
     assert sorted(json.loads(one)["name"] for one in agents).count("summarizer") == 5
@@ -169,7 +169,7 @@ def test_a_call_through_the_gateway_appears_in_the_console(project: Project) -> 
 
 
 @pytest.mark.parametrize(("profile", "primary"), [("ha", "valkey"), ("cluster", "node-1")])
-def test_a_folder_is_digested_while_a_primary_is_killed(project: Project, profile: str, primary: str) -> None:
+def test_digest_survives_a_killed_primary(project: Project, profile: str, primary: str) -> None:
     """Another one takes over; when the first one is back, it is a replica."""
     project.choose(profile)
     project("up", "-d", "--wait", "--wait-timeout", "300")

@@ -1,4 +1,4 @@
-"""The demonstration as a user runs it: documents in, a digest out, an agent killed in each phase, nothing lost."""
+"""The demo as a user runs it: it digests documents while an agent is killed in each phase, and loses nothing."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def library(folder: Path) -> Path:
 
 
 @pytest.mark.full
-def test_the_run_survives_a_death_in_each_phase_and_that_of_its_executor(tmp_path: Path) -> None:
+def test_demo_survives_a_kill_in_each_phase_and_of_its_executor(tmp_path: Path) -> None:
     """Exit 0, a digest with every document, a table that says lost 0, doubled 0, and a story in which agents die."""
     digest = tmp_path / "digest.md"
     done = demo(library(tmp_path / "library"), "-o", digest)
@@ -88,14 +88,14 @@ def test_the_run_survives_a_death_in_each_phase_and_that_of_its_executor(tmp_pat
     assert len(re.findall(r"^\*Summary:\* (?:graph|frequency|lead), (?:by|all|the)", text, re.MULTILINE)) == 32
 
 
-def test_a_folder_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_folder_exits_with_an_error(tmp_path: Path) -> None:
     done = demo(tmp_path / "nowhere")
     assert done.returncode == 1
     assert "nowhere is not a folder" in done.stderr
 
 
 @pytest.mark.full
-def test_a_folder_without_documents_is_no_success(tmp_path: Path) -> None:
+def test_folder_without_documents_exits_with_an_error(tmp_path: Path) -> None:
     (tmp_path / "bare").mkdir()
     done = demo(tmp_path / "bare", "-o", tmp_path / "digest.md")
     assert done.returncode == 1
@@ -130,7 +130,7 @@ def test_the_audit_reports_lost_and_doubled_steps() -> None:
 
 
 @pytest.mark.full
-def test_a_person_chooses_a_summary_by_the_command_that_is_printed(tmp_path: Path) -> None:
+def test_printed_answer_command_chooses_the_summary(tmp_path: Path) -> None:
     folder, digest = tmp_path / "library", tmp_path / "digest.md"
     folder.mkdir()
     (folder / "tides.md").write_text(" ".join(SENTENCES))

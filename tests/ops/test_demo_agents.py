@@ -97,7 +97,7 @@ def test_a_named_model_is_called_over_http(tmp_path: Path, mock_url: str) -> Non
     ("arguments", "error"),
     [(["nowhere"], "nowhere is not a folder"), (["--model", "no-provider:model"], "--model no-provider:model: ")],
 )
-def test_bad_arguments_are_named(arguments: list[str], error: str) -> None:
+def test_invalid_arguments_exit_with_code_2_and_a_message(arguments: list[str], error: str) -> None:
     done = demo(*arguments)
     assert done.returncode == 2
     assert error in done.stderr

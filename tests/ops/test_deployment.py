@@ -42,7 +42,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     assert "KillMod" in done.stderr
 
 
-def test_an_agent_is_never_killed_within_its_grace() -> None:
+def test_stop_timeouts_exceed_the_agent_grace_period() -> None:
     (start,) = re.findall(r"ExecStart=(.+)", UNIT)
     assert known(shlex.split(start)[1:]) == ""
     (stop,) = re.findall(r"TimeoutStopSec=(\d+)", UNIT)
@@ -63,7 +63,7 @@ def test_an_agent_is_never_killed_within_its_grace() -> None:
     assert known(yaml.safe_load(command)[1:]) == ""
 
 
-def test_the_url_is_read_from_the_credentials_of_the_unit(tmp_path: Path, url: str) -> None:
+def test_url_is_read_from_systemd_credentials(tmp_path: Path, url: str) -> None:
     """systemd puts them into a folder, which is %d."""
     (name,) = re.findall(r"LoadCredential=([\w-]+):", UNIT)
     (variable, value) = re.findall(r"Environment=(\w+)=(\S+)", UNIT)[0]

@@ -1,4 +1,4 @@
-"""The readiness probe: exit 0 only for a fresh `ready`, a reason for everything else, and no import that costs."""
+"""The readiness probe exits with 0 only for a recent `ready`, explains other results, and imports little."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def probe(*arguments: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-def test_a_fresh_beat_is_ready(tmp_path: Path) -> None:
+def test_recent_heartbeat_is_ready(tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     ready.write_text(f'{{"state":"ready","at":{time.time()}}}\n')
     assert probe(str(ready)) == (0, "ready\n")
@@ -55,7 +55,7 @@ def test_a_call_without_a_file_is_a_usage_error() -> None:
         ("\udcff", "unreadable ready file"),
     ],
 )
-def test_anything_but_a_fresh_ready_has_a_reason(content: str, reason: str, tmp_path: Path) -> None:
+def test_every_unready_state_has_a_reason(content: str, reason: str, tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     ready.write_text(content, errors="surrogateescape")
     judged = health.judge(str(ready), now=1000.0)
@@ -63,7 +63,7 @@ def test_anything_but_a_fresh_ready_has_a_reason(content: str, reason: str, tmp_
     assert bool(judged) == bool(reason)
 
 
-def test_the_probe_loads_nothing_that_costs(tmp_path: Path) -> None:
+def test_probe_imports_no_heavy_modules(tmp_path: Path) -> None:
     """It runs every few seconds in every replica; a Redis client would cost five times the CPU."""
     imports = subprocess.run(
         [sys.executable, "-X", "importtime", *PROBE[1:], str(tmp_path)],

@@ -1,4 +1,4 @@
-"""Alerts, dashboard and manifests fit the numbers that the mesh really has, and the programs that read them."""
+"""The alerts, dashboard and manifests use metrics that exist, and the tools that read them accept them."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def expressions() -> list[str]:
     return [one.replace("$__rate_interval", "5m").replace("$mesh", "m").replace("$capability", ".*") for one in found]
 
 
-def test_the_rules_are_those_that_the_command_prints() -> None:
+def test_rules_file_matches_the_alerts_command() -> None:
     """`streammesh alerts > ops/prometheus/rules.yml` writes them anew."""
     assert RULES.read_text(encoding="utf-8") == rules_text(alert_rules("mesh", {}))
 
 
 @pytest.mark.full
-def test_every_alert_fires_when_it_should_and_is_silent_else() -> None:
+def test_every_alert_fires_only_when_it_should() -> None:
     """The cases are in ops/prometheus/rules_test.yml: one of each alert, and a mesh that is well for all."""
     tests = (OPS / "prometheus" / "rules_test.yml").read_text(encoding="utf-8")
     names = re.findall(r"- alert: (\w+)", RULES.read_text(encoding="utf-8"))
@@ -59,7 +59,7 @@ def test_every_alert_fires_when_it_should_and_is_silent_else() -> None:
     assert "SUCCESS" in promtool("test", "rules", str(OPS / "prometheus" / "rules_test.yml"))
 
 
-def test_bounds_of_single_capabilities_and_the_dashboard_are_promql(tmp_path: Path) -> None:
+def test_per_capability_rules_and_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
     (tmp_path / "own.yml").write_text(rules_text(alert_rules('a "mesh"', {"email.send": 30, "report": 3600})))
     rows = [f"  - record: panel{n}\n    expr: {json.dumps(one)}" for n, one in enumerate(expressions())]
     (tmp_path / "board.yml").write_text("\n".join(["groups:", "- name: board", "  rules:", *rows, ""]))
@@ -67,7 +67,7 @@ def test_bounds_of_single_capabilities_and_the_dashboard_are_promql(tmp_path: Pa
         assert f"{count} rules found" in promtool("check", "rules", str(tmp_path / name))
 
 
-def test_every_number_that_is_asked_for_is_there() -> None:
+def test_every_queried_metric_exists() -> None:
     nothing = metrics_of(Overview(0, (), (), 0, 0, None, 0), RunNumbers({}, {}, True, {}), {}, [])
     known = {one.name for one in (*nothing, *run_metrics({}))} | QUESTIONS
     asked = set(re.findall(r"\bstreammesh_\w+", RULES.read_text(encoding="utf-8") + "".join(expressions())))
@@ -75,7 +75,7 @@ def test_every_number_that_is_asked_for_is_there() -> None:
 
 
 @pytest.mark.full
-def test_kubernetes_knows_every_field_of_the_manifests() -> None:
+def test_kubernetes_manifests_pass_schema_validation() -> None:
     files = [str(path) for path in sorted((OPS / "kubernetes").glob("*.yaml")) if path.stem[0] not in "k"]
     assert len(files) == 3
     program = Path(sys.executable).with_name("kubernetes-validate")
@@ -83,7 +83,7 @@ def test_kubernetes_knows_every_field_of_the_manifests() -> None:
     assert (done.returncode, (done.stdout + done.stderr).count(" passed for ")) == (0, 5), done
 
 
-def test_keda_finds_the_number_by_which_it_scales(cli: Cli) -> None:
+def test_keda_trigger_selects_exactly_one_metric_sample(cli: Cli) -> None:
     """The trigger of ops/kubernetes/keda.yaml is the one that the command prints, and chooses one sample."""
     cli.ok("enqueue", "summarize", "text=Hello")
     trigger = cli.ok("caps", "ls", "--keda").out

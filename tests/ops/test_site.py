@@ -1,4 +1,4 @@
-"""The site of the documents: every page is there, links lead somewhere, and a browser asks no other place."""
+"""The documentation site has every page, its links resolve, and it loads nothing from other hosts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_every_page_is_built_and_in_the_menu(folder: Path) -> None:
         assert f'"{path}"' in menu
 
 
-def test_what_is_wrong_fails_the_build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_anchors_and_external_resources_are_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "docs").mkdir()
     (tmp_path / "README.md").write_text("# Start\n\n## Documentation\n\n| Start | [Tasks](docs/tasks.md) |\n")
     (tmp_path / "docs" / "tasks.md").write_text("# Tasks\n\nSee [dead letters](#dead-letters).\n")
@@ -52,7 +52,7 @@ def test_what_is_wrong_fails_the_build(tmp_path: Path, monkeypatch: pytest.Monke
 @needs_chromium
 @pytest.mark.timeout(180)
 @pytest.mark.full
-async def test_a_reader_finds_a_page_by_its_words(folder: Path) -> None:
+async def test_site_search_finds_a_page(folder: Path) -> None:
     from playwright.async_api import expect
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), partial(Quiet, directory=folder))
