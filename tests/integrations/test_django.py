@@ -114,7 +114,9 @@ async def test_task_finished_is_sent_after_the_last_retry(shop: SimpleNamespace,
         ]
 
 
-async def test_a_payload_cannot_import_or_call_anything_else(shop: SimpleNamespace, mesh: Mesh, serve: Serve) -> None:
+async def test_payload_cannot_import_or_call_an_unregistered_function(
+    shop: SimpleNamespace, mesh: Mesh, serve: Serve
+) -> None:
     await serve(shop.adapter.create_agent())
     for path in (f"{APP}.never_imported.anything", f"{APP}.never_imported", "os.getpid", f"{APP}.tasks.task", "", None):
         task = await mesh.enqueue("django.default", {"task": path})
@@ -137,14 +139,16 @@ def test_a_payload_cannot_load_a_lazy_module(
         shop.adapter._find_task({"task": "lazy.anything"}, "default", "default")
 
 
-async def test_unknown_results_do_not_exist(shop: SimpleNamespace, mesh: Mesh) -> None:
+async def test_unknown_result_id_raises_does_not_exist(shop: SimpleNamespace, mesh: Mesh) -> None:
     for id in ("missing", "not an id", (await mesh.enqueue("other")).id):
         with pytest.raises(shop.adapter.TaskResultDoesNotExist):
             await shop.backend.aget_result(id)
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-async def test_run_after_and_cancellation(shop: SimpleNamespace, mesh: Mesh, use_tz: bool) -> None:
+async def test_run_after_delays_a_task_that_can_then_be_cancelled(
+    shop: SimpleNamespace, mesh: Mesh, use_tz: bool
+) -> None:
     from django.test import override_settings
     from django.utils import timezone
 
@@ -159,7 +163,7 @@ async def test_run_after_and_cancellation(shop: SimpleNamespace, mesh: Mesh, use
         assert (await finished(result)).errors[0].exception_class.__name__ == "TaskCancelled"
 
 
-async def test_priorities_and_queues(shop: SimpleNamespace, serve: Serve) -> None:
+async def test_higher_priority_starts_first_and_unserved_queues_wait(shop: SimpleNamespace, serve: Serve) -> None:
     mail = await shop.tasks.add.using(queue_name="mail").aenqueue(1)
     results = [await shop.tasks.add.using(priority=priority).aenqueue(1) for priority in (-5, 0, 5)]
     await serve(shop.adapter.create_agent(queues=["default"], slots=1))
