@@ -32,7 +32,7 @@ from streammesh.testing import MeshClock, run_until_idle
     ],
 )
 @pytest.mark.every_case
-def test_an_old_name_is_the_current_class(old: str, new: str, expected: type) -> None:
+def test_deprecated_name_resolves_to_the_current_class(old: str, new: str, expected: type) -> None:
     module, _, name = old.rpartition(".")
     with pytest.warns(DeprecationWarning, match=re.escape(f"{old} is deprecated; use {new}")) as caught:
         assert getattr(importlib.import_module(module), name) is expected
@@ -40,12 +40,12 @@ def test_an_old_name_is_the_current_class(old: str, new: str, expected: type) ->
 
 
 @pytest.mark.parametrize("module", [streammesh, errors])
-def test_an_unknown_name_still_raises(module: object) -> None:
+def test_unknown_name_raises_attribute_error(module: object) -> None:
     with pytest.raises(AttributeError, match="has no attribute 'Retyr'"):
         module.Retyr  # noqa: B018
 
 
-async def test_runs_accepts_status(mesh: Mesh) -> None:
+async def test_runs_accepts_the_deprecated_status_argument(mesh: Mesh) -> None:
     await mesh.start("publish", id="open")
     await (await mesh.start("publish", id="ended")).terminate()
     with pytest.warns(DeprecationWarning, match="status= is deprecated; use state=") as caught:
@@ -56,7 +56,7 @@ async def test_runs_accepts_status(mesh: Mesh) -> None:
         await mesh.runs("open", status="failed")
 
 
-def test_sync_runs_accepts_status(url: str, namespace: str) -> None:
+def test_sync_runs_accepts_the_deprecated_status_argument(url: str, namespace: str) -> None:
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
         mesh.start("publish", id="open")
         mesh.start("publish", id="ended").terminate()
@@ -72,7 +72,7 @@ def command(mesh: Mesh, *words: str) -> tuple[list[dict], str]:
     return [json.loads(line) for line in done.stdout.splitlines()], done.stderr
 
 
-async def test_run_ls_accepts_status(mesh: Mesh) -> None:
+async def test_run_ls_accepts_the_deprecated_status_flag(mesh: Mesh) -> None:
     await mesh.start("publish", id="open")
     await (await mesh.start("publish", id="ended")).terminate()
     runs, warning = command(mesh, "run", "ls", "--status", "open")
@@ -80,7 +80,7 @@ async def test_run_ls_accepts_status(mesh: Mesh) -> None:
     assert "Use --state" in warning
 
 
-async def test_agents_members_accepts_since(mesh: Mesh) -> None:
+async def test_agents_members_accepts_the_deprecated_since_flag(mesh: Mesh) -> None:
     agent = Agent("studio")
     agent.capability("resize")(lambda: None)
     await run_until_idle(mesh, agent)
@@ -114,7 +114,7 @@ async def test_step_accepts_its_function_by_keyword(mesh: Mesh) -> None:
 
 
 @pytest.mark.parametrize("roll_back", [lambda saga: saga.back(), lambda saga: saga.through(cancelled=False)])
-async def test_a_saga_can_be_rolled_back_by_hand(mesh: Mesh, roll_back: Callable[[Any], Any]) -> None:
+async def test_saga_can_be_rolled_back_manually(mesh: Mesh, roll_back: Callable[[Any], Any]) -> None:
     agent, released = Agent("desk"), []
 
     @agent.capability("release")

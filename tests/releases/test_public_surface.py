@@ -39,7 +39,7 @@ def test_every_release_in_the_changelog_is_recorded() -> None:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_python_names_and_arguments_remain(release: str) -> None:
+def test_released_python_names_and_arguments_still_exist(release: str) -> None:
     assert sorted(set(public_surface.python_breaks(RELEASES[release]["python"])) - HARMLESS) == []
 
 
@@ -54,11 +54,11 @@ def test_no_new_option_takes_a_keyword_from_the_payload(method: str) -> None:
 
 
 @pytest.mark.parametrize("kind", public_surface.LISTS)
-def test_listed_names_remain(kind: str) -> None:
+def test_released_names_of_each_kind_still_exist(kind: str) -> None:
     assert sorted(released(kind) - set(public_surface.LISTS[kind]())) == []
 
 
-def test_metric_names_types_and_labels_remain(url: str, namespace: str) -> None:
+def test_released_metric_names_types_and_labels_still_exist(url: str, namespace: str) -> None:
     assert sorted(released("metrics") - set(public_surface.metrics(url, namespace))) == []
 
 
@@ -73,28 +73,28 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
 
 
 @pytest.mark.parametrize("name", ["STREAMMESH_REDIS_URL", "REDIS_URL"])
-def test_url_variables_remain(environment: pytest.MonkeyPatch, name: str, url: str) -> None:
+def test_url_environment_variables_still_work(environment: pytest.MonkeyPatch, name: str, url: str) -> None:
     environment.setenv(name, url)
     assert Mesh.connect().url == url
 
 
-def test_url_file_variable_remains(environment: pytest.MonkeyPatch, url: str, tmp_path: Path) -> None:
+def test_url_file_environment_variable_still_works(environment: pytest.MonkeyPatch, url: str, tmp_path: Path) -> None:
     (tmp_path / "url").write_text(f"{url}\n")
     environment.setenv("STREAMMESH_REDIS_URL_FILE", str(tmp_path / "url"))
     assert Mesh.connect().url == url
 
 
-def test_namespace_variable_remains(environment: pytest.MonkeyPatch) -> None:
+def test_namespace_environment_variable_still_works(environment: pytest.MonkeyPatch) -> None:
     environment.setenv("STREAMMESH_NAMESPACE", "billing")
     assert Mesh.connect("memory://").namespace == "billing"
 
 
-def test_embedded_variable_remains(environment: pytest.MonkeyPatch) -> None:
+def test_embedded_environment_variable_still_works(environment: pytest.MonkeyPatch) -> None:
     environment.setenv("STREAMMESH_EMBEDDED", "0")
     with pytest.raises(ConfigError, match="STREAMMESH_EMBEDDED"):
         Mesh.connect()
 
 
-def test_tracing_variable_remains(environment: pytest.MonkeyPatch) -> None:
+def test_tracing_environment_variable_still_works(environment: pytest.MonkeyPatch) -> None:
     environment.setenv("STREAMMESH_TRACING", "1")
     assert Mesh.connect("memory://").spans is not None

@@ -91,7 +91,7 @@ async def test_a_large_mesh_is_migrated_despite_three_kills(url: str, tmp_path: 
     await finish(url, time.time() * 1000, check_bulk)
 
 
-def test_a_layout_1_agent_blocks_the_migration_and_cannot_come_back(url: str, tmp_path: Path) -> None:
+def test_layout_1_agent_blocks_the_migration_and_cannot_rejoin(url: str, tmp_path: Path) -> None:
     cli = Cli(url, NAMESPACE)
     with released_agent("02012eb2", tmp_path / "release", url) as agent, connect(url) as client:
         eventually_sync(lambda: client.execute_command("ZCARD", "{shop}:agents"))
