@@ -36,31 +36,40 @@ CACHE = type(lru_cache(len))
 _COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
 
 Names = frozenset[str]
-#: An object, the names to follow from it, and the number of getter calls left.
-_Place = tuple[Any, Names, int]
+#: How the code reaches an object, such as 'app.state.audit' or '' if unknown, the object itself, the names to follow
+#: from it, and the number of getter calls left.
+_Place = tuple[str, Any, Names, int]
+
+
+def variables_in(codes: Iterable[tuple[CodeType, dict[str, Any]]]) -> list[tuple[str, Any]]:
+    """Return the names and values of the global variables that ``codes`` use."""
+    return [variable for code, space in codes for variable in _named(space, _names_in(code))]
 
 
 def named_objects(
-    codes: Iterable[tuple[CodeType, dict[str, Any]]], starts: Iterable[object], calls: int, max_items: float
-) -> tuple[set[int], bool]:
-    """Return the IDs of the objects that the names in ``codes`` lead to, and whether the search was complete.
+    codes: Iterable[tuple[CodeType, dict[str, Any]]], starts: Iterable[tuple[str, object]], calls: int, max_items: float
+) -> tuple[dict[int, str], bool]:
+    """Return the objects that the names in ``codes`` lead to, and whether the search was complete.
 
-    The search starts at the globals of the code and at ``starts``. If ``calls`` is positive, it also follows that many
-    getters, their cached results, and the named keys of dicts with up to ``max_items`` items.
+    The result maps each object's ID to the first dotted name that leads to it. The search starts at the globals of the
+    code and at ``starts``. If ``calls`` is positive, it also follows that many getters, their cached results, and the
+    named keys of dicts with up to ``max_items`` items.
     """
     codes = [*codes]
     # Ignore the attributes that the workflow assigns, because they may hold objects of the run.
     names = Names().union(*(_names_in(code) for code, _ in codes)).difference(*(_set_in(code) for code, _ in codes))
-    variables = [obj for code, space in codes for obj in _named(space, _names_in(code))]
-    queue: deque[_Place] = deque((obj, names, calls) for obj in (*variables, *starts))
+    queue: deque[_Place] = deque((name, obj, names, calls) for name, obj in (*variables_in(codes), *starts))
     # Keep the objects alive, so that their IDs are not reused.
     seen: dict[tuple[int, Names], object] = {}
+    found: dict[int, str] = {}
     while queue and len(seen) < MAX_OBJECTS:
-        value, names, calls = queue.popleft()
-        if type(value) not in FIXED and (id(value), names) not in seen:
-            seen[id(value), names] = value
-            queue += _neighbors(value, names, calls, max_items)
-    return {key for key, _ in seen}, not queue
+        route, value, names, calls = queue.popleft()
+        if type(value) not in FIXED and ((key := id(value)), names) not in seen:
+            seen[key, names] = value
+            found[key] = found.get(key) or route
+            for name, obj, further, left in _neighbors(value, names, calls, max_items):
+                queue.append((route and f"{route}.{name}", obj, further, left))
+    return found, not queue
 
 
 def _neighbors(value: Any, names: Names, calls: int, max_items: float) -> Iterator[_Place]:
@@ -68,19 +77,22 @@ def _neighbors(value: Any, names: Names, calls: int, max_items: float) -> Iterat
     if kind is FunctionType:
         if calls and _is_getter(value):
             own = _names_in(value.__code__)
-            for obj in (*_named(value.__globals__, own), *map(content_of, value.__closure__ or ())):
-                yield obj, names | own, calls - 1
+            for name, obj in (*_named(value.__globals__, own), *captured_by(value)):
+                yield name, obj, names | own, calls - 1
     elif kind is CACHE:
         if calls:
-            yield from ((obj, names, calls) for obj in _results_in(value))
+            yield from (("()", obj, names, calls) for obj in _results_in(value))
     elif kind is dict:
         if calls and len(value) <= max_items:
-            # A dependency container uses classes as keys.
-            items = (obj for key, obj in [*value.items()] if _name_of(key) in names)
-            # Skip data, which a run may have stored there.
-            yield from (
-                (obj, names, calls) for obj in items if type(obj) not in (list, set) and not is_record(type(obj))
-            )
+            for key, obj in [*value.items()]:
+                # A dependency container uses classes as keys. Skip data, which a run may have stored there.
+                if (
+                    (label := _name_of(key)) is not None
+                    and label in names
+                    and type(obj) not in (list, set)
+                    and not is_record(type(obj))
+                ):
+                    yield label, obj, names, calls
     elif kind is SimpleNamespace or is_others(_module_of(value, kind)):
         yield from _attributes_by(value, kind, names, calls)
 
@@ -89,7 +101,7 @@ def _attributes_by(value: Any, kind: type, names: Names, calls: int) -> Iterator
     """Yield the attributes with these names, and those that the properties and getters with these names read."""
     lineage = value.__mro__ if issubclass(kind, type) else kind.__mro__
     namespaces = [vars(obj) for obj in lineage[:-1] if is_others(obj.__module__)]
-    for member in [obj for home in namespaces for obj in _named(home, names)]:
+    for member in [obj for home in namespaces for _, obj in _named(home, names)]:
         function = member.fget if type(member) is property else member if calls else None
         if type(function) is FunctionType and _is_getter(function):
             names |= _names_in(function.__code__)
@@ -97,12 +109,17 @@ def _attributes_by(value: Any, kind: type, names: Names, calls: int) -> Iterator
     if any("__getattr__" in home for home in namespaces):
         # For example, the state of a Starlette application.
         spaces += [obj for obj in [*spaces[0].values()] if type(obj) is dict]
-    for obj in (obj for space in (*spaces, *namespaces) for obj in _named(space, names)):
+    for name, obj in (variable for space in (*spaces, *namespaces) for variable in _named(space, names)):
         if type(obj) is MemberDescriptorType:
             with suppress(AttributeError, TypeError):
-                yield obj.__get__(value), names, calls
+                yield name, obj.__get__(value), names, calls
         else:
-            yield obj, names, calls
+            yield name, obj, names, calls
+
+
+def captured_by(function: FunctionType) -> list[tuple[str, Any]]:
+    """Return the names and values of a function's closure variables."""
+    return [*zip(function.__code__.co_freevars, map(content_of, function.__closure__ or ()), strict=True)]
 
 
 def attributes_of(value: object) -> Mapping[str, Any]:
@@ -126,8 +143,8 @@ def _results_in(cached: Any) -> list[Any]:
     return [obj for obj in parts if type(obj) is FunctionType or is_others(type(obj).__module__)]
 
 
-def _named(space: Mapping[str, Any], names: Names) -> list[Any]:
-    return [space.get(name) for name in sorted(space.keys() & names)]
+def _named(space: Mapping[str, Any], names: Names) -> list[tuple[str, Any]]:
+    return [(name, space.get(name)) for name in sorted(space.keys() & names)]
 
 
 def _name_of(key: Any) -> str | None:

@@ -32,7 +32,15 @@ from weakref import WeakKeyDictionary
 from streammesh.runs.engine.code_location import is_ours, own_frames
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
-from streammesh.runs.step_arguments.named_objects import CACHE, FIXED, MAX_ITEMS, is_others, named_objects
+from streammesh.runs.step_arguments.named_objects import (
+    CACHE,
+    FIXED,
+    MAX_ITEMS,
+    captured_by,
+    is_others,
+    named_objects,
+    variables_in,
+)
 from streammesh.runtime.argument_copies import content_of, is_record
 
 #: The function attribute that lists the objects known to outlive the run.
@@ -100,6 +108,7 @@ class OwnerSearch:
         #: The workflow's code objects with their globals, and the other objects from which its names are followed.
         self._codes = [(frame.f_code, frame.f_globals) for frame in self._frames]
         self._starts: list[Any] = []
+        self._root_functions: list[Any] = []
         self._method_of = id(getattr(function.func if type(function) is partial else function, "__self__", None))
         if type(function) is FunctionType:
             self._lasting.update(map(id, getattr(function, LASTING, ())))
@@ -120,6 +129,7 @@ class OwnerSearch:
             # The first argument is the run, or the object whose method the workflow is.
             first = _variables_of(root.cr_frame).get(root.cr_code.co_varnames[0])
             self._starts += first if type(first) is tuple else (first,)
+            self._root_functions = root_functions
             self._starts += [known for obj in root_functions for known in getattr(obj, LASTING, ())]
             self._add([*root_functions, *self._starts])
             self._codes.append((root.cr_code, root.cr_frame.f_globals))
@@ -183,16 +193,35 @@ class OwnerSearch:
             return True
         return key in (self._named_with_getters if key == self._method_of else self._named)
 
+    def name_of(self, value: object) -> str:
+        """Return the dotted name by which the workflow's code reaches a long-lived object, or ''."""
+        variables = (*variables_in(self._codes), *self._own_variables)
+        return next((name for name, obj in variables if obj is value), "") or self._named_with_getters.get(
+            id(value), ""
+        )
+
     @cached_property
-    def _named(self) -> set[int]:
+    def _own_variables(self) -> list[tuple[str, Any]]:
+        """The names and values of the workflow's ``self`` and closure variables, and of those of its helpers."""
+        found = [variable for function in self._root_functions for variable in captured_by(function)]
+        seen = set(self._root_functions)
+        for route, obj in found:  # The list grows.
+            if type(obj) is FunctionType and obj not in seen:
+                seen.add(obj)
+                found += [(f"{route}.{name}", inner) for name, inner in captured_by(obj)]
+        return [*found, *(("self", obj) for obj in self._starts[:1] if self._root_functions)]
+
+    @cached_property
+    def _named(self) -> dict[int, str]:
         return self._follow_names(0)
 
     @cached_property
-    def _named_with_getters(self) -> set[int]:
+    def _named_with_getters(self) -> dict[int, str]:
         return self._follow_names(MAX_GETTERS)
 
-    def _follow_names(self, calls: int) -> set[int]:
-        found, complete = named_objects(self._codes, self._starts, calls, self._max_items)
+    def _follow_names(self, calls: int) -> dict[int, str]:
+        starts = [*(self._own_variables if calls else ()), *(("", obj) for obj in self._starts)]
+        found, complete = named_objects(self._codes, starts, calls, self._max_items)
         self.inconclusive |= not complete
         return found
 
@@ -214,6 +243,24 @@ class OwnerSearch:
             leading = [obj for key, obj in fresh.items() if _is_traversable(obj) and key not in self._lasting]
             self._next = gc.get_referents(*leading)
         return id(value) in found
+
+
+class LazyOwnerSearch:
+    """Starts an `OwnerSearch` on first use, because most steps need none."""
+
+    __slots__ = ("_arguments", "_search")
+
+    def __init__(self, root: RunTask | None, loop: RunLoop, function: Any) -> None:
+        self._arguments = root, loop, function
+        self._search: OwnerSearch | None = None
+
+    def __call__(self) -> OwnerSearch:
+        self._search = self._search or OwnerSearch(*self._arguments)
+        return self._search
+
+    def name_of(self, value: object) -> str:
+        """See `OwnerSearch.name_of`."""
+        return self().name_of(value)
 
 
 def _imported_by(space: dict[str, Any]) -> set[str]:
