@@ -42,6 +42,8 @@ from weakref import getweakrefcount
 from streammesh.errors import ConfigError
 
 _Value = TypeVar("_Value")
+#: A function, its arguments, and the IDs of the objects among them that are passed by reference.
+CopiedCall = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], frozenset[int]]
 
 #: Immutable types.
 _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
@@ -134,6 +136,10 @@ class Tables:
         self._found.pop(id(value), None)
         return {}
 
+    def copies(self) -> list[int]:
+        """Return the IDs of the cached copies, which a step receives only while they equal their table."""
+        return [id(copies[key][1]) for key, copies in self._found.items()]
+
     def keep(self, value: Any, copies: dict[int, tuple[Any, Any]]) -> None:
         """Cache the copies for ``value``, if they are plain data."""
         kinds = {type(original) for original, _ in copies.values()}
@@ -199,7 +205,7 @@ def detached(
     tables: Tables | None = None,
     *,
     single_use: bool = False,
-) -> tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], frozenset[int]]:
+) -> CopiedCall:
     """Return copies of ``function`` and its arguments, and the IDs of the objects that are passed by reference.
 
     This copies the arguments, a method's object, a partial's arguments and the captured variables. It recurses into

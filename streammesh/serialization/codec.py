@@ -107,6 +107,14 @@ def is_json(value: object) -> bool:
     return True
 
 
+def encode_unchecked(value: Any) -> bytes:
+    """Encode plain JSON data with sorted keys, for a digest. Return b'' if a key or a value would need a conversion."""
+    try:
+        return orjson.dumps(value, option=orjson.OPT_SORT_KEYS)
+    except orjson.JSONEncodeError:
+        return b""
+
+
 def encode_record(value: Any, what: str = "journal record", limit: int = MAX_VALUE_BYTES) -> bytes:
     """Encode a record that wraps a value. The limits leave room for the record's own fields."""
     return encode(value, limit=limit + WRAPPING, depth=MAX_DEPTH + DEEPER, what=what)

@@ -1,0 +1,337 @@
+"""Digests all arguments of a command, so that a retry can prove that two commands are the same call.
+
+`input_digest` detects changed arguments cheaply in every replay, and misses many differences. This digest is computed
+once, when a command is issued, and is stored in the ``args`` field of its record as ``<main>`` or ``<main> <detail>``.
+
+Different main parts prove that the calls differ. The detail covers what can also differ between two executions of the
+same call, such as the function's module and the fields that have their default. It is `OPAQUE` if a part of the call
+cannot be compared. Digests are stored data: the way they are computed must not change.
+"""
+
+from __future__ import annotations
+
+import sys
+from base64 import urlsafe_b64encode
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache, partial
+from hashlib import sha256
+from itertools import chain
+from pathlib import PurePath
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+from uuid import UUID
+
+from streammesh.runs.engine.input_digest import difference
+from streammesh.runs.step_arguments.named_objects import is_others
+from streammesh.runtime.argument_copies import Tables, content_of
+from streammesh.serialization import codec
+from streammesh.serialization.pydantic_models import fields_of, has_factory, holds_classes, is_default, without_defaults
+
+OPAQUE = "?"
+#: Marks the detail of a value that cannot be compared. `repr` never returns this character.
+_UNKNOWN = "\0"
+#: A longer description is replaced by its digest.
+_MAX_TEXT_CHARS = 256
+_MAX_JSON_DEPTH = 16
+#: An object of an arbitrary class may lead to a whole framework. With more parts than this, it is not compared.
+_MAX_OBJECT_PARTS = 10_000
+_SCALARS = frozenset((type(None), bool, int, float, str))
+_JSON = _SCALARS | {list, dict}
+_FUNCTIONS = (FunctionType, BuiltinMethodType, type(lru_cache(len)))
+
+#: The main part and the detail of a value's description.
+_Description = tuple[str, str]
+
+
+class Match(Enum):
+    """The result of comparing two calls."""
+
+    EQUAL = "equal"
+    DIFFERENT = "different"
+    UNKNOWN = "unknown"
+
+
+def compare(earlier: Mapping[str, Any], now: Mapping[str, Any]) -> Match:
+    """Compare the arguments of two records. Only ``now`` must have a digest."""
+    args = now["args"]
+    if "args" in earlier:
+        if main_part(earlier) != main_part(now):
+            return Match.DIFFERENT
+        return Match.EQUAL if earlier["args"] == args and is_provable(now) else Match.UNKNOWN
+    # Releases before 0.4 recorded only small payloads in full.
+    if "payload" in earlier and args.endswith(value_digest(earlier["payload"])):
+        return Match.EQUAL
+    return Match.DIFFERENT if difference(earlier, now) else Match.UNKNOWN
+
+
+def main_part(record: Mapping[str, Any]) -> str:
+    """Return the main part of a record's digest, or '' if it has none."""
+    return str(record.get("args", "").partition(" ")[0])
+
+
+def is_provable(record: Mapping[str, Any]) -> bool:
+    """Return whether a later call can be proven equal to this record."""
+    return not record["args"].endswith(OPAQUE) if "args" in record else "payload" in record
+
+
+def value_digest(value: Any, **options: Any) -> str:
+    """Digest a JSON value, and those ``options`` that are set."""
+    text = codec.encode(value, sort=True, limit=codec.MAX_VALUE_BYTES)
+    options = {name: option for name, option in options.items() if option}
+    return _digest(text + b"\n" + codec.encode(options, sort=True) if options else text)
+
+
+def payload_digest(values: Mapping[str, Any], **options: Any) -> str:
+    """Digest the payload of a task or the input of a child."""
+    full = value_digest(values, **options)
+    if not _SCALARS.issuperset(map(type, values.values())) and any(map(holds_classes, values.values())):
+        with suppress(Exception):
+            if (main := value_digest(without_defaults(dict(values)), **options)) != full:
+                return f"{main} {full}"
+    return full
+
+
+def library_digest(fingerprint: Any, retry_key: str) -> str:
+    """Digest a library step. Its function is not inspected, so without a description it equals no other step."""
+    if fingerprint is None and not retry_key:
+        return f"- {OPAQUE}"
+    return _digest(f"{value_digest(fingerprint)} {retry_key}".encode(errors="surrogatepass"))
+
+
+class StepDigests:
+    """Digests the local steps of one execution. A table that many steps share is read only once."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+        #: By ID: a table's copy, kept alive so that its ID is not reused, and its description.
+        self._described: dict[int, tuple[Any, _Description]] = {}
+
+    def of(
+        self,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        shared: Container[int],
+        name_of: Callable[[Any], str],
+    ) -> str:
+        """Digest a call that `detached` has copied.
+
+        ``shared`` has the IDs of the objects that outlive the run. Their state changes, so they are identified by the
+        variable through which the workflow reaches them, which ``name_of`` returns.
+        """
+        tables = self._tables.copies()
+        if self._described:
+            self._described = {key: known for key, known in self._described.items() if key in tables}
+        reader = _CallReader(shared, name_of, tables, self._described)
+        try:
+            main, detail = _joined("call", [reader.read(function), *map(reader.read, args), reader.named(kwargs)])
+        except RecursionError:
+            main, detail = "", _UNKNOWN
+        return f"{_text_digest(main)} {OPAQUE if _UNKNOWN in detail else _text_digest(detail)[:11]}"
+
+
+class _CallReader:
+    """Describes the values of one call. It tests types with `issubclass`, because `isinstance` runs a proxy's code."""
+
+    def __init__(
+        self,
+        shared: Container[int],
+        name_of: Callable[[Any], str],
+        tables: Container[int],
+        described: dict[int, tuple[Any, _Description]],
+    ) -> None:
+        self._shared = shared
+        self._name_of = name_of
+        self._tables = tables
+        self._table_descriptions = described
+        #: By ID: the values that were read or are being read.
+        self._seen = dict(described)
+        #: While an object of an arbitrary class is read: the size of `_seen` at which the reader gives up on it.
+        self._limit: int | None = None
+
+    def read(self, value: Any) -> _Description:
+        kind = type(value)
+        if kind in _SCALARS:
+            return hex(value) if kind is int else repr(value), ""
+        key = id(value)
+        if key not in self._seen:
+            if self._limit is not None and len(self._seen) >= self._limit:
+                return "", _UNKNOWN
+            self._seen[key] = value, (f"cycle {kind.__qualname__}", "")
+            try:
+                description = self._shared_value(value) if key in self._shared else self._own_value(value)
+            except RecursionError:
+                raise
+            except Exception:
+                # Such as a lock or a socket, or an error in the class's own code.
+                description = kind.__qualname__, _UNKNOWN
+            self._seen[key] = value, description
+            if self._limit is not None and _UNKNOWN in description[1]:
+                self._limit = 0
+            if key in self._tables:
+                self._table_descriptions[key] = value, description
+        return self._seen[key][1]
+
+    def named(self, values: Mapping[str, Any]) -> _Description:
+        return _joined("", [_joined(name, [self.read(values[name])]) for name in sorted(values)])
+
+    def _shared_value(self, value: Any) -> _Description:
+        kind = type(value)
+        constant = issubclass(kind, tuple | type | ModuleType | MethodType | BuiltinMethodType) or _is_frozen(kind)
+        if constant or _is_importable(value):
+            return self._own_value(value)
+        if name := self._name_of(value):
+            return f"{kind.__qualname__} at {name}", ""
+        if kind in (list, dict, set) or fields_of(kind) is not None:
+            return self._own_value(value)
+        return kind.__qualname__, _UNKNOWN
+
+    def _own_value(self, value: Any) -> _Description:
+        kind = type(value)
+        if kind in (list, dict) and (text := _as_json(value)):
+            return _digest(text), ""
+        if kind in (list, tuple):
+            return _joined(kind.__name__, map(self.read, value))
+        if kind is dict:
+            return _joined("dict", sorted(_joined("", map(self.read, pair)) for pair in value.items()))
+        if kind in (set, frozenset):
+            return _joined("set", sorted(map(self.read, value)))
+        if kind in (bytes, bytearray):
+            return f"bytes {_digest(value)}", ""
+        if issubclass(kind, Enum):
+            return _joined(kind.__qualname__, [self.read(value.name or value.value)])
+        if issubclass(kind, date | time | timedelta | Decimal | UUID | PurePath):
+            return f"{kind.__name__} {str(value)!r}", ""
+        if issubclass(kind, ModuleType):
+            return f"module {value.__name__}", ""
+        if issubclass(kind, type) or _is_importable(value):
+            return value.__name__, f"{value.__module__} {value.__qualname__}"
+        if issubclass(kind, MethodType | BuiltinMethodType):
+            return _joined(value.__name__, [self.read(value.__self__)])
+        if issubclass(kind, partial):
+            return _joined("partial", [self.read(value.func), *map(self.read, value.args), self.named(value.keywords)])
+        if kind is FunctionType:
+            return self._function(value)
+        if kind.__module__ == "streammesh.runs.run":
+            return kind.__name__, ""
+        if (fields := fields_of(kind)) is not None:
+            return self._record(value, fields)
+        return self._object(value)
+
+    def _function(self, function: FunctionType) -> _Description:
+        code = function.__code__
+        parts = [*map(self.read, function.__defaults__ or ()), self.named(function.__kwdefaults__ or {})]
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            content = content_of(cell)
+            if content is cell or (id(cell) in self._shared and type(content) not in _SCALARS):
+                parts.append((f"{type(content).__qualname__} at {name}", ""))
+            else:
+                parts.append(self.read(content))
+        if code.co_name == "<lambda>":
+            # The body of a lambda holds its arguments. Another Python version compiles it to other instructions.
+            parts.append(self._code(code))
+        return _joined(function.__name__, [*parts, ("", f"{function.__module__} {function.__qualname__}")])
+
+    def _code(self, code: CodeType) -> _Description:
+        constants = (self._code(item) if type(item) is CodeType else self.read(item) for item in code.co_consts)
+        return _joined(" ".join(code.co_names), [*constants, ("", code.co_code.hex())])
+
+    def _record(self, value: Any, fields: Mapping[str, Any]) -> _Description:
+        """Describe a dataclass or model. A release may add fields with defaults, and a factory makes new values."""
+        given = getattr(value, "__pydantic_fields_set__", ())
+        state = {**getattr(value, "__dict__", {}), **(getattr(value, "__pydantic_extra__", None) or {})}
+        # Anything besides the fields may be a cache.
+        other = {name: item for name, item in state.items() if name not in fields and name not in given}
+        other |= getattr(value, "__pydantic_private__", None) or {}
+        main = {name: item for name, item in state.items() if name not in fields and name in given}
+        for name, field in fields.items():
+            item = getattr(value, name, None)
+            generated = name not in given if has_factory(field) else _has_default_value(field, item)
+            (other if generated else main)[name] = item
+        return _joined(type(value).__qualname__, [self.named(main), ("", "".join(self.named(other)) if other else "")])
+
+    def _object(self, value: Any) -> _Description:
+        """Describe an object by the state from which `copy.copy` would build it."""
+        kind = type(value)
+        name = kind.__qualname__
+        # A class's own `__getstate__` may do I/O: that of a Django QuerySet runs its query.
+        runs_code = type(kind.__getstate__) is FunctionType and is_others(kind.__module__)
+        if issubclass(kind, Iterator) or (runs_code and not hasattr(kind, "__array__")):
+            return name, _UNKNOWN
+        state = value.__reduce_ex__(4)
+        if isinstance(state, str):
+            return f"{name} {state}", ""
+        outer = self._limit
+        self._limit = len(self._seen) + _MAX_OBJECT_PARTS if outer is None else outer
+        try:
+            main, detail = _joined(
+                name, [self.read(list(part) if isinstance(part, Iterator) else part) for part in state[1:]]
+            )
+        finally:
+            self._limit = None if outer is None else self._limit
+        # An object that holds a lock or a socket is a client. The rest of its state proves no difference.
+        return (name, _UNKNOWN) if _UNKNOWN in detail else (main, detail)
+
+
+def _joined(name: str, parts: Iterable[_Description]) -> _Description:
+    listed = [*parts]
+    main = f"{name}({','.join([part[0] for part in listed])})"
+    detail = "".join([f"{place}({part[1]})" for place, part in enumerate(listed) if part[1]])
+    if len(detail) > _MAX_TEXT_CHARS:
+        detail = _UNKNOWN if _UNKNOWN in detail else _text_digest(detail)
+    return _text_digest(main) if len(main) > _MAX_TEXT_CHARS else main, detail
+
+
+def _as_json(value: list[Any] | dict[Any, Any]) -> bytes:
+    """Encode plain JSON data without a Python call for each item. Return b'' for anything else."""
+    level: list[Any] = [value]
+    floats = False
+    for _ in range(_MAX_JSON_DEPTH):
+        kinds = set(map(type, level))
+        floats |= float in kinds
+        if kinds <= _SCALARS:
+            text = codec.encode_unchecked(value)
+            # NaN and the infinities are written as null.
+            return b"" if floats and b"null" in text else text
+        if not kinds <= _JSON:
+            break
+        if len(kinds) > 1:
+            level = [item.values() if type(item) is dict else item for item in level if type(item) not in _SCALARS]
+        level = [*chain.from_iterable(map(dict.values, level) if kinds == {dict} else level)]
+        if len(level) > codec.MAX_VALUE_BYTES // 8:
+            break  # A cycle can multiply the items at each level.
+    return b""
+
+
+def _has_default_value(field: Any, value: Any) -> bool:
+    with suppress(Exception):
+        return is_default(field, value)
+    return False
+
+
+def _is_frozen(kind: type) -> bool:
+    options = getattr(kind, "__dataclass_params__", None)
+    return bool(options.frozen if options else fields_of(kind) and getattr(kind, "model_config", {}).get("frozen"))
+
+
+def _is_importable(value: Any) -> bool:
+    """Return whether a function is found under its own name, so that the name identifies it."""
+    if type(value) not in _FUNCTIONS or "<" in (name := getattr(value, "__qualname__", "<")):
+        return False
+    found: Any = sys.modules.get(getattr(value, "__module__", None) or "")
+    for part in name.split("."):
+        found = getattr(found, part, None)
+    return found is value
+
+
+def _text_digest(text: str) -> str:
+    return _digest(text.encode(errors="surrogatepass"))
+
+
+def _digest(data: bytes) -> str:
+    """Return 132 bits of SHA-256."""
+    return urlsafe_b64encode(sha256(data).digest())[:22].decode()
