@@ -15,7 +15,7 @@ from streammesh.auctions.bid import LONGEST_ID
 from streammesh.inspection.large_value_sizes import fetched, sized_record, sized_result
 from streammesh.inspection.run_waits import Wait, asked_by_code, awaited, in_order
 from streammesh.runs.child_ids import child_id
-from streammesh.runs.engine.journal_records import OLD_WAY, RETRY_MARK, is_told, read_record
+from streammesh.runs.engine.journal_records import OLD_WAY, RETRY_MARKS, is_told, read_record
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
@@ -166,7 +166,7 @@ def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecor
             ends = [earlier for earlier in records[:index] if earlier.get("was") == "end"]
             error = ends[-1].get("error", "") if ends else ""
             steps.append(Step("retry", f"by {record['by']}", "", "received", error=error, began=at))
-        elif what == "patched" and record["path"] != RETRY_MARK:
+        elif what == "patched" and record["path"] not in RETRY_MARKS:
             state = "old way" if record["path"].startswith(OLD_WAY) else "marked"
             steps.append(Step("patched", record["name"], "", state, began=_time_at(times, record["after"])))
         elif what in ("call", "hold", "timer", "child", "vote", "collect", "auction", "ask"):
@@ -176,7 +176,9 @@ def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecor
             # Each retry of the run gives the votes and auctions without an outcome new IDs.
             ended_at = answer_indexes.get(record["path"], len(records))
             retry = record.get("retry", 0) if what == "call" else sum(place < ended_at for place in retries)
-            if what in ("call", "vote", "collect"):
+            if "task" in record and index >= inherited:
+                of = record["task"]
+            elif what in ("call", "vote", "collect"):
                 of = child_id(original or id, record["path"], owner_life, generation, retry=retry)
             elif what == "auction":
                 of = child_id(original or id, record["path"], owner_life, generation, LONGEST_ID, retry)

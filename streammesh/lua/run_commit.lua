@@ -2,7 +2,7 @@
 -- Commits activations: the journal records, their effects, and whether the run continues, parks or ends. Each run's
 -- commit is atomic.
 -- Uses streams, list_updates, journal, questions, runaway_limits, deduplication, votes, auctions, runs, chunks
--- Uses record_index
+-- Uses record_index, child_retention, reopened_children
 -- Uses gateway_calls, run_statistics
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
 -- ARGV 1 agent  2 number of items, then for each item:
@@ -21,9 +21,10 @@
 --        stop     'task <id>'. Like drop, but the run is notified when the task ends.
 --        child    run ID, workflow, version, input, close policy, 'detached' or '', input digest or '', number of
 --          header pairs, those pairs, default bounds
+--        new_input no arguments. The next `child` effect replaces the input of a child that a retry has reopened.
 --        status   JSON
---        redis    `after`, digest of the writes, number of writes, then for each write: argument count, arguments (see
---          user_redis_writes.py)
+--        redis    `after`, the record's digests as JSON members, number of writes, then for each write: argument
+--          count, arguments (see user_redis_writes.py)
 --        unread   signal name -> number of signals that the workflow has not read (JSON)
 --        rested   the notification count at which the workflow became idle with all its commands recorded, and the
 --          number of signals that it waits for
@@ -53,8 +54,8 @@ local replies = {}
 local i = 3
 -- Why the current item's last detached child was not started.
 local unstarted
--- The current item's `suspect` and `reread` effects.
-local suspect, reread
+-- The current item's `suspect` and `reread` effects, and the path of its last `new_input` effect.
+local suspect, reread, new_input
 -- The run's `emitted` and `waiters` fields, read once per item.
 local emitted
 -- Chunk readers to notify: client -> IDs.
@@ -129,13 +130,25 @@ local function apply_writes(path, args_at)
     replies[n] = exact_reply(reply, place)
     place = place + 1 + argc
   end
-  return '{"what":"step","path":"' .. path .. '","name":"redis","digest":"' .. ARGV[args_at + 1] .. '",' ..
+  return '{"what":"step","path":"' .. path .. '","name":"redis",' .. ARGV[args_at + 1] .. ',' ..
     (failure and '"error":' .. cjson.encode(failure) or '"result":[' .. table.concat(replies, ',') .. ']') ..
     ',"after":' .. ARGV[args_at] .. ',"at":"' .. at .. '"}'
 end
 
 -- The headers that a run passes on to its tasks and child runs.
 local TRACE_HEADERS = {'header.tracestate', 'header.baggage'}
+
+-- Replaces the input and the headers of a reopened child with those of the `child` effect at ARGV[arg].
+local function give_new_input(id, arg, now)
+  local child, key = ARGV[arg], TAG .. 'run:' .. ARGV[arg]
+  if redis.call('HGET', key, 'version') ~= ARGV[arg + 2]
+    or not replace_input(id, child, ARGV[arg + 3], ARGV[arg + 6], headers_member(arg + 7), now) then
+    return false
+  end
+  for j = arg + 8, arg + 7 + 2 * tonumber(ARGV[arg + 7]), 2 do redis.call('HSET', key, ARGV[j], ARGV[j + 1]) end
+  index_run(child, now)
+  return true
+end
 
 -- Applies one effect and returns the ARGV index of the next. `flow` holds the run's hops, bounds and traceparent,
 -- followed by its TRACE_HEADERS and its waiters.
@@ -203,7 +216,10 @@ local function apply_effect(id, key, effect_at, flow)
     local unfinished = former and existing[1] ~= 'succeeded' and existing[1] ~= 'failed' and existing[1] ~= 'cancelled'
     local hops = (tonumber(flow[1]) or 0) + 1
     local max_hops = tonumber(string.match(flow[2] or ARGV[arg + count - 1], '^%d+'))
-    local status = foreign and 'conflict ' .. existing[1] or unfinished and 'conflict ' .. existing[1] ..
+    local refused_input = new_input == path and existing[1] and not foreign and not former and
+      not give_new_input(id, arg, now)
+    local status = refused_input and 'other input or version' or
+      foreign and 'conflict ' .. existing[1] or unfinished and 'conflict ' .. existing[1] ..
       ', and belongs to an earlier run with the ID ' .. id .. '; give the new child another ID' or
       not existing[1] and hops > max_hops and 'refused' or
       start_run(ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], ARGV[arg + 3], former and 'replace' or 'attach', 0, 0,
@@ -234,6 +250,7 @@ local function apply_effect(id, key, effect_at, flow)
     for j, name in ipairs(TRACE_HEADERS) do
       if flow[3 + j] then redis.call('HSETNX', child, name, flow[3 + j]) end
     end
+    if existing[1] then resume_reopened(id, ARGV[arg], now) end
     -- A new child is indexed again, now that it has its headers.
     if status == 'ok' then index_run(ARGV[arg], now) else notify_parent(ARGV[arg], now) end
   elseif effect_type == 'auction' then
@@ -261,6 +278,8 @@ local function apply_effect(id, key, effect_at, flow)
     redis.call('HSET', key, 'error_at', ARGV[arg], 'error_detail', ARGV[arg + 1])
   elseif effect_type == 'failures' then
     count_failed_steps(id, ARGV[arg])
+  elseif effect_type == 'new_input' then
+    new_input = path
   elseif effect_type == 'suspect' then
     suspect = true
   elseif effect_type == 'reread' then
@@ -339,7 +358,7 @@ local function commit_item()
       for j = item_at + 9, item_at + 8 + records do append_journal(id, ARGV[j]) end
       local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent', TRACE_HEADERS[1],
         TRACE_HEADERS[2], 'waiters')
-      unstarted, emitted, suspect, reread = nil, nil, nil, nil
+      unstarted, emitted, suspect, reread, new_input = nil, nil, nil, nil, nil
       for _ = 1, effects do effect_at = apply_effect(id, key, effect_at, flow) end
       local progressed = records > 0 or seen + #tail > (tonumber(run[5]) or 0) and (effects > 0 or next_state == 'park')
       -- Progress resets the failure counters. A first attempt has none, except those that it set itself.
@@ -384,6 +403,10 @@ local function commit_item()
           -- Continue as new: restart the journal with the unread signals. Release everything but detached children.
           local head = fields(redis.call('HGETALL', key))
           keep_children(id, head, text(tonumber(head.generation) or 0))
+          retain_children(id, head, 0, now)
+          for name in pairs(head) do
+            if string.sub(name, 1, 6) == 'keeps ' then redis.call('HDEL', key, name) end
+          end
           release_all(id, head, now)
           local unread = {}
           for j = item_at + 9, item_at + 8 + records do

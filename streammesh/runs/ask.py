@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from streammesh.declarations.signature import asked_shape
 from streammesh.errors import ConfigError, InvalidPayload
+from streammesh.runs.engine.call_digest import value_digest
 from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.outbox import Effect
@@ -57,6 +59,7 @@ async def ask(
         text = codec.encode(body, limit=MAX_QUESTION_BYTES, what="question")
         reworded = _check_wording(commands, path, name, given.get("digest"))
         effect = Effect("ask", path, (left, to, text))
+        commands.identify(path, "ask", name, given, partial(value_digest, [question, body.get("options")], to=to))
         commands.issue("ask", reworded["name"] if reworded else name, reworded or given, effect, path)
         answer = await commands.outcome(path, ("ask",))
         try:

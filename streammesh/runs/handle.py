@@ -16,9 +16,12 @@ from streammesh.serialization import codec
 from streammesh.tasks.queue import Tasks
 from streammesh.tasks.result_stream import Chunk, Idle, Restarted
 from streammesh.tasks.results import archived_result
+from streammesh.text.printable import logger
 from streammesh.wire.names import check_id, check_run_id, new_id
 
 R = TypeVar("R")
+
+_log = logger("streammesh.mesh")
 
 
 class RunHandle(Generic[R]):
@@ -163,13 +166,23 @@ class RunHandle(Generic[R]):
     async def retry(self, *, by: str = "client") -> str:
         """Continue a failed run under the same ID. The journal keeps the failure and records ``by``.
 
-        The failed steps run again, and so do the steps that the failure cancelled. Successful steps keep their results.
-        Failed child runs are retried in the same way. The call waits up to 30 seconds for cancelled steps to stop.
+        The failed steps run again, and so do the steps that the failure cancelled. A call with the same name and
+        arguments as a successful one gets its result. Failed child runs are retried in the same way. The call waits up
+        to 30 seconds for cancelled steps to stop, and logs a warning if no failed step runs again.
 
         Returns 'ok', ``unchanged <state>`` if the run is open or has succeeded, or 'closed cancelled'. Raises
         RunNotFound, or RunConflict if a retry would be unsafe, for example after compensations have run.
         """
-        return await retry_run(self._journal, self.id, by)
+        verdict = await retry_run(self._journal, self.id, by)
+        if verdict != "ok nothing":
+            return verdict
+        _log.warning(
+            "run=%s is retried, but no step runs again, because the workflow's own code raised the error; unless that "
+            "code was fixed, the run fails in the same way. To repeat a step: streammesh run fork %s --from STEP",
+            self.id,
+            self.id,
+        )
+        return "ok"
 
     async def fork(self, from_step: str, id: str | None = None, input: Mapping[str, Any] | None = None) -> RunHandle[R]:
         """Start a new run that repeats this run from the step at the journal path ``from_step``.

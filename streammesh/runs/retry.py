@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from streammesh.errors import RunConflict, RunNotFound
-from streammesh.runs.child_ids import child_id
+from streammesh.runs.engine.earlier_calls import Record, RecordedCall, StartedIds, kind_of, read_calls
 from streammesh.runs.record import RunRecord
-from streammesh.runs.retry_plan import plan_retry
+from streammesh.runs.retry_plan import RetryPlan, plan_retry, rejection
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.wire.gateway_calls import end_is_final
@@ -27,17 +27,16 @@ class _Stopping(Exception):
 
 
 async def retry_run(journal: Journal, id: str, by: str) -> str:
-    """Retry the run ``id``. See `RunHandle.retry`."""
-    return await _retry(journal, id, check_text(by, "by"))
+    """Retry the run ``id``, as `RunHandle.retry` does. Return 'ok nothing' if no failed step runs again."""
+    return await _retry(journal, id, check_text(by, "by"), new_id())
 
 
 async def check_retry(journal: Journal, id: str) -> str:
     """Return or raise what `retry_run` would, without changing anything."""
-    return await _retry(journal, id, None)
+    return await _retry(journal, id, "", "")
 
 
-async def _retry(journal: Journal, id: str, by: str | None) -> str:
-    token = new_id()
+async def _retry(journal: Journal, id: str, by: str, token: str) -> str:
     until, pause = time.monotonic() + STOP_TIMEOUT_S, 0.02
     while True:
         head = await journal.head(id)
@@ -53,82 +52,132 @@ async def _retry(journal: Journal, id: str, by: str | None) -> str:
                 f"call, or you can continue in a new run: streammesh run fork {id} --from STEP"
             )
         try:
-            runs = await _reopenings(journal, head, await journal.history(id))
-            reply = "ok" if by is None else await journal.reopen(id, by, token, runs)
+            run = await _reopening(journal, head, await journal.history(id))
+            verdict, _, about = (await journal.reopen(id, by, token, run.items())).partition(" ")
+            if verdict == "ok":
+                return "ok" if run.repeats_a_step else "ok nothing"
         except _Stopping as error:
-            reply = f"stopping {error}"
-        if reply == "ok":
-            return reply
+            verdict, about = "stopping", str(error)
+        if verdict == "missing":
+            owner, path = about.split(" ")
+            raise rejection(owner, f"the record of its step {path} has expired, so the step may have succeeded", path)
         if time.monotonic() > until:
-            what = reply.partition(" ")[2] or "one of its children"
-            raise RunConflict(f"run {id} cannot be retried yet: {what} is still stopping; try again when it has ended")
+            what = about or "one of its children"
+            raise RunConflict(f"run {id} cannot be retried yet: {what} is still running; try again when it has ended")
         await asyncio.sleep(pause)
         pause = min(1.0, pause * 2)
 
 
-async def _reopenings(journal: Journal, head: RunRecord, records: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Return the items of `run_retry.lua` for a finished run and its descendants, the run itself first."""
+@dataclass(slots=True)
+class _Reopening:
+    """The changes that `run_retry.lua` makes to one run."""
+
+    head: RunRecord
+    length: int
+    plan: RetryPlan
+    #: Whether any step has succeeded, and whether a failed step of this run or of a child runs again.
+    has_results: bool
+    repeats_a_step: bool
+    #: The target, path and kind of each task, auction or child whose outcome the script must look up.
+    work: list[tuple[str, str, str]] = field(default_factory=list)
+    #: By ID: the children that the workflow must find again. None stands for one that was retried by itself.
+    children: dict[str, _Reopening | None] = field(default_factory=dict)
+
+    def items(self) -> list[dict[str, Any]]:
+        """Return the script's items for this run and its descendants, the run itself first."""
+        plan = self.plan
+        children = {id: child is None or child.has_results for id, child in self.children.items()}
+        item = {
+            "id": self.head.id,
+            "state": self.head.state,
+            "length": self.length,
+            "superseded": sorted(plan.superseded),
+            "read": plan.index,
+            "number": plan.number,
+            "members": codec.encode_record({"steps": [*plan.steps], "kept": plan.kept, "children": children})[
+                1:-1
+            ].decode(),
+            "work": self.work,
+        }
+        return [item, *(item for child in self.children.values() if child for item in child.items())]
+
+
+async def _reopening(journal: Journal, head: RunRecord, records: Sequence[Record]) -> _Reopening:
+    """Plan the retry of a finished run and its descendants. Raises RunConflict."""
     if not records or records[-1]["what"] != "end":
         raise _Stopping(f"run {head.id}")  # It was retried or replaced after its record was read.
-    ending = codec.decode(head.fields["ending"]) if "ending" in head.fields else None
-    plan = plan_retry(head.id, records, ending)
-    superseded, steps = set(plan.superseded), set(plan.steps)
-    tasks, cancelled = [], []
-    descendants: dict[str, list[dict[str, Any]]] = {}
-    reissued = {path for record in records if record["what"] == "reissued" for path in record["paths"]}
+    plan = plan_retry(head.id, records, codec.decode(head.fields["ending"]) if "ending" in head.fields else None)
+    calls, ids = read_calls(records), StartedIds(head.id, records)
+    failed = [call for call in calls if call.retried and call.is_available and not call.succeeded]
+    failed += [call for call in calls if call.path in plan.steps and call.record["what"] != "superseded"]
+    run = _Reopening(
+        head,
+        len(records),
+        plan,
+        has_results=any(call.succeeded or call.name[0] == "child" for call in calls),
+        repeats_a_step=any(call.name[0] != "child" for call in failed),
+    )
     for index in plan.unfinished:
-        path = records[index]["path"]
-        id = _started_id(head.id, records[0], records[index], path in reissued)
-        if records[index]["what"] == "call":
-            tasks.append([id, path, "failed" if path in steps else "superseded" if index in superseded else "open"])
-        elif id not in descendants:
-            descendants[id] = await _child_reopenings(journal, head.id, id, "" if path in steps else plan.at)
-            if descendants[id] and descendants[id][0]["state"] == "cancelled":
-                cancelled.append([id, path])
-    item = {
-        "id": head.id,
-        "state": head.state,
-        "length": len(records),
-        "superseded": plan.superseded,
-        "read": plan.index,
-        "number": plan.number,
-        "steps": json.dumps(plan.steps),
-        "tasks": tasks,
-        "cancelled": cancelled,
-    }
-    return [item, *(descendant for items in descendants.values() for descendant in items)]
+        command = records[index]
+        if command["what"] == "child":
+            await _add_child(journal, run, ids.of(index, command), index, command)
+        else:
+            target = ids.of(index, command) if command["what"] == "call" else "auction"
+            run.work.append((target, command["path"], "failed" if command["path"] in plan.steps else "open"))
+    for call in _children_never_reached(records, calls, ids):
+        await _add_child(journal, run, ids.of(call.index, call.record), call.index, call.record)
+    for call in failed:
+        if call.name[0] == "child":
+            child = run.children.get(ids.of(call.index, call.record))
+            run.repeats_a_step |= child is None or child.repeats_a_step
+    return run
 
 
-async def _child_reopenings(journal: Journal, parent: str, id: str, cancelled_since: str) -> list[dict[str, Any]]:
-    """Return the items for a child, or [] if it stays as it is. ``cancelled_since`` is '' for a failed step's child."""
+def _children_never_reached(
+    records: Sequence[Record], calls: list[RecordedCall], ids: StartedIds
+) -> list[RecordedCall]:
+    """Return the unfinished children from before an earlier retry, which failed again before it asked for them."""
+    reopened = {id for record in records if record["what"] == "retry" for id in record.get("children", ())}
+    return [
+        call
+        for call in calls
+        if call.is_available and kind_of(call.record) == "child" and call.outcome is None
+        if ids.of(call.index, call.record) in reopened or not (call.retried or "detached" in call.record)
+    ]
+
+
+async def _add_child(journal: Journal, parent: _Reopening, id: str, index: int, command: Record) -> None:
+    """Add what a retry does with the child ``id``, which has failed or has no outcome. Raises RunConflict."""
+    plan, path, is_live = parent.plan, command["path"], command["what"] == "child"
+    failure = plan.steps.get(path) if is_live else None
+    if command.get("detached") == "abandon" or f"run {id} could not be started" in (failure or {}).get("error", ""):
+        return
     try:
         head = await journal.head(id, archive=False)
     except RunNotFound:
-        return []
-    if head.state == "succeeded" or head.fields.get("parent") != parent:
-        return []
+        problem = f"its child {id} has left Redis, and a new child would repeat the steps that have succeeded"
+        raise rejection(parent.head.id, problem, path if is_live else plan.fork_path) from None
+    if head.fields.get("parent") != parent.head.id:
+        return
+    if head.state == "succeeded":
+        if is_live:
+            parent.work.append((f"run {id}", path, "open" if index in plan.superseded else "kept"))
+        else:
+            parent.children[id] = None
+        return
     records = await journal.history(id)
-    if cancelled_since or not head.state.final:
-        # Ignore the children that the workflow cancelled before its failure, and those that it has abandoned.
-        stops = [
-            record["at"]
-            for record in records
-            if (record["what"], record.get("by")) == ("cancel", "its parent")
-            or (record["what"], record.get("error")) == ("end", "terminated with its parent")
-        ]
-        if not stops or stops[0] < cancelled_since:
-            return []
-    if not head.state.final:
+    stops = [
+        record["at"]
+        for record in records
+        if (record["what"], record.get("by")) == ("cancel", "its parent")
+        or (record["what"], record.get("error")) == ("end", "terminated with its parent")
+    ]
+    # Leave the children that the workflow has abandoned, and those that it cancelled before its failure.
+    if not failure and is_live and (not stops or stops[0] < plan.at):
+        return
+    if stops and not head.state.final:
         raise _Stopping(f"run {id}")
-    return await _reopenings(journal, head, records)
-
-
-def _started_id(run: str, first: Mapping[str, Any], command: Mapping[str, Any], reissued: bool) -> str:
-    """Return the ID of a command's task or child. A fork starts the commands that it ``reissued`` under its own ID."""
-    if command["what"] == "child":
-        if not reissued:
-            return str(command["run"])
-        if not (name := command["run"].removeprefix(first["fork"]["of"])).startswith("~"):
-            return f"{run}{name}"
-    life, generation = first.get("life", ""), first.get("generation", 0)
-    return child_id(run, command["path"], life, generation, retry=command.get("retry", 0))
+    if id not in parent.children:
+        parent.children[id] = await _reopening(journal, head, records) if head.state.final else None
+    if is_live:
+        plan.superseded.add(index)

@@ -15,12 +15,12 @@ Workflows pass error texts on to steps, whose arguments are compared in a replay
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import random
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
@@ -32,8 +32,10 @@ from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidV
 from streammesh.runs.ask import ask
 from streammesh.runs.child_ids import MAX_ID_CHARS, child_id, named_child
 from streammesh.runs.engine import input_digest
+from streammesh.runs.engine.call_digest import library_digest, payload_digest, value_digest
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.failure_causes import blame
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.journal_records import MAX_COMMANDS, with_type
 from streammesh.runs.engine.lifecycle import ContinueAsNew
@@ -120,7 +122,7 @@ class Run:
         if not headers:
             return own
         merged = {f"header.{name}": value for name, value in headers.items() if name not in UNINHERITED_HEADERS}
-        merged.update(zip(own[::2], own[1::2], strict=True))
+        merged.update(_header_dict(own))
         return tuple(item for pair in merged.items() for item in pair)
 
     # -- steps on any agent
@@ -167,6 +169,8 @@ class Run:
     async def _call(self, capability: str, /, *args: Any, **fields: Any) -> Any:
         capability, values, body, priority, to, options, headers = self._calls.checked(capability, *args, **fields)
         commands = self._commands
+        # These options make equal payloads different work.
+        digest = partial(payload_digest, values, to=to, key=fields.get("key"), headers=_header_dict(headers))
         lookup_path = commands.path(f"{capability}.to") if to is not None else ""
         known = commands.cursor.known
         if to is not None and lookup_path not in known and commands.loop.path_scope.peek_path(capability) in known:
@@ -180,7 +184,8 @@ class Run:
             options += ("to", to) if to == name else ("to", to, "chosen", "1")
         path = commands.path(capability)
         record = input_digest.given(body, values)
-        task = self._child_id(path, retry=commands.retry_number(path, "call", capability, record))
+        commands.identify(path, "call", capability, record, digest)
+        task = record.get("task") or self._child_id(path, retry=record.get("retry", 0))
         effect = None
         if commands.may_send(path):
             stream = self._keys.inbox(to, self._shard) if to else self._keys.tasks(capability, priority, self._shard)
@@ -288,13 +293,9 @@ class Run:
         # Leave room for the task ID, which is derived from the auction ID.
         id = self._child_id(path, LONGEST_ID, self._retries)
         flat = [item for pair in terms.items() for item in pair]
-        commands.issue(
-            "auction",
-            capability,
-            {"bidders": eligible, **digested(body)},
-            Effect("auction", path, (id, len(terms), *flat, *eligible)),
-            path,
-        )
+        record = {"bidders": eligible, **digested(body)}
+        commands.identify(path, "auction", capability, record, partial(payload_digest, body, to=named))
+        commands.issue("auction", capability, record, Effect("auction", path, (id, len(terms), *flat, *eligible)), path)
         return await with_type(commands.outcome(path, (f"auction {id}",)))
 
     async def agents(self, capability: str | Callee[..., Any]) -> list[str]:
@@ -378,7 +379,7 @@ class Run:
         function: Callable[[], Awaitable[Any]],
         *,
         fingerprint: Any = None,
-        retry_key: str = "",
+        retry_key: str | Callable[[], str] = "",
         error_data: Callable[[BaseException], Any] | None = None,
         inherit_context: bool = True,
     ) -> Any:
@@ -388,8 +389,9 @@ class Run:
         workflow reads: a replay would not repeat the change. The step is not retried.
 
         - ``fingerprint``: a JSON value that identifies the call. A replay compares only the name and this value.
-        - ``retry_key``: describes the call's input. `RunHandle.retry` reuses a result from after the failure only if
-          this string is unchanged. A replay ignores it.
+        - ``retry_key``: a string that describes the call's whole input, or a function that returns it. A replay ignores
+          it. `RunHandle.retry` reuses a result from after the failure only if this string and the fingerprint are
+          unchanged. If the step has neither, that retry is rejected.
         - ``error_data``: converts the function's exception to a JSON value, which becomes ``StepFailed.data``.
         - ``inherit_context``: if False, the function sees none of the workflow's context variables except its span.
 
@@ -400,11 +402,26 @@ class Run:
         codec.encode(fingerprint, what="fingerprint")
         options = LibraryStep(error_data, option_checks.switch(inherit_context, "inherit_context"))
         fields = {} if fingerprint is None else digested(fingerprint)
-        if retry_key:
-            fields["retry_key"] = hashlib.sha256(str(retry_key).encode(errors="surrogatepass")).hexdigest()[:12]
         path = self._commands.path(name[:64])
-        self._commands.library_step(path, name, function, fields, options)
+
+        def digest() -> str:
+            return library_digest(fingerprint, str((retry_key() if callable(retry_key) else retry_key) or ""))
+
+        self._commands.library_step(path, name, function, fields, digest, options)
         return await self._commands.outcome(path)
+
+    @property
+    def last_path(self) -> str:
+        """The journal path of the step that the current asyncio task started last, for `blame`."""
+        return self._commands.loop.scope.last
+
+    def blame(self, error: BaseException, *paths: str) -> None:
+        """Name the steps that caused ``error``. If it fails the run, a retry runs them again, even if they succeeded.
+
+        An adapter uses this for a model's invalid answer, and for all attempts of a request. Take each path from
+        `last_path` after its step.
+        """
+        blame(error, paths)
 
     def section(self, name: str, *, inline_threads: bool = False) -> AbstractContextManager[None]:
         """Number the commands of a block independently of asyncio tasks: ``with run.section("support")``.
@@ -445,6 +462,7 @@ class Run:
     def now(self) -> datetime:
         """Return the time (UTC) of the run's last event. Use it instead of ``datetime.now()``: it is replay-safe."""
         self._commands.check_inside()
+        self._commands.note_draw("run.now()")
         return datetime.fromtimestamp(self._commands.loop.now, UTC)
 
     def random(self) -> random.Random:
@@ -480,7 +498,13 @@ class Run:
         async with asyncio.timeout(timeout) if timeout is not None else nullcontext():
             while True:
                 commands.check_inside()
-                payload = await commands.signals.next(name)
+                try:
+                    payload = await commands.signals.next(name)
+                except asyncio.CancelledError as cancelled:
+                    commands.note_timeout(cancelled)
+                    raise
+                if commands.cursor.retry:
+                    commands.cursor.retry.read_signal(name, commands.cursor.consumed)
                 commands.loop.next_path(name[:64], "signal/")
                 try:
                     return payload if shape is None else fitted(commands, shape.build, payload, InvalidPayload)
@@ -580,7 +604,9 @@ class Run:
         id = self._child_id(path, retry=self._retries)
         lineage = {"source": f"run-{self.id}"[:128], "correlation": self.id, "causation": self.id}
         flat = [item for pair in {**fields, **lineage}.items() for item in pair]
-        self._commands.issue(what, name, digested(about), Effect("vote", path, (id, *flat)), path)
+        record = digested(about)
+        self._commands.identify(path, what, name, record, partial(value_digest, about))
+        self._commands.issue(what, name, record, Effect("vote", path, (id, *flat)), path)
         return await self._commands.outcome(path, (f"vote {id}",))
 
     # -- child runs, continue-as-new and Redis writes
@@ -640,7 +666,8 @@ class Run:
         **input: Any,
     ) -> Any:
         fields = codec.either(payload, input)
-        pairs = self._with_inherited(option_checks.sent_headers(headers))
+        own_headers = option_checks.sent_headers(headers)
+        pairs = self._with_inherited(own_headers)
         wait = option_checks.switch(wait, "wait")
         if close is None:
             close = "cancel" if wait else "abandon"
@@ -649,12 +676,15 @@ class Run:
         workflow = check_name(workflow, "workflow")
         commands = self._commands
         path = commands.path(workflow)
-        record = input_digest.given_to_child(fields)
-        if id is None:
-            child = self._child_id(path, retry=commands.retry_number(path, "child", workflow, record))
-        else:
-            child = named_child(self.id, id, commands.cursor.start.life)
+        record: dict[str, Any] = input_digest.given_to_child(fields)
+        if id is not None:
+            record["run"] = named_child(self.id, id, commands.cursor.start.life)
+        if not wait:
+            record["detached"] = close_policy
         body = commands.encode(fields)
+        arguments = partial(payload_digest, fields, id=id, headers=_header_dict(own_headers), version=version - 1)
+        commands.identify(path, "child", workflow, record, arguments)
+        child = record.pop("run", None) or self._child_id(path, retry=record.get("retry", 0))
         # Equal inputs must have equal digests, whatever the order of their fields.
         digest = codec.digest(codec.encode(fields, sort=True, limit=codec.MAX_VALUE_BYTES)) if id else ""
         commands.issue(
@@ -769,6 +799,7 @@ class Run:
         return open_saga(self._commands, self.call, self._calls.checked, self.step, stuck=stuck)
 
     def _seed(self, name: str) -> str:
+        self._commands.note_draw(f"run.{name}()")
         return child_id(
             self._commands.cursor.start.seed, self._commands.path(name), "", self._commands.cursor.start.generation
         )
@@ -783,6 +814,10 @@ class Run:
         return child_id(
             self.id, path, self._commands.cursor.start.life, self._commands.cursor.start.generation, longest, retry
         )
+
+
+def _header_dict(pairs: tuple[str, ...]) -> dict[str, str]:
+    return dict(zip(pairs[::2], pairs[1::2], strict=True)) if pairs else {}
 
 
 def current_run() -> Run | None:

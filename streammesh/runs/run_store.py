@@ -292,9 +292,10 @@ class Journal:
         return first, inherited
 
     async def reopen(self, id: str, by: str, token: str, runs: Sequence[Mapping[str, Any]]) -> str:
-        """Apply a retry that `runs.retry` has planned, and return the reply of `run_retry.lua`."""
+        """Apply a retry that `runs.retry` has planned, or check it if ``token`` is ''. See `run_retry.lua`."""
         prefix = self._keys.prefix(self._keys.shard_of(id))
-        reply: str = await self._store.run("run_retry", [prefix], [by, token, json.dumps(runs)])
+        script, args = ("run_retry", [by, token]) if token else ("run_retry_check", [])
+        reply: str = await self._store.run(script, [prefix], [*args, json.dumps(runs)])
         return reply
 
     async def skip(self, id: str, path: str, result: Any = None, *, by: str = "operator") -> str:

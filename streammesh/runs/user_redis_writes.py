@@ -9,13 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from enum import Enum
+from functools import partial
 from typing import Any
 
 from streammesh.errors import InvalidPayload
+from streammesh.runs.engine.call_digest import value_digest
 from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.cpython.asyncio_tasks import cancel_again, take_cancellation
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.outbox import Effect
+from streammesh.serialization import codec
 
 #: Commands that write only the key in their first argument, and whose reply can be stored as JSON.
 _NAMES = """
@@ -33,8 +36,10 @@ async def write(commands: Commands, prefix: str, writes: Sequence[Sequence[Any]]
     await take_cancellation(commands.mark)
     path = commands.path("redis")
     # Omit the mesh name, because a journal can be replayed in another mesh.
-    given = digested([word.replace(prefix, "") for word in words])
-    effect = Effect("redis", path, (commands.cursor.consumed, given["digest"], *words))
+    portable = [word.replace(prefix, "") for word in words]
+    given = digested(portable)
+    commands.identify(path, "step", "redis", given, partial(value_digest, portable))
+    effect = Effect("redis", path, (commands.cursor.consumed, codec.encode(given)[1:-1], *words))
     if commands.issue("step", "redis", given, effect, path):
         # The commit writes the record itself, with the replies.
         commands.outbox.records.pop()

@@ -9,7 +9,7 @@ import pytest
 from streammesh import Mesh
 from streammesh.wire.gateway_calls import CALL_WAITER
 from tests.cli.conftest import Cli, Outcome
-from tests.support.payment_outage import Outage, outage, reruns_nothing
+from tests.support.payment_outage import Outage, outage
 
 __all__ = ["outage"]
 
@@ -111,10 +111,9 @@ async def test_retrying_an_awaited_child_by_id_warns_about_its_parent(cli: Cli, 
 
 @pytest.mark.parametrize("selection", [["b-1"], ["--all", "--yes"], ["--all", "--dry-run"]])
 async def test_a_retry_that_reruns_no_step_prints_the_fork_command(
-    cli: Cli, outage: Outage, monkeypatch: pytest.MonkeyPatch, selection: list[str]
+    cli: Cli, outage: Outage, selection: list[str]
 ) -> None:
     await outage.start("buggy", "b-1")
-    reruns_nothing(monkeypatch, "streammesh.runs.retry")
     retried = await run(cli, "retry", *selection)
     assert (retried.code, retried.lines) == (0, ["b-1"])
     for words in ("no step of run b-1 runs again", "fails the same way", "streammesh run fork b-1 --from"):

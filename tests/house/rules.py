@@ -37,7 +37,7 @@ FORMER_LOCATIONS = {"handlers.worker_process", "handlers.orphan_killer", "wire.p
 
 #: Parts that need no server: they import neither the store nor anything that does.
 PURE = re.compile(
-    r"text|wire|serialization|runtime|declarations|gossip|runs\.(engine|step_arguments)"
+    r"text|wire|serialization|runtime|declarations|gossip|runs\.(engine|step_arguments|child_ids)"
     r"|voting\.(motion|ballot|decision|tally)"
     r"|routing\.(strategies|circuit_breaker|peer_stats)|registry\.peer_suspicion|scheduling\.recurrence"
 )

@@ -47,7 +47,8 @@ async def test_its_journal_reads_like_a_story(mesh: Mesh, serve: Serve, redis: R
     run = await mesh.start("once", id="story")
     await run.result(10)
     lines = await redis.lrange(mesh.keys.journal("story"), 0, -1)
-    assert lines[1] == '{"what":"call","path":"double.0","name":"double","payload":{"n":1},"after":0}'
+    call = '{"what":"call","path":"double.0","name":"double","payload":{"n":1},'
+    assert lines[1] == call + '"args":"K_0U9D0X_HzqJOCReoh5tL","after":0}'
     assert str(lines[2]).startswith('{"what":"done","of":"double.0","result":2,"at":"')
 
 

@@ -80,13 +80,3 @@ async def outage(mesh: Mesh, serve: Serve) -> Outage:
     started = Outage(mesh)
     await serve(started.agent)
     return started
-
-
-def reruns_nothing(monkeypatch: pytest.MonkeyPatch, module: str) -> None:
-    """Make every retry and check in `module` report that no step runs again."""
-
-    async def nothing(*_: object) -> str:
-        return "ok nothing"
-
-    for name in ("retry_run", "check_retry"):
-        monkeypatch.setattr(f"{module}.{name}", nothing)

@@ -12,7 +12,7 @@ import pytest
 from streammesh import Mesh
 from streammesh.web.pages import bulk_acts, failed_runs
 from tests.cli.conftest import Cli
-from tests.support.payment_outage import Outage, outage, reruns_nothing
+from tests.support.payment_outage import Outage, outage
 from tests.web.browser import Answer, Browser
 
 __all__ = ["outage"]
@@ -122,11 +122,8 @@ async def test_retrying_an_awaited_child_warns_before_and_after(browser: Browser
     await outage.reaches("o-1:pay", "succeeded")
 
 
-async def test_a_retry_that_reruns_no_step_shows_the_fork_command(
-    browser: Browser, outage: Outage, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_retry_that_reruns_no_step_shows_the_fork_command(browser: Browser, outage: Outage) -> None:
     await outage.start("buggy", "b-1")
-    reruns_nothing(monkeypatch, "streammesh.web.pages.failed_runs")
     preview = await browser.get("/failed/retry")
     report = await browser.submit("/failed/retry", *preview.hidden)
     for page in (preview, report, await browser.submit("/runs/b-1", act="retry")):

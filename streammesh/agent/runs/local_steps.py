@@ -38,6 +38,8 @@ from streammesh.wire.lineage import Lineage, lineage
 THREADS, SLOT_WAIT_S = 256, 1.0
 MAX_ABANDONED_THREADS = 100_000
 MAX_RETRY_DELAY_S = 60.0
+#: How long the end of a failed run waits for its steps in threads.
+THREAD_GRACE_S = 5.0
 #: A step stops being a suspect after this long. A step that runs for weeks meets crashes that it did not cause.
 SUSPECTED_S = 3600.0
 #: The same limit as in lua/lib/replies.lua.
@@ -196,6 +198,7 @@ class LocalSteps:
         self.tasks: dict[str, asyncio.Task[None]] = {}
         #: The steps that wait for a thread.
         self._queued: dict[str, StepStart] = {}
+        self._in_threads: set[str] = set()
         #: The paths of all steps that this agent has started.
         self._started_paths: list[str] = []
         #: The paths of the steps that have failed on this agent.
@@ -286,6 +289,22 @@ class LocalSteps:
         for step in tasks.values():
             self._stop(step)
 
+    async def finish_threads(self) -> None:
+        """Cancel all steps of a run that has failed, but give those in threads a moment to finish.
+
+        A thread runs to its end in any case. Without its outcome in the journal, a retry would run the step again.
+        """
+        self._outbox.starts.clear()
+        for path in self.tasks.keys() - self._in_threads:
+            self._stop(self.tasks.pop(path))
+        if self.tasks:
+            await asyncio.wait(self.tasks.values(), timeout=THREAD_GRACE_S)
+            self.close()
+
+    def _entered_thread(self, path: str) -> None:
+        self._queued.pop(path, None)
+        self._in_threads.add(path)
+
     def _stop(self, step: asyncio.Task[None]) -> None:
         """Cancel a step without waiting for it."""
         step.cancel()
@@ -295,6 +314,7 @@ class LocalSteps:
 
     def _ended(self, start: StepStart, step: asyncio.Task[None]) -> None:
         self._queued.pop(start.path, None)
+        self._in_threads.discard(start.path)
         if self.tasks.get(start.path) is step:
             del self.tasks[start.path]
             # Other code cancelled the task before it recorded an outcome, or an unexpected error ended it.
@@ -396,7 +416,7 @@ class LocalSteps:
                 step = Work("step", start.name, self._id, attempt)
                 work = partial(call_with_hooks, self._around.thread_hooks, step, work)
             self._queued[start.path] = start
-            begins = partial(self._queued.pop, start.path, None)
+            begins = partial(self._entered_thread, start.path)
             return await self._threads.call(self._id, work, partial(_as_replayed, start), begins)
 
         async def answer() -> Any:

@@ -288,8 +288,9 @@ class RunActivation:
             if fully_committed and leaving and (execution.outbox.starts or not (execution.done or self._steps.tasks)):
                 await self._release()
                 return
-            then, value = execution.ending() if execution.done else ("continue", "")
-            self._check_length(then)
+            then, value = self._next_state()
+            if then != "continue" and execution.lifecycle.may_be_retried(then):
+                await self._steps.finish_threads()
             begun = await self._steps.move() if execution.outbox.starts or execution.outbox.given_up else []
             if execution.outbox.records or execution.outbox.effects or then != "continue" or peek:
                 status, delivered = await self._commit(then, value)
@@ -519,6 +520,12 @@ class RunActivation:
                 await self._mesh.journal.values.for_agent.fill(records, self._large)
             self._last = known_by(texts[-1])
             await self._services.pieces.work(self._execution.telling(records or texts))
+
+    def _next_state(self) -> tuple[str, Any]:
+        """Return how the workflow has ended, or 'continue'. Raises HistoryFull."""
+        then, value = self._execution.ending() if self._execution.done else ("continue", "")
+        self._check_length(then)
+        return then, value
 
     def _check_length(self, then: str) -> None:
         """Reject commands beyond the journal's limit before they start, so that fixed code can resume the run."""

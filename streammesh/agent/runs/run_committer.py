@@ -15,7 +15,6 @@ from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import read_record, rejection_of
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.replay_cursor import RestingPlace
-from streammesh.runs.engine.retry_history import failed_steps
 from streammesh.runs.engine.signals import unread_effect
 from streammesh.runs.run_store import Commit, Journal
 from streammesh.serialization import codec
@@ -64,7 +63,7 @@ def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: b
     notes = []
     if then in ("failed", "cancelled"):
         # A retry needs these facts, and the journal alone does not show them.
-        ending = {"steps": failed_steps(failure), "compensated": execution.lifecycle.compensated}
+        ending = {**execution.commands.handlers.ending(failure), "compensated": execution.lifecycle.compensated}
         notes.append(Effect("ending", "", (json.dumps(ending | rejection_of(failure)),)))
     if then == "failed" and failure is not None:
         inner = (

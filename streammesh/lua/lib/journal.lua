@@ -1,5 +1,5 @@
 -- Run journals, wake-ups and notifications.
--- Uses large_values, streams, list_updates
+-- Uses large_values, streams, list_updates, late_outcomes
 
 -- Returns the key of the wake-up stream for a workflow version.
 local function runs_of(workflow, version)
@@ -113,15 +113,19 @@ local function nudge(client, id, status, record)
 end
 
 -- Appends `record` to a run's journal, and wakes or notifies the run. `path` is the open command that the record
--- answers, or '' for signals and cancellations. If that command is no longer open, nothing changes. If `target` is
+-- answers, or '' for signals and cancellations. If that command is no longer open, the run is not told. If `target` is
 -- given, the command must match it, because a restarted run may reuse the path for another command.
 -- Returns 'told', 'woken', 'closed' or 'duplicate'. The first two also return the command's target.
 local function tell_run(id, path, record, now, target)
   local key = TAG .. 'run:' .. id
   local run = soft('HMGET', key, 'state', 'capability', 'version', 'client', 'open ' .. path, 'begins')
   local state = run and run[1]
-  if not state or state == 'succeeded' or state == 'failed' or state == 'cancelled' then return 'closed' end
-  if target and run[5] ~= target or path ~= '' and not run[5] then return 'duplicate' end
+  if not state or state == 'succeeded' then return 'closed' end
+  local closed = state == 'failed' or state == 'cancelled'
+  if closed or target and run[5] ~= target or path ~= '' and not run[5] then
+    if target then keep_late_outcome(id, path, target, record) end
+    return closed and 'closed' or 'duplicate'
+  end
   local count = append_journal(id, record)
   -- The write failed, so the command stays open.
   if not count then return 'closed' end

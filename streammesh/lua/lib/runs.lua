@@ -1,6 +1,6 @@
 -- The run lifecycle: start, cancel, finish and release open commands.
 -- Uses streams, list_updates, journal, questions, replies, tasks, auction_endings, record_index, archive_queue
--- Uses run_statistics
+-- Uses run_statistics, child_retention, late_outcomes
 
 -- Returns the run's life token (see `life_of`) from its first journal record.
 local function current_life(id)
@@ -128,12 +128,13 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   return 'ok'
 end
 
--- Notifies the parent of the run `id`, if the run has finished.
+-- Notifies the parent of the run `id`, if the run has finished. Returns true if the parent was waiting for it.
 local function notify_parent(id, now)
   local run = redis.call('HMGET', TAG .. 'run:' .. id, 'state', 'parent', 'path', 'result', 'error', 'error_detail',
     'ending')
   if not run[2] then return end
   local final = run[1] == 'succeeded' or run[1] == 'failed' or run[1] == 'cancelled'
+  local awaited = false
   for path in string.gmatch(final and run[3] or '', '%S+') do
     local open = soft('HGET', TAG .. 'run:' .. run[2], 'open ' .. path)
     if open and string.sub(open, 1, #id + 7) == 'child ' .. id .. ' ' then
@@ -143,13 +144,16 @@ local function notify_parent(id, now)
         record = with_detail(record, string.match(run[7] or '', '(, "rejected": ".*")}$') or '', run[6])
       end
       tell_run(run[2], path, record, now)
+      awaited = true
     end
   end
+  return awaited
 end
 
 -- Cancels the work that an open command started.
 local function release_command(id, path, target, now)
   local kind, rest = string.match(target, '^(%a+) ?(.*)$')
+  if kind == 'task' or kind == 'auction' then expect_late_outcome(id, path, target) end
   if kind == 'timer' then
     soft('ZREM', TAG .. 'due', 'run ' .. id .. ' ' .. path)
   elseif kind == 'ask' then
@@ -203,7 +207,7 @@ local function keep_children(id, head, generation)
   for name, target in pairs(fields(redis.call('HGETALL', TAG .. 'run:' .. id))) do
     local path = string.match(name, '^open (.+)$')
     local child = path and string.match(target, '^child (%S+) %S* detached$')
-    if child then
+    if child and string.sub(path, 1, 10) ~= '~reopened/' then
       head[name] = nil
       if string.sub(path, 1, 1) ~= '~' then
         local kept, paths = '~' .. generation .. '/' .. path, {}
@@ -258,13 +262,27 @@ finish_run = function(id, state, value, retention_ms, now)
     ',"at":"' .. at .. '"}')
   if head.begins then soft('ZREM', TAG .. 'due', 'wake ' .. id) end
   if head.deadline then soft('ZREM', TAG .. 'due', 'end ' .. id) end
+  local own = now + (finite(head.retention) or finite(retention_ms) or 0)
+  local expires = own
+  if state ~= 'succeeded' then
+    -- A retry of the parent does not touch a detached child, unless the parent has cancelled it.
+    if head.parent and (state == 'cancelled' or not head.detached) then
+      expires = keep_for_parent(id, head.parent, own, now)
+    end
+    -- The children that end with this run read the field.
+    redis.call('HSET', key, 'expires', text(own) .. ' ' .. text(expires))
+  end
+  retain_children(id, head, state == 'succeeded' and 0 or expires, now)
   release_all(id, head, now)
   fail_updates(id, head, ' has ended without an answer', {}, now)
-  if head.parent then notify_parent(id, now) end
+  if head.parent and not notify_parent(id, now) and state == 'succeeded' and not head.detached then
+    -- The parent's journal does not have this result.
+    expires = keep_for_parent(id, head.parent, own, now)
+    redis.call('HSET', key, 'expires', text(own) .. ' ' .. text(expires))
+  end
   notify_waiters('run ' .. id, {waiters = head.waiters}, state, value, now)
   event('run.' .. state, 'run', id, 'workflow', head.capability, 'at', at)
-  retention_ms = finite(head.retention) and head.retention or retention_ms
-  local expires = now + (finite(retention_ms) or 0)
+  retention_ms = text(expires - now)
   index_finished_run(id, head, state, expires, now)
   -- Usually neither key exists. Checking both at once spares meshes without an archive an additional command.
   local large = TAG .. 'large:' .. id

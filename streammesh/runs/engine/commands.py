@@ -8,16 +8,21 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
 
-from streammesh.errors import NonDeterminism, PayloadTooLarge
+from streammesh.errors import ConfigError, NonDeterminism, PayloadTooLarge
+from streammesh.runs.engine.call_digest import StepDigests
+from streammesh.runs.engine.call_matching import Ambiguous
+from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
+from streammesh.runs.engine.failure_causes import ErrorHandlers, blame
 from streammesh.runs.engine.input_digest import sketched
 from streammesh.runs.engine.journal_records import OLD_WAY, UnreadInvalidValue, named
 from streammesh.runs.engine.lifecycle import Lifecycle
 from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, StepStart
 from streammesh.runs.engine.replay_cursor import ReplayCursor
+from streammesh.runs.engine.sections import current_section
 from streammesh.runs.engine.signals import Signals
-from streammesh.runs.step_arguments.shared_objects import OwnerSearch
-from streammesh.runtime.argument_copies import Tables, detached
+from streammesh.runs.step_arguments.shared_objects import LazyOwnerSearch
+from streammesh.runtime.argument_copies import CopiedCall, Tables, detached
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
 from streammesh.wire.error_text import error_text
@@ -54,7 +59,11 @@ class Commands:
         #: Returns whether an invalid value that no execution has read should be left to agents with other code.
         self.defers_invalid_values: Callable[[], bool] = bool
         self._timer_paths: dict[int, str] = {}
+        #: The path of the timer that fired last, and the number of that notification.
+        self.fired = "", -1
+        self.handlers = ErrorHandlers()
         self._tables = Tables()
+        self._digests = StepDigests(self._tables)
         loop.on_timer_set, loop.on_timer_cancelled = self._set_timer, self._cancel_timer
 
     @property
@@ -78,15 +87,53 @@ class Commands:
         cursor = self.cursor
         return cursor.fork is not None or path not in cursor.known or bool(cursor.retry and cursor.retry.may_send(path))
 
-    def retry_number(self, path: str, what: str, name: str, fields: dict[str, Any]) -> int:
-        """Return the retry number in the ID of the task or child at ``path``, and add it to the record ``fields``."""
-        cursor = self.cursor
-        if path in cursor.known:
-            return int(cursor.known[path].get("retry", 0))
-        if cursor.retry and (number := cursor.retry.number(path, what, name, fields)):
-            fields["retry"] = number
-            return number
-        return 0
+    def identify(
+        self, path: str, what: str, name: str, fields: dict[str, Any], digest: Callable[[], str], once: bool = False
+    ) -> None:
+        """Add to the record ``fields`` what a retry needs to recognize the command. Call it before `issue`.
+
+        In a retried run, that includes the ID of the task or child. Raises NonDeterminism.
+        """
+        if self.lifecycle.over:
+            return
+        cursor, handling = self.cursor, self.handlers.current()
+        if (known := cursor.known.get(path)) is not None:
+            if "retry" in known:
+                inherited = cursor.fork and cursor.fork.inherits(path)
+                ids = ("retry",) if inherited or "run" in fields else ("retry", "task", "run")
+                fields |= {field: known[field] for field in ids if field in known}
+            if cursor.retry and cursor.compares and known["name"] == name:
+                self._check_not_moved(what, name, path, cursor.retry.replayed(known, digest, cursor.consumed))
+            return
+        fields["args"] = digest()
+        if handling:
+            fields["handling"] = handling
+        if cursor.retry and cursor.compares:
+            self._check_not_moved(what, name, path, cursor.retry.displaced_from((what, name), fields))
+            try:
+                cursor.retry.identify(path, (what, name), fields, cursor.consumed, once, self._unfinished_scopes)
+            except Ambiguous as doubt:
+                self._stop_retry(
+                    f"{what} {name!r} at path {path!r} may repeat the one that succeeded at {doubt.earlier.path!r} "
+                    f"before the retry: {doubt}"
+                )
+
+    def _check_not_moved(self, what: str, name: str, path: str, recorded_at: str) -> None:
+        if recorded_at:
+            self._stop_retry(
+                f"the code issues {what} {name!r} at path {path!r}, but the journal has a call with these arguments at "
+                f"{recorded_at!r}, so results would reach the wrong calls"
+            )
+
+    def _stop_retry(self, reason: str) -> NoReturn:
+        id = self.cursor.id
+        self.mismatch(
+            f"the retry cannot continue safely: {reason}",
+            f"check what is left to do, then terminate the run and start a fork: streammesh run fork {id} --from STEP",
+        )
+
+    def _unfinished_scopes(self) -> set[str]:
+        return {task.scope.path for task in self.loop.unfinished() if isinstance(task, RunTask)}
 
     def issue(self, what: str, name: str, fields: dict[str, Any], effect: Effect | None, path: str) -> bool:
         """Issue a command with the record ``fields``, and return whether it is new. Raises NonDeterminism."""
@@ -105,17 +152,20 @@ class Commands:
             if cursor.retry:
                 cursor.retry.given(known, effect)
             return False
-        if cursor.last_command_after > cursor.consumed:
+        if cursor.last_command_after > cursor.consumed and not (
+            cursor.retry and cursor.consumed in cursor.retry.reopened
+        ):
             self.mismatch(
                 f"the code issues {what} {name!r} at path {path!r}, which is not in the journal: the recorded run "
                 "went past this point without it, so it was added or moved"
             )
         if cursor.rested.signals and what != "patched" and cursor.passed:
             self._check_resting_place(f"issues {what} {name!r}")
-        self.outbox.records.append({"what": what, "path": path, "name": name, **fields, "after": cursor.consumed})
+        record = {"what": what, "path": path, "name": name, **fields, "after": cursor.consumed}
+        self.outbox.records.append(record)
         if cursor.retry:
-            effect = cursor.retry.effect(path, what, name, fields, cursor.consumed, effect)
-        if effect is not None:
+            self.outbox.effects += cursor.retry.effects(record, effect)
+        elif effect is not None:
             self.outbox.effects.append(effect)
         return True
 
@@ -149,34 +199,61 @@ class Commands:
         cursor.issued.add(path)
         if self.lifecycle.over:
             return
-        known, fields = cursor.known.get(path), sketched(function, args, kwargs)
-        if known is not None and known["what"] == "step":
-            self.issue("begin" if once else "step", name, fields, None, path)
-            return
+        known, fields = cursor.known.get(path), dict[str, Any](sketched(function, args, kwargs))
         retry = cursor.retry
-        if known is None and self._reuse_step(path, name, fields):
-            return
-        if once:
-            if not self.issue("begin", name, fields, None, path) and not (retry and path in retry.rerun):
-                self.doubts[path] = known or {}
+        if known is not None:
+            self.identify(path, "step", name, fields, partial(self._digest_again, path, function, args, kwargs))
+            if known["what"] != "step" and not once:
+                self.mismatch(f"at path {path!r} the journal has {named(known)}, but the code issues step {name!r}")
+            self.issue("begin" if once else "step", name, fields, None, path)
+            if known["what"] == "step":
                 return
-        elif known is not None:
-            self.mismatch(f"at path {path!r} the journal has {named(known)}, but the code issues step {name!r}")
-        # A replay does not run the step, so the workflow must not see changes to the arguments now either.
-        owners = partial(OwnerSearch, self.lifecycle.root, self.loop, function)
-        seed = f"{cursor.start.seed} {cursor.start.generation} {path}"
-        call = detached(function, args, kwargs, owners, seed, tables=self._tables, single_use=True)
+            if not (retry and path in retry.rerun):
+                self.doubts[path] = known
+                return
+        call, digest = self._copy(path, function, args, kwargs)
+        if known is None:
+            self.identify(path, "step", name, fields, digest, once)
+            if self._reuse_step(path, name, fields, once):
+                return
+            if once:
+                self.issue("begin", name, fields, None, path)
         start = StepStart(path, name, *call, cursor.consumed, retries, once, fields, shape, self.loop.now)
         self.outbox.starts.append(start)
 
+    def _copy(
+        self, path: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[CopiedCall, Callable[[], str]]:
+        """Copy a step's call, and return it with a function that digests it. Raises ConfigError."""
+        # A replay does not run the step, so the workflow must not see changes to the arguments now either.
+        owners = LazyOwnerSearch(self.lifecycle.root, self.loop, function)
+        seed = f"{self.cursor.start.seed} {self.cursor.start.generation} {path}"
+        call = detached(function, args, kwargs, owners, seed, tables=self._tables, single_use=True)
+        return call, partial(self._digests.of, *call, owners.name_of)
+
+    def _digest_again(
+        self, path: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> str:
+        try:
+            return self._copy(path, function, args, kwargs)[1]()
+        except ConfigError:
+            return ""  # The workflow must not see an error for a step that has a record.
+
     def library_step(
-        self, path: str, name: str, function: Callable[[], Any], fields: dict[str, Any], options: LibraryStep
+        self,
+        path: str,
+        name: str,
+        function: Callable[[], Any],
+        fields: dict[str, Any],
+        digest: Callable[[], str],
+        options: LibraryStep,
     ) -> None:
         """Start a local step without copying or inspecting ``function``, unless the journal has its outcome."""
         cursor = self.cursor
         cursor.issued.add(path)
         if self.lifecycle.over:
             return
+        self.identify(path, "step", name, fields, digest)
         if path in cursor.known:
             self.issue("step", name, fields, None, path)
             return
@@ -186,12 +263,14 @@ class Commands:
         start.library, start.issued_at = options, self.loop.now
         self.outbox.starts.append(start)
 
-    def _reuse_step(self, path: str, name: str, fields: dict[str, Any]) -> bool:
+    def _reuse_step(self, path: str, name: str, fields: dict[str, Any], once: bool = False) -> bool:
         """Record the outcome that a local step had before the run was retried. Return False if it has none."""
-        retry = self.cursor.retry
-        if record := retry and retry.outcome(path, "step", name, fields, self.cursor.consumed):
-            self.outbox.records.append(record)
-        return bool(record)
+        if not self.cursor.retry:
+            return False
+        command = {"what": "step", "path": path, "name": name, **fields, "after": self.cursor.consumed}
+        if (record := self.cursor.retry.outcome(command)) is not None:
+            self.outbox.records.append(record | {"once": True} if once else record)
+        return record is not None
 
     def child(self, path: str, id: str) -> str:
         """Return the ID of the child started at ``path``. In a fork, it may be a child of the original run."""
@@ -232,13 +311,25 @@ class Commands:
         future = self.pending[path] = self.loop.create_future()
         try:
             return await future
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as error:
+            self.note_timeout(error)
             self.pending.pop(path, None)
             self.doubts.pop(path, None)
             self.outbox.given_up.add(path)
             if drop is not None and not (drop[0].startswith("task ") and self._stop_for_sagas(path, drop)):
                 self.effect("drop", path, drop)
             raise
+
+    def note_timeout(self, error: asyncio.CancelledError) -> None:
+        """If a timer has just cancelled a wait, make it the cause of the TimeoutError that follows."""
+        path, number = self.fired
+        if number == self.cursor.consumed:
+            blame(error, [path])
+
+    def note_draw(self, source: str) -> None:
+        """Note that the workflow reads the clock or a random value. A library describes its steps without them."""
+        if self.cursor.retry and current_section.get() is None:
+            self.cursor.retry.drew(source, self.cursor.consumed)
 
     def resolve(self, path: str, result: Any, error: BaseException | None) -> None:
         """Deliver the outcome of the command at ``path``, if the workflow still waits for it."""

@@ -24,6 +24,7 @@ from streammesh.errors import InvalidPayload, NonDeterminism, PayloadError, Work
 from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.cpython import stdlib_patches
 from streammesh.runs.engine.cpython.event_loop import SLICE_S, RunLoop
+from streammesh.runs.engine.failure_causes import blame
 from streammesh.runs.engine.journal_records import error_of, error_of_step, named, read_record
 from streammesh.runs.engine.lifecycle import Lifecycle, asked_again
 from streammesh.runs.engine.outbox import Effect, Outbox
@@ -105,8 +106,8 @@ class Execution:
             yield
         if self.cursor.fork and (effects := self.cursor.fork.again()) is not None:
             self._reissue("reissued", effects)
-        if self.cursor.retry and (effects := self.cursor.retry.unsent()) is not None:
-            self._reissue("resent", [] if self.done else effects)
+        if self.cursor.retry and (effects := self.cursor.retry.unsent(ended=self.done)) is not None:
+            self._reissue("resent", effects)
 
     def telling(self, texts: list[str] | list[dict[str, Any]]) -> Iterator[None]:
         """Feed the records that others have appended since the last read, as JSON or parsed."""
@@ -154,7 +155,7 @@ class Execution:
     def _reissue(self, what: str, effects: list[Effect]) -> None:
         """Send the commands that were open when the run was forked or retried."""
         outbox = self.outbox
-        record = {"what": what, "paths": [effect.path for effect in effects]}
+        record = {"what": what, "paths": [*dict.fromkeys(effect.path for effect in effects)]}
         effects += stopped(effects, outbox.given_up)
         if self.commands.status:
             effects.append(Effect("status", "status", (self.commands.status.set({}),)))
@@ -201,10 +202,12 @@ class Execution:
                 commands.resolve(record["of"], None, error_of(record))
             case "fired" if not done:
                 if (timer := commands.timers.pop(record["of"], None)) is not None:
+                    commands.fired = record["of"], self.cursor.consumed
                     self.loop.fire(timer)
                 else:
                     # A question has timed out. Workflows pass this text on to steps, so it must not change.
-                    commands.resolve(record["of"], None, TimeoutError("nobody has answered in time"))
+                    blame(timeout := TimeoutError("nobody has answered in time"), [record["of"]])
+                    commands.resolve(record["of"], None, timeout)
             # Signals and cancellations that arrive after the end are carried over by continue-as-new.
             case "signal":
                 self.signals.deliver(record["name"], record["payload"])

@@ -2,7 +2,7 @@
 
 Commands are the workflow's requests. Notifications (``done failed fired signal cancel step end``) are the answers and
 events that it receives in journal order. ``start`` is the first record, and ``reissued`` notes that a fork has sent the
-original run's open commands again. `retry_history` describes ``retry``, ``resent`` and ``superseded``.
+original run's open commands again. `earlier_calls` describes ``retry``, ``resent`` and ``superseded``.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ COMMANDS = frozenset(
 )
 #: The path prefix of a patch that does not apply to the run, when its commands alone would not show that.
 OLD_WAY = "unpatched/"
-#: The path of the mark that keeps agents of earlier releases from executing a retried run.
-RETRY_MARK = "retry/"
+#: The paths of the marks that keep agents of earlier releases from executing a retried run. 0.3 wrote the first.
+RETRY_MARKS = ("retry/", "retry/2")
 _SILENT = frozenset(("start", "reissued", "retry", "resent", "superseded"))
 
 

@@ -121,6 +121,10 @@ class Lifecycle:
             return "cancelled", truncated(f"cancelled by {late['by']}")
         return ending
 
+    def may_be_retried(self, state: str) -> bool:
+        """Return whether a retry, of this run or of its parent, may continue a run that ends in ``state``."""
+        return state == "failed" or (state == "cancelled" and (self._cancel or {}).get("by") == "its parent")
+
     def where(self) -> str:
         """Return the workflow's current file and line as a suffix for messages."""
         work: Any = self.root.get_coro() if self.root is not None else None

@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple, Self
 
 from streammesh.runs.engine.input_digest import difference
-from streammesh.runs.engine.journal_records import COMMANDS, OLD_WAY, RETRY_MARK, is_told, named
+from streammesh.runs.engine.journal_records import COMMANDS, OLD_WAY, RETRY_MARKS, is_told, named
 from streammesh.runs.engine.retry_history import RetryHistory
 from streammesh.runs.engine.run_fork import ForkHistory
 
@@ -83,8 +83,8 @@ class ReplayCursor:
             if record["what"] in COMMANDS:
                 self.known[record["path"]] = record
                 self.last_command_after = max(self.last_command_after, record["after"])
-        if self.known.pop(RETRY_MARK, None):
-            self.retry = RetryHistory(records)
+        if [self.known.pop(mark) for mark in RETRY_MARKS if mark in self.known]:
+            self.retry = RetryHistory(self.id, records)
         self._expected = deque(sorted(self.known.values(), key=itemgetter("after")))
         self.seen = len(records)
         self.headers = self.headers or first.get("headers", {})

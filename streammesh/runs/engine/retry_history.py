@@ -1,42 +1,24 @@
-"""How an execution continues a retried run. `runs.retry_plan` decides what a retry changes.
+"""How an execution continues a retried run.
 
-A retry keeps every journal record. It turns the failure and the commands issued after it into ``superseded`` records,
-whose ``was`` field holds their former kind, and which a replay does not deliver. It then appends:
-
-    {"what":"patched","path":"retry/",…}                    makes agents of earlier releases report a mismatch
-    {"what":"retry","by":"ada","steps":["summarize.3"],…}   ``steps`` are the failed steps that run again
-
-The next execution sends the commands that have no outcome again, which a ``resent`` record notes. If it issues a
-command that equals a superseded one, that command gets the superseded outcome and does not run.
+`runs.retry_plan` decides what a retry changes, `earlier_calls` describes the records, and `call_matching` finds the
+superseded call that a new command repeats. That command gets the earlier outcome, or runs again under the earlier ID.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from streammesh.errors import StepFailed, TaskCancelled, TaskExpired
-from streammesh.runs.engine.input_digest import difference
-from streammesh.runs.engine.journal_records import COMMANDS
+from streammesh.runs.engine.call_digest import Match, compare, main_part
+from streammesh.runs.engine.call_matching import CallMatcher, Name
+from streammesh.runs.engine.earlier_calls import Record, RecordedCall, StartedIds, kind_of, read_calls
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
 
-
-def failed_steps(error: BaseException | None) -> list[str]:
-    """Return the paths of the steps whose failures led to ``error``."""
-    paths, seen, errors = [], set(), [error]
-    while errors:
-        if (error := errors.pop()) is None or id(error) in seen:
-            continue
-        seen.add(id(error))
-        if isinstance(error, StepFailed | TaskCancelled | TaskExpired):
-            # Its context is an earlier failure, which the workflow handled by running this step.
-            paths.append(str(getattr(error, "path" if isinstance(error, StepFailed) else "id", "")))
-        else:
-            errors += [error.__cause__, error.__context__]
-            errors += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    return paths
+#: The fields of a step's record that hold its outcome.
+_STEP_OUTCOME = frozenset(("result", "error", "attempts", "detail", "data", "rejected", "at"))
 
 
 def _is_detached(effect: Effect | None) -> bool:
@@ -44,86 +26,164 @@ def _is_detached(effect: Effect | None) -> bool:
 
 
 class RetryHistory:
-    """Tracks the superseded and the unanswered commands of a retried run. ``records`` is the whole journal."""
+    """Tracks the superseded and the unanswered commands of the retried run ``id``. ``records`` is its journal."""
 
-    def __init__(self, records: Sequence[Mapping[str, Any]]) -> None:
-        self.count = 0
-        #: By path: the latest superseded command, and its outcome unless it has to run again.
-        self._commands: dict[str, Mapping[str, Any]] = {}
-        self._outcomes: dict[str, Mapping[str, Any]] = {}
-        #: The failed steps of the last retry, until they are resent.
-        self.rerun: set[str] = set()
+    def __init__(self, id: str, records: Sequence[Record]) -> None:
+        retries = [(index, record) for index, record in enumerate(records) if record["what"] == "retry"]
+        last_index, last = retries[-1] if retries else (0, {})
+        calls = read_calls(records)
+        self.count = len(retries)
+        self._resent = any(record["what"] == "resent" for record in records[last_index:])
+        #: The failed steps that release 0.3 left in place, until they are resent.
+        self.rerun: set[str] = set() if self._resent or "kept" in last else set(last.get("steps", ()))
+        self._children: dict[str, bool] = next(
+            (record["children"] for _, record in reversed(retries) if "children" in record), {}
+        )
+        self._matcher = CallMatcher(calls, self._children, any("new_input" in record for _, record in retries))
+        self._ids = StartedIds(id, records)
+        superseded = [call for call in calls if call.record["what"] == "superseded"]
+        self._used_paths = {call.path for call in superseded}
+        #: The notification counts at which the workflow may issue the commands that it has to send again.
+        self.reopened = {call.record["after"] for call in superseded if call.is_fixed_in_place and not call.repeated}
+        self._kept: int = last.get("kept", -1)
+        #: By path: the call that a command repeats.
+        by_index, inherited = {call.index: call for call in superseded}, records[0].get("fork", {}).get("records", 0)
+        self._repeated: dict[str, RecordedCall] = {
+            call.path: by_index[call.record["repeats"]]
+            for call in calls
+            if call.record["what"] != "superseded"
+            and call.index >= inherited
+            and call.record.get("repeats") in by_index
+        }
+        #: The calls that the retry kept, and those among them whose path the code now uses for other arguments.
+        self._recorded = {
+            (call.name, main_part(call.record)): call.path
+            for call in calls
+            if call.record["what"] != "superseded" and call.index < last_index and "args" in call.record
+        }
+        self._displaced: dict[tuple[Name, str], str] = {}
+        self._signals = Counter(record["name"] for record in records[:last_index] if record["what"] == "signal")
         self._answered = {record["of"] for record in records if "of" in record and record["what"] != "superseded"}
-        self._resent = False
-        self._open: dict[str, Effect] = {}
-        for record in records:
-            if record["what"] == "retry":
-                self.count, self.rerun, self._resent = self.count + 1, set(record["steps"]), False
-                for path in self.rerun:
-                    self._outcomes.pop(path, None)
-            elif record["what"] == "resent":
-                self.rerun, self._resent = set(), True
-            elif record["what"] == "superseded":
-                self._note(record)
+        #: By path: the effects to send once the replay has shown that the workflow does not cancel their command.
+        self._open: dict[str, list[Effect]] = {}
+        self._held_back: list[dict[str, Any]] = []
 
-    def _note(self, record: Mapping[str, Any]) -> None:
-        if record["was"] in COMMANDS:
-            self._commands[record["path"]] = record
-            self._outcomes.pop(record["path"], None)
-        if "of" in record or record["was"] == "step":
-            self._outcomes[record.get("of") or record["path"]] = record
+    # -- values that a retry cannot repeat
 
-    def _repeats(self, path: str, what: str, name: str, fields: Mapping[str, Any]) -> bool:
-        former = self._commands.get(path)
-        if former is None or former.get("retry_key") != fields.get("retry_key"):
-            return False
-        return (former["was"], former["name"]) == (what, name) and not difference(former, fields)
+    def drew(self, source: str, consumed: int) -> None:
+        """Note that the workflow has read the clock or a random value."""
+        self._matcher.note_change(consumed, source)
 
-    def number(self, path: str, what: str, name: str, fields: Mapping[str, Any]) -> int:
-        """Return the retry number in the ID of a new task or child.
+    def read_signal(self, name: str, consumed: int) -> None:
+        """Note that the workflow has read a signal. One from before the retry may have gone to another reader."""
+        if self._signals[name]:
+            self._signals[name] -= 1
+            self._matcher.note_change(consumed, f"the signal {name!r}")
 
-        A repeated command keeps its ID, which handlers use as an idempotency key. Different work needs a new ID.
+    # -- recorded commands
+
+    def replayed(self, known: Record, digest: Callable[[], str], consumed: int) -> str:
+        """Note that the workflow has issued the command ``known``. Return the path to which it has moved, or ''.
+
+        A fix may insert a call into a loop. The weak comparison of a replay would give it the next call's result.
         """
-        if path not in self._commands:
-            return 0
-        return int(self._commands[path].get("retry", 0)) if self._repeats(path, what, name, fields) else self.count
+        path, name = known["path"], (kind_of(known), known["name"])
+        if call := self._repeated.get(path):
+            self._matcher.repeat(call, path, known, consumed)
+        if (name, main_part(known)) not in self._recorded:
+            return ""
+        now = main_part({"args": digest()})
+        if now == main_part(known):
+            return ""
+        self._displaced[name, main_part(known)] = path
+        return self._recorded.get((name, now), "")
 
-    def outcome(self, path: str, what: str, name: str, fields: Mapping[str, Any], after: int) -> dict[str, Any] | None:
-        """Return a record that gives a new command the outcome of the superseded command that it repeats, or None."""
-        # A timer's record has no duration, so a short pause in an error handler would pass for any later sleep.
-        if what == "timer" or path not in self._outcomes or not self._repeats(path, what, name, fields):
-            return None
-        record = dict(self._outcomes[path])
-        record["what"] = record.pop("was")
-        return record | {"after": after} if what == "step" else record
-
-    def effect(
-        self, path: str, what: str, name: str, fields: Mapping[str, Any], after: int, effect: Effect | None
-    ) -> Effect | None:
-        """Return the effect that a new command needs in place of ``effect``."""
-        if _is_detached(effect) and self._repeats(path, what, name, fields):
-            return None
-        record = self.outcome(path, what, name, fields, after)
-        return effect if record is None else Effect("reuse", path, (codec.encode_record(record),))
-
-    def given(self, known: Mapping[str, Any], effect: Effect | None) -> None:
-        """Note that the workflow has issued the recorded command ``known``."""
-        if self._resent or effect is None or known["what"] == "step" or known["path"] in self._answered:
+    def given(self, known: Record, effect: Effect | None) -> None:
+        """Note the effect of the recorded command ``known``, in case it has to be sent again."""
+        if effect is None or known["what"] == "step" or not self.may_send(known["path"]) or _is_detached(effect):
             return
         if known.get("wait") == "sleep":
             # A sleep ends when it would have ended. A timeout starts again.
             effect = replace(effect, args=(known["due"], ""))
-        if not _is_detached(effect):
-            self._open[known["path"]] = effect
+        self._open[known["path"]] = [effect]
 
     def may_send(self, path: str) -> bool:
         """Return whether the recorded command at ``path`` may have to be sent again."""
         return not self._resent and path not in self._answered
 
+    # -- new commands
+
+    def displaced_from(self, name: Name, fields: Record) -> str:
+        """Return the path at which the journal has this call, if the code has issued another call there."""
+        return self._displaced.get((name, main_part(fields)), "")
+
+    def identify(
+        self, path: str, name: Name, fields: dict[str, Any], consumed: int, once: bool, others: Callable[[], set[str]]
+    ) -> None:
+        """Find the call that a new command repeats, and add its index and ID to ``fields``. Raises Ambiguous."""
+        call = self._matcher.match(path, name, fields, consumed, once, others)
+        if call is not None:
+            self._repeated[path], fields["repeats"] = call, call.index
+        if name[0] not in ("call", "child") or "run" in fields:
+            return
+        if path in self._used_paths:
+            fields["retry"] = self.count
+        # Handlers use the ID as an idempotency key, so different work needs a new one.
+        if call is not None and (compare(call.record, fields) is not Match.DIFFERENT or self._is_reopened(call)):
+            fields["task" if name[0] == "call" else "run"] = self._ids.of(call.index, call.record)
+            fields.setdefault("retry", self.count)
+
+    def _is_reopened(self, call: RecordedCall) -> bool:
+        return call.name[0] == "child" and self._ids.of(call.index, call.record) in self._children
+
+    def outcome(self, record: Record) -> dict[str, Any] | None:
+        """Return the record that gives a new command the outcome of the call that it repeats, or None."""
+        call = self._repeated.get(record["path"])
+        if call is None or call.outcome is None:
+            return None
+        outcome = {**call.outcome, "what": kind_of(call.outcome)}
+        outcome.pop("was", None)
+        if outcome["what"] != "step":
+            return outcome | {"of": record["path"]}
+        result = {name: value for name, value in outcome.items() if name in _STEP_OUTCOME}
+        return {**record, "what": "step", **result}
+
+    def defaults(self, path: str) -> Any:
+        """Return the generated fields of the result that the command at ``path`` has reused, or None."""
+        call = self._repeated.get(path)
+        return call.defaults if call is not None and call.succeeded else None
+
+    def effects(self, record: dict[str, Any], effect: Effect | None) -> list[Effect]:
+        """Return the effects to commit with the new command ``record``, in place of ``effect``."""
+        path, call = record["path"], self._repeated.get(record["path"])
+        if effect is None or (_is_detached(effect) and call and not call.retried and not self._is_reopened(call)):
+            return []
+        effects = [effect]
+        if (outcome := self.outcome(record)) is not None:
+            effects = [Effect("reuse", path, (codec.encode_record(outcome),))]
+        elif call and self._is_reopened(call) and _has_new_input(call.record, record):
+            effects = [Effect("new_input", path), effect]
+        if self._resent or record["after"] > self._kept or record["what"] == "step":
+            return effects
+        self._open[path] = effects
+        self._held_back.append(record)
+        return []
+
     def closed(self, path: str) -> None:
         """Note that the workflow has cancelled a command."""
         self._open.pop(path, None)
 
-    def unsent(self) -> list[Effect] | None:
-        """Return the commands to send again, or None if the journal shows that they were sent."""
-        return None if self._resent else list(self._open.values())
+    def unsent(self, *, ended: bool) -> list[Effect] | None:
+        """Return the effects to send after the replay, or None if the journal shows that they were sent."""
+        if self._resent:
+            return None
+        sent, self._open, self._resent = {} if ended else self._open, {}, True
+        for record in self._held_back:
+            if record["path"] not in sent:
+                # A later retry must not look for its task.
+                record["unsent"] = True
+        return [effect for effects in sent.values() for effect in effects]
+
+
+def _has_new_input(earlier: Record, now: Record) -> bool:
+    return bool(earlier["args"] != now["args"]) if "args" in earlier else compare(earlier, now) is Match.DIFFERENT

@@ -20,7 +20,7 @@ from typing import Any
 
 from streammesh.errors import PayloadError, StepNotFound
 from streammesh.runs.engine.input_digest import fingerprint
-from streammesh.runs.engine.journal_records import COMMANDS, RETRY_MARK, is_told
+from streammesh.runs.engine.journal_records import COMMANDS, RETRY_MARKS, is_told
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import LargeValue, encode_with_reference
@@ -40,7 +40,7 @@ def taken_over(records: Sequence[Mapping[str, Any]], path: str) -> tuple[list[in
     """
     order: dict[str, tuple[int, int]] = {}
     for index, record in enumerate(records):
-        if record["what"] in COMMANDS and record["path"] != RETRY_MARK:
+        if record["what"] in COMMANDS and record["path"] not in RETRY_MARKS:
             order.setdefault(record["path"], (record["after"], index))
     if path not in order:
         listed = ", ".join(list(order)[:_MAX_LISTED_PATHS]) or "none"
@@ -127,6 +127,10 @@ class ForkHistory:
         self._reissued = any(record["what"] == "reissued" for record in records)
         self._sent_again = {path for record in records if record["what"] == "reissued" for path in record["paths"]}
         self._open: dict[str, Effect] = {}
+
+    def inherits(self, path: str) -> bool:
+        """Return whether the command at ``path`` was recorded by the original run."""
+        return path in self._commands
 
     def excuses(self, known: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
         """Return whether the recorded command ``known`` may have the different arguments ``now``.

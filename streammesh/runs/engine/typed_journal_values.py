@@ -74,7 +74,8 @@ def with_defaults(
         return built
     record = commands.cursor.known.get(path)
     if record is None:
-        made, varying = made_fields(build, value, built)
+        reused = commands.cursor.retry and commands.cursor.retry.defaults(place)
+        made, varying = (reused, "") if reused else made_fields(build, value, built)
         if varying:
             _warn(varying)
         if not made:

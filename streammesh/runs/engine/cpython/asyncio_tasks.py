@@ -61,6 +61,11 @@ class RunTask(asyncio.Task[Any]):
         super().__init__(work, loop=loop, name=name, context=context)
 
     @property
+    def error(self) -> BaseException | None:
+        """The task's error. Reading it does not count as retrieving it."""
+        return self._exception
+
+    @property
     def unawaited(self) -> BaseException | None:
         """The task's error, until something retrieves it."""
         return self._exception if self._log_traceback else None

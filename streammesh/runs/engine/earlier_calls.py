@@ -1,0 +1,168 @@
+"""Reads the calls of a journal together with their outcomes, including those that a retry has superseded.
+
+A retry keeps every journal record. It turns the failure, the commands without an outcome and the commands issued after
+the failure into ``superseded`` records, whose ``was`` field holds their former kind, and which a replay does not
+deliver. It then appends:
+
+    {"what":"patched","path":"retry/2",…}                     makes agents of earlier releases report a mismatch
+    {"what":"retry","by":"ada","steps":["summarize.3"],"kept":4,"children":{"doc-7:a":true},…}
+
+``steps`` are the failed steps that run again. ``kept`` counts the leading notifications that have not changed.
+``children`` are the runs that wait to be asked for again, and whether each has results that a new run would repeat.
+Release 0.3 used the path ``retry/``, wrote neither of these two fields, and left the failed command in place.
+
+A later command that repeats a superseded one has that record's index in ``repeats``. Its ``task`` or ``run`` field has
+the earlier ID. A ``resent`` record notes that the commands without an outcome were sent again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from streammesh.runs.child_ids import child_id
+from streammesh.runs.engine.input_digest import difference
+from streammesh.runs.engine.journal_records import COMMANDS
+
+Record = Mapping[str, Any]
+
+
+def kind_of(record: Record) -> str:
+    """Return what a record is, or was before a retry. The start of an at-most-once step counts as a step."""
+    kind = str(record.get("was", record["what"]))
+    return "step" if kind == "begin" else kind
+
+
+def scope_of(path: str) -> str:
+    """Return the task or section that issued the command at ``path``."""
+    return path.rpartition(":")[0]
+
+
+def parents_of(scope: str) -> Iterator[str]:
+    """Yield the tasks above ``scope``, up to the workflow's main task."""
+    while scope:
+        scope = scope.rpartition(".")[0]
+        yield scope
+
+
+@dataclass(slots=True, eq=False)
+class RecordedCall:
+    """A command, and what became of it."""
+
+    index: int
+    record: Record
+    outcome: Record | None = None
+    #: Whether the step runs at most once.
+    once: bool = False
+    #: Whether a retry has decided that it runs again.
+    retried: bool = False
+    #: Whether a later command has repeated it.
+    repeated: bool = False
+    #: Whether it ran in an error handler of the failure.
+    in_handler: bool = False
+    #: For a superseded call: how many leading notifications the workflow still receives as it did before.
+    kept: int = -1
+    #: The generated fields of its result (see `with_defaults`).
+    defaults: Any = None
+
+    @property
+    def path(self) -> str:
+        return str(self.record["path"])
+
+    @property
+    def name(self) -> tuple[str, str]:
+        """The kind and the name."""
+        return kind_of(self.record), self.record["name"]
+
+    @property
+    def is_available(self) -> bool:
+        """Whether it is superseded, and a new command can still repeat it."""
+        return self.record["what"] == "superseded" and not self.repeated
+
+    @property
+    def succeeded(self) -> bool:
+        return self.outcome is not None and "result" in self.outcome
+
+    @property
+    def is_fixed_in_place(self) -> bool:
+        """Whether a replay reaches the point where it was issued, so that its path identifies it."""
+        return self.record["after"] <= self.kept and not self.in_handler
+
+
+def read_calls(records: Sequence[Record]) -> list[RecordedCall]:
+    """Return all commands but the marks, in journal order."""
+    inherited = records[0].get("fork", {}).get("records", 0)
+    calls: dict[int, RecordedCall] = {}
+    latest: dict[str, RecordedCall] = {}
+    retries: list[tuple[int, int]] = []
+    repeats_by_path = False
+    for index, record in enumerate(records):
+        kind = kind_of(record)
+        if kind == "retry":
+            retries.append((index, record.get("kept", -1)))
+            repeats_by_path = "kept" not in record
+            for path in latest.keys() & record["steps"]:
+                latest[path].outcome, latest[path].retried = None, True
+        elif kind == "patched":
+            if record["name"] == "made" and (call := latest.get(record["path"].removesuffix("/defaults"))):
+                call.defaults = record["payload"]
+        elif kind in COMMANDS:
+            call, former = RecordedCall(index, record), latest.get(record["path"])
+            if _is_begin(record):
+                call.once = True
+            elif kind == "step":
+                # A reused outcome has no `begin` record.
+                call.outcome, call.once = record, "once" in record
+                if former and _is_begin(former.record):
+                    call.once = True
+                    del calls[former.index]
+            if "repeats" in record:
+                if index >= inherited and record["repeats"] in calls:
+                    calls[record["repeats"]].repeated = True
+            elif repeats_by_path and former and former.name == call.name and not difference(former.record, record):
+                # Release 0.3 wrote no digest of its own, but copied the record of a step that it reused.
+                former.repeated |= record.get("args") in (None, former.record.get("args"))
+            calls[index] = latest[call.path] = call
+        elif record.get("of") in latest:
+            latest[record["of"]].outcome = record
+    _place(list(calls.values()), retries)
+    return list(calls.values())
+
+
+def _is_begin(record: Record) -> bool:
+    return "begin" in (record["what"], record.get("was"))
+
+
+def _place(calls: list[RecordedCall], retries: list[tuple[int, int]]) -> None:
+    """Set ``kept`` and ``in_handler``. ``retries`` has the index and the ``kept`` field of each retry."""
+    for call in calls:
+        call.kept = min((kept for index, kept in retries if index > call.index), default=-1)
+    # If the failed step itself ran in an `except` block, that block is not an error handler of its failure.
+    enclosing = {call.record.get("handling") for call in calls if call.retried and call.record["after"] <= call.kept}
+    for call in calls:
+        call.in_handler = "handling" in call.record and call.record["handling"] not in enclosing
+
+
+class StartedIds:
+    """Finds the IDs of the tasks and children in the journal of the run ``run``."""
+
+    def __init__(self, run: str, records: Sequence[Record]) -> None:
+        self._run = run
+        self._first = records[0]
+        self._reissued = {path for record in records if record["what"] == "reissued" for path in record["paths"]}
+
+    def of(self, index: int, command: Record) -> str:
+        """Return the ID of a command's task or child. A fork starts inherited commands again under its own ID."""
+        run, first = self._run, self._first
+        fork = first.get("fork", {})
+        if index >= fork.get("records", 0):
+            if recorded := command.get("task") or command.get("run"):
+                return str(recorded)
+        elif "run" in command:
+            if command["path"] not in self._reissued:
+                return str(command["run"])
+            if not (name := command["run"].removeprefix(fork["of"])).startswith("~"):
+                return f"{run}{name}"
+        life, generation = first.get("life", ""), first.get("generation", 0)
+        return child_id(run, command["path"], life, generation, retry=command.get("retry", 0))
