@@ -11,7 +11,9 @@ import dataclasses
 import functools
 import json
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any, cast
 
@@ -49,6 +51,20 @@ _MAX_ARGUMENT_CHARS = 2500
 _RESPONSE = TypeAdapter(ModelResponse)
 
 
+@dataclasses.dataclass(slots=True)
+class _LatestRequest:
+    """The latest model request of an agent run."""
+
+    #: The paths of its attempts, until a tool is called.
+    paths: list[str] = dataclasses.field(default_factory=list)
+    answered: bool = False
+    #: Returns its input as a string.
+    key: Callable[[], str] = str
+
+
+_latest_request: ContextVar[_LatestRequest] = ContextVar("latest_request")
+
+
 async def run_agent(
     run: Run,
     agent: Agent[Any],
@@ -73,7 +89,7 @@ async def run_agent(
     if options.get("session") is not None:
         options["session"] = _Session(options["session"])
     next_input: Any = input
-    with run.section(re.sub(r"[^a-z0-9]+", "-", f"openai-{agent.name}".lower())[:64]):
+    with run.section(re.sub(r"[^a-z0-9]+", "-", f"openai-{agent.name}".lower())[:64]), _blaming_the_request(run):
         while True:
             result = await _run_traced(run, agent, next_input, config, options)
             if not result.interruptions:
@@ -84,6 +100,24 @@ async def run_agent(
             await asyncio.gather(
                 *(_ask_approval(run, state, call, approvals_to, approval_timeout) for call in result.interruptions)
             )
+
+
+@contextmanager
+def _blaming_the_request(run: Run) -> Iterator[None]:
+    """Let a retry of the run repeat a request that failed or got an invalid answer, from its first attempt."""
+    token = _latest_request.set(request := _LatestRequest())
+    try:
+        yield
+    except Exception as error:
+        invalid = isinstance(error, agents.ModelBehaviorError | agents.ModelRefusalError)
+        failure = error if isinstance(error, StepFailed) else error.__cause__
+        if failure.path in request.paths if isinstance(failure, StepFailed) else invalid:
+            run.blame(error, *request.paths)
+        raise
+    finally:
+        # The coroutines of a parked run may be closed in another context.
+        with suppress(ValueError):
+            _latest_request.reset(token)
 
 
 async def _run_traced(run: Run, agent: Agent[Any], input: Any, config: RunConfig, options: dict[str, Any]) -> RunResult:
@@ -97,7 +131,7 @@ async def _run_traced(run: Run, agent: Agent[Any], input: Any, config: RunConfig
             started.append(agents.trace(config.workflow_name, config.trace_id, group, metadata, tracing=config.tracing))
             started[0].start()
 
-    await run.library_step("trace", start_trace)
+    await run.library_step("trace", start_trace, retry_key="trace")
     if not started:
         untraced = dataclasses.replace(
             config, tracing_disabled=config.tracing_disabled or not agents.get_current_trace()
@@ -136,10 +170,11 @@ def _unsupported(feature: str, fix: str = "call Runner.run in a task instead") -
 # -- steps and their errors
 
 
-async def _step(name: str, function: Callable[[], Awaitable[Any]], fingerprint: Any = None, key: str = "") -> Any:
+async def _step(
+    name: str, function: Callable[[], Awaitable[Any]], fingerprint: Any = None, key: Callable[[], str] = str
+) -> Any:
     run = current_run()
     if run is None:
-        # The inner run of Agent.as_tool inherits the wrapped provider, and is already part of a step.
         return await function()
     try:
         return await run.library_step(name, function, fingerprint=fingerprint, retry_key=key, error_data=_dump_error)
@@ -210,10 +245,24 @@ class _Model(_Proxy):
             # Without exclude_unset, the next request would gain fields such as "status": null.
             return _RESPONSE.dump_python(response, mode="json", exclude_unset=True, by_alias=True, warnings=False)
 
-        # The SDK passes keywords. The last item is the prompt, or a tool result with the ID of its call.
-        items = kwargs.get("input", args[:2])
-        key = repr((kwargs.get("system_instructions"), len(items), items[:1], items[-1:]))
-        return _RESPONSE.validate_python(await _step("model", request, key=key))
+        if (run := current_run()) is None:
+            # The inner run of Agent.as_tool inherits the wrapped provider, and is already part of a step.
+            return _RESPONSE.validate_python(await request())
+        latest = _latest_request.get(_LatestRequest())
+        if latest.answered:
+            latest.paths, latest.answered = [], False
+        # The SDK passes keywords.
+        latest.key = functools.partial(
+            repr, (kwargs.get("system_instructions"), copy.copy(kwargs.get("input", args[:2])))
+        )
+        try:
+            response = await _step("model", request, key=latest.key)
+        except Exception:
+            latest.paths.append(run.last_path)
+            raise
+        latest.paths.append(run.last_path)
+        latest.answered = True
+        return _RESPONSE.validate_python(response)
 
 
 @agents.ModelProvider.register
@@ -249,7 +298,7 @@ class _Session:
     def _journaled(self, name: str, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         @functools.wraps(method)  # the SDK inspects the signature
         async def call(*args: Any, **kwargs: Any) -> Any:
-            return await _step(name, lambda: method(*args, **kwargs), key=repr((self.session_id, args)))
+            return await _step(name, lambda: method(*args, **kwargs), key=lambda: repr((self.session_id, args, kwargs)))
 
         return call
 
@@ -330,7 +379,10 @@ class _ToolCall:
                 raise _unsupported(f"approvals inside Agent.as_tool ({self._tool.name!r})", "use a handoff")
             return _dump_output(output, context.tool_call)
 
-        output = await _step(f"tool.{self._tool.name}", call, [context.tool_call_id, arguments])
+        # A new answer would call the tool again. Some providers repeat call IDs, so the key is the conversation.
+        latest = _latest_request.get(_LatestRequest())
+        latest.paths = []
+        output = await _step(f"tool.{self._tool.name}", call, [context.tool_call_id, arguments], latest.key)
         return output if isinstance(output, str) else json.loads(output["json"])
 
 

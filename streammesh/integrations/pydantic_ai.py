@@ -12,9 +12,9 @@ import inspect
 import json
 import re
 import typing
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Executor
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -60,6 +60,8 @@ _REBUILT_ERRORS = (
 _ERROR_HEADER = re.compile(r"retry|rate-?limit|request-?id")
 #: The run of the current step, for emitting tokens.
 _run_of_step: ContextVar[Run | None] = ContextVar("run_of_step", default=None)
+#: The paths of the current agent run's model requests since its last tool call, with their permits.
+_latest_requests: ContextVar[list[str]] = ContextVar("latest_requests")
 
 
 class MeshDurability(durable_exec.BaseDurabilityCapability[Any]):
@@ -129,7 +131,12 @@ class MeshDurability(durable_exec.BaseDurabilityCapability[Any]):
         if (run := current_run()) is None:
             return await super().wrap_run(ctx, handler=handler)
         # With an executor, plain `def` callbacks go through the loop, and the section runs them inline.
-        with _section(run, self.name), Agent.using_thread_executor(Executor()), durable_exec.replay_scope():
+        with (
+            _section(run, self.name),
+            Agent.using_thread_executor(Executor()),
+            durable_exec.replay_scope(),
+            _blaming_invalid_answers(run),
+        ):
             return await super().wrap_run(ctx, handler=handler)
 
 
@@ -176,6 +183,7 @@ def as_tool(capability: Callable[..., Any], **options: Any) -> Tool[Any]:
     async def call(**fields: Any) -> Any:
         if (run := current_run()) is None:
             raise exceptions.UserError(f"the tool {call.__name__} runs a mesh task, so it works only in a workflow")
+        _latest_requests.get([]).clear()
         return await run.call(typing.cast(Any, capability), **fields)
 
     hints = typing.get_type_hints(capability, include_extras=True)
@@ -219,28 +227,38 @@ class _Backend(durable_exec.JournalCallableOperationBackend[dict[str, Any]]):
             return None
         # Without the toolset in its name, a tool can move to another toolset while runs are open.
         name = re.sub(r"^.*?\.call_tool:", "tool.", name.removeprefix(f"{durability.name}__"))
-        key = _retry_key(cache_key)
+        key = partial(_retry_key, cache_key)
         with _section(run, durability.name):
             if isinstance(operation_id, durable_exec.ModelRequestId):
                 return await self._request(run, name, body, key)
+            if isinstance(operation_id, durable_exec.ToolsetCallToolId):
+                _latest_requests.get([]).clear()
             try:
                 return await _step(run, name, body, key)
             except StepFailed as failure:
                 _raise_original(failure)
                 raise
 
-    async def _request(self, run: Run, name: str, body: Callable[[], Awaitable[object]], key: str) -> object:
+    async def _request(
+        self, run: Run, name: str, body: Callable[[], Awaitable[object]], key: Callable[[], str]
+    ) -> object:
         """Make a model request. Each attempt is a separate step, so the run can park between attempts."""
         durability = self._durability
-        attempt = 0
+        attempt, paths = 0, list[str]()
         while True:
             if durability.permit is not None:
                 await run.call(typing.cast(Any, durability.permit))
+                paths.append(run.last_path)
             try:
-                return await _step(run, name, body, key)
+                response = await _step(run, name, body, key)
+                _latest_requests.get([]).extend([*paths, run.last_path])
+                return response
             except StepFailed as failure:
+                paths.append(failure.path)
                 data = failure.data or {}
                 if attempt >= durability.retries or not data.get("retryable"):
+                    # A retry of the run starts again with the first attempt.
+                    run.blame(failure, *paths)
                     _raise_original(failure)
                     raise
             await run.sleep(data["retry_after"] or min(MAX_RETRY_DELAY_S, FIRST_RETRY_DELAY_S * 2 ** min(attempt, 20)))
@@ -266,6 +284,25 @@ class _EventWaiter(ExternalEventWaiter):
             return typing.cast(JsonValue, await run.signal(signal, timeout) if answer is None else answer)
         except TimeoutError:
             raise ExternalEventError(f"the external event {name!r} did not arrive within {timeout}") from None
+
+
+@contextmanager
+def _blaming_invalid_answers(run: Run) -> Iterator[None]:
+    """Let a retry of the run ask the model again if the framework rejects its answers.
+
+    A request that led to a tool call keeps its answer, because a new answer would call the tool again.
+    """
+    token = _latest_requests.set(paths := list[str]())
+    try:
+        yield
+    except exceptions.UnexpectedModelBehavior as error:
+        if not isinstance(error.__cause__, StepFailed):
+            run.blame(error, *paths)
+        raise
+    finally:
+        # The coroutines of a parked run may be closed in another context.
+        with suppress(ValueError):
+            _latest_requests.reset(token)
 
 
 def _section(run: Run, agent_name: str) -> AbstractContextManager[None]:
@@ -294,7 +331,9 @@ def _retry_key(inputs: tuple[object, ...]) -> str:
     return repr((ctx.prompt, ctx.tool_call_id, latest))
 
 
-async def _step(run: Run, name: str, body: Callable[[], Awaitable[object]], key: str = "") -> object:
+async def _step(
+    run: Run, name: str, body: Callable[[], Awaitable[object]], key: str | Callable[[], str] = ""
+) -> object:
     executed = False
 
     async def execute() -> object:

@@ -209,6 +209,67 @@ async def test_a_retried_run_reuses_only_answers_to_the_same_prompt(
     assert effects == ["audit", "apologize", "confirm"]
 
 
+@pytest.mark.parametrize("fault", ["invalid answer", "outage"])
+async def test_a_retry_repeats_the_last_request_with_all_its_attempts(
+    kit: Any, sdk: Any, mesh: Mesh, serve: Serve, fault: str
+) -> None:
+    faults = [[kit.say('{"refunded": ')]] if fault == "invalid answer" else [500, 500]
+    provider = kit.Provider(
+        [[kit.call("lookup", "c", kind="none")], *faults, 500, [kit.say('{"response": {"refunded": true}}')]]
+    )
+    settings = sdk.ModelSettings(retry=sdk.ModelRetrySettings(max_retries=1, policy=lambda context: True))
+    llm, host = sdk.Agent("a", tools=[kit.lookup], output_type=kit.Verdict, model_settings=settings), Agent("host")
+
+    @host.workflow("ticket")
+    async def ticket(run: Run) -> bool:
+        return (await kit.run_agent(run, llm, "x", run_config=provider.config)).final_output.refunded
+
+    await serve(host)
+    handle = await mesh.start("ticket")
+    with pytest.raises(RunFailed):
+        await handle.result(30)
+    await handle.retry()
+    assert (await handle.result(30), kit.ran) == (True, ["none"])
+
+
+async def test_a_retry_tells_equal_tool_calls_of_different_conversations_apart(
+    kit: Any, sdk: Any, mesh: Mesh, serve: Serve
+) -> None:
+    host, outage, sent = Agent("host"), {"a"}, []
+
+    def respond(request: dict[str, Any]) -> Any:
+        if request["input"][0]["content"] in outage:
+            return 400
+        return [kit.say(kit.outputs(request)[0])] if kit.outputs(request) else [kit.call("send", "call_0")]
+
+    async def send(context: Any, arguments: str) -> str:
+        sent.append(context.context)
+        return context.context
+
+    llm, provider = sdk.Agent("a", tools=[sdk.FunctionTool("send", "", {}, send)]), kit.Provider(respond)
+
+    @host.workflow("ticket")
+    async def ticket(run: Run) -> list[str]:
+        results, errors = [], []
+        for name in "abc":
+            try:
+                result = await kit.run_agent(run, llm, name, run_config=provider.config, context=name)
+                results.append(result.final_output)
+            except kit.openai.APIError as error:
+                errors.append(error)
+        if errors:
+            raise ExceptionGroup("some tickets failed", errors)
+        return results
+
+    await serve(host)
+    handle = await mesh.start("ticket")
+    with pytest.raises(RunFailed):
+        await handle.result(30)
+    outage.clear()
+    await handle.retry()
+    assert (await handle.result(30), sent, len(provider.requests)) == (["a", "b", "c"], ["b", "c", "a"], 7)
+
+
 async def test_a_session_is_read_and_written_once(kit: Any, sdk: Any, execute: Execute) -> None:
     provider, session = kit.Provider([[kit.say("one")], [kit.say("two")]]), sdk.SQLiteSession("chat")
 

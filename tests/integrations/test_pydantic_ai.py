@@ -248,6 +248,106 @@ async def test_a_retried_run_reuses_only_answers_to_the_same_prompt(apps: Any, m
     assert effects == ["audit", "apologize", "confirm"]
 
 
+async def test_a_retry_after_an_outage_has_all_attempts_and_waits_for_permits(
+    apps: Any, mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from pydantic_ai.exceptions import ModelHTTPError
+
+    monkeypatch.setattr("streammesh.integrations.pydantic_ai.FIRST_RETRY_DELAY_S", 0.001)
+    host, statuses, permits = Agent("host"), [500] * 3, []
+
+    @host.capability("permit")
+    async def permit() -> None:
+        permits.append(1)
+
+    def fail(*_: Any) -> None:
+        if statuses:
+            raise ModelHTTPError(statuses.pop(), "scripted")
+
+    await serve(apps.hosting(llm_with(apps.scripted(on_request=fail), retries=2, permit="permit"), host))
+    handle = await mesh.start("ticket")
+    await reaches(handle, "failed")
+    statuses += [429, 429]
+    await handle.retry()
+    assert (await handle.result(30), len(permits)) == ("hello", 6)
+
+
+async def test_a_retry_asks_again_after_invalid_answers_and_keeps_the_tool_results(
+    apps: Any, mesh: Mesh, serve: Serve
+) -> None:
+    import pydantic_ai
+
+    charged, answers = [], ["bad", "bad", "bad", "good"]
+
+    async def charge() -> None:
+        charged.append(1)
+
+    async def respond(messages: list[Any], info: Any) -> Any:
+        part = pydantic_ai.ToolCallPart("charge", {}) if len(messages) == 1 else pydantic_ai.TextPart(answers.pop(0))
+        return pydantic_ai.ModelResponse(parts=[part])
+
+    llm = llm_with(apps.FunctionModel(respond), charge)
+
+    @llm.output_validator
+    async def validate(answer: str) -> str:
+        if answer == "bad":
+            raise pydantic_ai.ModelRetry("try again")
+        return answer
+
+    await serve(apps.hosting(llm))
+    handle = await mesh.start("ticket")
+    await reaches(handle, "failed")
+    assert answers == ["bad", "good"]
+    await handle.retry()
+    assert (await handle.result(30), charged) == ("good", [1])
+
+
+@pytest.mark.parametrize("concurrent", [False, True], ids=["loop", "gather"])
+async def test_a_retry_repeats_no_request_or_tool_of_the_other_agent_runs(
+    apps: Any, mesh: Mesh, serve: Serve, concurrent: bool
+) -> None:
+    from pydantic_ai import RunContext
+    from pydantic_ai.exceptions import ModelHTTPError
+
+    host, requests, sent, outage, flaky = Agent("host"), [], [], {"0"}, {"3"}
+
+    def request(messages: list[Any], info: Any) -> None:
+        if (prompt := messages[0].parts[0].content) in outage:
+            raise ModelHTTPError(400, "scripted")
+        if prompt in flaky:
+            flaky.clear()
+            raise ModelHTTPError(500, "scripted")
+        requests.append(prompt)
+
+    async def send(ctx: RunContext[None]) -> str:
+        sent.append(ctx.prompt)
+        return str(ctx.prompt)
+
+    llm = llm_with(apps.scripted([("send", {})], on_request=request), send)
+
+    async def answer(prompt: str) -> Any:
+        try:
+            return (await llm.run(prompt)).output
+        except ModelHTTPError as error:
+            return error
+
+    @host.workflow("ticket")
+    async def ticket(run: Run) -> list[str]:
+        work = map(answer, "012345")
+        results = await asyncio.gather(*work) if concurrent else [await one for one in work]
+        if errors := [result for result in results if isinstance(result, Exception)]:
+            raise ExceptionGroup("some tickets failed", errors)
+        return results
+
+    await serve(host)
+    handle = await mesh.start("ticket")
+    await reaches(handle, "failed")
+    outage.clear()
+    await handle.retry()
+    assert await handle.result(30) == sorted(sent) == list("012345")
+    assert sorted(requests) == list("001122334455")
+
+
 def test_framework_errors_survive_the_journal() -> None:
     """This also pins the framework's private codec for model errors."""
     import json
