@@ -177,7 +177,8 @@ def fingerprint() -> str:
 def test_journals_do_not_depend_on_the_hash_seed(seed: str) -> None:
     # Memory that is laid out differently, besides: addresses order sets, too.
     code = (
-        f"ballast = [object() for _ in range({int(seed) * 999})]; from tests.runs.test_replay_invariants import fingerprint; "
+        f"ballast = [object() for _ in range({int(seed) * 999})]; "
+        "from tests.runs.test_replay_invariants import fingerprint; "
         "print(fingerprint())"
     )
     assert pythons.run(MINE, "-c", code, PYTHONHASHSEED=seed).strip() == fingerprint()

@@ -1,4 +1,4 @@
-"""What each durability level guarantees when replicas are unavailable or primaries are lost."""
+"""The guarantees of each durability level when replicas are unavailable or primaries are lost."""
 
 from __future__ import annotations
 
