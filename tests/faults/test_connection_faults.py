@@ -17,7 +17,7 @@ from streammesh import Agent, Mesh, Reject, Retry, TaskContext, TaskState
 from streammesh.errors import ResultTimeout, StoreUnavailable, TaskDead, TaskFailed
 from streammesh.store.scripts import load_script
 from streammesh.testing.leaks import leaked_keys
-from tests.support.cut_line import Line
+from tests.support.cutting_proxy import Line
 from tests.support.eventually import eventually
 from tests.support.servers import Server
 from tests.support.serving import at_work

@@ -13,7 +13,7 @@ import redis.asyncio
 from streammesh import Agent, Mesh, Run
 from tests.runs.crash_workflow import RESULT, make_agent
 from tests.runs.test_crashes import judge
-from tests.support.cut_line import Line
+from tests.support.cutting_proxy import Line
 from tests.support.eventually import eventually
 from tests.support.servers import Server
 from tests.support.serving import at_work, gated

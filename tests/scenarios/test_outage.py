@@ -167,7 +167,7 @@ async def test_no_agent_exits_and_no_task_is_lost_in_an_outage(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trouble", TROUBLES)
-async def test_agents_recover_quickly(
+async def test_agents_rejoin_quickly_after_an_outage(
     own: Server, namespace: str, trouble: str, fsync: str, record_property: Callable[[str, object], None]
 ) -> None:
     """No process dies; all ten are registered again within 2 beats and a second; each leaves and joins once at most; no

@@ -19,7 +19,7 @@ from streammesh.errors import StoreUnavailable
 from streammesh.store.store import Store
 from streammesh.wire.hash_slots import SLOTS, slot_of
 from streammesh.wire.keys import Keys
-from tests.support.cut_line import Line
+from tests.support.cutting_proxy import Line
 from tests.support.eventually import eventually
 from tests.support.server_faults import FAULTS, lost
 from tests.support.servers import Clock, Server

@@ -13,7 +13,7 @@ from streammesh import Agent, Mesh
 from streammesh.registry.registry import Card
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail
-from tests.support.cut_line import Line
+from tests.support.cutting_proxy import Line
 from tests.support.eventually import eventually
 from tests.support.servers import Server
 from tests.support.topologies import ask

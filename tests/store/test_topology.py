@@ -13,7 +13,7 @@ from streammesh.errors import ConfigError, InvalidURL, ServerUnfit, StoreUnavail
 from streammesh.store.topology.topology_url import topology_url
 from streammesh.wire.hash_slots import slot_of
 from tests.support.closed_port import CLOSED, closed_address
-from tests.support.cut_line import Line
+from tests.support.cutting_proxy import Line
 from tests.support.eventually import eventually
 from tests.support.servers import Server
 from tests.support.steady_work import frozen, killed, working

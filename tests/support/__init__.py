@@ -1,1 +1,1 @@
-"""The tests share servers, clients that cut lines, and the wait for a condition."""
+"""Shared test utilities: servers, fault-injecting proxies, subprocesses and polling."""

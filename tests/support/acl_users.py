@@ -1,4 +1,4 @@
-"""Users of a server, each with rights of its own."""
+"""Creates Redis ACL users with chosen permissions."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from streammesh.inspection.acl_roles import acl_rule
 
 
 class Users:
-    """``users("+@all", "-xack")`` makes a user and returns the URL with its name and password. Close it."""
+    """``users("+@all", "-xack")`` creates a user and returns a URL with its credentials. Call `close` afterwards."""
 
     def __init__(self, url: str) -> None:
         self.url = url
         self.client = redis.Redis.from_url(url)
-        self._made: list[str] = []
+        self._usernames: list[str] = []
 
     def __call__(self, *rules: str) -> str:
         """The URL of a new user."""
         name = f"u{secrets.token_hex(4)}"
         self.client.execute_command("ACL", "SETUSER", name, "on", ">pw", "~*", "&*", *rules)
-        self._made.append(name)
+        self._usernames.append(name)
         return self.url.replace("redis://", f"redis://{name}:pw@")
 
     def role(self, role: str, namespace: str) -> str:
-        """The URL of a new user with exactly the rights of a role."""
+        """Return the URL of a new user that has exactly the permissions of a role."""
         major, minor, *_ = map(int, str(self.client.info("server")["redis_version"]).split("."))
         return self(*acl_rule(role, namespace, (major, minor)).split())
 
@@ -33,17 +33,17 @@ class Users:
         self.client.execute_command("ACL", "SETUSER", url.partition("//")[2].partition(":")[0], *rules)
 
     def refused(self) -> list[str]:
-        """Everything that the server has refused these users."""
+        """Return the ACL log entries for everything that Redis denied these users."""
         found = []
         for flat in self.client.execute_command("ACL", "LOG", "128"):
-            one = flat if isinstance(flat, dict) else dict(zip(flat[::2], flat[1::2], strict=True))
-            said = {_text(name): _text(value) for name, value in one.items()}
-            if said["username"] in self._made:
-                found.append(f"{said['reason']} {said['object']} ({said['context']})")
+            entry = flat if isinstance(flat, dict) else dict(zip(flat[::2], flat[1::2], strict=True))
+            fields = {_text(name): _text(value) for name, value in entry.items()}
+            if fields["username"] in self._usernames:
+                found.append(f"{fields['reason']} {fields['object']} ({fields['context']})")
         return found
 
     def close(self) -> None:
-        for name in self._made:
+        for name in self._usernames:
             self.client.execute_command("ACL", "DELUSER", name)
         self.client.close()
 

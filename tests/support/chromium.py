@@ -1,4 +1,4 @@
-"""The Chromium of this machine, for tests of pages."""
+"""Launches the installed Chromium for browser tests."""
 
 from __future__ import annotations
 
@@ -23,18 +23,23 @@ needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium (ap
 async def browsing(
     place: str, *, but: str = "nothing", arguments: Sequence[str] = (), **options: Any
 ) -> AsyncIterator[BrowserContext]:
-    """A browser with these ``options`` of Playwright's ``new_context``. Its pages may ask nobody but ``place``, and
-    complain of nothing, ``but`` of what has this in its text."""
+    """Yield a browser context, created with Playwright's ``new_context(**options)``.
+
+    The test fails if a page requests a URL outside ``place``, raises an error, or logs a console message that does not
+    contain ``but``.
+    """
     from playwright.async_api import async_playwright
 
-    wrong: list[str] = []
+    problems: list[str] = []
     async with async_playwright() as playwright:
-        # As root in a container there is no sandbox.
+        # Chromium's sandbox is unavailable to root in a container.
         browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox", *arguments])
         context = await browser.new_context(**options)
-        context.on("request", lambda one: wrong.append(one.url) if not one.url.startswith(place) else None)
-        context.on("console", lambda said: wrong.append(said.text) if but not in said.text else None)
-        context.on("weberror", lambda error: wrong.append(str(error.error)))
+        context.on(
+            "request", lambda request: problems.append(request.url) if not request.url.startswith(place) else None
+        )
+        context.on("console", lambda message: problems.append(message.text) if but not in message.text else None)
+        context.on("weberror", lambda error: problems.append(str(error.error)))
         yield context
         await browser.close()
-    assert not wrong, wrong
+    assert not problems, problems

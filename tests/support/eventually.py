@@ -1,11 +1,10 @@
-"""Waiting for a condition instead of sleeping: returns as soon as it holds, fails with what was last seen.
+"""Polls a condition instead of sleeping. On a timeout, the failure shows the last value seen.
 
-    tasks = await eventually(lambda: mesh.unfinished() == 0, timeout=5)
+    await eventually(lambda: mesh.unfinished() == 0, timeout=5)
     eventually_sync(lambda: path.exists())
 
-The condition may be plain or (with `eventually`) async. It holds when it returns something true, and that is returned.
-It may also assert: an AssertionError means "not yet", and the last one is the cause of the failure. Any other error
-ends the wait.
+The first truthy result is returned. `eventually` also accepts async conditions. An AssertionError from the condition
+means "not yet", and the last such error becomes the cause of the failure. Any other error propagates immediately.
 """
 
 from __future__ import annotations
@@ -19,8 +18,8 @@ from typing import TypeVar, overload
 T = TypeVar("T")
 
 
-def _pause(waited: float) -> float:
-    """Seconds until the next look: a tenth of the wait so far, at most 0.05. Looks may cost much."""
+def _poll_interval(waited: float) -> float:
+    """Seconds until the next poll: a tenth of the wait so far, between 0.01 and 0.05. Polls can be expensive."""
     return min(0.05, max(0.01, waited / 10))
 
 
@@ -29,44 +28,45 @@ async def eventually(condition: Callable[[], Awaitable[T]], timeout: float = 30.
 @overload
 async def eventually(condition: Callable[[], T], timeout: float = 30.0, what: str = "") -> T: ...
 async def eventually(condition: Callable[[], object], timeout: float = 30.0, what: str = "") -> object:
-    """Return the condition's first true value; fail when there is none within `timeout` seconds."""
-    began = time.monotonic()
+    """Return the condition's first truthy value, or raise AssertionError after `timeout` seconds."""
+    started = time.monotonic()
     while True:
-        value, doubt = None, None
+        value, last_error = None, None
         try:
             outcome = condition()
             value = await outcome if inspect.isawaitable(outcome) else outcome
         except AssertionError as error:
-            doubt = error
+            last_error = error
         if value:
             return value
-        if time.monotonic() - began >= timeout:
-            raise _not_within(timeout, what, condition, value, doubt) from doubt
-        await asyncio.sleep(_pause(time.monotonic() - began))
+        if time.monotonic() - started >= timeout:
+            raise _timeout_error(timeout, what, condition, value, last_error) from last_error
+        await asyncio.sleep(_poll_interval(time.monotonic() - started))
 
 
 def eventually_sync(condition: Callable[[], T], timeout: float = 30.0, what: str = "") -> T:
-    """The same for tests without an event loop."""
-    began = time.monotonic()
+    """Like `eventually`, for tests without an event loop."""
+    started = time.monotonic()
     while True:
-        value, doubt = None, None
+        value, last_error = None, None
         try:
             value = condition()
         except AssertionError as error:
-            doubt = error
+            last_error = error
         if value:
             return value
-        if time.monotonic() - began >= timeout:
-            raise _not_within(timeout, what, condition, value, doubt) from doubt
-        time.sleep(_pause(time.monotonic() - began))
+        if time.monotonic() - started >= timeout:
+            raise _timeout_error(timeout, what, condition, value, last_error) from last_error
+        time.sleep(_poll_interval(time.monotonic() - started))
 
 
-def _not_within(
-    timeout: float, what: str, condition: Callable[[], object], value: object, doubt: AssertionError | None
+def _timeout_error(
+    timeout: float, what: str, condition: Callable[[], object], value: object, last_error: AssertionError | None
 ) -> AssertionError:
     if not what:
         try:
             what = " ".join(inspect.getsource(condition).split())
         except (OSError, TypeError):
             what = repr(condition)
-    return AssertionError(f"not within {timeout:g} s: {what}\nlast seen: {doubt if doubt is not None else repr(value)}")
+    seen = last_error if last_error is not None else repr(value)
+    return AssertionError(f"not within {timeout:g} s: {what}\nlast seen: {seen}")

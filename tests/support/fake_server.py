@@ -1,9 +1,9 @@
-"""A server that says what a test wants: enough of the protocol to be mistaken for a Redis.
+"""A fake Redis server that sends the replies that a test chooses.
 
     async with FakeServer({"INFO": info(redis_version="6.2.14")}) as server:
         Mesh.connect(server.url)
 
-Answers are bytes of the protocol by command, or functions of the whole command; whatever has none is answered with OK.
+Each command name maps to RESP bytes, or to a function of the whole command. All other commands get OK.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def bulk(text: str) -> bytes:
 
 
 def info(**fields: str) -> bytes:
-    """The answer of a good server to INFO, with these differences."""
+    """The INFO reply of a healthy server, with ``fields`` overridden."""
     good = {"redis_version": "7.4.0", "role": "master", "maxmemory_policy": "noeviction", "loading": "0"}
     return bulk("# Server\r\n" + "\r\n".join(f"{name}:{value}" for name, value in {**good, **fields}.items()))
 

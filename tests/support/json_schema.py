@@ -1,4 +1,4 @@
-"""As much of JSON Schema as the tests need: what is wrong with a value, in words; nothing when it is valid."""
+"""A validator for the subset of JSON Schema that the tests need."""
 
 from __future__ import annotations
 
@@ -18,9 +18,7 @@ TYPES: dict[str, tuple[type, ...]] = {
 
 
 def broken(value: Any, schema: Mapping[str, Any], where: str = "$") -> list[str]:
-    """Every place of ``value`` that is not as ``schema`` says (type, const, minLength, pattern of the whole, required,
-    …).
-    """
+    """Return a message for each part of ``value`` that violates ``schema``. A pattern must match the whole string."""
     if "const" in schema:
         return [] if value == schema["const"] else [f"{where} is {value!r}, expected {schema['const']!r}"]
     kind = schema.get("type")
@@ -40,7 +38,7 @@ def broken(value: Any, schema: Mapping[str, Any], where: str = "$") -> list[str]
         found += [f"{where} lacks {name}" for name in schema.get("required", ()) if name not in value]
         if schema.get("additionalProperties") is False:
             found += [f"{where} has {name}" for name in value if name not in known]
-        for name, below in known.items():
+        for name, subschema in known.items():
             if name in value:
-                found += broken(value[name], below, f"{where}.{name}")
+                found += broken(value[name], subschema, f"{where}.{name}")
     return found

@@ -1,4 +1,4 @@
-"""An agent that passes a large text through every edge. Run it as `python -m … URL MESH`."""
+"""An agent that passes a large string through every kind of call. Run it as `python -m … URL MESH`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ agent = Agent("press", lease=2.0)
 
 
 def text_of(mib: float) -> str:
-    """A text that compresses only to about half, and has characters that JSON escapes."""
+    """A string that compresses only to about half, and has characters that JSON escapes."""
     return '["\\' * 100 + random.Random(1).randbytes(int(mib * 2**19)).hex()
 
 

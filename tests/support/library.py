@@ -1,4 +1,4 @@
-"""The chapters on runs share an agent that can do things, and ways to look at a run."""
+"""A sample agent for the workflow tests, and functions that inspect a run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ __all__ = ["library", "reaches", "whats"]
 
 
 def library() -> Agent:
-    """An agent that can do things; the tests give it workflows."""
+    """An agent with the capabilities `double` and `refuse`. Tests add their own workflows."""
     agent = Agent("librarian", lease=1.0, grace=2.0)
 
     @agent.capability("double")
@@ -24,14 +24,14 @@ def library() -> Agent:
 
 
 async def whats(run: RunHandle) -> list[str]:
-    """The records of its journal, in one word each."""
+    """Return the type of each record in the run's journal."""
     return [record["what"] for record in await run.history()]
 
 
 async def reaches(run: RunHandle, state: str) -> None:
-    """Wait until the run is in that state."""
+    """Wait until the run is in ``state``."""
 
-    async def there() -> bool:
+    async def in_state() -> bool:
         return (await run.head()).state == state
 
-    await eventually(there, what=f"{run.id} is {state}")
+    await eventually(in_state, what=f"{run.id} is {state}")

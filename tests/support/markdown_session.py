@@ -1,11 +1,11 @@
-"""Reading README.md or a page of docs/ as its reader does: files are saved, commands are typed into one shell, outputs
-are compared.
+"""Executes a documentation page as a reader would: saves files, runs commands in one shell and compares output.
 
-A block's first word says its kind. ```python begins with `# name.py` and is saved under that name. ```sh is typed
-line by line. ```console shows what `$ ` lines print: all of it, where `…` stands for anything. Ids, moments, durations,
-decimals, the numbers of agents and the space between words may differ. `# exit 6` at the end of a command is the exit
-code that it must have (else 0). A line that serves (`streammesh dev`, `streammesh agent`, `uvicorn`, `gunicorn`) is
-left running until the end, when it has to drain.
+The language of a fenced block decides how it is used. A `python` block starts with `# name.py` and is saved under that
+name. An `sh` block is run line by line. A `console` block shows the full output of its `$ ` lines, where `…` matches
+anything. IDs, timestamps, durations, decimals, agent numbers and whitespace may differ.
+
+A command must exit with 0, unless it ends with a comment such as `# exit 6`. A server command (`streammesh dev`,
+`streammesh agent`, `uvicorn`, `gunicorn`) keeps running until the end of the page, and must then drain.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ DRAINED = 143
 
 @dataclass(frozen=True)
 class Line:
-    """One command: where it stands, what is typed, what it should print (None: anything), and its exit code."""
+    """A command with its line number, expected output (None accepts anything) and expected exit code."""
 
     number: int
     command: str
@@ -68,16 +68,16 @@ class Block:
             number, row = rows.pop(0)
             if self.kind == "sh":
                 if row.strip() and not row.startswith("#"):
-                    yield Line(number, row, None, _code(row))
+                    yield Line(number, row, None, _expected_exit_code(row))
                 continue
             assert row.startswith("$ "), f"line {number}: a console block begins with a command, got {row!r}"
             printed = []
             while rows and not rows[0][1].startswith("$ "):
                 printed.append(rows.pop(0)[1])
-            yield Line(number, row[2:], "\n".join(printed), _code(row))
+            yield Line(number, row[2:], "\n".join(printed), _expected_exit_code(row))
 
 
-def _code(row: str) -> int:
+def _expected_exit_code(row: str) -> int:
     found = re.search(r"# exit (\d+)$", row)
     return int(found[1]) if found else 0
 
@@ -91,12 +91,12 @@ def blocks(markdown: str) -> list[Block]:
 
 
 def spans(markdown: str) -> list[str]:
-    """The texts between single backticks, outside of blocks."""
+    """The inline code spans outside fenced blocks."""
     prose = re.sub(r"^```.*?^```$", "", markdown, flags=re.MULTILINE | re.DOTALL)
     return re.findall(r"`([^`\n]+)`", prose)
 
 
-#: The parts that differ from run to run -> what stands for them. Earlier ones first.
+#: Patterns for output that varies between runs, with their placeholders. They are applied in order.
 VARYING = (
     (r"\b[0-9a-f]{23}\b", "ID"),
     (r"\d{13}-\d+", "ENTRY"),
@@ -106,33 +106,33 @@ VARYING = (
 )
 
 
-def _plain(text: str) -> str:
+def _normalize(text: str) -> str:
     for pattern, word in VARYING:
         text = re.sub(pattern, word, text)
     return re.sub(r"\s+", "", text)
 
 
 def looks_like(printed: str, expected: str) -> bool:
-    """Whether that was printed which the page shows."""
-    pattern = ".*".join(re.escape(part) for part in _plain(expected).split("…"))
-    return re.fullmatch(pattern, _plain(printed), re.DOTALL) is not None
+    """Whether the actual output matches the output that the page shows."""
+    pattern = ".*".join(re.escape(part) for part in _normalize(expected).split("…"))
+    return re.fullmatch(pattern, _normalize(printed), re.DOTALL) is not None
 
 
 class Terminal(Protocol):
-    """Takes the lines of a page."""
+    """Runs the commands of a page."""
 
     def type(self, command: str) -> tuple[str, int]:
-        """Run a command; returns what it printed, on either stream, and its exit code."""
+        """Run a command, and return its combined stdout and stderr and its exit code."""
 
     def serve(self, command: str) -> str:
-        """Start what serves; returns its log, once it is ready."""
+        """Start a server command, and return its log when it is ready."""
 
     def close(self) -> dict[str, int]:
-        """End what serves; returns command -> exit code."""
+        """Stop the server commands, and return the exit code of each."""
 
 
 class Shell:
-    """One bash in one folder, as in a terminal; what serves runs beside it."""
+    """One bash session in one directory. Server commands run in the background."""
 
     def __init__(self, folder: Path, environment: Mapping[str, str]) -> None:
         self._folder = folder
@@ -148,33 +148,35 @@ class Shell:
         self._serving: list[tuple[str, int, Path]] = []
 
     def type(self, command: str, timeout: float = 60.0) -> tuple[str, int]:
-        """Run a command; returns what it printed, on either stream, and its exit code."""
+        """Run a command, and return its combined stdout and stderr and its exit code."""
         assert self._bash.stdin
-        # Commands must not read the ones that come after them.
+        # Redirect stdin, so that a command cannot consume the commands that follow it.
         self._bash.stdin.write(f"{{ {command}\n}} </dev/null\nprintf '\\n\\a%s\\a\\n' $?\n".encode())
         self._bash.stdin.flush()
-        said = self._read(time.monotonic() + timeout, command)
-        text, _, code = said.removesuffix("\a\n").rpartition("\n\a")
+        output = self._read(time.monotonic() + timeout, command)
+        text, _, code = output.removesuffix("\a\n").rpartition("\n\a")
         return text, int(code)
 
     def _read(self, end: float, command: str) -> str:
         assert self._bash.stdout
-        said = b""
-        while not re.search(rb"\n\x07\d+\x07\n\Z", said):
+        output = b""
+        while not re.search(rb"\n\x07\d+\x07\n\Z", output):
             ready, _, _ = select.select([self._bash.stdout], [], [], max(0.0, end - time.monotonic()))
             if not ready:
-                raise TimeoutError(f"{command!r} is not through; so far it printed:\n{said.decode(errors='replace')}")
+                raise TimeoutError(
+                    f"{command!r} has not finished; so far it printed:\n{output.decode(errors='replace')}"
+                )
             more = os.read(self._bash.stdout.fileno(), 65536)
             if not more:
-                raise EOFError(f"the shell ended with {command!r}; it printed:\n{said.decode(errors='replace')}")
-            said += more
-        return said.decode(errors="replace")
+                raise EOFError(f"the shell ended with {command!r}; it printed:\n{output.decode(errors='replace')}")
+            output += more
+        return output.decode(errors="replace")
 
     def serve(self, command: str, timeout: float = 30.0) -> str:
-        """Start what serves, and return its log once its agents are ready."""
+        """Start a server command, and return its log when its agents are ready."""
         log = self._folder / f".serving-{len(self._serving)}.log"
-        log.touch()  # the shell makes it only when it gets round to it
-        # A process of its own rather than a job of the shell's: `exec` makes its pid the one that is to be ended.
+        log.touch()  # the shell may create the file too late for the first read
+        # `exec` makes the reported PID that of the server itself, so that `close` can signal it.
         pid, _ = self.type(f"( exec {command.partition(' #')[0]} ) >{shlex.quote(str(log))} 2>&1 & echo $!")
         self._serving.append((command, int(pid), log))
         processes = re.search(r"--(?:processes|agents) (\d+)", command)
@@ -185,39 +187,39 @@ class Shell:
             return True
 
         def ended() -> bool:
-            return not _lives(int(pid))
+            return not _is_alive(int(pid))
 
         eventually_sync(lambda: ended() or ready(), timeout, f"{command!r} has {wanted} agents ready")
         assert not ended(), f"{command!r} ended at once; it printed:\n{log.read_text()}"
         return log.read_text()
 
     def close(self) -> dict[str, int]:
-        """End what serves, the last one first, and the shell; returns command -> exit code."""
+        """Stop the server commands in reverse order, then the shell. Return the exit code of each command."""
         codes = {}
         try:
             for command, pid, log in reversed(self._serving):
                 _, code = self.type(f"kill -TERM {pid}; wait {pid}")
-                # Those of tasks that failed are told in the log, and indented there.
+                # Tracebacks of failed tasks are indented in the log, so only a crash matches here.
                 codes[command] = code if "\nTraceback" not in f"\n{log.read_text()}" else 1
             self._bash.communicate(timeout=10)
         except (TimeoutError, EOFError, BrokenPipeError):
-            # A command that does not end keeps the shell. A program that serves can still leave in order, and takes its
-            # server along.
+            # A hanging command blocks the shell. Signal the servers directly, so that they can still shut down cleanly
+            # and stop their embedded Redis.
             for _, pid, _ in self._serving:
-                if _lives(pid):
+                if _is_alive(pid):
                     os.kill(pid, signal.SIGTERM)
-            eventually_sync(lambda: not any(_lives(pid) for _, pid, _ in self._serving), timeout=30)
+            eventually_sync(lambda: not any(_is_alive(pid) for _, pid, _ in self._serving), timeout=30)
             os.killpg(self._bash.pid, signal.SIGKILL)
             self._bash.communicate(timeout=10)
             raise
         return codes
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
         return False
-    # A zombie answers as well.
+    # Signal 0 also succeeds for a zombie.
     with open(f"/proc/{pid}/stat") if os.path.exists(f"/proc/{pid}/stat") else open(os.devnull) as stat:
         return ") Z " not in stat.read()

@@ -1,8 +1,8 @@
-"""The process from which others are forked: it has imported the package, which is most of the time of a short program.
+"""A fork server that has already imported the package, which is most of a short program's run time.
 
-`tests.support.programs` starts it, and ends it by closing its standard input. A client of the socket sends the
-three standard streams and a `Job` as JSON, and gets the id of the process that does it; then, if it `waits`, its exit
-code. If it does not, the process becomes a child of the nearest ancestor that takes in orphans.
+`tests.support.programs` starts the server, and stops it by closing its stdin. A client sends its three standard streams
+and a `Job` as JSON, and receives the PID of the new process. If the job has `waits`, the client then receives the exit
+code. Otherwise the process is reparented to the nearest subreaper.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TypedDict
 
-#: Imported before the first fork. A program imports everything else by itself.
+#: These modules are imported before the first fork. Each program imports the rest itself.
 MODULES = (
     "streammesh.agent.agent",
     "streammesh.agent.lifecycle",
@@ -37,7 +37,7 @@ MODULES = (
 
 
 class Job(TypedDict):
-    """A command line without the interpreter, and where it is executed."""
+    """A command line without the interpreter, with its directory and environment."""
 
     words: list[str]
     cwd: str
@@ -47,7 +47,7 @@ class Job(TypedDict):
 
 
 def serve(listener: socket.socket) -> Job:
-    """Fork for each that asks. Returns in the new process, which has the streams and the job; ends with the tests."""
+    """Fork once per request, and return the job in the child. The server exits when its stdin is closed."""
     while True:
         ready, _, _ = select.select([listener.fileno(), 0], [], [])
         if 0 in ready:
@@ -61,65 +61,65 @@ def serve(listener: socket.socket) -> Job:
             while not text.endswith(b"\n"):
                 text += connection.recv(1 << 20)
             job: Job = json.loads(text)
-            between = os.fork()
-            if between == 0:
-                begun = os.fork()
-                if begun == 0:
+            intermediate = os.fork()
+            if intermediate == 0:
+                child = os.fork()
+                if child == 0:
                     for stream, place in zip(streams, range(3), strict=True):
                         os.dup2(stream, place)
                         os.close(stream)
                     listener.close()
                     return job
-                connection.sendall(b"%d\n" % begun)
+                connection.sendall(b"%d\n" % child)
                 if job["waits"]:
                     for stream in streams:
                         os.close(stream)
-                    _, status = os.waitpid(begun, 0)
+                    _, status = os.waitpid(child, 0)
                     with contextlib.suppress(OSError):
                         connection.sendall(b"%d\n" % os.waitstatus_to_exitcode(status))
                 os._exit(0)
             for stream in streams:
                 os.close(stream)
             if not job["waits"]:
-                os.waitpid(between, 0)
+                os.waitpid(intermediate, 0)
                 connection.sendall(b"\n")
 
 
-def starts_others(words: list[str]) -> bool:
-    """Whether the command line is one that has agents in processes of their own."""
+def starts_subprocesses(words: list[str]) -> bool:
+    """Whether the command starts agents in subprocesses."""
     return bool({"dev", "--processes", "--reload", "ops.demo"} & set(words)) or words.count("--app") > 1
 
 
-def lend() -> Job | None:
-    """Let this program fork the Python programs that it starts, too, from a copy of it that has done nothing yet.
+def start_nested_server() -> Job | None:
+    """Start a nested fork server from a fresh copy of this program, for the program's own Python subprocesses.
 
-    Returns None in this process, and in each of those its job.
+    Returns None in this process, and the job in each process that the nested server forks.
     """
     programs = sys.modules["tests.support.programs"]
     with socket.socket(socket.AF_UNIX) as listener:
-        # An address without a file, which Linux makes.
+        # Linux assigns an abstract address, which needs no file.
         listener.bind("")
         listener.listen(64)
-        # The copy ends when nobody holds the other side any more.
-        ends, alive = os.pipe()
+        # The nested server exits when the write end of this pipe is closed.
+        read_end, write_end = os.pipe()
         if os.fork():
-            os.close(ends)
-            programs.PLACE[:] = [listener.getsockname()]
+            os.close(read_end)
+            programs.SERVER_ADDRESS[:] = [listener.getsockname()]
             subprocess.Popen = programs.Popen  # type: ignore[misc]
             return None
         os.setsid()
-        os.close(alive)
-        os.dup2(ends, 0)
-        os.close(ends)
-        nowhere = os.open(os.devnull, os.O_RDWR)
-        os.dup2(nowhere, 1)
-        os.dup2(nowhere, 2)
-        os.close(nowhere)
+        os.close(write_end)
+        os.dup2(read_end, 0)
+        os.close(read_end)
+        devnull = os.open(os.devnull, os.O_RDWR)
+        os.dup2(devnull, 1)
+        os.dup2(devnull, 2)
+        os.close(devnull)
         return serve(listener)
 
 
 def execute(job: Job, path: list[str]) -> None:
-    """Do as `python WORDS…` does; ``path`` is where Python itself looks for modules."""
+    """Run the job like `python WORDS…`. ``path`` is the interpreter's default module search path."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if job["session"]:
         os.setsid()
@@ -147,23 +147,23 @@ def execute(job: Job, path: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    # Ctrl-C is for the tests, which end this process.
+    # Ctrl-C is handled by pytest, which then stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    usual = list(sys.path)
+    default_path = list(sys.path)
     sys.path.insert(0, str(Path(__file__).parents[2]))
     for name in MODULES:
-        # The environments of the other Pythons have the core alone.
+        # The environments for other Python versions have only the core dependencies.
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(name)
-    # The scripts that agents and clients call, put together once for all.
+    # Assemble the Lua scripts once, instead of in every child.
     scripts = importlib.import_module("streammesh.store.scripts")
     for file in (Path(__file__).parents[2] / "streammesh/lua").glob("*.lua"):
         scripts.load_script(file.stem, shebang=True, movable=False)
-    # The objects that exist by now stay as they are, in memory that all of them share.
+    # Freeze existing objects, so that the children keep sharing their memory pages.
     gc.collect()
     gc.freeze()
     with socket.socket(fileno=int(sys.argv[1])) as waiting:
-        todo = serve(waiting)
-    if starts_others(todo["words"]):
-        todo = lend() or todo
-    execute(todo, usual)
+        next_job = serve(waiting)
+    if starts_subprocesses(next_job["words"]):
+        next_job = start_nested_server() or next_job
+    execute(next_job, default_path)

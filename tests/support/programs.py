@@ -1,10 +1,11 @@
-"""Python programs that begin at once: `Popen` is `subprocess.Popen`, but for a command line that begins with
-`sys.executable` it forks a process that has imported the package (`prefork.py`).
+"""A `subprocess.Popen` replacement that starts Python programs quickly, by forking them from `prefork.py`.
 
-All tests have it in the place of the usual one, whatever starts the program. Its processes are children of this one,
-with an id, streams, a folder and variables of their own: they can be killed, stopped and waited for. A program begins
-as usual when it has options of Python, other variables for Python than ours, or a look at what is imported; so do
-modules of others, and each program outside of Linux.
+It replaces `subprocess.Popen` in all tests, and applies to commands that start with `sys.executable`. The forked
+processes are children of this process, with their own PID, streams, directory and environment. They can be killed,
+stopped and waited for.
+
+A program starts normally if it has interpreter options, sets different Python variables or reads `sys.modules`.
+Third-party modules also start normally, as does every program outside Linux.
 """
 
 from __future__ import annotations
@@ -27,22 +28,22 @@ from typing import Any
 
 __all__ = ["Popen", "prefork", "program"]
 
-#: prctl: orphans among the descendants become children of this process, and not of the first one of the machine.
-TAKE_IN_ORPHANS = 36
-_turn = threading.Lock()
-#: The address of the process that others are forked from, once there is one.
-PLACE: list[str | bytes] = []
+#: The prctl option that reparents orphaned descendants to this process instead of to init.
+PR_SET_CHILD_SUBREAPER = 36
+_fork_lock = threading.Lock()
+#: The address of the fork server, once it has started.
+SERVER_ADDRESS: list[str | bytes] = []
 
 
 def prefork() -> str | bytes:
-    """Start the process that others are forked from, once; the path of its socket."""
-    if not PLACE:
-        PLACE.append(_begin())
-    return PLACE[0]
+    """Start the fork server if it is not running, and return its socket address."""
+    if not SERVER_ADDRESS:
+        SERVER_ADDRESS.append(_start_fork_server())
+    return SERVER_ADDRESS[0]
 
 
-def _begin() -> str:
-    folder, mine = tempfile.mkdtemp(prefix="prefork-"), os.getpid()
+def _start_fork_server() -> str:
+    folder, owner_pid = tempfile.mkdtemp(prefix="prefork-"), os.getpid()
     path = f"{folder}/socket"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
@@ -56,8 +57,8 @@ def _begin() -> str:
         )
 
     def end() -> None:
-        # Not in a fork of this process that ends.
-        if os.getpid() == mine:
+        # A forked child also runs this function at exit, and must not stop the server.
+        if os.getpid() == owner_pid:
             process.communicate()
             shutil.rmtree(folder)
 
@@ -65,8 +66,8 @@ def _begin() -> str:
     return path
 
 
-def _is_quick(words: list[str]) -> bool:
-    """Whether the command line begins a program of ours that does not care what is imported already."""
+def _can_fork(words: list[str]) -> bool:
+    """Whether the command runs one of our programs that does not depend on which modules are already imported."""
     if words[:1] != [sys.executable] or len(words) < 2:
         return False
     if words[1] == "-m":
@@ -74,22 +75,22 @@ def _is_quick(words: list[str]) -> bool:
     return "sys.modules" not in words[2] if words[1] == "-c" else not words[1].startswith("-")
 
 
-def _for_python(environment: Mapping[str, str]) -> dict[str, str]:
-    """The variables that Python reads when it begins, but for those that `prefork.execute` obeys."""
-    begin, obeyed = ("PYTHON", "LC_", "LANG", "LD_", "MALLOC"), ("PYTHONPATH", "PYTHONIOENCODING")
-    return {name: text for name, text in environment.items() if name.startswith(begin) and name not in obeyed}
+def _startup_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """The variables that Python reads at startup, except those that `prefork.execute` applies."""
+    prefixes, applied = ("PYTHON", "LC_", "LANG", "LD_", "MALLOC"), ("PYTHONPATH", "PYTHONIOENCODING")
+    return {name: text for name, text in environment.items() if name.startswith(prefixes) and name not in applied}
 
 
 class Popen(subprocess.Popen[Any]):
-    """`subprocess.Popen`, for a Python program."""
+    """A `subprocess.Popen` that forks Python programs from the fork server."""
 
     def __exit__(self, kind: type[BaseException] | None, *rest: Any) -> None:
-        # The usual one waits for the program, which may never end when the test has failed.
+        # The base class waits for the program, which may never exit after a test has failed.
         if kind is not None:
             self.kill()
         super().__exit__(kind, *rest)
 
-    def _execute_child(  # the one place where it starts something; the rest of it waits, reads and sends signals
+    def _execute_child(  # the only method of Popen that starts a process
         self,
         args: Any,
         executable: Any,
@@ -115,10 +116,10 @@ class Popen(subprocess.Popen[Any]):
         words = list(map(str, args)) if isinstance(args, list | tuple) else []
         if (
             sys.platform != "linux"
-            or not _is_quick(words)
+            or not _can_fork(words)
             or any((executable, preexec_fn, pass_fds, shell, not restore_signals, group != -1))
             or users != [None, None, None, -1]
-            or _for_python(environment) != _for_python(os.environ)
+            or _startup_variables(environment) != _startup_variables(os.environ)
         ):
             start: Any = super()
             start._execute_child(
@@ -134,19 +135,19 @@ class Popen(subprocess.Popen[Any]):
             "waits": False,
         }
         streams = [own if given == -1 else given for own, given in enumerate((p2cread, c2pwrite, errwrite))]
-        with _turn, socket.socket(socket.AF_UNIX) as connection:
+        with _fork_lock, socket.socket(socket.AF_UNIX) as connection:
             connection.connect(prefork())
-            ctypes.CDLL(None).prctl(TAKE_IN_ORPHANS, 1, 0, 0, 0)
+            ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
             try:
                 text = json.dumps(job).encode() + b"\n"
                 socket.send_fds(connection, [text[:1]], streams)
                 connection.sendall(text[1:])
-                with connection.makefile() as said:
-                    self.pid = int(said.readline())
-                    # Its parent has ended: now it is a child of ours.
-                    assert said.readline() == "\n"
+                with connection.makefile() as replies:
+                    self.pid = int(replies.readline())
+                    # The intermediate parent has exited, so the process is now our child.
+                    assert replies.readline() == "\n"
             finally:
-                ctypes.CDLL(None).prctl(TAKE_IN_ORPHANS, 0, 0, 0, 0)
+                ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
         self._child_created = True
         closing: Any = self
         closing._close_pipe_fds(p2cread, p2cwrite, c2pread, c2pwrite, errread, errwrite)
@@ -154,7 +155,7 @@ class Popen(subprocess.Popen[Any]):
 
 @asynccontextmanager
 async def program(*words: str) -> AsyncIterator[asyncio.subprocess.Process]:
-    """``python WORDS…`` at the root of the project, which is killed in the end."""
+    """Run ``python WORDS…`` in the project root, and kill it when the block exits."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, *words, cwd=Path(__file__).parents[2], stderr=subprocess.DEVNULL
     )

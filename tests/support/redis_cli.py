@@ -1,9 +1,8 @@
-"""`redis-cli` for machines that have none: as much of it as the documents use, over redis-py, printing as on a
-terminal.
+"""A stand-in for `redis-cli`, built on redis-py. It supports the options that the docs use.
 
     python -m tests.support.redis_cli [-s SOCKET | -p PORT] [-n DATABASE] [-x] [--scan --pattern P] COMMAND…
 
-Exits 1 when the server refuses the command (the real one does so with -e).
+It prints replies as `redis-cli` does on a terminal, and exits with 1 on an error reply, like `redis-cli -e`.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ def shown(reply: Any, indent: str = "") -> str:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Do what the command line says; returns the exit code."""
+    """Run the command line, and return the exit code."""
     parser = argparse.ArgumentParser(prog="redis-cli", add_help=False)
     parser.add_argument("-s", dest="socket")
     parser.add_argument("-p", dest="port", type=int, default=6379)
@@ -48,24 +47,24 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--scan", action="store_true")
     parser.add_argument("--pattern", default="*")
     parser.add_argument("words", nargs=argparse.REMAINDER)
-    given = parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
     with redis.Redis(
-        port=given.port, unix_socket_path=given.socket, db=given.database, protocol=2, decode_responses=True
+        port=options.port, unix_socket_path=options.socket, db=options.database, protocol=2, decode_responses=True
     ) as client:
-        # Raw replies: redis-py would make dictionaries of some.
+        # Keep replies raw, because redis-py would convert some of them to dictionaries.
         client.response_callbacks.clear()
-        return _run(client, given)
+        return _run(client, options)
 
 
-def _run(client: redis.Redis, given: argparse.Namespace) -> int:
-    if given.scan:
+def _run(client: redis.Redis, options: argparse.Namespace) -> int:
+    if options.scan:
         cursor = "0"
         while True:
-            cursor, keys = client.execute_command("SCAN", cursor, "MATCH", given.pattern)
+            cursor, keys = client.execute_command("SCAN", cursor, "MATCH", options.pattern)
             sys.stdout.writelines(shown(key) + "\n" for key in keys)
             if str(cursor) == "0":
                 return 0
-    words = [*given.words, sys.stdin.read()] if given.last_from_stdin else given.words
+    words = [*options.words, sys.stdin.read()] if options.last_from_stdin else options.words
     try:
         sys.stdout.write(shown(client.execute_command(*words)) + "\n")
     except redis.ResponseError as error:

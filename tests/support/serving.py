@@ -1,4 +1,4 @@
-"""Agents that serve a mesh while a test goes on; an error that ends one of them is raised in the test."""
+"""Runs agents in the background of a test. An error that stops an agent is raised in the test."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Serve = Callable[[Agent], Awaitable[str]]
 
 @asynccontextmanager
 async def serving(mesh: Mesh, *agents: Agent) -> AsyncIterator[None]:
-    """They begin to serve, and are drained in the end."""
+    """Start the agents, and drain them when the block exits."""
     tasks = [asyncio.create_task(agent.serve(mesh)) for agent in agents]
     try:
         yield
@@ -26,18 +26,18 @@ async def serving(mesh: Mesh, *agents: Agent) -> AsyncIterator[None]:
 
 
 async def seen_ready(mesh: Mesh, agent: Agent) -> str:
-    """The id of ``agent``, once others see that it is ready: before, nobody asks it anything."""
+    """Return the agent's ID once the registry shows it as ready. It receives no requests before that."""
 
     async def ready() -> str:
         id = agent.serving.id if agent.serving else ""
-        return id if any(one.id == id and one.state == "ready" for one in await mesh.agents()) else ""
+        return id if any(peer.id == id and peer.state == "ready" for peer in await mesh.agents()) else ""
 
     return await eventually(ready, what=f"{agent.name} is ready")
 
 
 @asynccontextmanager
 async def gated(mesh: Mesh, agent: Agent, gate: asyncio.Event) -> AsyncIterator[None]:
-    """The same for an agent whose work waits at a gate, which is open in the end."""
+    """Like `serving`, but set ``gate`` before the drain, so that handlers that wait for it can finish."""
     async with serving(mesh, agent):
         try:
             yield
@@ -47,7 +47,7 @@ async def gated(mesh: Mesh, agent: Agent, gate: asyncio.Event) -> AsyncIterator[
 
 @asynccontextmanager
 async def at_work(mesh: Mesh, *agents: Agent) -> AsyncIterator[None]:
-    """As `serving`, and each of them has swept once."""
+    """Like `serving`, but wait until each agent has completed its first sweep."""
     async with serving(mesh, *agents):
         await eventually(lambda: all(agent.serving and agent.serving.parts.counters.sweeps for agent in agents))
         yield

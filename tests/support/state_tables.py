@@ -1,4 +1,4 @@
-"""docs/reference/states.md as data: the arrows of its tables, and those of its diagrams."""
+"""Parses the state transitions in the tables and diagrams of docs/reference/states.md."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _section(noun: str) -> str:
 
 @cache
 def tables(noun: str) -> list[list[Arrow]]:
-    """The tables of one kind of record, in order; a row with several states or scripts is an arrow for each."""
+    """The tables for one record type, in order. A row yields a transition for each of its states and scripts."""
     found = []
     for table in re.findall(r"^\| from \| to \| script \| when \|\n\|---.*\n((?:\|.*\n)+)", _section(noun), re.M):
         rows = [[re.findall(r"\w+", cell) for cell in row.split("|")[1:4]] for row in table.splitlines()]
@@ -38,7 +38,7 @@ def arrows(noun: str) -> frozenset[Arrow]:
 
 
 def drawn(noun: str) -> set[tuple[str, str]]:
-    """(from, to) of every arrow in the diagram; one at a group of states is an arrow at each of them."""
+    """The (from, to) pairs in the diagram. An arrow to or from a group counts for each state in the group."""
     found = re.search(r"^```mermaid\nstateDiagram-v2\n(.*?)^```$", _section(noun), re.M | re.S)
     assert found, noun
     groups = {name: inner.split() for name, inner in re.findall(r"state (\w+) \{(.*?)\}", found[1], re.S)}

@@ -1,4 +1,4 @@
-"""Tasks at a steady pace while servers fail: what became of each, and how long each shard gave no result."""
+"""A steady task load for failover tests. It records each task's outcome and each shard's longest pause."""
 
 from __future__ import annotations
 
@@ -20,26 +20,25 @@ from tests.support.servers import Server
 __all__ = ["Work", "frozen", "killed", "working"]
 
 
-#: How often a task waits for its turn on the processors.
-STEPS = 6
+#: How many times a task has to wait for the CPU between its enqueue and its result.
+CPU_WAITS_PER_TASK = 6
 
 
 class Work:
-    """Tasks at a steady pace to every shard of ``mesh``, whose agents do ``note``: it has another result each time that
-    it runs."""
+    """Sends `note` tasks to every shard at a steady rate. Each execution of a task returns a different result."""
 
     def __init__(self, mesh: Mesh) -> None:
         self.mesh = mesh
-        #: Task -> how often it ran, and the result that its caller got.
+        #: For each task, the number of executions and the result that its caller received.
         self.done: Counter[str] = Counter()
         self.results: dict[str, Any] = {}
         self.sent: dict[str, int] = {}
-        #: Shard -> when tasks ran there (monotonic).
+        #: For each shard, the monotonic times at which its tasks ran.
         self.at: dict[int, list[float]] = {shard: [] for shard in range(mesh.keys.shards)}
-        #: Seconds between two tasks to one shard; the longest time for which this machine kept this process waiting.
+        #: `pace` is the interval between tasks for one shard. `late` is the longest scheduling delay of this process.
         self.pace = self.late = 0.0
-        self._ids = {shard: self._of(shard) for shard in self.at}
-        self._under_way: set[asyncio.Task[None]] = set()
+        self._ids = {shard: self._ids_in_shard(shard) for shard in self.at}
+        self._in_flight: set[asyncio.Task[None]] = set()
 
     async def go_on(self, seconds: float, rate: float = 30) -> None:
         """Send about ``rate`` tasks a second, to every shard in turn."""
@@ -55,24 +54,24 @@ class Work:
             self.late = max(self.late, time.monotonic() - slept - self.pace)
 
     def send(self, shard: int) -> None:
-        """Send one task, and take its result."""
+        """Send one task, and collect its result in the background."""
         id = next(self._ids[shard])
         self.sent[id] = shard
-        one = asyncio.create_task(self._one(id))
-        self._under_way.add(one)
-        one.add_done_callback(self._under_way.discard)
+        one = asyncio.create_task(self._call_until_done(id))
+        self._in_flight.add(one)
+        one.add_done_callback(self._in_flight.discard)
 
-    def _of(self, shard: int) -> Iterator[str]:
-        """Ids in that shard."""
+    def _ids_in_shard(self, shard: int) -> Iterator[str]:
+        """Generate task IDs that belong to ``shard``."""
         return (id for id in map("t{}".format, itertools.count()) if self.mesh.keys.shard_of(id) == shard)
 
-    async def _one(self, id: str) -> None:
+    async def _call_until_done(self, id: str) -> None:
         pause = 0.3
         while id not in self.results:
             try:
                 self.results[id] = await self.mesh.call("note", {"id": id}, id=id)
             except Unconfirmed:
-                # It may be lost: its caller has to repeat it.
+                # The write may be lost, so the caller must repeat it.
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, 5.0)
             except TaskNotFound:
@@ -80,24 +79,24 @@ class Work:
 
     @property
     def slow(self) -> float:
-        """How long this machine may have kept a task waiting, in seconds; next to nothing where nobody else uses it."""
-        return STEPS * self.late
+        """The delay in seconds that CPU contention may have added to a task. It is near zero on an idle machine."""
+        return CPU_WAITS_PER_TASK * self.late
 
     async def finished(self, patience: float = 30.0) -> None:
         async with asyncio.timeout(patience):
-            await asyncio.gather(*self._under_way)
+            await asyncio.gather(*self._in_flight)
 
     def gap(self, shard: int) -> float:
-        """The longest time since `go_on` in which no task of the shard ran, beyond the pace at which they are sent."""
+        """The shard's longest pause between tasks since `go_on`, minus the sending interval."""
         times = self.at[shard]
         return max(later - earlier for earlier, later in itertools.pairwise(times)) - self.pace
 
     def after(self, shard: int, moment: float) -> float:
-        """How long after that moment (monotonic) the next task of the shard ran."""
+        """The time from the monotonic ``moment`` to the shard's next task, minus the sending interval."""
         return next(at for at in self.at[shard] if at > moment) - moment - self.pace
 
     async def judged(self) -> tuple[int, int]:
-        """(tasks lost, tasks recorded twice) once all have ended."""
+        """Wait for all tasks, and return how many were lost and how many were recorded twice."""
         await self.finished()
         records = await asyncio.gather(*(self.mesh.task(id).record() for id in self.sent), return_exceptions=True)
         lost = sum(isinstance(one, BaseException) or one.state != "succeeded" for one in records)
@@ -109,7 +108,7 @@ class Work:
 async def working(
     url: str, namespace: str, durability: str = "primary", second: str = "", patience: float = 30.0
 ) -> AsyncIterator[Work]:
-    """Two agents, each on connections of its own, the second by the URL ``second``, and a client."""
+    """Run a client and two agents, each with separate connections. ``second`` is the URL for the second agent."""
 
     def connect(url: str, patience: float | None) -> Mesh:
         return Mesh.connect(url, namespace=namespace, patience=patience, durability=durability)

@@ -1,6 +1,6 @@
-"""One stream of tasks, in a hundred lines of Python: the answer that `test_machine` expects of the scripts.
+"""A Python model of one task stream. `test_state_machine` compares the Lua scripts with it.
 
-Entries are known by their order in the stream; their ids come from the server and are filled in afterwards (`real`).
+Entries are identified by their position in the stream. Their IDs come from Redis, and are stored in `real` later.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ LEADS = ENDS | {"fail": "delayed", "again": "delayed", "release": "queued"}
 
 @dataclass(eq=False)
 class Entry:
-    """`id` is '' for a raw one, `aged` that it was not touched for a lease, `late` that its deadline has passed."""
+    """A stream entry.
+
+    `id` is '' for a raw entry. `aged` means idle for a whole lease, and `late` means past its deadline.
+    """
 
     id: str
     payload: str
@@ -41,7 +44,7 @@ class Task:
     attempt: int = 0
     failures: int = 0
     deaths: int = 0
-    #: Whether it is tried alone: in which attempt, and `now`, `later` or `over`.
+    #: For a task that runs in isolation as a suspect: the attempt, and `now`, `later` or `over`.
     turn: tuple[int, str] | None = None
     cancel: bool = False
     late: bool = False
@@ -54,7 +57,7 @@ class Oracle:
     tasks: dict[str, Task] = field(default_factory=dict)
     stream: list[Entry] = field(default_factory=list)
     due: list[str] = field(default_factory=list)
-    #: Tasks whose deadline somebody looks at.
+    #: Tasks that have a deadline timer.
     watched: set[str] = field(default_factory=set)
     letters: list[Letter] = field(default_factory=list)
 
@@ -143,7 +146,7 @@ class Oracle:
         return [(id, task.attempt, task.failures, task.deaths)]
 
     def blamed(self, task: Task) -> bool:
-        """Its agent died. Returns whether that was the last death: the fourth, if it was alone, or the sixth."""
+        """Count an agent's death. Return whether it is the last allowed: the fourth in isolation, or the sixth."""
         attempt, turn = task.turn or (task.attempt, "")
         if task.deaths and (turn == "later" or attempt != task.attempt):
             return False
@@ -204,7 +207,7 @@ class Oracle:
         return lost, cancel, len(strays)
 
     def fire(self, members: Iterable[str]) -> int:
-        """The time of these members has come: `task:<id>`, `deadline <id>`."""
+        """Fire these due timers, each of which is `task:<id>` or `deadline <id>`."""
         return sum([self.expire(one[9:]) if one.startswith("deadline ") else self.ready(one[5:]) for one in members])
 
     def ready(self, id: str) -> bool:

@@ -1,6 +1,4 @@
-"""The stand-in for redis-cli, where there is none, prints what redis-cli prints: so the lines of the documents are
-run everywhere.
-"""
+"""The redis-cli stand-in prints the same output as redis-cli, so the docs' commands can run on any machine."""
 
 from __future__ import annotations
 
@@ -20,7 +18,7 @@ from tests.support.servers import Server
 ROOT = Path(__file__).resolve().parents[2]
 STREAM = "{mesh}:tasks:summarize"
 
-#: A little of everything: a stream with an entry that is read and one that is not, a hash, a set, sorted sets.
+#: Sample data: a stream with a pending and an unread entry, a hash, a set and sorted sets.
 SETUP = (
     ("XGROUP", "CREATE", STREAM, "agents", "0", "MKSTREAM"),
     ("XADD", STREAM, "1795360364598-0", "payload", '{"text": "\\"One.\\"\\n"}'),
@@ -34,30 +32,30 @@ SETUP = (
 )
 
 
-def reading() -> list[list[str]]:
-    """The words of each line in the documents that reads."""
+def documented_read_commands() -> list[list[str]]:
+    """The arguments of each read-only redis-cli command in the docs."""
     pages = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
     found = [block for page in pages for block in markdown.blocks(page.read_text(encoding="utf-8"))]
     typed = [line for block in found if block.kind in ("sh", "console") for line in block.lines()]
-    said = [line.words[1:] for line in typed if line.command.startswith("redis-cli ")]
-    return [words for words in said if "XADD" not in words]
+    commands = [line.words[1:] for line in typed if line.command.startswith("redis-cli ")]
+    return [words for words in commands if "XADD" not in words]
 
 
-def where(server: Server) -> list[str]:
-    """A database that no other test uses: the namespace is that of the documents."""
+def connection_options(server: Server) -> list[str]:
+    """Options for a database that no other test uses, because the docs have a fixed namespace."""
     return ["-p", str(server.port), "-n", "9"]
 
 
-def told(printed: str) -> list[str]:
-    """The words that have to be the same: the time of idleness is not, and redis-py keeps the word ERR to itself."""
+def comparable_words(printed: str) -> list[str]:
+    """The words to compare. Idle times vary, and redis-py strips the ERR prefix."""
     return [word for word in printed.split() if word != "ERR" and not word.isdigit()]
 
 
 @pytest.mark.skipif(shutil.which("redis-cli") is None, reason="needs redis-cli (apt-get install redis-tools)")
-def test_it_prints_the_same(server: Server) -> None:
+def test_stand_in_prints_the_same_output_as_redis_cli(server: Server) -> None:
     def both(*arguments: str) -> None:
         real = subprocess.run(
-            ["redis-cli", "-e", "--no-raw", *where(server), *arguments],
+            ["redis-cli", "-e", "--no-raw", *connection_options(server), *arguments],
             timeout=20,
             check=False,
             stdout=subprocess.PIPE,
@@ -66,12 +64,12 @@ def test_it_prints_the_same(server: Server) -> None:
         )
         ours = io.StringIO()
         with contextlib.redirect_stdout(ours), contextlib.redirect_stderr(ours):
-            code = redis_cli.main([*where(server), *arguments])
-        assert (code, told(ours.getvalue())) == (real.returncode, told(real.stdout)), arguments
+            code = redis_cli.main([*connection_options(server), *arguments])
+        assert (code, comparable_words(ours.getvalue())) == (real.returncode, comparable_words(real.stdout)), arguments
 
     for setup in SETUP:
-        subprocess.run(["redis-cli", *where(server), *setup], check=True, capture_output=True)
-    lines = reading()
+        subprocess.run(["redis-cli", *connection_options(server), *setup], check=True, capture_output=True)
+    lines = documented_read_commands()
     assert len(lines) > 10
     for arguments in lines:
         both(*arguments)
@@ -79,7 +77,7 @@ def test_it_prints_the_same(server: Server) -> None:
     both("NONSENSE")
 
 
-def test_the_last_word_may_come_from_a_pipe(server: Server) -> None:
-    command = [sys.executable, "-m", "tests.support.redis_cli", *where(server), "-x", "SET", "{mesh}:x"]
+def test_x_option_reads_the_last_argument_from_stdin(server: Server) -> None:
+    command = [sys.executable, "-m", "tests.support.redis_cli", *connection_options(server), "-x", "SET", "{mesh}:x"]
     done = subprocess.run(command, input="a b\n", capture_output=True, text=True, cwd=ROOT, timeout=20, check=False)
     assert (done.stdout, done.returncode) == ('"OK"\n', 0)

@@ -36,7 +36,9 @@ def test_ci_fails_every_skip_that_is_not_listed(pytester: pytest.Pytester, monke
     result.assert_outcomes(errors=3, failed=1, skipped=1, xfailed=1)
 
 
-def test_a_developer_sees_what_to_install(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skip_summary_outside_ci_lists_the_missing_programs(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("CI", raising=False)
     result = pytester.runpytest()
     result.assert_outcomes(skipped=5, xfailed=1)

@@ -1,7 +1,7 @@
-"""Servers that form a cluster, or are watched by sentinels, on loopback.
+"""Redis Cluster and Sentinel deployments on loopback.
 
-A cluster starts from files `nodes.conf` that are written beforehand, and sentinels from configurations that know each
-other: nothing waits for gossip. The primaries of a cluster refuse writes in their first two seconds.
+The `nodes.conf` files and sentinel configurations are written in advance, so startup does not wait for gossip. Cluster
+primaries reject writes during their first two seconds.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.servers import Clock, Server, find_binary, free_port
 
 __all__ = ["Cluster", "Sentinels", "ask"]
 
-#: Replicas begin at once, and notice a lost primary soon.
+#: Replicas sync immediately, and detect a lost primary quickly.
 _REPLICATED = {
     "appendonly": "no",
     "repl-diskless-sync": "yes",
@@ -36,7 +36,7 @@ _REPLICATED = {
 
 
 def ask(server: Server, *words: Any, timeout: float = 2.0) -> Any:
-    """The reply of one server to one command."""
+    """Send one command to one server, and return the raw reply."""
     with redis.Redis(port=server.port, protocol=2, decode_responses=True, socket_timeout=timeout) as client:
         client.response_callbacks.clear()
         return client.execute_command(*words)
@@ -48,8 +48,8 @@ def _role(server: Server) -> str:
     return ""
 
 
-class _Together:
-    """Servers that belong together; ``with`` starts and stops them."""
+class _ServerGroup:
+    """A group of servers that a ``with`` block starts and stops."""
 
     nodes: list[Server]
 
@@ -79,10 +79,12 @@ def _server(flavour: str, folder: Path, options: dict[str, str], clock: Clock | 
     return Server(flavour, folder, _REPLICATED | options, clock=clock)
 
 
-class Cluster(_Together):
-    """``primaries`` with ``replicas`` each: primary i holds the i-th range of slots, and its replicas are nodes
-    primaries + i, … After ``timeout`` ms without an answer
-        a node is taken for gone. The last primary goes by ``clock``."""
+class Cluster(_ServerGroup):
+    """A cluster of ``primaries`` nodes with ``replicas`` replicas each.
+
+    Primary i owns the i-th slot range, and its first replica is node primaries + i. A node counts as failed after
+    ``timeout`` ms without a reply. The last primary uses ``clock``.
+    """
 
     def __init__(
         self,
@@ -129,22 +131,22 @@ class Cluster(_Together):
         self.settled()
 
     def settled(self) -> None:
-        """Return when all slots are served, and every replica has its data."""
+        """Wait until all slots are served and every replica is in sync."""
 
-        def well(node: Server) -> bool:
+        def healthy(node: Server) -> bool:
             if not ask(node, "CLUSTER", "INFO").startswith("cluster_state:ok"):
                 return False
             role = ask(node, "ROLE")
             return role[0] == "master" or role[3] == "connected"
 
-        def all_well() -> bool:
-            if all(map(well, self.nodes)):
+        def all_healthy() -> bool:
+            if all(map(healthy, self.nodes)):
                 return True
-            # Each look connects to all of them: without a pause it would keep a test from its own work.
+            # Each poll connects to every node. Without a pause, polling would starve the test.
             time.sleep(0.2)
             return False
 
-        eventually_sync(all_well, timeout=60, what="the cluster is well")
+        eventually_sync(all_healthy, timeout=60, what="the cluster is healthy")
 
     def primary(self) -> Server:
         """One of the primaries."""
@@ -161,7 +163,7 @@ class Cluster(_Together):
                 first, _, last = part.partition("-")
                 if not part.startswith("[") and int(first) <= slot <= int(last or first):
                     best = max(best or (0, node), (int(mine[6]), node), key=lambda one: one[0])
-        assert best is not None, f"nobody holds slot {slot}"
+        assert best is not None, f"no node owns slot {slot}"
         return best[1]
 
     def replica(self, primary: Server) -> Server:
@@ -171,14 +173,14 @@ class Cluster(_Together):
         )
 
     def begin_move(self, slot: int, to: Server) -> Server:
-        """Begin to move a slot in the classical way; returns the server that holds it."""
+        """Start a key-by-key slot migration, and return the source node."""
         source = self.owner(slot)
         ask(to, "CLUSTER", "SETSLOT", slot, "IMPORTING", ask(source, "CLUSTER", "MYID"))
         ask(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", ask(to, "CLUSTER", "MYID"))
         return source
 
     def end_move(self, slot: int, source: Server, to: Server) -> None:
-        """Move its keys, some at a time, and let everybody know."""
+        """Migrate the slot's keys in batches, then announce the new owner to all primaries."""
         while keys := ask(source, "CLUSTER", "GETKEYSINSLOT", slot, 10):
             ask(source, "MIGRATE", "127.0.0.1", to.port, "", 0, 10000, "KEYS", *keys, timeout=15)
         others = (one for one in self.nodes if _role(one) == "master" and one not in (source, to))
@@ -186,21 +188,21 @@ class Cluster(_Together):
             ask(node, "CLUSTER", "SETSLOT", slot, "NODE", ask(to, "CLUSTER", "MYID"))
 
     def move_at_once(self, slot: int, to: Server) -> None:
-        """Move a slot with its keys in one piece, as Valkey 9 can; returns when it is there."""
+        """Migrate a slot atomically, which needs Valkey 9, and wait until the migration has finished."""
         ask(self.owner(slot), "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", ask(to, "CLUSTER", "MYID"))
         eventually_sync(lambda: self.owner(slot) is to, timeout=20, what="the slot has moved")
 
     def move(self, slot: int, to: Server) -> None:
-        """Move a slot with its keys in the classical way."""
+        """Migrate a slot key by key."""
         self.end_move(slot, self.begin_move(slot, to), to)
 
     @property
     def scratch(self) -> str:
-        """As `Server.scratch`; a cluster has one database only."""
+        """Like `Server.scratch`, but a cluster has only one database."""
         return self.url
 
     def clear(self) -> None:
-        """Empty it."""
+        """Delete all keys."""
         for node in self.nodes[: self.count]:
             ask(node, "FLUSHALL", "ASYNC")
 
@@ -209,7 +211,7 @@ class Cluster(_Together):
         return "redis+cluster://" + ",".join(f"127.0.0.1:{node.port}" for node in self.nodes[: self.count])
 
 
-class Sentinels(_Together):
+class Sentinels(_ServerGroup):
     """A primary with ``replicas``, and three sentinels that watch it as `mesh`."""
 
     def __init__(self, flavour: str, folder: Path, *, replicas: int = 2) -> None:
@@ -244,9 +246,9 @@ class Sentinels(_Together):
                 command: Sequence[str] = [str(self._binary), str(path), "--sentinel"]
                 self._sentinels.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
         for port in self.ports:
-            eventually_sync(partial(self._well, port), timeout=20, what="the sentinels agree")
+            eventually_sync(partial(self._has_quorum, port), timeout=20, what="the sentinels agree")
 
-    def _well(self, port: int) -> bool:
+    def _has_quorum(self, port: int) -> bool:
         with suppress(redis.RedisError), redis.Redis(port=port, protocol=2, decode_responses=True) as client:
             return "OK" in str(client.execute_command("SENTINEL", "CKQUORUM", "mesh"))
         return False
@@ -258,13 +260,13 @@ class Sentinels(_Together):
         super().stop()
 
     def kill_sentinels(self, count: int = 3) -> None:
-        """End the first ones."""
+        """Kill the first ``count`` sentinels."""
         for sentinel in self._sentinels[:count]:
             sentinel.kill()
             sentinel.wait()
 
     def primary(self, asked: int = 0) -> Server:
-        """The server that a sentinel names, once it says the same."""
+        """The primary according to sentinel ``asked``, once that server also reports the primary role."""
 
         def named() -> Server | None:
             with redis.Redis(port=self.ports[asked], protocol=2, decode_responses=True) as client:
@@ -275,7 +277,7 @@ class Sentinels(_Together):
         return eventually_sync(named, timeout=20) or self.nodes[0]
 
     def failover(self) -> None:
-        """Let the sentinels replace a primary that is well."""
+        """Make the sentinels replace a healthy primary."""
         with redis.Redis(port=self.ports[0], protocol=2) as client:
             client.execute_command("SENTINEL", "FAILOVER", "mesh")
 

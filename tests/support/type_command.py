@@ -1,6 +1,6 @@
-"""Lets `prefork.py` do a command in this one's place: `python -I -S type_command.py SOCKET -m streammesh info`.
+"""Runs a command through `prefork.py`: `python -I -S type_command.py SOCKET -m streammesh info`.
 
-It imports next to nothing, so that a shell gets its answer at once. A signal for it is one for the command.
+This script imports almost nothing, so that it starts quickly. It forwards signals to long-running commands.
 """
 
 import json
@@ -9,7 +9,7 @@ import socket
 import sys
 
 
-def passes_on(pid: int) -> None:
+def forward_signals(pid: int) -> None:
     import signal
 
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -24,9 +24,9 @@ if __name__ == "__main__":
         text = json.dumps(job).encode() + b"\n"
         socket.send_fds(connection, [text[:1]], [0, 1, 2])
         connection.sendall(text[1:])
-        said = connection.makefile()
-        pid = int(said.readline())
+        replies = connection.makefile()
+        pid = int(replies.readline())
         if {"dev", "agent"} & set(words):
-            passes_on(pid)
-        code = int(said.readline())
+            forward_signals(pid)
+        code = int(replies.readline())
     sys.exit(code if code >= 0 else 128 - code)

@@ -12,7 +12,7 @@ from streammesh.store.embedded import Embedded
 from streammesh.store.scripts import load_script
 from streammesh.store.thread_link import ThreadLink
 from tests.conftest import ended
-from tests.support.cut_line import Line
+from tests.support.cutting_proxy import Line
 
 agent = Agent("shop")
 

@@ -1,4 +1,4 @@
-"""The ground the other tests stand on: waiting for conditions, servers that outlive kills, the choice of slow tests."""
+"""Tests of the test infrastructure: polling, server restarts and test selection."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def test_eventually_returns_the_first_true_value_of_an_async_or_plain_cond
     assert await eventually(lambda: 7) == 7
 
 
-async def test_eventually_fails_with_the_condition_and_what_it_last_saw() -> None:
+async def test_eventually_timeout_reports_the_condition_and_its_last_value() -> None:
     tasks = ["one is left"]
     with pytest.raises(AssertionError, match=r"not within 0.05 s: .*not tasks.*\nlast seen: False"):
         await eventually(lambda: not tasks, timeout=0.05)
@@ -30,7 +30,7 @@ async def test_eventually_fails_with_the_condition_and_what_it_last_saw() -> Non
         eventually_sync(lambda: None, timeout=0.05, what="all done")
 
 
-async def test_an_assertion_in_the_condition_means_not_yet_and_any_other_error_ends_the_wait() -> None:
+async def test_eventually_retries_assertion_errors_and_propagates_other_errors() -> None:
     left = ["a", "b"]
 
     def none_left() -> bool:
@@ -46,9 +46,7 @@ async def test_an_assertion_in_the_condition_means_not_yet_and_any_other_error_e
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
-def test_a_server_keeps_its_port_and_its_data_over_a_kill(
-    flavour: str, tmp_path_factory: pytest.TempPathFactory
-) -> None:
+def test_server_keeps_its_port_and_data_after_a_kill(flavour: str, tmp_path_factory: pytest.TempPathFactory) -> None:
     require_server(flavour)
     server = Server(flavour, tmp_path_factory.mktemp("kept"))
     server.start()
@@ -69,14 +67,14 @@ def test_a_server_keeps_its_port_and_its_data_over_a_kill(
 
 
 @pytest.mark.everywhere
-def test_each_server_is_of_the_flavour_it_says(each_server: Server) -> None:
+def test_each_server_fixture_runs_the_expected_flavour(each_server: Server) -> None:
     with redis.Redis.from_url(each_server.url) as client:
         info = client.info("server")
     assert info.get("server_name", "redis") == each_server.flavour
     assert info["process_id"] == each_server.pid
 
 
-def test_slow_tests_are_left_out_unless_asked_for(pytester: pytest.Pytester) -> None:
+def test_slow_tests_are_deselected_by_default(pytester: pytest.Pytester) -> None:
     conftest = pytester.path / "conftest.py"
     conftest.write_text("from tests.conftest import pytest_addoption, pytest_collection_modifyitems\n")
     pytester.makepyfile("import pytest\n\ndef test_quick(): pass\n\n@pytest.mark.slow\ndef test_long(): pass\n")
@@ -87,7 +85,7 @@ def test_slow_tests_are_left_out_unless_asked_for(pytester: pytest.Pytester) -> 
 
 
 @pytest.mark.full
-def test_a_quick_run_takes_short_tests_and_a_sample_of_each_matrix(pytester: pytest.Pytester) -> None:
+def test_quick_option_omits_full_tests_and_samples_parametrized_cases(pytester: pytest.Pytester) -> None:
     pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")
     pytester.makeini("[pytest]\nmarkers =\n  full\n  every_case")
     pytester.makepyfile("""
