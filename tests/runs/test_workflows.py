@@ -1,6 +1,4 @@
-"""A run is an `async def` that no crash can stop: its steps are journaled, and whichever agent is alive goes on with
-it.
-"""
+"""Workflow basics: calls, steps, timers and signals are journaled, so any agent can continue the run."""
 
 from __future__ import annotations
 
@@ -36,7 +34,7 @@ async def test_a_workflow_calls_capabilities_and_returns(mesh: Mesh, serve: Serv
     assert await whats(run) == ["start", "call", "done", "call", "done", "end"]
 
 
-async def test_its_journal_reads_like_a_story(mesh: Mesh, serve: Serve, redis: Redis) -> None:
+async def test_journal_records_are_readable_json(mesh: Mesh, serve: Serve, redis: Redis) -> None:
     agent = library()
 
     @agent.workflow("once")
@@ -52,7 +50,7 @@ async def test_its_journal_reads_like_a_story(mesh: Mesh, serve: Serve, redis: R
     assert str(lines[2]).startswith('{"what":"done","of":"double.0","result":2,"at":"')
 
 
-async def test_steps_run_side_by_side_with_plain_gather(mesh: Mesh, serve: Serve) -> None:
+async def test_gather_runs_steps_concurrently(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("all")
@@ -63,7 +61,7 @@ async def test_steps_run_side_by_side_with_plain_gather(mesh: Mesh, serve: Serve
     assert await (await mesh.start("all", numbers=[1, 2, 3])).result(10) == [2, 4, 6]
 
 
-async def test_map_bounds_how_many_are_open_at_once(mesh: Mesh, serve: Serve) -> None:
+async def test_map_limits_concurrent_calls(mesh: Mesh, serve: Serve) -> None:
     agent = library()
     now, most = 0, 0
 
@@ -84,7 +82,7 @@ async def test_map_bounds_how_many_are_open_at_once(mesh: Mesh, serve: Serve) ->
     assert 1 <= most <= 3
 
 
-async def test_a_side_effect_here_is_a_local_step_and_happens_once(mesh: Mesh, serve: Serve) -> None:
+async def test_local_step_runs_its_side_effect_once(mesh: Mesh, serve: Serve) -> None:
     agent, written = library(), list[str]()
 
     @agent.workflow("write")
@@ -99,7 +97,7 @@ async def test_a_side_effect_here_is_a_local_step_and_happens_once(mesh: Mesh, s
     assert "step" in await whats(run)
 
 
-async def test_a_step_that_fails_raises_where_it_is_awaited(mesh: Mesh, serve: Serve) -> None:
+async def test_failed_step_raises_where_it_is_awaited(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("try")
@@ -114,7 +112,7 @@ async def test_a_step_that_fails_raises_where_it_is_awaited(mesh: Mesh, serve: S
     assert "told: " in await (await mesh.start("try")).result(10)
 
 
-async def test_what_the_workflow_raises_is_told_to_whoever_waits(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_exception_reaches_the_caller_as_run_failed(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("fail")
@@ -129,7 +127,7 @@ async def test_what_the_workflow_raises_is_told_to_whoever_waits(mesh: Mesh, ser
 # -- time and chance
 
 
-async def test_a_sleep_is_kept_by_the_server_and_not_by_a_process(mesh: Mesh, serve: Serve) -> None:
+async def test_sleep_is_stored_as_a_timer_in_redis(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("nap")
@@ -146,7 +144,7 @@ async def test_a_sleep_is_kept_by_the_server_and_not_by_a_process(mesh: Mesh, se
     await long.terminate()
 
 
-async def test_until_a_point_in_time(mesh: Mesh, serve: Serve) -> None:
+async def test_sleep_until_waits_for_an_absolute_time(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("until")
@@ -159,7 +157,7 @@ async def test_until_a_point_in_time(mesh: Mesh, serve: Serve) -> None:
     assert await (await mesh.start("until", {"at": soon.isoformat()})).result(10) is True
 
 
-async def test_a_timeout_takes_the_call_back(mesh: Mesh, serve: Serve) -> None:
+async def test_timeout_cancels_the_task_of_a_call(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("impatient")
@@ -177,7 +175,7 @@ async def test_a_timeout_takes_the_call_back(mesh: Mesh, serve: Serve) -> None:
     assert (await mesh.task(await made(mesh, "impatient", "nobody-does-this.0")).record()).state == "cancelled"
 
 
-async def test_chance_is_the_same_in_every_replay(mesh: Mesh, serve: Serve) -> None:
+async def test_random_values_are_the_same_in_every_replay(mesh: Mesh, serve: Serve) -> None:
     agent, seen = library(), []
 
     @agent.workflow("dice")
@@ -215,7 +213,7 @@ async def test_a_signal_may_come_before_or_after_it_is_waited_for(mesh: Mesh, se
     assert await run.result(10) == {"by": "ada"}
 
 
-async def test_a_start_may_bring_the_first_signals_and_an_id_makes_them_count_once(mesh: Mesh, serve: Serve) -> None:
+async def test_start_can_include_signals_and_signal_ids_deduplicate(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("collect")
@@ -232,7 +230,7 @@ async def test_a_start_may_bring_the_first_signals_and_an_id_makes_them_count_on
 
 
 @pytest.mark.parametrize("left", [0.05, -1.5], ids=["soon", "over"])
-async def test_waiting_for_a_signal_or_a_person_may_end(mesh: Mesh, serve: Serve, left: float) -> None:
+async def test_waiting_for_a_signal_or_an_answer_can_time_out(mesh: Mesh, serve: Serve, left: float) -> None:
     """The rest of a longer time may be less than nothing: then it is over at once."""
     agent = library()
 
