@@ -404,7 +404,9 @@ async def test_a_replay_does_not_restore_changes_to_deps(apps: Any, mesh: Mesh, 
     assert lengths == [2, 0]
 
 
-async def test_a_capability_is_a_tool_and_a_permit_precedes_each_request(apps: Any, mesh: Mesh, serve: Serve) -> None:
+async def test_capability_works_as_a_tool_and_each_model_request_takes_a_permit(
+    apps: Any, mesh: Mesh, serve: Serve
+) -> None:
     from pydantic_ai.exceptions import UserError
 
     from streammesh.integrations.pydantic_ai import as_tool
