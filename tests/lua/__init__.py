@@ -1,1 +1,1 @@
-"""The scripts of streammesh/lua on real servers: every arrow of a task's states, and every refused one."""
+"""Tests of the scripts in streammesh/lua on real servers, covering valid and invalid state transitions."""

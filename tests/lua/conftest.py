@@ -1,4 +1,4 @@
-"""The tests of the scripts share one shard on each server, and a look at what every test leaves behind."""
+"""Fixtures for the script tests. The tests share one shard per server, which is checked after each test."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tests.lua.shard import Shard
 from tests.support.servers import Server
 from tests.support.state_tables import NOUNS, Arrow, arrows
 
-#: States of tasks, runs, auctions and votes that have not ended.
+#: Non-terminal states of tasks, runs, auctions and votes.
 OPEN = ("queued", "delayed", "running", "parked", "paused", "stuck", "open", "deciding", "awarded", "working")
-#: Word of a key -> that of the record whose end is its own.
+#: Maps a kind of key to the kind of record that it expires with.
 HEADS = {
     "task": "task",
     "run": "run",
@@ -34,9 +34,9 @@ HEADS = {
 }
 
 
-#: Script calls of a test that are watched: those that make hundreds measure something else.
+#: How many script calls are watched per test. Tests that make hundreds of calls measure something else.
 WATCHED = 60
-#: id -> state of every record in a shard, as '<noun>:<id>' and its state in turns.
+#: Reads the state of every record in a shard, as a flat list that alternates '<noun>:<id>' and state.
 LOOK = """local out = {}
 for _, key in ipairs(redis.call('KEYS', ARGV[1] .. '*')) do
   local word = string.sub(key, #ARGV[1] + 1)
@@ -49,7 +49,7 @@ return out"""
 
 
 class Watched(Shard):
-    """A shard that notes which arrows its scripts take."""
+    """A shard that records the state transitions that its scripts make."""
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
@@ -75,11 +75,11 @@ class Watched(Shard):
         return dict(zip(flat[::2], flat[1::2], strict=True))
 
     def unlisted(self) -> list[tuple[str, Arrow]]:
-        """Arrows that docs/reference/states.md does not have."""
+        """Return the transitions that docs/reference/states.md does not list."""
 
         def listed(noun: str, arrow: Arrow) -> bool:
             begin, end, script = arrow
-            # Where a stream cannot take its entry, a task on its way to `queued` is dead, and a run waits.
+            # If the stream cannot accept an entry, a task that would be queued becomes dead, and a run waits.
             instead = {"task": "dead", "run": "parked", "auction": "failed"}.get(noun)
             return arrow in arrows(noun) or (end == instead and (begin, "queued", script) in arrows(noun))
 
@@ -88,8 +88,9 @@ class Watched(Shard):
 
 @pytest.fixture
 def shard(each_server: Server, namespace: str) -> Iterator[Shard]:
-    """An empty shard; what is left in it is judged, then deleted. No script changes a state in a way that
-    docs/reference/states.md lacks.
+    """An empty shard, which is checked and cleared after the test.
+
+    The test fails if a script makes a transition that docs/reference/states.md does not list.
     """
     one = Watched(each_server.scratch, namespace)
     try:
@@ -104,7 +105,7 @@ def shard(each_server: Server, namespace: str) -> Iterator[Shard]:
 
 @cache
 def _listed() -> list[tuple[re.Pattern[str], str, bool]]:
-    """(name, type, whether it ends) of every key in streammesh/wire/keys.py."""
+    """Return (name, type, whether it expires) for every key in streammesh/wire/keys.py."""
     rows = re.findall(r"^ +\{mesh\}:(\S+) +([A-Z]+) +(.*)$", keys.__doc__ or "", re.M)
     assert len(rows) > 10, "the list in streammesh/wire/keys.py is not what it was"
     return [
@@ -114,13 +115,11 @@ def _listed() -> list[tuple[re.Pattern[str], str, bool]]:
 
 
 def leaked_keys(shard: Shard) -> list[str]:
-    """Keys that streammesh/wire/keys.py does not list, that are of another type than it says, or that should end and do
-    not.
-    """
+    """Return keys that streammesh/wire/keys.py does not list, that have the wrong type, or that lack a required TTL."""
     found = sorted(shard.redis.scan_iter(shard.prefix + "*", count=10_000))
     pipe = shard.redis.pipeline(transaction=False)
     for key in found:
-        # A key beneath an id ends together with the record of that id.
+        # A key that belongs to an ID expires together with the record of that ID.
         word, _, id = key.removeprefix(shard.prefix).partition(":")
         pipe.type(key).pttl(key).hget(shard.key(f"{HEADS.get(word, word)}:{id}"), "state")
     replies = pipe.execute(raise_on_error=False)
@@ -131,7 +130,7 @@ def leaked_keys(shard: Shard) -> list[str]:
         if kind.upper() not in [type for type, _ in listed]:
             broken.append(f"{word} is a {kind}, which is not listed")
         elif word.startswith("unique:"):
-            # It ends with the task that has the key, unless somebody has deleted the record of that.
+            # The key expires with the task that holds it, unless that task's record was deleted.
             state = shard.redis.hget(shard.key(f"task:{shard.redis.get(key).split()[0]}"), "state")
             if ends == (state in OPEN) and state is not None:
                 broken.append(f"{word} {'ends' if ends else 'has no TTL'}, and its task is {state}")
@@ -144,8 +143,9 @@ def leaked_keys(shard: Shard) -> list[str]:
 
 
 def drifted(shard: Shard) -> list[str]:
-    """Where the lists and numbers of the mesh say something else than its records: they change in the same scripts, and
-    nobody repairs them.
+    """Return the differences between the mesh's records and its indexes and counters.
+
+    The same scripts update both, and nothing repairs a difference later.
     """
     wrong, tally, halted = [], Counter[tuple[str, str]](), set()
     for key in shard.redis.scan_iter(shard.prefix + "*", count=10_000, _type="hash"):

@@ -1,4 +1,4 @@
-"""The scripts of runs under readable names: workflow `w`, agents `ann.1` and `bob.2`, one run after another."""
+"""Wrappers for the run scripts. They use workflow `w` and the agents `ann.1` and `bob.2`."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ CLIENT = "c-1"
 
 @dataclass(frozen=True)
 class Taken:
-    """A wake-up that was claimed."""
+    """A claimed wake-up."""
 
     entry: str
     id: str
     attempt: int
     deaths: int
     journal: list[str]
-    #: How many of its records earlier executions may have read.
+    #: How many journal records earlier executions may have read.
     read: int = 0
 
 
 @dataclass(frozen=True)
 class Doing:
-    """One item of a commit; `seen` counts the records that its execution knows (-1: all that are there)."""
+    """One item of a commit. `seen` is the number of records that the execution has read, or -1 for all."""
 
     of: Taken
     then: str = "continue"
@@ -117,11 +117,11 @@ class Runs:
         return [list(words) for words in self.shard.run("run_commit", *args, streams=streams)]
 
     def do(self, of: Taken, then: str = "continue", value: str = "", agent: str = "ann.1", **options: Any) -> str:
-        """A commit of one item: its word."""
+        """Commit one item and return its verdict."""
         return self.commit(Doing(of, then, value, **options), agent=agent)[0][0]
 
     def parked(self, id: str = "r", *effects: tuple[Any, ...], **options: Any) -> Taken:
-        """A run that has asked for something and is parked."""
+        """Create a run that has made a request and is parked."""
         one = self.running(id, **options)
         assert self.do(one, effects=effects, number="1") == "ok"
         assert self.do(one, "park", number="2") == "ok"
@@ -136,7 +136,7 @@ class Runs:
         return str(self.shard.run("run_answer", id, path, json.dumps(answer), by, "cli", "a note", word or new_id()))
 
     def asks(self) -> list[str]:
-        """The open questions, as they are listed."""
+        """Return the index of open questions."""
         return list(self.shard.redis.zrange(self.shard.key("asks"), 0, -1))
 
     def cancel(self, id: str = "r") -> str:
@@ -150,7 +150,7 @@ class Runs:
         return str(self.shard.run("task_settle", *args, streams=["runs:w"])[0])
 
     def renew(self, *held: Taken, agent: str = "ann.1", idle: int = LEASE // 2) -> tuple[list[str], int]:
-        """(lost, strays handed back)"""
+        """Return (lost runs, number of stray entries requeued)."""
         args: list[Any] = [agent, idle, len(held)]
         for one in held:
             args += (2, one.entry, f"run {one.id}", one.attempt)
@@ -158,7 +158,7 @@ class Runs:
         lost, _, strays = self.shard.run("task_renew", *args, streams=["runs:w"])
         return list(lost), int(strays)
 
-    # -- what is there
+    # -- reading state
 
     def head(self, id: str = "r") -> dict[str, str]:
         return dict(self.shard.redis.hgetall(self.shard.key(f"run:{id}")))
@@ -176,14 +176,14 @@ class Runs:
         return [json.loads(text) for text in self.journal_texts(id)]
 
     def told(self, id: str = "r") -> list[tuple[str, ...]]:
-        """The records after the start: (what, name or path or state)."""
+        """Return the records after the start record, as (kind, name or path or state)."""
         return [
             (one["what"], one.get("of") or one.get("name") or one.get("state") or one.get("by", ""))
             for one in self.journal(id)[1:]
         ]
 
     def wakes(self, id: str = "r", stream: str = "runs:w") -> list[str]:
-        """The wake-up entries of a run: one while it is queued or running, else none."""
+        """Return a run's wake-up entries. A queued or running run has one, and other runs have none."""
         found = [entry for entry, fields in self.shard.entries(stream).items() if fields.get("id") == id]
         state = self.state(id)
         assert len(found) == (state in ("queued", "running")), f"{state}, and wake-ups {found}"
@@ -197,7 +197,7 @@ def task(id: str = "r:x.0", path: str = "x.0", payload: str = "{}", *pairs: str)
 
 
 def timer(due: int = 1, path: str = "timer.0") -> tuple[Any, ...]:
-    """For a point in time."""
+    """Build a timer effect for an absolute time."""
     return ("timer", path, due, "")
 
 

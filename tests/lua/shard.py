@@ -1,7 +1,7 @@
-"""One shard of a mesh on a real server, and its scripts under readable names.
+"""One shard of a mesh on a real server, with wrappers for its scripts.
 
-The header of each script says what it takes and returns; here only the flat lists of the wire become names. Streams
-are named without the prefix (`tasks:x`), capability `x` is meant where none is named.
+Each script's header documents its arguments and reply. The wrappers only give names to the items of those flat lists.
+Stream names omit the prefix (`tasks:x`), and the capability defaults to `x`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from streammesh.wire.keys import GROUP, Keys
 from streammesh.wire.names import raw_tag
 from tests.support.acl_users import Users
 
-#: Of every agent in these tests, in ms. Nothing waits for it: time is made by commands (`Shard.age`).
+#: The lease of every test agent, in ms. Tests do not wait for it. They simulate elapsed time with `Shard.age`.
 LEASE = 10_000
 KEEP = 60_000
 POISON = 3
@@ -31,7 +31,7 @@ FAR = 10**14
 
 @dataclass(frozen=True)
 class New:
-    """A task to be enqueued. `extra` are pairs for the record: deadline, waiters, header.x …"""
+    """A task to enqueue. `extra` holds more record fields, such as deadline, waiters and header.x."""
 
     id: str
     payload: str = "{}"
@@ -118,7 +118,7 @@ def ack(of: Claimed, said: str = "replied null", client: str = "") -> Outcome:
 
 
 class Shard:
-    """Shard 0 of the mesh `namespace` at `url`. Close it."""
+    """Shard 0 of the mesh `namespace` at `url`. The caller must close it."""
 
     def __init__(self, url: str, namespace: str) -> None:
         self.keys = Keys(namespace)
@@ -128,22 +128,22 @@ class Shard:
             asyncio.run(self._find())
             url = "redis://{}:{}".format(*self._store.servers.owner(self.prefix) or ())
         self.redis: Any = redis.Redis.from_url(url, decode_responses=True, protocol=2)
-        #: Every script is called by a user with exactly the rights of the least role that calls it.
+        #: Each script runs as a user with exactly the permissions of the least privileged role that calls it.
         self._users = None if self._store.servers.primaries else Users(url)
         self._links: dict[str, tuple[Store, ThreadLink]] = {}
         #: Whether the tests move the clock of the mesh.
         self.movable = False
-        #: The number of entries that the last claim took away because nobody wants them.
+        #: The number of obsolete entries that the last claim deleted.
         self.skipped = 0
-        #: The entries that it left over, as (index into the streams from 2, entry) in one flat list.
+        #: The entries that the last claim left over, as a flat list of (stream index starting at 2, entry).
         self.over: list[Any] = []
-        #: ms until a limit lets more begin; '' where no time does that.
+        #: Milliseconds until a limit lets more tasks start, or '' if waiting alone does not help.
         self.opens = ""
-        #: Whose work moves at once, by the last agent_expire.
+        #: The agents whose work is reassigned immediately, according to the last agent_expire.
         self.vanished: list[str] = []
 
     async def _find(self) -> None:
-        """Learn which server is the primary: the first command asks."""
+        """Send a first command, so that the client discovers the primary."""
         await self._store.command("TIME")
         await self._store.close()
 
@@ -155,7 +155,7 @@ class Shard:
         self.redis.close()
 
     def _link(self, script: str) -> ThreadLink:
-        # With a clock that moves, every script reads a key that no role has outside of tests.
+        # With a movable clock, every script reads a key that no role may read outside tests.
         role = next((name for name, one in ROLES.items() if script in one.scripts and not self.movable), "agent")
         if role not in self._links:
             url = self._users.role(role, self.keys.namespace) if self._users else ""
@@ -166,7 +166,7 @@ class Shard:
         return link
 
     def run(self, name: str, *args: Any, streams: Sequence[str] = ()) -> Any:
-        """Any script, as it is."""
+        """Run any script and return its raw reply."""
         return self._link(name).run(name, [self.prefix, *(self.prefix + stream for stream in streams)], args)
 
     def key(self, word: str) -> str:
@@ -206,8 +206,10 @@ class Shard:
         orphans: Iterable[tuple[str, str]] = (),
         vanished: Sequence[str] = (),
     ) -> list[Claimed]:
-        """`given` are (stream, entry) that the agent has read itself, `orphans` (stream, dead consumer), some
-        `vanished`.
+        """Claim tasks.
+
+        `given` holds the (stream, entry) pairs that the agent has already read. `orphans` holds (stream, dead consumer)
+        pairs. `vanished` names the agents that are known to be gone.
         """
         streams = streams or self.streams_of(agent)
         given, orphans = list(given), list(orphans)
@@ -227,12 +229,12 @@ class Shard:
         ]
 
     def take(self, agent: str = "ann.1", **options: Any) -> Claimed:
-        """A claim that brings exactly one."""
+        """Claim, and assert that exactly one item is returned."""
         (only,) = self.claim(agent, **options)
         return only
 
     def running(self, id: str = "a", agent: str = "ann.1", **options: Any) -> Claimed:
-        """A new task in the hands of an agent."""
+        """Enqueue a task and claim it for an agent."""
         self.new(id, **options)
         return self.take(agent)
 
@@ -253,7 +255,7 @@ class Shard:
         streams: Sequence[str] = (),
         looked: int = 0,
     ) -> tuple[list[str], list[str], int]:
-        """(lost, to cancel, strays handed back); the agent has looked what it holds ``looked`` ms ago."""
+        """Return (lost, to cancel, strays requeued). The agent listed its held tasks ``looked`` ms ago."""
         streams = streams or self.streams_of(agent)
         args: list[Any] = [agent, idle, len(held)]
         for one in held:
@@ -266,12 +268,12 @@ class Shard:
     def sweep(
         self, *live: str, streams: Sequence[str] = ("tasks:x",), stall: int = LEASE // 2
     ) -> tuple[list[tuple[str, str]], list[str]]:
-        """([(stream, dead consumer)], agents whose inbox outlived them)"""
+        """Return ([(stream, dead consumer)], dead agents that still have an inbox)."""
         found, inboxes, *_ = self.run("task_find_orphans", LEASE, stall, len(streams), FAR, *live, streams=streams)
         return [(streams[s - 2], consumer) for s, consumer in zip(found[::2], found[1::2], strict=True)], list(inboxes)
 
     def fire(self, *, ahead: int = 0, limit: int = 500) -> tuple[int, str]:
-        """Fire what will be due ``ahead`` ms from now, deadlines too: the script leaves those until their time."""
+        """Fire the timers due within ``ahead`` ms, including deadlines, which the script never fires early."""
         due, now = self.key("due"), self.now()
         for member in self.redis.zrangebyscore(due, f"({now}", now + ahead) if ahead else ():
             if member.startswith("deadline "):
@@ -289,7 +291,7 @@ class Shard:
         return str(self.run("task_retry", word or secrets.token_hex(6), id, capability, letter)[0])
 
     def act(self, verb: str, thing: str) -> str:
-        """Act on one thing as `BulkActs` does on many; returns the word for it."""
+        """Apply a `BulkActs` operation to a single item, and return the verdict."""
         id = secrets.token_hex(6)
         self.run("bulk_add", id, 0, thing)
         self.run("bulk_begin", id, 0, verb, "this one", "tests", 1000)
@@ -321,14 +323,14 @@ class Shard:
         return str(self.run("agent_leave", id, boot, *capabilities))
 
     def bury_agents(self, limit: int = 50) -> tuple[list[str], list[str]]:
-        """agent_expire: (dead now, live)"""
+        """Run agent_expire and return (newly dead agents, live agents)."""
         dead_now, live, _, _, self.vanished = self.run("agent_expire", limit, 0, 10**9)
         return list(dead_now), list(live)
 
     def open(self, agent: str = "ann.1") -> None:
-        """Make the streams and groups of an agent, as it does when it comes."""
+        """Create an agent's streams and consumer groups, as the agent does at startup."""
         streams = self.streams_of(agent)
-        # Mail and inbox have none; only a claim wants to know which is which.
+        # Mailboxes and inboxes have no capability. Only a claim needs to tell them apart.
         names = ["" if stream.startswith("mail:") else capability_of(stream) for stream in streams]
         self.run("stream_open", *names, agent, streams=streams)
 
@@ -337,32 +339,32 @@ class Shard:
             self.run("message_send", f"agent {agent}", 0, "", "", *(word for pair in fields.items() for word in pair))
         )
 
-    # -- what others do, and what goes wrong
+    # -- other clients and simulated faults
 
     def raw_word(self, stream: str) -> str:
         return raw_tag(self.key(stream), 0)
 
     def raw(self, stream: str = "tasks:x", entry: str = "*", **fields: str) -> str:
-        """A bare XADD, as somebody types it."""
+        """Add an entry with a plain XADD, as a user of redis-cli would."""
         return str(self.redis.xadd(self.key(stream), dict(fields), id=entry))
 
     def read(self, agent: str = "ann.1", stream: str = "tasks:x", count: int = 1) -> list[str]:
-        """The blocking read of an idle agent, outside of any script; returns entries."""
+        """Read like an idle agent, outside any script, and return the entries."""
         got: Any = self.redis.xreadgroup(GROUP, agent, {self.key(stream): ">"}, count=count)
         return [entry for _, entries in got for entry, _ in entries]
 
     def age(self, agent: str, stream: str = "tasks:x", ms: int = LONG_AGO) -> None:
-        """Everything pending with `agent` was last touched so long ago."""
+        """Set the idle time of all entries that are pending for `agent`."""
         for entry, owner in self.pending(stream).items():
             if owner == agent:
                 self.redis.execute_command("XCLAIM", self.key(stream), GROUP, agent, 0, entry, "IDLE", ms, "JUSTID")
 
     def crash(self, agent: str, stream: str = "tasks:x") -> None:
-        """The agent is gone, and its lease is over."""
+        """Simulate an agent that has crashed and whose lease has expired."""
         self.redis.delete(self.key(f"agent:{agent}"))
         self.age(agent, stream)
 
-    # -- what is there
+    # -- reading state
 
     def record(self, id: str) -> dict[str, str]:
         return dict(self.redis.hgetall(self.key(f"task:{id}")))
@@ -371,14 +373,14 @@ class Shard:
         return self.record(id).get("state", "")
 
     def ttl(self, word: str) -> int:
-        """ms, -1 for ever, -2 not there"""
+        """Return the TTL in ms: -1 if the key never expires, and -2 if it does not exist."""
         return int(self.redis.pttl(self.key(word)))
 
     def entries(self, stream: str = "tasks:x") -> dict[str, dict[str, str]]:
         return dict(self.redis.xrange(self.key(stream)))
 
     def pending(self, stream: str = "tasks:x") -> dict[str, str]:
-        """entry -> consumer"""
+        """Map each pending entry to its consumer."""
         try:
             found: Any = self.redis.xpending_range(self.key(stream), GROUP, "-", "+", 10_000)
         except redis.ResponseError:
@@ -403,7 +405,7 @@ class Shard:
         return int(seconds * 1000 + micros // 1000)
 
     def dump(self) -> dict[str, Any]:
-        """Everything but the audit tail, to compare before and after. Whether a key ends, not when."""
+        """Snapshot all keys except the event log, for comparison. Records whether a key expires, but not when."""
         found: dict[str, Any] = {}
         for key in sorted(self.redis.scan_iter(glob(self.prefix) + "*", count=10_000)):
             word = key.removeprefix(self.prefix)
@@ -423,7 +425,7 @@ class Shard:
 
 
 def capability_of(stream: str) -> str:
-    """'' for an inbox, 'mail <agent>' for messages."""
+    """Return a stream's capability: '' for an inbox, and 'mail <agent>' for a mailbox."""
     if stream.startswith("mail:"):
         return stream.replace(":", " ")
     return stream.split(":")[1] if stream.startswith("tasks:") else ""

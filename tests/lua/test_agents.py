@@ -1,4 +1,4 @@
-"""agent_join, agent_beat, agent_leave, agent_expire, stream_open and mesh_open: who is here."""
+"""Membership scripts: agent_join, agent_beat, agent_leave, agent_expire, stream_open and mesh_open."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def offers(shard: Shard, capability: str = "x") -> set[str]:
     return set(shard.redis.smembers(shard.key(f"cap:{capability}:agents")))
 
 
-def test_every_process_has_an_id_of_its_own(shard: Shard) -> None:
+def test_each_join_gets_a_unique_agent_id(shard: Shard) -> None:
     assert [shard.join("ann", "x"), shard.join("ann", "x"), shard.join("bob", "x")] == ["ann.1", "ann.2", "bob.3"]
     assert offers(shard) == {"ann.1", "ann.2", "bob.3"}
     assert members(shard) == [("joined", "ann.1"), ("joined", "ann.2"), ("joined", "bob.3")]
 
 
-def test_the_card(shard: Shard) -> None:
+def test_join_stores_the_agent_card_with_a_lease(shard: Shard) -> None:
     shard.join("ann", "x", boot="b1")
     card = shard.redis.hgetall(shard.key("agent:ann.1"))
     assert card.pop("joined_at")
@@ -32,7 +32,7 @@ def test_the_card(shard: Shard) -> None:
     assert abs(shard.redis.zscore(shard.key("agents"), "ann.1") - shard.now()) < 5000
 
 
-def test_a_beat_renews_the_lease(shard: Shard) -> None:
+def test_heartbeat_renews_the_lease(shard: Shard) -> None:
     shard.join("ann", "x")
     shard.redis.pexpire(shard.key("agent:ann.1"), 100)
     assert shard.beat("ann.1", "x") == "ok"
@@ -40,14 +40,14 @@ def test_a_beat_renews_the_lease(shard: Shard) -> None:
     assert len(members(shard)) == 1
 
 
-def test_a_beat_tells_what_is_paused(shard: Shard) -> None:
+def test_heartbeat_returns_the_paused_capabilities(shard: Shard) -> None:
     shard.join("ann", "x", "y")
     shard.redis.hset(shard.key("cap:y"), "paused", "joe")
     reply = shard.run("agent_beat", "ann.1", "ann", 1, "boot", LEASE, 0, "", 0, "x", "y")
     assert (reply[0], reply[2:]) == ("ok", ["y"])
 
 
-def test_an_id_that_another_process_has_is_taken(shard: Shard) -> None:
+def test_heartbeat_and_leave_cannot_use_the_id_of_another_process(shard: Shard) -> None:
     shard.join("ann", "x", boot="theirs")
     before = shard.dump()
     assert shard.beat("ann.1", "x", boot="mine") == "taken"
@@ -55,7 +55,7 @@ def test_an_id_that_another_process_has_is_taken(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_an_agent_whose_registration_was_lost_comes_back(shard: Shard) -> None:
+def test_heartbeat_restores_a_lost_registration(shard: Shard) -> None:
     """After FLUSHALL, or a freeze: it keeps its id, and nobody else can get it."""
     assert shard.beat("ann.7", "x") == "back"
     assert offers(shard) == {"ann.7"}
@@ -65,7 +65,7 @@ def test_an_agent_whose_registration_was_lost_comes_back(shard: Shard) -> None:
     assert shard.beat("ann.7", "x") == "ok"
 
 
-def test_the_epoch_never_falls(shard: Shard) -> None:
+def test_epoch_never_decreases(shard: Shard) -> None:
     for _ in range(3):
         shard.join("ann")
     shard.redis.delete(shard.key("agent:ann.1"))
@@ -73,7 +73,7 @@ def test_the_epoch_never_falls(shard: Shard) -> None:
     assert shard.join("bob") == "bob.4"
 
 
-def test_who_leaves_is_gone_at_once(shard: Shard) -> None:
+def test_leave_removes_the_agent_immediately(shard: Shard) -> None:
     shard.join("ann", "x")
     assert shard.leave("ann.1", "x") == "ok"
     assert offers(shard) == set()
@@ -84,7 +84,7 @@ def test_who_leaves_is_gone_at_once(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_who_does_not_beat_is_dead(shard: Shard) -> None:
+def test_agent_without_heartbeats_is_declared_dead(shard: Shard) -> None:
     shard.join("ann", "x", "y")
     shard.join("bob", "x")
     shard.crash("ann.1")
@@ -96,14 +96,14 @@ def test_who_does_not_beat_is_dead(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_deaths_are_found_in_pieces(shard: Shard) -> None:
+def test_dead_agents_are_expired_in_batches(shard: Shard) -> None:
     for number in range(5):
         shard.join("ann", "x")
         shard.crash(f"ann.{number + 1}")
     assert [len(shard.bury_agents(limit=2)[0]) for _ in range(4)] == [2, 2, 1, 0]
 
 
-def test_a_dead_agent_may_come_back(shard: Shard) -> None:
+def test_dead_agent_rejoins_with_its_next_heartbeat(shard: Shard) -> None:
     shard.join("ann", "x")
     shard.crash("ann.1")
     shard.bury_agents()
@@ -112,7 +112,7 @@ def test_a_dead_agent_may_come_back(shard: Shard) -> None:
     assert shard.bury_agents() == ([], ["ann.1"])
 
 
-def test_streams_are_made_with_their_group_and_listed(shard: Shard) -> None:
+def test_stream_open_creates_and_registers_streams_with_their_groups(shard: Shard) -> None:
     shard.raw(payload="{}")
     shard.open("ann.1")
     assert shard.redis.smembers(shard.key("caps")) == {"x"}
@@ -123,7 +123,7 @@ def test_streams_are_made_with_their_group_and_listed(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_a_stream_of_another_type_is_told_and_passed_over(shard: Shard) -> None:
+def test_stream_open_reports_and_skips_a_key_of_the_wrong_type(shard: Shard) -> None:
     shard.redis.set(shard.key("tasks:x"), "mine")
     shard.open("ann.1")
     assert [one["stream"] for one in shard.events("stream.unusable")] == [shard.key("tasks:x")]
@@ -131,12 +131,12 @@ def test_a_stream_of_another_type_is_told_and_passed_over(shard: Shard) -> None:
     shard.redis.delete(shard.key("tasks:x"))
 
 
-def test_a_mesh_is_made_once(shard: Shard) -> None:
+def test_mesh_open_keeps_the_settings_of_the_first_call(shard: Shard) -> None:
     assert shard.run("mesh_open", 1, 4, "a b c d")[:5] == ["created", "1", "4", "", "a b c d"]
     assert shard.run("mesh_open", 2, 8, "x")[:5] == ["ok", "1", "4", "", "a b c d"]
 
 
-def test_a_mesh_of_an_earlier_version_gets_the_list_of_its_dead_letters(shard: Shard) -> None:
+def test_mesh_open_builds_the_dead_letter_index_for_an_older_mesh(shard: Shard) -> None:
     """That version knew neither the list nor the field ``tags``."""
     shard.run("mesh_open", 2, 1, "t")
     shard.settle("ann.1", dead(shard.running("a")))
@@ -148,7 +148,7 @@ def test_a_mesh_of_an_earlier_version_gets_the_list_of_its_dead_letters(shard: S
     assert shard.redis.zrange(shard.key("letters"), 0, -1, withscores=True) == [("x", float(entry.partition("-")[0]))]
 
 
-def test_a_mesh_whose_meta_has_an_epoch_only_is_still_made(shard: Shard) -> None:
+def test_mesh_open_creates_the_mesh_if_its_metadata_has_only_an_epoch(shard: Shard) -> None:
     """After FLUSHALL an agent may come back before a client opens the mesh."""
     shard.beat("ann.3")
     assert shard.run("mesh_open", 1, 4, "a b c d")[:5] == ["created", "1", "4", "", "a b c d"]
@@ -158,7 +158,7 @@ def test_a_mesh_whose_meta_has_an_epoch_only_is_still_made(shard: Shard) -> None
 @pytest.mark.parametrize(
     "ms", [0, 951782399999, 951782400000, 1709164800123, 1735689599999, 4102444800000, 1763822757045, 253402300799999]
 )
-def test_times_are_iso_8601(shard: Shard, ms: int) -> None:
+def test_timestamps_are_formatted_as_iso_8601(shard: Shard, ms: int) -> None:
     from streammesh.store.scripts import load_script
 
     text = load_script("mesh_open").text.partition("local meta")[0] + "return lib.iso(tonumber(ARGV[1]))"
@@ -180,7 +180,7 @@ def expire(shard: Shard, limit: int = 50) -> tuple[list[str], int, int]:
     return sorted(dead), len(live), int(spared)
 
 
-def test_who_does_not_trust_himself_buries_nobody(shard: Shard) -> None:
+def test_expire_with_limit_zero_declares_no_agent_dead(shard: Shard) -> None:
     shard.join("ann", "x")
     shard.join("bob", "x")
     silence(shard, "ann.1", ago=99 * LEASE)
@@ -190,7 +190,7 @@ def test_who_does_not_trust_himself_buries_nobody(shard: Shard) -> None:
     assert expire(shard) == (["ann.1"], 1, 0)
 
 
-def test_when_most_are_silent_at_once_nobody_is_buried_for_a_lease(shard: Shard) -> None:
+def test_mass_silence_delays_agent_expiry_by_one_lease(shard: Shard) -> None:
     for _ in range(5):
         shard.join("ann", "x")
     silence(shard, "ann.1", "ann.2", "ann.3", ago=LEASE + 1)
@@ -204,14 +204,14 @@ def test_when_most_are_silent_at_once_nobody_is_buried_for_a_lease(shard: Shard)
     assert expire(shard) == (["ann.2", "ann.3"], 0, 0)
 
 
-def test_two_of_five_are_no_mass(shard: Shard) -> None:
+def test_two_silent_agents_of_five_expire_without_delay(shard: Shard) -> None:
     for _ in range(5):
         shard.join("ann", "x")
     silence(shard, "ann.1", "ann.2", ago=LEASE + 1)
     assert expire(shard) == (["ann.1", "ann.2"], 3, 0)
 
 
-def test_after_a_gap_in_the_sweeping_and_in_the_grace_after_it_nobody_is_buried(shard: Shard) -> None:
+def test_no_agent_expires_during_the_grace_period_after_a_sweep_gap(shard: Shard) -> None:
     shard.join("ann", "x")
     shard.join("bob", "x")
     silence(shard, "ann.1", ago=99 * LEASE)
@@ -232,7 +232,7 @@ def vanish(shard: Shard, **missed: str) -> list[str]:
     return list(shard.run("agent_remove_disconnected", *words))
 
 
-def test_an_agent_of_which_no_connection_is_left_is_buried_before_its_lease_ends(shard: Shard) -> None:
+def test_disconnected_agent_is_declared_dead_before_its_lease_ends(shard: Shard) -> None:
     shard.join("ann", "x")
     shard.join("bob", "x")
     assert vanish(shard, ann_1=beat_of(shard, "ann.1")) == ["ann.1"]
@@ -246,7 +246,7 @@ def test_an_agent_of_which_no_connection_is_left_is_buried_before_its_lease_ends
     assert offers(shard) == {"bob.2"}
 
 
-def test_an_agent_whose_lease_has_ended_is_known_to_be_gone_as_well(shard: Shard) -> None:
+def test_disconnected_agent_with_an_expired_lease_is_removed_despite_the_grace_period(shard: Shard) -> None:
     """After a time in which nobody lived, nobody else may be taken for dead."""
     shard.join("ann", "x")
     shard.join("bob", "x")
@@ -258,7 +258,7 @@ def test_an_agent_whose_lease_has_ended_is_known_to_be_gone_as_well(shard: Shard
     assert shard.vanished == ["ann.1"]
 
 
-def test_an_agent_that_has_beaten_since_it_was_missed_is_left_alone(shard: Shard) -> None:
+def test_agent_is_not_removed_if_it_sent_a_heartbeat_after_the_disconnect(shard: Shard) -> None:
     shard.join("ann", "x")
     missed = str(float(beat_of(shard, "ann.1")) - 1)
     before = shard.dump()
@@ -266,7 +266,7 @@ def test_an_agent_that_has_beaten_since_it_was_missed_is_left_alone(shard: Shard
     assert shard.dump() == before
 
 
-def test_an_agent_that_was_taken_for_gone_is_back_with_its_next_beat(shard: Shard) -> None:
+def test_agent_marked_as_vanished_rejoins_with_its_next_heartbeat(shard: Shard) -> None:
     shard.join("ann", "x")
     vanish(shard, ann_1=beat_of(shard, "ann.1"))
     assert shard.beat("ann.1", "x") == "back"
@@ -274,7 +274,7 @@ def test_an_agent_that_was_taken_for_gone_is_back_with_its_next_beat(shard: Shar
     assert shard.vanished == []
 
 
-def test_when_its_lease_would_have_ended_it_is_dead_like_any_other(shard: Shard) -> None:
+def test_vanished_mark_lasts_only_until_the_lease_would_have_ended(shard: Shard) -> None:
     shard.join("ann", "x")
     vanish(shard, ann_1=beat_of(shard, "ann.1"))
     left = shard.redis.zscore(shard.key("vanished"), "ann.1") - shard.now()
@@ -284,7 +284,7 @@ def test_when_its_lease_would_have_ended_it_is_dead_like_any_other(shard: Shard)
     assert shard.vanished == []
 
 
-def test_an_evicted_agent_is_out_and_stays_out(shard: Shard) -> None:
+def test_evicted_agent_is_removed_and_cannot_rejoin(shard: Shard) -> None:
     ann, bob = shard.join("ann", "x"), shard.join("bob", "x")
     assert shard.run("agent_evict", ann, "cli") == "ok"
     assert shard.run("agent_evict", ann, "cli") == "missing"

@@ -1,4 +1,4 @@
-"""The scripts of auctions: every arrow of docs/reference/states.md, every refused one, and who wins."""
+"""Auction scripts: valid and invalid state transitions (docs/reference/states.md), and winner selection."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.lua.bidders import THREE, Sale
+from tests.lua.auction_shard import THREE, Sale
 from tests.lua.shard import Shard, complete
 
 
@@ -19,7 +19,7 @@ def sale(shard: Shard) -> Sale:
 # -- opening
 
 
-def test_opening_asks_everybody_in_the_same_step(sale: Sale) -> None:
+def test_opening_an_auction_sends_a_call_to_every_bidder(sale: Sale) -> None:
     assert sale.open(payload='{"n":1}') == "ok"
     assert sale.state() == "open"
     assert [sale.mail(bidder) for bidder in THREE] == [["auction.call"]] * 3
@@ -29,7 +29,7 @@ def test_opening_asks_everybody_in_the_same_step(sale: Sale) -> None:
     assert list(sale.shard.redis.zrange(sale.shard.key("due"), 0, -1)) == ["auction a"]
 
 
-def test_a_known_id_is_the_same_auction(sale: Sale) -> None:
+def test_reopening_an_auction_id_is_a_duplicate_or_a_conflict(sale: Sale) -> None:
     sale.open()
     before = sale.shard.dump()
     assert sale.open() == "duplicate open"
@@ -40,7 +40,7 @@ def test_a_known_id_is_the_same_auction(sale: Sale) -> None:
 
 
 @pytest.mark.parametrize(("fallback", "state"), [("none", "no_bids"), ("queue", "queued")])
-def test_with_nobody_to_ask_it_does_not_wait(sale: Sale, fallback: str, state: str) -> None:
+def test_auction_without_bidders_skips_the_bidding_window(sale: Sale, fallback: str, state: str) -> None:
     sale.open(bidders=(), fallback=fallback)
     assert sale.state() == state
     assert len(sale.shard.entries()) == (state == "queued")
@@ -65,21 +65,21 @@ def test_with_nobody_to_ask_it_does_not_wait(sale: Sale, fallback: str, state: s
     ],
     ids=str,
 )
-def test_what_is_no_bid_is_refused_by_a_word(sale: Sale, bad: dict[str, Any]) -> None:
+def test_malformed_bid_is_rejected_as_invalid(sale: Sale, bad: dict[str, Any]) -> None:
     sale.open()
     assert sale.bid("b1.1", **bad) == "invalid"
     assert sale.bids() == {}
     assert sale.audit() == ["open", "invalid"]
 
 
-def test_who_was_not_asked_does_not_bid_nor_does_an_earlier_epoch(sale: Sale) -> None:
+def test_bids_from_uninvited_agents_and_old_epochs_are_rejected(sale: Sale) -> None:
     sale.open()
     assert [sale.bid(who, eta=1) for who in ("stranger.9", "b1.0", "b1", "")] == ["foreign"] * 4
     assert sale.bid("b1.1", "never-opened") == "missing"
     assert sale.bids() == {}
 
 
-def test_the_last_bid_before_the_close_counts_and_none_after_it(sale: Sale) -> None:
+def test_last_bid_before_closing_counts_and_later_bids_are_ignored(sale: Sale) -> None:
     sale.open()
     sale.bid("b1.1", eta=9)
     sale.bid("b1.1", eta=1)
@@ -97,7 +97,7 @@ def test_the_last_bid_before_the_close_counts_and_none_after_it(sale: Sale) -> N
 # -- deciding
 
 
-def test_it_closes_with_the_last_answer_not_with_the_window(sale: Sale) -> None:
+def test_auction_closes_as_soon_as_all_bidders_have_answered(sale: Sale) -> None:
     sale.open()
     sale.all_bid()
     assert (sale.state(), sale.record()["winner"], sale.record()["ranking"]) == ("awarded", "b1.1", "b1.1 b2.2 b3.3")
@@ -105,7 +105,7 @@ def test_it_closes_with_the_last_answer_not_with_the_window(sale: Sale) -> None:
 
 
 @pytest.mark.parametrize(("fallback", "state"), [("none", "all_refused"), ("queue", "queued")])
-def test_all_refuse(sale: Sale, fallback: str, state: str) -> None:
+def test_auction_ends_or_falls_back_if_all_bidders_decline(sale: Sale, fallback: str, state: str) -> None:
     sale.open(fallback=fallback, waiters="c-1")
     for bidder in THREE:
         sale.refuse(bidder)
@@ -113,7 +113,7 @@ def test_all_refuse(sale: Sale, fallback: str, state: str) -> None:
     assert [one["state"] for one in sale.answers()] == (["all_refused"] if state == "all_refused" else [])
 
 
-def test_silence_ends_with_the_window(sale: Sale) -> None:
+def test_auction_ends_with_no_bids_when_the_window_closes(sale: Sale) -> None:
     sale.open()
     assert int(sale.tend()) > 0
     assert sale.state() == "open"
@@ -124,14 +124,14 @@ def test_silence_ends_with_the_window(sale: Sale) -> None:
     assert sale.tend() == ""
 
 
-def test_the_dead_are_not_waited_for(sale: Sale) -> None:
+def test_auction_does_not_wait_for_dead_bidders(sale: Sale) -> None:
     sale.open()
     sale.bid("b2.2", eta=1)
     sale.tend("", "b1.1", "b3.3", "somebody.7")
     assert (sale.state(), sale.record()["winner"]) == ("awarded", "b2.2")
 
 
-def test_a_bidder_that_died_since_does_not_win(sale: Sale) -> None:
+def test_bidder_that_died_after_bidding_does_not_win(sale: Sale) -> None:
     sale.open()
     sale.bid("b1.1", eta=1)
     sale.tend("", "b1.1")
@@ -140,7 +140,7 @@ def test_a_bidder_that_died_since_does_not_win(sale: Sale) -> None:
     assert sale.record()["winner"] == "b2.2"
 
 
-def test_the_weights_decide(sale: Sale) -> None:
+def test_weights_determine_the_bid_ranking(sale: Sale) -> None:
     sale.open(weights='{"eta":1,"cost":2,"quality":0.5}')
     sale.bid("b1.1", eta=0, cost=10, quality=5)
     sale.bid("b2.2", eta=5, cost=0, quality=5)
@@ -151,7 +151,7 @@ def test_the_weights_decide(sale: Sale) -> None:
     assert '"b2.2":2.500000' in sale.record()["scores"]
 
 
-def test_equal_bids_go_to_the_one_with_more_room(sale: Sale) -> None:
+def test_tie_goes_to_the_bidder_with_more_free_slots(sale: Sale) -> None:
     sale.open()
     for free, bidder in enumerate(THREE, 1):
         sale.bid(bidder, eta=1, free=free)
@@ -159,7 +159,7 @@ def test_equal_bids_go_to_the_one_with_more_room(sale: Sale) -> None:
 
 
 @pytest.mark.full
-def test_ties_fall_evenly(sale: Sale) -> None:
+def test_tied_bidders_win_equally_often(sale: Sale) -> None:
     five = [f"bidder.{number}" for number in range(1, 6)]
     wins: Counter[str] = Counter()
     for number in range(1000):
@@ -173,7 +173,7 @@ def test_ties_fall_evenly(sale: Sale) -> None:
     assert all(150 <= count <= 250 for count in wins.values()), wins
 
 
-def test_a_bid_below_the_least_score_does_not_win(sale: Sale) -> None:
+def test_bid_below_the_minimum_score_does_not_win(sale: Sale) -> None:
     sale.open(min_score="0.6")
     sale.all_bid()
     assert sale.record()["ranking"] == "b1.1"
@@ -182,7 +182,7 @@ def test_a_bid_below_the_least_score_does_not_win(sale: Sale) -> None:
     assert (sale.state("b"), sale.record("b")["reason"]) == ("no_bids", "no_acceptable_bid")
 
 
-def test_failures_weigh_and_success_locks_nobody_out(sale: Sale) -> None:
+def test_failures_lower_a_bidders_score_and_successes_do_not_exclude_others(sale: Sale) -> None:
     assert sale.finish(sale.working(), "b1.1") == "ok"
     assert sale.finish(sale.working("b"), "b1.1", "reject", "no") == "ok"
     for id, winner in (("c", "b2.2"), ("d", "b2.2")):
@@ -194,7 +194,7 @@ def test_failures_weigh_and_success_locks_nobody_out(sale: Sale) -> None:
         assert '"b1.1":-0.33' in sale.record(id)["scores"]
 
 
-def test_the_initiator_scores_or_the_weights_do(sale: Sale) -> None:
+def test_initiator_scores_decide_the_winner_with_weights_as_the_fallback(sale: Sale) -> None:
     sale.open(scorer="c-1")
     sale.all_bid()
     assert sale.state() == "deciding"
@@ -214,7 +214,7 @@ def test_the_initiator_scores_or_the_weights_do(sale: Sale) -> None:
 # -- award and confirmation
 
 
-def test_a_confirmed_award_runs_at_once_with_its_winner(sale: Sale) -> None:
+def test_confirming_an_award_starts_the_task_on_the_winner(sale: Sale) -> None:
     sale.open(payload='{"n":1}', deadline=60_000)
     sale.all_bid()
     word, entry, task, attempt, failures, flat = sale.confirm()
@@ -232,14 +232,14 @@ def test_a_confirmed_award_runs_at_once_with_its_winner(sale: Sale) -> None:
     assert sale.shard.record("a/work") == record
 
 
-def test_a_confirmation_again_gives_the_same(sale: Sale) -> None:
+def test_repeated_confirmation_returns_the_same_reply(sale: Sale) -> None:
     got = sale.working()
     before = sale.shard.dump()
     assert sale.confirm() == got
     assert sale.shard.dump() == before
 
 
-def test_only_the_winner_of_this_award_confirms(sale: Sale) -> None:
+def test_only_the_current_winner_can_confirm_an_award(sale: Sale) -> None:
     sale.open()
     sale.all_bid()
     before = sale.shard.dump()
@@ -253,7 +253,7 @@ def test_only_the_winner_of_this_award_confirms(sale: Sale) -> None:
     assert sale.confirm("b2.2")[0] == "ok"
 
 
-def test_who_has_no_room_passes_it_on_at_once(sale: Sale) -> None:
+def test_declined_award_passes_to_the_next_bidder(sale: Sale) -> None:
     sale.open()
     sale.all_bid()
     assert sale.confirm(verb="decline") == ["declined"]
@@ -263,7 +263,7 @@ def test_who_has_no_room_passes_it_on_at_once(sale: Sale) -> None:
 
 
 @pytest.mark.parametrize(("fallback", "state"), [("none", "no_bids"), ("queue", "queued")])
-def test_behind_the_last_one_all_are_asked_once_more_and_once_only(sale: Sale, fallback: str, state: str) -> None:
+def test_exhausted_ranking_triggers_exactly_one_more_bidding_round(sale: Sale, fallback: str, state: str) -> None:
     sale.open(fallback=fallback)
     sale.all_bid()
     sale.pass_time()
@@ -279,7 +279,7 @@ def test_behind_the_last_one_all_are_asked_once_more_and_once_only(sale: Sale, f
     assert [record["id"] for record in sale.shard.entries().values()] == (["a/work"] if state == "queued" else [])
 
 
-def test_the_work_in_the_queue_ends_the_auction_as_well(sale: Sale) -> None:
+def test_completing_the_fallback_task_ends_the_auction(sale: Sale) -> None:
     sale.open(fallback="queue", bidders=(), waiters="c-1")
     held = sale.shard.take("zed.9")
     assert sale.shard.settle("zed.9", complete(held)) == ["ok"]

@@ -1,4 +1,4 @@
-"""The scripts of auctions: how they end, and what becomes of work whose winner dies."""
+"""Auction scripts: how auctions end, and what happens to the task when the winner dies."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.lua.bidders import Sale
+from tests.lua.auction_shard import Sale
 from tests.lua.shard import Shard
 
 
@@ -22,7 +22,7 @@ def sale(shard: Shard) -> Sale:
     ("verb", "state"),
     [("complete", "done"), ("reject", "failed"), ("dead", "failed"), ("expire", "expired"), ("cancel", "cancelled")],
 )
-def test_it_ends_with_its_work(sale: Sale, verb: str, state: str) -> None:
+def test_auction_ends_with_the_outcome_of_its_task(sale: Sale, verb: str, state: str) -> None:
     got = sale.working(waiters="c-1")
     assert sale.finish(got, "b1.1", verb, "1", "boom" if verb == "dead" else 60_000) == "ok"
     assert sale.state() == state
@@ -54,7 +54,7 @@ BEFORE_WORK = [lambda sale: sale.open(), to_deciding, to_awarded]
 
 
 @pytest.mark.parametrize("begin", BEFORE_WORK, ids=["open", "deciding", "awarded"])
-def test_cancelling_before_the_confirmation_is_immediate(sale: Sale, begin: Callable[[Sale], object]) -> None:
+def test_cancel_before_confirmation_ends_the_auction_immediately(sale: Sale, begin: Callable[[Sale], object]) -> None:
     begin(sale)
     assert sale.cancel() == "ok"
     assert sale.state() == "cancelled"
@@ -65,14 +65,16 @@ def test_cancelling_before_the_confirmation_is_immediate(sale: Sale, begin: Call
 
 
 @pytest.mark.parametrize("begin", BEFORE_WORK, ids=["open", "deciding", "awarded"])
-def test_a_deadline_that_passed_before_anybody_began(sale: Sale, begin: Callable[[Sale], object]) -> None:
+def test_auction_expires_if_its_deadline_passes_before_the_task_starts(
+    sale: Sale, begin: Callable[[Sale], object]
+) -> None:
     begin(sale)
     sale.pass_time(field="deadline")
     sale.tend()
     assert (sale.state(), sale.record()["reason"]) == ("expired", "deadline")
 
 
-def test_cancelling_after_the_confirmation_is_asked_of_the_winner(sale: Sale) -> None:
+def test_cancel_after_confirmation_asks_the_winner_to_stop(sale: Sale) -> None:
     got = sale.working()
     assert sale.cancel() == "running b1.1"
     assert sale.state() == "working"
@@ -86,7 +88,7 @@ def test_cancelling_after_the_confirmation_is_asked_of_the_winner(sale: Sale) ->
 # -- the winner's death
 
 
-def test_the_work_of_a_dead_winner_goes_to_the_next_best(sale: Sale) -> None:
+def test_task_of_a_dead_winner_goes_to_the_next_best_bidder(sale: Sale) -> None:
     got = sale.working()
     sale.shard.crash("b1.1", "inbox:b1.1")
     assert sale.shard.drain("b1.1", "x") == ("ok", 1, 0)
@@ -102,7 +104,7 @@ def test_the_work_of_a_dead_winner_goes_to_the_next_best(sale: Sale) -> None:
     assert sale.state() == "done"
 
 
-def test_and_in_the_end_to_the_queue_whatever_the_fallback(sale: Sale) -> None:
+def test_task_of_a_dead_winner_is_queued_when_no_bidder_remains(sale: Sale) -> None:
     sale.working(fallback="none", round="1")
     sale.shard.drain("b1.1", "x")
     sale.tend("a", "b2.2")
@@ -111,7 +113,7 @@ def test_and_in_the_end_to_the_queue_whatever_the_fallback(sale: Sale) -> None:
     assert [one.id for one in sale.shard.claim("zed.9")] == ["a/work"]
 
 
-def test_work_that_nobody_drives_on_goes_to_the_queue_by_itself(sale: Sale) -> None:
+def test_task_of_an_unattended_auction_is_queued_by_its_timer(sale: Sale) -> None:
     sale.working()
     sale.shard.drain("b1.1", "x")
     sale.shard.redis.zadd(sale.shard.key("due"), {"task:a/work": 1})
@@ -121,7 +123,7 @@ def test_work_that_nobody_drives_on_goes_to_the_queue_by_itself(sale: Sale) -> N
     assert sale.state() == "queued"
 
 
-def test_work_that_kills_its_agents_is_buried(sale: Sale) -> None:
+def test_auctioned_task_that_kills_its_agents_fails_as_poison(sale: Sale) -> None:
     sale.working()
     for agent in ("b1.1", "b2.2"):
         sale.shard.drain(agent, "x")
@@ -131,7 +133,7 @@ def test_work_that_kills_its_agents_is_buried(sale: Sale) -> None:
 
 
 @pytest.mark.parametrize("tried", ["0", "3"])
-def test_work_is_not_buried_before_it_was_alone_twice(sale: Sale, tried: str) -> None:
+def test_auctioned_task_is_not_poison_until_it_ran_alone_twice(sale: Sale, tried: str) -> None:
     """It waited for its turn, or had it for the first time: another task may kill these agents."""
     sale.working()
     sale.shard.redis.hset(sale.shard.key("task:a/work"), mapping={"deaths": "2", "attempt": "3", "tried": tried})
@@ -139,19 +141,19 @@ def test_work_is_not_buried_before_it_was_alone_twice(sale: Sale, tried: str) ->
     assert sale.shard.state("a/work") == "delayed"
 
 
-def test_a_winner_whose_capability_nobody_else_offers(sale: Sale) -> None:
+def test_auction_fails_if_its_dead_winner_was_the_only_provider(sale: Sale) -> None:
     sale.working()
     assert sale.shard.drain("b1.1") == ("ok", 0, 1)
     assert sale.state() == "failed"
 
 
-def test_calls_to_the_dead_leave_no_letters(sale: Sale) -> None:
+def test_auction_calls_to_dead_agents_create_no_dead_letters(sale: Sale) -> None:
     sale.open()
     assert sale.shard.drain("b1.1", "x") == ("ok", 0, 0)
     assert sale.shard.entries("dead:inbox") == {}
 
 
-def test_due_names_it_and_its_own_script_takes_the_member_away(sale: Sale) -> None:
+def test_due_fire_reports_a_due_auction_and_the_auction_script_clears_the_timer(sale: Sale) -> None:
     sale.open()
     sale.pass_time()
     sale.shard.redis.zadd(sale.shard.key("due"), {"auction a": 1})

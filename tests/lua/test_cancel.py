@@ -1,4 +1,4 @@
-"""task_cancel, task_wait and task_progress: what clients ask and what running attempts say."""
+"""task_cancel, task_wait and task_progress: cancellation, result notification and progress reports."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.lua.shard import New, Shard, complete
 
 
-def test_a_queued_task_is_cancelled_at_once(shard: Shard) -> None:
+def test_queued_task_is_cancelled_immediately(shard: Shard) -> None:
     shard.new("a", extra={"waiters": "cli"})
     assert shard.cancel("a", by="joe") == ["ok"]
     record = shard.record("a")
@@ -21,7 +21,7 @@ def test_a_queued_task_is_cancelled_at_once(shard: Shard) -> None:
     assert shard.claim() == []
 
 
-def test_a_delayed_task_is_cancelled_at_once(shard: Shard) -> None:
+def test_delayed_task_is_cancelled_immediately(shard: Shard) -> None:
     shard.new("a", when="1")
     assert shard.cancel("a") == ["ok"]
     assert shard.due() == {}
@@ -30,14 +30,14 @@ def test_a_delayed_task_is_cancelled_at_once(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("where", [{"priority": "high"}, {"priority": "low"}, {"to": "ann.1"}])
-def test_wherever_it_is_queued(shard: Shard, where: dict[str, Any]) -> None:
+def test_cancel_removes_the_entry_from_any_stream(shard: Shard, where: dict[str, Any]) -> None:
     task = New("a", **where)
     shard.enqueue(task)
     assert shard.cancel("a") == ["ok"]
     assert shard.entries(task.stream) == {}
 
 
-def test_a_running_task_is_asked_to_stop(shard: Shard) -> None:
+def test_cancel_marks_a_running_task_and_leaves_it_running(shard: Shard) -> None:
     one = shard.running("a")
     before = shard.record("a")
     assert shard.cancel("a", by="joe") == ["running ann.1"]
@@ -46,7 +46,7 @@ def test_a_running_task_is_asked_to_stop(shard: Shard) -> None:
     assert list(shard.pending()) == [one.entry]
 
 
-def test_a_task_that_somebody_has_read_and_not_begun(shard: Shard) -> None:
+def test_task_that_was_read_but_not_started_is_cancelled(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read("ann.1")
@@ -56,14 +56,14 @@ def test_a_task_that_somebody_has_read_and_not_begun(shard: Shard) -> None:
     assert shard.state("a") == "cancelled"
 
 
-def test_what_is_finished_stays_as_it_is(shard: Shard) -> None:
+def test_cancel_does_not_change_finished_or_missing_tasks(shard: Shard) -> None:
     shard.settle("ann.1", complete(shard.running("a")))
     before = shard.dump()
     assert shard.cancel("a", "nobody") == ["closed succeeded", "missing"]
     assert shard.dump() == before
 
 
-def test_twice_is_once(shard: Shard) -> None:
+def test_second_cancel_changes_nothing(shard: Shard) -> None:
     shard.new("a", extra={"waiters": "cli"})
     shard.cancel("a")
     before = shard.dump()
@@ -71,14 +71,14 @@ def test_twice_is_once(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_a_bad_one_in_the_middle_leaves_the_others_right(shard: Shard) -> None:
+def test_invalid_task_in_a_cancel_batch_does_not_affect_the_others(shard: Shard) -> None:
     shard.enqueue(New("a"), New("c"))
     shard.redis.set(shard.key("task:b"), "mine")
     assert shard.cancel("a", "b", "c") == ["ok", "missing", "ok"]
     shard.redis.delete(shard.key("task:b"))
 
 
-def test_a_thousand(shard: Shard) -> None:
+def test_cancel_handles_a_batch_of_1000_tasks(shard: Shard) -> None:
     ids = [f"t{n}" for n in range(1000)]
     shard.enqueue(*(New(id) for id in ids))
     assert shard.cancel(*ids) == ["ok"] * 1000
@@ -88,7 +88,7 @@ def test_a_thousand(shard: Shard) -> None:
 # -- wait
 
 
-def test_whoever_waits_is_told(shard: Shard) -> None:
+def test_every_waiter_receives_the_result(shard: Shard) -> None:
     one = shard.running("a")
     assert shard.wait("cli", "a") == [("running", "", "")]
     assert shard.wait("other", "a") == [("running", "", "")]
@@ -97,27 +97,27 @@ def test_whoever_waits_is_told(shard: Shard) -> None:
     assert [reply["value"] for client in ("cli", "other") for reply in shard.replies(client)] == ["7", "7"]
 
 
-def test_asking_twice_is_being_told_once(shard: Shard) -> None:
+def test_waiting_twice_registers_the_client_once(shard: Shard) -> None:
     shard.new("a")
     shard.wait("cli", "a")
     shard.wait("cli", "a")
     assert shard.record("a")["waiters"] == "cli"
 
 
-def test_a_name_that_is_part_of_another_is_not_the_same(shard: Shard) -> None:
+def test_waiter_name_that_is_a_substring_of_another_is_registered_separately(shard: Shard) -> None:
     shard.new("a", extra={"waiters": "client"})
     shard.wait("cli", "a")
     assert shard.record("a")["waiters"] == "client cli"
 
 
-def test_what_is_finished_is_told_at_once(shard: Shard) -> None:
+def test_wait_returns_the_result_of_a_finished_task_immediately(shard: Shard) -> None:
     shard.settle("ann.1", complete(shard.running("a"), "7"))
     before = shard.dump()
     assert shard.wait("cli", "a", "nobody") == [("succeeded", "7", ""), ("missing", "", "")]
     assert shard.dump() == before
 
 
-def test_a_record_of_another_type_hides_nothing_else(shard: Shard) -> None:
+def test_wait_treats_a_record_of_the_wrong_type_as_missing(shard: Shard) -> None:
     shard.redis.set(shard.key("task:a"), "mine")
     shard.new("b")
     assert [state for state, _, _ in shard.wait("cli", "a", "b")] == ["missing", "queued"]
@@ -127,7 +127,7 @@ def test_a_record_of_another_type_hides_nothing_else(shard: Shard) -> None:
 # -- progress
 
 
-def test_progress_of_the_owner_only(shard: Shard) -> None:
+def test_only_the_owner_of_an_attempt_can_report_progress(shard: Shard) -> None:
     one = shard.running("a")
     assert shard.run("task_progress", "a", "ann.1", 1, "0.5") == "ok"
     assert shard.record("a")["progress"] == "0.5"

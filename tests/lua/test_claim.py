@@ -1,4 +1,4 @@
-"""task_claim: every entry becomes a running task of the one who asked, with its attempt raised, or is taken away."""
+"""task_claim: each entry either starts a new attempt on the claiming agent or is deleted."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from tests.lua.shard import LEASE, New, Shard, ack, complete, dead, fail, release
 
 
-def test_a_new_entry_becomes_a_running_task(shard: Shard) -> None:
+def test_claim_turns_a_new_entry_into_a_running_task(shard: Shard) -> None:
     entry = shard.new("a", payload='{"n":1}')
     before = shard.record("a")
     one = shard.take("ann.1")
@@ -22,13 +22,13 @@ def test_a_new_entry_becomes_a_running_task(shard: Shard) -> None:
     assert list(shard.entries()) == [entry], "an entry stays until its task is settled"
 
 
-def test_nothing_is_claimed_twice(shard: Shard) -> None:
+def test_task_is_not_claimed_twice(shard: Shard) -> None:
     shard.running("a")
     assert shard.claim("ann.1") == []
     assert shard.claim("bob.2") == []
 
 
-def test_count_is_the_most_and_the_streams_are_served_in_their_order(shard: Shard) -> None:
+def test_claim_respects_count_and_stream_order(shard: Shard) -> None:
     shard.enqueue(*(New(f"low{n}") for n in range(3)), *(New(f"high{n}", priority="high") for n in range(3)))
     streams = ["inbox:ann.1", "tasks:x:high", "tasks:x"]
     assert [one.id for one in shard.claim(count=2, streams=streams)] == ["high0", "high1"]
@@ -36,7 +36,7 @@ def test_count_is_the_most_and_the_streams_are_served_in_their_order(shard: Shar
     assert [one.id for one in shard.claim(count=9, streams=streams)] == ["low1", "low2"]
 
 
-def test_a_thousand_at_once(shard: Shard) -> None:
+def test_claim_and_settle_handle_1000_tasks_in_one_call(shard: Shard) -> None:
     shard.enqueue(*(New(f"t{n}") for n in range(1000)))
     items = shard.claim(count=1000)
     assert [one.id for one in items] == [f"t{n}" for n in range(1000)]
@@ -44,7 +44,7 @@ def test_a_thousand_at_once(shard: Shard) -> None:
     assert shard.entries() == {} == shard.pending()
 
 
-def test_a_stream_without_group_gets_one_at_its_first_entry_and_an_event(shard: Shard) -> None:
+def test_claim_recreates_a_missing_group_and_emits_an_event(shard: Shard) -> None:
     shard.raw(payload="{}")
     assert shard.claim() == []
     assert {event["stream"] for event in shard.events("stream.group_recreated")} == {
@@ -55,14 +55,14 @@ def test_a_stream_without_group_gets_one_at_its_first_entry_and_an_event(shard: 
     assert shard.take().fields["payload"] == "{}"
 
 
-def test_a_stream_that_went_away_is_made_anew_and_listed_again(shard: Shard) -> None:
+def test_claim_recreates_and_registers_a_deleted_stream(shard: Shard) -> None:
     """After FLUSHALL: what lists the streams must come back with them, else nobody looks into them."""
     shard.claim("ann.1")
     assert shard.redis.smembers(shard.key("caps")) == {"x"}
     assert shard.redis.zrange(shard.key("inboxes"), 0, -1) == ["ann.1"]
 
 
-def test_an_entry_that_the_agent_has_read_itself(shard: Shard) -> None:
+def test_claim_starts_an_entry_that_the_agent_already_read(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     assert shard.read() == [entry]
@@ -72,7 +72,7 @@ def test_an_entry_that_the_agent_has_read_itself(shard: Shard) -> None:
     assert shard.state("a") == "running"
 
 
-def test_given_entries_of_others_are_left_alone(shard: Shard) -> None:
+def test_claim_ignores_given_entries_owned_by_another_agent(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read("bob.2")
@@ -81,7 +81,7 @@ def test_given_entries_of_others_are_left_alone(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_given_entries_that_were_settled_or_cancelled_meanwhile_are_nothing(shard: Shard) -> None:
+def test_claim_ignores_given_entries_that_are_already_settled_or_cancelled(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read()
@@ -91,7 +91,7 @@ def test_given_entries_that_were_settled_or_cancelled_meanwhile_are_nothing(shar
     assert shard.dump() == before
 
 
-def test_given_entries_of_a_stream_that_went_away_do_not_stop_the_claim(shard: Shard) -> None:
+def test_given_entries_of_a_deleted_stream_do_not_fail_the_claim(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read()
@@ -100,7 +100,7 @@ def test_given_entries_of_a_stream_that_went_away_do_not_stop_the_claim(shard: S
     assert "stream.group_recreated" in {event["type"] for event in shard.events()}
 
 
-def test_a_claim_asked_again_since_its_reply_was_lost_loses_nothing(shard: Shard) -> None:
+def test_claim_repeated_after_a_lost_reply_keeps_the_entry(shard: Shard) -> None:
     """The same call again meets the task that it has started itself: the entry must stay."""
     entry = shard.new("a")
     shard.open()
@@ -115,7 +115,7 @@ def test_a_claim_asked_again_since_its_reply_was_lost_loses_nothing(shard: Shard
     assert (again.id, again.attempt) == ("a", 2)
 
 
-def test_the_entry_of_a_running_task_that_is_delivered_again_stays_with_its_owner(shard: Shard) -> None:
+def test_redelivered_entry_of_a_running_task_stays_with_its_owner(shard: Shard) -> None:
     """A group that was deleted and made anew hands out everything once more."""
     one = shard.running("a", "ann.1")
     shard.redis.xgroup_destroy(shard.key("tasks:x"), "agents")
@@ -128,7 +128,7 @@ def test_the_entry_of_a_running_task_that_is_delivered_again_stays_with_its_owne
     assert shard.entries() == {}
 
 
-def test_a_task_whose_owner_died_while_its_entry_was_delivered_to_another_runs_again(shard: Shard) -> None:
+def test_task_runs_again_if_its_owner_died_while_the_entry_was_redelivered(shard: Shard) -> None:
     shard.running("a", "ann.1")
     shard.redis.xgroup_destroy(shard.key("tasks:x"), "agents")
     shard.claim("bob.2")
@@ -141,7 +141,7 @@ def test_a_task_whose_owner_died_while_its_entry_was_delivered_to_another_runs_a
 # -- what nobody wants
 
 
-def test_a_second_entry_of_one_id_is_taken_away(shard: Shard) -> None:
+def test_claim_deletes_a_duplicate_entry_for_the_same_task_id(shard: Shard) -> None:
     shard.new("a")
     shard.raw(id="a", payload='{"other":1}')
     assert [one.fields["payload"] for one in shard.claim()] == ["{}"]
@@ -149,7 +149,7 @@ def test_a_second_entry_of_one_id_is_taken_away(shard: Shard) -> None:
     assert len(shard.entries()) == 1
 
 
-def test_an_entry_of_a_finished_task_is_taken_away(shard: Shard) -> None:
+def test_claim_deletes_the_entry_of_a_finished_task(shard: Shard) -> None:
     shard.settle("ann.1", complete(shard.running("a")))
     before = shard.record("a")
     shard.raw(id="a", payload="{}")
@@ -159,7 +159,7 @@ def test_an_entry_of_a_finished_task_is_taken_away(shard: Shard) -> None:
     assert shard.record("a") == before
 
 
-def test_an_entry_of_a_delayed_task_is_taken_away(shard: Shard) -> None:
+def test_claim_deletes_the_entry_of_a_delayed_task(shard: Shard) -> None:
     shard.new("a", when="+5000")
     shard.open()
     shard.raw(id="a", payload="{}")
@@ -185,7 +185,7 @@ def test_a_task_before_its_deadline_runs(shard: Shard) -> None:
     assert int(one.fields["deadline"]) > shard.now()
 
 
-def test_an_expired_one_in_the_middle_leaves_the_others_right(shard: Shard) -> None:
+def test_expired_task_in_a_claim_does_not_affect_the_others(shard: Shard) -> None:
     shard.enqueue(New("a"), New("b", extra={"deadline": "1"}), New("c"))
     assert [one.id for one in shard.claim()] == ["a", "c"]
     assert (shard.skipped, len(shard.entries())) == (1, 2)
@@ -194,7 +194,7 @@ def test_an_expired_one_in_the_middle_leaves_the_others_right(shard: Shard) -> N
 # -- raw entries
 
 
-def test_a_bare_xadd_is_a_task_and_its_id_comes_from_stream_and_entry(shard: Shard) -> None:
+def test_raw_xadd_becomes_a_task_with_an_id_derived_from_stream_and_entry(shard: Shard) -> None:
     entry = shard.raw(payload='{"text":"hi"}')
     shard.open()
     one = shard.take()
@@ -212,13 +212,13 @@ def test_a_bare_xadd_is_a_task_and_its_id_comes_from_stream_and_entry(shard: Sha
     }
 
 
-def test_a_bare_xadd_without_payload_is_a_task_without_arguments(shard: Shard) -> None:
+def test_raw_xadd_without_payload_gets_an_empty_payload(shard: Shard) -> None:
     shard.raw(hello="world")
     shard.open()
     assert shard.record(shard.take().id)["payload"] == "{}"
 
 
-def test_a_bare_xadd_may_name_its_id_and_its_deadline(shard: Shard) -> None:
+def test_raw_xadd_can_set_the_task_id_and_deadline(shard: Shard) -> None:
     shard.raw(id="mine", payload="{}", deadline="99999999999999")
     shard.open()
     assert shard.take().id == "mine"
@@ -226,7 +226,7 @@ def test_a_bare_xadd_may_name_its_id_and_its_deadline(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("bad", ["", "a b", "{a}", "a" * 129, "ä", "order~t6f3qk/x.0", "a/work", "r1f2e~1-0"])
-def test_an_id_that_is_not_usable_is_replaced_and_the_entry_keeps_what_was_given(shard: Shard, bad: str) -> None:
+def test_invalid_raw_id_is_replaced_and_kept_in_the_entry_fields(shard: Shard, bad: str) -> None:
     entry = shard.raw(id=bad, payload="{}")
     shard.open()
     one = shard.take()
@@ -234,7 +234,7 @@ def test_an_id_that_is_not_usable_is_replaced_and_the_entry_keeps_what_was_given
     assert one.fields["id"] == bad
 
 
-def test_two_lanes_that_mint_one_entry_id_make_two_tasks(shard: Shard) -> None:
+def test_equal_entry_ids_in_two_priority_streams_create_two_tasks(shard: Shard) -> None:
     shard.raw("tasks:x", "5-0", payload="1")
     shard.raw("tasks:x:high", "5-0", payload="2")
     streams = ["inbox:ann.1", "tasks:x:high", "tasks:x"]
@@ -244,7 +244,7 @@ def test_two_lanes_that_mint_one_entry_id_make_two_tasks(shard: Shard) -> None:
     assert len({one.id for one in items}) == 2
 
 
-def test_the_unknown_fields_of_a_bare_xadd_survive_a_retry(shard: Shard) -> None:
+def test_unknown_fields_of_a_raw_xadd_survive_a_retry(shard: Shard) -> None:
     shard.raw(payload="{}", tenant="acme", correlation="c-1")
     shard.open()
     one = shard.take()
@@ -254,7 +254,7 @@ def test_the_unknown_fields_of_a_bare_xadd_survive_a_retry(shard: Shard) -> None
     assert (fields["tenant"], fields["correlation"]) == ("acme", "c-1")
 
 
-def test_a_bare_xadd_with_thousands_of_fields_stops_nobody(shard: Shard) -> None:
+def test_raw_xadd_with_thousands_of_fields_does_not_block_other_tasks(shard: Shard) -> None:
     shard.open()
     shard.redis.xadd(shard.key("tasks:x"), {f"f{n}": "1" for n in range(5000)})
     shard.new("a")
@@ -263,7 +263,7 @@ def test_a_bare_xadd_with_thousands_of_fields_stops_nobody(shard: Shard) -> None
     assert shard.read("bob.2") == []
 
 
-def test_the_key_of_the_record_holds_another_type(shard: Shard) -> None:
+def test_task_with_a_record_of_the_wrong_type_is_dead_lettered_on_claim(shard: Shard) -> None:
     shard.redis.set(shard.key("task:a"), "mine")
     shard.raw(id="a", payload='{"n":1}')
     shard.new("b")
@@ -276,7 +276,7 @@ def test_the_key_of_the_record_holds_another_type(shard: Shard) -> None:
     shard.redis.delete(shard.key("task:a"))
 
 
-def test_a_stream_of_another_type_stops_nobody(shard: Shard) -> None:
+def test_stream_of_the_wrong_type_does_not_block_claims_from_other_streams(shard: Shard) -> None:
     shard.redis.set(shard.key("tasks:y"), "mine")
     shard.new("a")
     shard.open()
@@ -288,7 +288,7 @@ def test_a_stream_of_another_type_stops_nobody(shard: Shard) -> None:
 # -- the inbox
 
 
-def test_messages_come_as_they_are_and_have_no_record(shard: Shard) -> None:
+def test_claimed_message_has_no_task_record(shard: Shard) -> None:
     ann = shard.join("ann")
     assert shard.send(ann, id="m1", type="hello", payload="1") == "ok"
     one = shard.take(ann)
@@ -298,7 +298,7 @@ def test_messages_come_as_they_are_and_have_no_record(shard: Shard) -> None:
     assert shard.entries(f"mail:{ann}") == {}
 
 
-def test_what_is_in_the_mail_is_a_message_whatever_it_says(shard: Shard) -> None:
+def test_every_mailbox_entry_is_claimed_as_a_message(shard: Shard) -> None:
     ann = shard.join("ann")
     assert shard.claim(ann) == [], "makes the groups"
     shard.raw(f"mail:{ann}", payload="1")
@@ -307,21 +307,21 @@ def test_what_is_in_the_mail_is_a_message_whatever_it_says(shard: Shard) -> None
     assert shard.settle(ann, ack(one)) == ["ok"]
 
 
-def test_a_message_that_came_by_the_inbox_is_one_too(shard: Shard) -> None:
+def test_message_in_the_inbox_is_claimed_as_a_message(shard: Shard) -> None:
     assert shard.claim("ann.1") == [], "makes the groups"
     shard.raw("inbox:ann.1", type="hello", payload="1")
     one = shard.take("ann.1")
     assert (one.id, one.fields["type"]) == ("", "hello")
 
 
-def test_a_task_for_one_agent_says_its_capability(shard: Shard) -> None:
+def test_directed_task_carries_its_capability(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     assert shard.claim("bob.2") == []
     one = shard.take("ann.1")
     assert (one.id, one.fields["capability"], shard.record("a")["to"]) == ("a", "x", "ann.1")
 
 
-def test_two_inboxes_that_mint_one_entry_id_make_two_tasks(shard: Shard) -> None:
+def test_equal_entry_ids_in_two_inboxes_create_two_tasks(shard: Shard) -> None:
     for agent in ("ann.1", "bob.2"):
         shard.raw(f"inbox:{agent}", "5-0", payload="{}", capability="x")
         shard.open(agent)

@@ -1,4 +1,4 @@
-"""Unique and debounced tasks: the script that decides when they are enqueued, and the keys that it leaves."""
+"""Unique and debounced tasks: when the script enqueues them, and which keys it leaves."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.lua.shard import Claimed, New, Shard, complete, dead, fail, reject
 HOUR = 3_600_000
 
 
-def test_there_is_one_at_a_time_with_a_key(shard: Shard) -> None:
+def test_unique_key_allows_one_unfinished_task_at_a_time(shard: Shard) -> None:
     assert shard.deduplicate("a", "finished 0 keep q3") == "ok"
     assert shard.deduplicate("b", "finished 0 keep q3") == "unique a"
     assert shard.deduplicate("c", "finished 0 keep q4") == "ok"
@@ -27,7 +27,7 @@ def test_there_is_one_at_a_time_with_a_key(shard: Shard) -> None:
     assert shard.deduplicate("b", "finished 0 keep q3") == "ok"
 
 
-def test_the_same_call_again_is_the_same_task(shard: Shard) -> None:
+def test_repeated_unique_enqueue_is_reported_as_a_duplicate(shard: Shard) -> None:
     """Its reply was lost."""
     assert shard.deduplicate("a", "finished 0 keep q3") == "ok"
     assert shard.deduplicate("a", "finished 0 keep q3") == "duplicate queued"
@@ -35,7 +35,7 @@ def test_the_same_call_again_is_the_same_task(shard: Shard) -> None:
     assert shard.deduplicate("a", "finished 0 keep q3", payload="[]") == "conflict queued"
 
 
-def test_until_it_has_started(shard: Shard) -> None:
+def test_unique_until_started_frees_the_key_when_the_task_starts(shard: Shard) -> None:
     shard.deduplicate("a", "started 0 keep k")
     assert shard.deduplicate("b", "started 0 keep k") == "unique a"
     shard.take()
@@ -44,7 +44,7 @@ def test_until_it_has_started(shard: Shard) -> None:
     assert shard.deduplicate("c", "finished 0 keep k") == "unique b"
 
 
-def test_within_a_time_only_success_counts(shard: Shard) -> None:
+def test_unique_window_applies_only_after_success(shard: Shard) -> None:
     shard.deduplicate("a", f"finished {HOUR} keep k")
     shard.settle("ann.1", reject(shard.take()))
     assert shard.deduplicate("b", f"finished {HOUR} keep k") == "ok"
@@ -54,7 +54,7 @@ def test_within_a_time_only_success_counts(shard: Shard) -> None:
     assert shard.ttl("task:b") >= shard.ttl("unique:x:k") - 1000, "its result is there as long"
 
 
-def test_no_key_stays_locked_whatever_somebody_deletes(shard: Shard) -> None:
+def test_unique_key_is_freed_if_the_task_record_is_deleted(shard: Shard) -> None:
     shard.deduplicate("a", "finished 0 keep k")
     shard.redis.delete(shard.key("task:a"))
     assert shard.deduplicate("b", "finished 0 keep k") == "ok"
@@ -65,7 +65,7 @@ def test_no_key_stays_locked_whatever_somebody_deletes(shard: Shard) -> None:
     assert shard.redis.exists(shard.key("unique:x:k")) == 0
 
 
-def test_the_end_of_an_earlier_one_leaves_the_key_of_the_next(shard: Shard) -> None:
+def test_finishing_an_earlier_task_keeps_the_unique_key_of_its_successor(shard: Shard) -> None:
     shard.deduplicate("a", "started 0 keep k")
     first = shard.take()
     shard.deduplicate("b", "started 0 keep k")
@@ -73,7 +73,7 @@ def test_the_end_of_an_earlier_one_leaves_the_key_of_the_next(shard: Shard) -> N
     assert shard.deduplicate("c", "started 0 keep k") == "unique b"
 
 
-def test_the_newcomer_replaces_the_one_that_is_there(shard: Shard) -> None:
+def test_unique_replace_cancels_the_existing_task(shard: Shard) -> None:
     shard.deduplicate("a", "finished 0 replace k")
     assert shard.deduplicate("b", "finished 0 replace k") == "ok"
     assert shard.state("a") == "cancelled"
@@ -84,7 +84,7 @@ def test_the_newcomer_replaces_the_one_that_is_there(shard: Shard) -> None:
     assert shard.deduplicate("d", "finished 0 keep k") == "unique c"
 
 
-def test_many_calls_are_one_task_with_the_last_payload(shard: Shard) -> None:
+def test_debounced_calls_merge_into_one_task_with_the_last_payload(shard: Shard) -> None:
     assert shard.deduplicate("a", "5000 0 0 k", "debounce", payload='{"n":1}') == "ok"
     first = shard.due()["a"]
     assert shard.deduplicate("b", "8000 0 0 k", "debounce", payload='{"n":2}') == "debounced a"
@@ -95,7 +95,7 @@ def test_many_calls_are_one_task_with_the_last_payload(shard: Shard) -> None:
     assert shard.deduplicate("c", "5000 0 0 k", "debounce", payload='{"n":3}') == "ok", "it has begun: another one"
 
 
-def test_it_waits_no_longer_than_the_longest_time(shard: Shard) -> None:
+def test_debounce_delay_is_capped_by_the_maximum_wait(shard: Shard) -> None:
     shard.deduplicate("a", "5000 6000 0 k", "debounce")
     begun = shard.due()["a"] - 5000
     shard.deduplicate("b", "5000 6000 0 k", "debounce")
@@ -103,14 +103,14 @@ def test_it_waits_no_longer_than_the_longest_time(shard: Shard) -> None:
     assert shard.due()["a"] == begun + 6000
 
 
-def test_a_retry_is_not_put_off(shard: Shard) -> None:
+def test_debounce_does_not_postpone_a_retry(shard: Shard) -> None:
     shard.deduplicate("a", "1 0 0 k", "debounce")
     shard.fire(ahead=1000)
     shard.settle("ann.1", fail(shard.take(), wait=9000))
     assert shard.deduplicate("b", "5000 0 0 k", "debounce") == "ok"
 
 
-def test_all_lists_come_together_and_each_once(shard: Shard) -> None:
+def test_debounce_merges_list_fields_without_duplicates(shard: Shard) -> None:
     for id, docs in (("a", ["x"]), ("b", []), ("c", ["y", "]}"]), ("c", ["y", "]}"]), ("d", ["z"])):
         said = shard.deduplicate(
             id, "5000 0 1 k", "debounce", payload=json.dumps({"docs": docs}, separators=(",", ":"))
@@ -119,7 +119,7 @@ def test_all_lists_come_together_and_each_once(shard: Shard) -> None:
     assert json.loads(shard.record("a")["payload"]) == {"docs": ["x", "y", "]}", "z"]}
 
 
-def test_a_full_one_begins_and_the_next_call_begins_another(shard: Shard) -> None:
+def test_full_debounce_collection_starts_and_the_next_call_opens_a_new_task(shard: Shard) -> None:
     large = json.dumps({"docs": ["x" * 700_000]}, separators=(",", ":"))
     assert shard.deduplicate("a", "50000 0 1 k", "debounce", payload=large) == "ok"
     assert shard.deduplicate("b", "50000 0 1 k", "debounce", payload=large) == "ok"
@@ -129,7 +129,7 @@ def test_a_full_one_begins_and_the_next_call_begins_another(shard: Shard) -> Non
     assert shard.state("b") == "delayed"
 
 
-def test_the_newest_deadline_counts(shard: Shard) -> None:
+def test_debounced_task_uses_the_newest_deadline(shard: Shard) -> None:
     shard.deduplicate("a", "5000 0 0 k", "debounce", extra={"deadline": "+6000"})
     assert shard.deduplicate("b", "5000 0 0 k", "debounce", extra={"deadline": "+4000"}).startswith("refused due")
     shard.deduplicate("c", "5000 0 0 k", "debounce", extra={"deadline": "+90000"})
@@ -139,7 +139,7 @@ def test_the_newest_deadline_counts(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("verb", ["unique", "debounce"])
-def test_a_key_of_another_type_holds_nobody_back(shard: Shard, verb: str) -> None:
+def test_deduplication_key_of_the_wrong_type_does_not_block_enqueue(shard: Shard, verb: str) -> None:
     shard.redis.rpush(shard.key(f"{verb}:x:k"), "mine")
     said = "finished 0 keep k" if verb == "unique" else "5000 0 0 k"
     assert shard.deduplicate("a", said, verb) == "ok"
@@ -156,7 +156,7 @@ def started(shard: Shard, ahead: int = 1000) -> list[Claimed]:
     return shard.claim()
 
 
-def test_a_debounced_task_waits_until_the_previous_one_has_ended(shard: Shard) -> None:
+def test_debounced_task_waits_until_the_previous_task_has_ended(shard: Shard) -> None:
     debounce(shard, "a")
     (first,) = started(shard)
     assert debounce(shard, "b") == "ok"
@@ -184,7 +184,7 @@ def test_debounce_order_holds_if_the_task_in_between_is_cancelled(shard: Shard) 
     assert [one.id for one in started(shard, 10)] == ["c"]
 
 
-def test_full_collections_run_one_after_the_other(shard: Shard) -> None:
+def test_full_debounce_collections_run_in_order(shard: Shard) -> None:
     large = json.dumps({"docs": ["x" * 700_000]}, separators=(",", ":"))
     for id in "abc":
         assert shard.deduplicate(id, "1 0 1 k", "debounce", payload=large) == "ok"
@@ -203,7 +203,7 @@ def test_a_debounced_task_starts_if_the_previous_record_is_deleted(shard: Shard)
     assert [one.id for one in started(shard, 10_000)] == ["b"]
 
 
-def test_a_debounced_task_waits_for_one_that_an_earlier_release_enqueued(shard: Shard) -> None:
+def test_debounced_task_waits_for_a_task_enqueued_by_an_earlier_release(shard: Shard) -> None:
     first = shard.running("a")
     shard.redis.set(shard.key("debounce:x:k"), f"a {shard.now()}", px=60_000)
     debounce(shard, "b")

@@ -1,4 +1,4 @@
-"""due_fire: delayed tasks go to the tail of their streams when their time has come, once."""
+"""due_fire: a delayed task is appended to its stream exactly once, when it is due."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from tests.lua.shard import FAR, LEASE, Claimed, New, Shard, cancelled, complete, dead, fail
 
 
-def test_what_is_due_is_queued(shard: Shard) -> None:
+def test_due_task_is_queued(shard: Shard) -> None:
     shard.new("a", when="1", priority="high", extra={"header.tenant": "acme", "deadline": "+60000"})
     assert shard.fire()[0] == 1
     ((entry, fields),) = shard.entries("tasks:x:high").items()
@@ -21,7 +21,7 @@ def test_what_is_due_is_queued(shard: Shard) -> None:
 # -- deadlines
 
 
-def test_a_task_that_nobody_takes_ends_at_its_deadline(shard: Shard) -> None:
+def test_unclaimed_task_expires_at_its_deadline(shard: Shard) -> None:
     late = {"deadline": "+2000", "waiters": "client"}
     shard.enqueue(New("a", capability="nobody", extra=late), New("b", to="ann.1", extra=late))
     shard.enqueue(New("c", when="+1000", extra=late), New("d", extra=late))
@@ -40,7 +40,7 @@ def test_a_task_that_nobody_takes_ends_at_its_deadline(shard: Shard) -> None:
     assert sorted(one["id"] for one in shard.replies("client") if one["state"] == "expired") == [*"abcd"]
 
 
-def test_a_task_that_runs_at_its_deadline_is_its_agents_unless_that_died(shard: Shard) -> None:
+def test_timer_expires_a_running_task_only_if_its_agent_died(shard: Shard) -> None:
     held = shard.running("a", extra={"deadline": "+2000"})
     assert shard.fire(ahead=3000)[0] == 0
     assert shard.state("a") == "running"
@@ -50,7 +50,7 @@ def test_a_task_that_runs_at_its_deadline_is_its_agents_unless_that_died(shard: 
     assert shard.settle("ann.1", complete(held)) == ["stale"]
 
 
-def test_what_has_ended_leaves_no_deadline(shard: Shard) -> None:
+def test_finished_task_leaves_no_deadline_timer(shard: Shard) -> None:
     def new(id: str) -> Claimed:
         return shard.running(id, extra={"deadline": "+60000"})
 
@@ -63,7 +63,7 @@ def test_what_has_ended_leaves_no_deadline(shard: Shard) -> None:
 # -- what is due
 
 
-def test_what_is_not_due_waits(shard: Shard) -> None:
+def test_task_that_is_not_due_stays_delayed(shard: Shard) -> None:
     shard.new("a", when="+5000")
     before = shard.dump()
     count, wait = shard.fire()
@@ -72,32 +72,32 @@ def test_what_is_not_due_waits(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_the_next_one_is_told_though_it_is_late(shard: Shard) -> None:
+def test_fire_returns_zero_wait_if_another_timer_is_overdue(shard: Shard) -> None:
     shard.enqueue(New("a", when="1"), New("b", when="2"))
     assert shard.fire(limit=1) == (1, "0")
     assert shard.fire(limit=1) == (1, "")
 
 
-def test_nothing_is_fired_twice(shard: Shard) -> None:
+def test_timer_does_not_fire_twice(shard: Shard) -> None:
     shard.new("a", when="1")
     shard.fire()
     assert shard.fire() == (0, "")
     assert len(shard.entries()) == 1
 
 
-def test_in_the_order_of_their_times(shard: Shard) -> None:
+def test_tasks_are_queued_in_due_time_order(shard: Shard) -> None:
     shard.enqueue(New("late", when="30"), New("early", when="10"), New("middle", when="20"))
     shard.fire()
     assert [fields["id"] for fields in shard.entries().values()] == ["early", "middle", "late"]
 
 
-def test_a_thousand_in_pieces(shard: Shard) -> None:
+def test_1000_due_tasks_are_fired_in_batches(shard: Shard) -> None:
     shard.enqueue(*(New(f"t{n}", when="1") for n in range(1000)))
     assert [shard.fire()[0] for _ in range(3)] == [500, 500, 0]
     assert len(shard.entries()) == 1000
 
 
-def test_what_is_no_delayed_task_any_more_only_leaves_the_set(shard: Shard) -> None:
+def test_timer_of_a_task_that_is_no_longer_delayed_is_only_removed(shard: Shard) -> None:
     shard.running("running")
     shard.redis.set(shard.key("task:odd"), "mine")
     for id in ("running", "gone", "odd"):
@@ -110,7 +110,7 @@ def test_what_is_no_delayed_task_any_more_only_leaves_the_set(shard: Shard) -> N
     shard.redis.delete(shard.key("task:odd"))
 
 
-def test_a_stream_of_another_type_does_not_stop_the_timers_of_others(shard: Shard) -> None:
+def test_stream_of_the_wrong_type_does_not_block_other_timers(shard: Shard) -> None:
     shard.enqueue(New("a", when="1", capability="y"), New("b", when="2"))
     shard.redis.set(shard.key("tasks:y"), "mine")
     assert shard.fire() == (1, "")
@@ -119,7 +119,7 @@ def test_a_stream_of_another_type_does_not_stop_the_timers_of_others(shard: Shar
     shard.redis.delete(shard.key("tasks:y"))
 
 
-def test_the_stream_is_made_with_its_group_and_listed(shard: Shard) -> None:
+def test_fire_creates_and_registers_the_stream_with_its_group(shard: Shard) -> None:
     shard.new("a", when="1")
     shard.redis.delete(shard.key("caps"))
     shard.fire()
@@ -139,7 +139,7 @@ def test_a_retry_past_its_deadline_expires_when_it_is_claimed(shard: Shard) -> N
 @pytest.mark.parametrize(
     ("score", "wait"), [("-inf", "0"), ("-1e300", "0"), ("-1e15", "0"), ("inf", ""), ("1e300", "")]
 )
-def test_a_score_below_all_times_is_due_at_once_and_one_above_them_never(shard: Shard, score: str, wait: str) -> None:
+def test_extreme_timer_scores_are_due_immediately_or_never(shard: Shard, score: str, wait: str) -> None:
     """Agents that have nothing else to do look again when something is due."""
     shard.redis.zadd(shard.key("due"), {"strange": score})
     assert shard.run("task_find_orphans", LEASE, LEASE, 1, FAR, streams=["tasks:x"])[2] == wait

@@ -1,4 +1,4 @@
-"""due_correct: nothing is due later than it was to wait, whatever the clock said when it was set."""
+"""due_correct: timers that were set while the clock was ahead are reset to their requested delay."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def set_ahead(shard: Shard, by: int = HOUR) -> None:
         shard.redis.zincrby(shard.key("due"), by, member)
 
 
-def test_a_delay_and_a_retry_wait_as_long_as_they_were_to(shard: Shard) -> None:
+def test_delay_and_retry_timers_are_reset_to_their_requested_duration(shard: Shard) -> None:
     shard.settle("ann.1", fail(shard.running("retry"), wait=7000))
     shard.new("later", when="+5000")
     set_ahead(shard)
@@ -36,7 +36,7 @@ def test_a_delay_and_a_retry_wait_as_long_as_they_were_to(shard: Shard) -> None:
     assert check(shard) == 0
 
 
-def test_a_run_that_begins_later_does_not_begin_at_once(shard: Shard) -> None:
+def test_delayed_run_start_keeps_its_delay_after_correction(shard: Shard) -> None:
     runs = Runs(shard)
     runs.start("soon", begins="+5000")
     set_ahead(shard)
@@ -44,7 +44,7 @@ def test_a_run_that_begins_later_does_not_begin_at_once(shard: Shard) -> None:
     assert 2000 < shard.due()["wake soon"] - shard.now() <= 5000
 
 
-def test_a_time_that_somebody_named_stays(shard: Shard) -> None:
+def test_absolute_due_time_is_not_corrected(shard: Shard) -> None:
     shard.new("at", when=str(shard.now() + 48 * HOUR))
     shard.new("right", when="+5000")
     Runs(shard).start("run", begins=str(shard.now() + 48 * HOUR))
@@ -54,7 +54,7 @@ def test_a_time_that_somebody_named_stays(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_many_are_looked_through_in_pages(shard: Shard) -> None:
+def test_timers_are_corrected_in_pages(shard: Shard) -> None:
     for n in range(300):
         shard.new(f"t{n}", when="+5000")
     set_ahead(shard)
@@ -62,7 +62,7 @@ def test_many_are_looked_through_in_pages(shard: Shard) -> None:
     assert max(shard.due().values()) <= shard.now() + 5000
 
 
-def test_garbage_holds_nothing_up(shard: Shard) -> None:
+def test_malformed_timers_do_not_block_correction(shard: Shard) -> None:
     shard.new("later", when="+5000")
     shard.redis.set(shard.key("task:odd"), "mine")
     shard.redis.zadd(

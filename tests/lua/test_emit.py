@@ -1,4 +1,4 @@
-"""task_emit: the chunks of running attempts, and the mark that another attempt begins."""
+"""task_emit: chunks from running attempts, and the restart marker between attempts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ def chunks(shard: Shard, id: str = "a") -> list[dict[str, str]]:
     return list(shard.entries(f"chunks:{id}").values())
 
 
-def test_the_owner_alone_adds_chunks_and_each_reader_is_told_once(shard: Shard) -> None:
+def test_only_the_owner_adds_chunks_and_each_reader_is_notified_once(shard: Shard) -> None:
     shard.running("a")
     shard.running("b")
     shard.wait("reader", "a", "b")
@@ -23,7 +23,7 @@ def test_the_owner_alone_adds_chunks_and_each_reader_is_told_once(shard: Shard) 
     assert 0 < shard.ttl("chunks:a") <= 3_600_000
 
 
-def test_a_step_that_its_run_has_left_behind_adds_nothing_to_the_stream_of_the_run(shard: Shard) -> None:
+def test_abandoned_step_cannot_add_chunks_to_the_run_stream(shard: Shard) -> None:
     shard.running("a")
     shard.redis.hset(shard.key("task:a"), mapping={"run": "r", "step": "write.0", "emit_to": "run"})
     assert shard.run("task_emit", "ann.1", 1, "a", 1, 0, '["x"]') == ["ok"]
@@ -32,7 +32,7 @@ def test_a_step_that_its_run_has_left_behind_adds_nothing_to_the_stream_of_the_r
     assert [one["chunks"] for one in chunks(shard, "run r")] == ['["x"]']
 
 
-def test_a_takeover_says_that_the_chunks_before_it_are_void(shard: Shard) -> None:
+def test_takeover_writes_a_restart_marker_after_earlier_chunks(shard: Shard) -> None:
     shard.running("a")
     shard.wait("reader", "a")
     shard.run("task_emit", "ann.1", 1, "a", 1, 0, '["x"]')
@@ -43,14 +43,14 @@ def test_a_takeover_says_that_the_chunks_before_it_are_void(shard: Shard) -> Non
     assert len(shard.replies("reader")) == 2
 
 
-def test_a_takeover_writes_nothing_where_nothing_was_given_out(shard: Shard) -> None:
+def test_takeover_writes_no_marker_if_nothing_was_emitted(shard: Shard) -> None:
     shard.running("a")
     shard.crash("ann.1")
     shard.take("bob.2", orphans=[("tasks:x", "ann.1")])
     assert chunks(shard) == []
 
 
-def test_another_task_of_an_id_has_no_chunks_of_the_one_before(shard: Shard) -> None:
+def test_reused_task_id_does_not_inherit_old_chunks(shard: Shard) -> None:
     # Its record was kept for a shorter time.
     shard.redis.xadd(shard.key("chunks:a"), {"attempt": "1", "from": "0", "chunks": '["old"]'}, id="1-1")
     shard.running("a")

@@ -1,4 +1,4 @@
-"""task_enqueue: record and entry, or record and due time; a known id changes nothing."""
+"""task_enqueue: writes a record plus a stream entry or a due time. An existing ID changes nothing."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from tests.lua.shard import New, Shard, complete
 
 
-def test_a_task_has_a_record_and_an_entry(shard: Shard) -> None:
+def test_enqueue_writes_a_record_and_a_stream_entry(shard: Shard) -> None:
     assert shard.enqueue(New("a", '{"n":1}')) == ["ok"]
     ((entry, fields),) = shard.entries().items()
     at = fields.pop("at")
@@ -22,19 +22,19 @@ def test_a_task_has_a_record_and_an_entry(shard: Shard) -> None:
     assert shard.redis.smembers(shard.key("caps")) == {"x"}
 
 
-def test_the_group_begins_at_the_first_entry(shard: Shard) -> None:
+def test_task_enqueued_before_the_first_agent_is_delivered(shard: Shard) -> None:
     """A task that was enqueued before the first agent came is not lost."""
     entry = shard.new("a")
     assert shard.read("ann.1") == [entry]
 
 
-def test_the_wire_order_of_the_fields(shard: Shard) -> None:
+def test_entry_fields_are_written_in_wire_order(shard: Shard) -> None:
     shard.new("a", extra={"deadline": "99999999999999", "correlation": "c", "header.tenant": "acme"})
     ((_, fields),) = shard.entries().items()
     assert list(fields) == ["id", "payload", "attempt", "at", "deadline", "correlation", "tenant"]
 
 
-def test_what_stays_in_the_record(shard: Shard) -> None:
+def test_priority_and_waiters_are_stored_only_in_the_record(shard: Shard) -> None:
     shard.new("a", priority="high", extra={"waiters": "cli", "header.tenant": "acme"})
     record = shard.record("a")
     assert (record["priority"], record["waiters"], record["header.tenant"]) == ("high", "cli", "acme")
@@ -42,7 +42,7 @@ def test_what_stays_in_the_record(shard: Shard) -> None:
     assert not {"priority", "waiters"} & set(fields)
 
 
-def test_a_known_id_changes_nothing(shard: Shard) -> None:
+def test_enqueue_with_an_existing_id_changes_nothing(shard: Shard) -> None:
     shard.new("a", payload="1")
     before = shard.dump()
     assert shard.enqueue(New("a", "1")) == ["duplicate queued"]
@@ -53,7 +53,7 @@ def test_a_known_id_changes_nothing(shard: Shard) -> None:
     assert after == before
 
 
-def test_a_known_id_is_known_in_every_state(shard: Shard) -> None:
+def test_duplicate_id_is_detected_in_every_state(shard: Shard) -> None:
     one = shard.running("a")
     assert shard.enqueue(New("a")) == ["duplicate running"]
     shard.settle("ann.1", complete(one))
@@ -62,12 +62,12 @@ def test_a_known_id_is_known_in_every_state(shard: Shard) -> None:
     assert shard.enqueue(New("b")) == ["duplicate delayed"]
 
 
-def test_one_id_twice_in_a_batch_is_one_task(shard: Shard) -> None:
+def test_duplicate_id_within_a_batch_creates_one_task(shard: Shard) -> None:
     assert shard.enqueue(New("a", "1"), New("a", "1"), New("a", "2")) == ["ok", "duplicate queued", "conflict queued"]
     assert len(shard.entries()) == 1
 
 
-def test_an_id_is_free_again_when_its_record_has_ended(shard: Shard) -> None:
+def test_id_is_reusable_after_its_record_expires(shard: Shard) -> None:
     shard.settle("ann.1", complete(shard.running("a")))
     shard.redis.pexpire(shard.key("task:a"), 1)
     while shard.record("a"):
@@ -86,12 +86,12 @@ def test_a_delayed_task_has_a_record_and_a_due_time_and_no_entry(shard: Shard) -
     assert shard.redis.smembers(shard.key("caps")) == {"x"}
 
 
-def test_a_point_in_time(shard: Shard) -> None:
+def test_absolute_due_time_is_stored_unchanged(shard: Shard) -> None:
     shard.new("a", when="99999999999999")
     assert shard.due() == {"a": 99999999999999}
 
 
-def test_a_deadline_from_now_is_a_point_in_time_by_the_servers_clock(shard: Shard) -> None:
+def test_relative_deadline_is_resolved_with_the_server_clock(shard: Shard) -> None:
     shard.new("a", extra={"deadline": "+5000"})
     deadline = int(shard.record("a")["deadline"])
     assert 4000 < deadline - shard.now() <= 5000
@@ -99,7 +99,7 @@ def test_a_deadline_from_now_is_a_point_in_time_by_the_servers_clock(shard: Shar
     assert fields["deadline"] == str(deadline)
 
 
-def test_a_task_for_one_agent_goes_to_its_inbox(shard: Shard) -> None:
+def test_directed_task_goes_to_the_agent_inbox(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     ((_, fields),) = shard.entries("inbox:ann.1").items()
     assert fields["capability"] == "x"
@@ -108,7 +108,7 @@ def test_a_task_for_one_agent_goes_to_its_inbox(shard: Shard) -> None:
     assert shard.redis.exists(shard.key("tasks:x")) == 0
 
 
-def test_a_thousand_over_several_streams(shard: Shard) -> None:
+def test_enqueue_spreads_1000_tasks_over_priority_streams(shard: Shard) -> None:
     lanes = ["", "high", "low"]
     tasks = [New(f"t{n}", priority=lanes[n % 3]) for n in range(1000)]
     assert shard.enqueue(*tasks) == ["ok"] * 1000
@@ -116,7 +116,7 @@ def test_a_thousand_over_several_streams(shard: Shard) -> None:
     assert shard.enqueue(*tasks) == ["duplicate queued"] * 1000
 
 
-def test_a_record_of_another_type_in_the_middle_leaves_the_others_right(shard: Shard) -> None:
+def test_record_of_the_wrong_type_does_not_affect_the_rest_of_the_batch(shard: Shard) -> None:
     shard.redis.set(shard.key("task:b"), "mine")
     assert shard.enqueue(New("a"), New("b"), New("c")) == ["ok", "conflict unusable", "ok"]
     assert len(shard.entries()) == 2
@@ -124,7 +124,7 @@ def test_a_record_of_another_type_in_the_middle_leaves_the_others_right(shard: S
     shard.redis.delete(shard.key("task:b"))
 
 
-def test_a_stream_of_another_type_refuses_its_own_tasks_only(shard: Shard) -> None:
+def test_stream_of_the_wrong_type_rejects_only_its_own_tasks(shard: Shard) -> None:
     shard.redis.set(shard.key("tasks:y"), "mine")
     assert shard.enqueue(New("b", capability="y")) == [f"unusable {shard.key('tasks:y')}"]
     assert set(shard.dump()) == {"tasks:y"}
@@ -134,13 +134,13 @@ def test_a_stream_of_another_type_refuses_its_own_tasks_only(shard: Shard) -> No
 
 
 @pytest.mark.parametrize("payload", ["{}", '{"big":9007199254740993,"empty":[]}', '{"text":"ä \\u0000 \x00 \n"}'])
-def test_a_payload_is_kept_to_the_byte(shard: Shard, payload: str) -> None:
+def test_payload_is_stored_byte_for_byte(shard: Shard, payload: str) -> None:
     shard.new("a", payload=payload)
     assert shard.take().fields["payload"] == payload == shard.record("a")["payload"]
 
 
 @pytest.mark.parametrize("words", ["-5", "+5000 -2208988800000", "-1 +5000"])
-def test_a_deadline_before_1970_keeps_its_sign(shard: Shard, words: str) -> None:
+def test_task_with_a_deadline_before_1970_expires(shard: Shard, words: str) -> None:
     shard.new("a", extra={"deadline": words})
     assert shard.record("a")["deadline"] == "0"
     assert shard.claim() == []

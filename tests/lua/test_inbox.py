@@ -1,4 +1,4 @@
-"""message_send, and inbox_drain: what becomes of messages and tasks for an agent that is gone."""
+"""message_send and inbox_drain: what happens to the messages and tasks of a dead agent."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import pytest
 from tests.lua.shard import LEASE, New, Shard, complete, fail
 
 
-def test_a_message_needs_a_live_agent(shard: Shard) -> None:
+def test_message_to_a_missing_agent_is_not_stored(shard: Shard) -> None:
     assert shard.send("ann.1", id="m", type="tell", payload="1") == "missing"
     assert shard.dump() == {}
 
 
-def test_a_message_is_an_entry_and_makes_the_inbox_known(shard: Shard) -> None:
+def test_send_adds_an_entry_and_registers_the_inbox(shard: Shard) -> None:
     ann = shard.join("ann")
     assert shard.send(ann, id="m", type="tell", payload="1", deadline="+5000") == "ok"
     ((_, fields),) = shard.entries(f"mail:{ann}").items()
@@ -30,7 +30,7 @@ def test_the_inbox_of_a_live_agent_is_not_drained(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_a_queued_task_moves_to_the_others(shard: Shard) -> None:
+def test_drain_moves_a_queued_task_to_the_shared_queue(shard: Shard) -> None:
     shard.new("a", to="ann.1", priority="high", extra={"header.tenant": "acme"})
     assert shard.drain("ann.1", "x") == ("ok", 1, 0)
     assert "to" not in shard.record("a")
@@ -41,7 +41,7 @@ def test_a_queued_task_moves_to_the_others(shard: Shard) -> None:
     assert (one.attempt, one.deaths) == (1, 0)
 
 
-def test_a_running_task_moves_with_its_death_counted_and_its_old_owner_is_fenced_off(shard: Shard) -> None:
+def test_drain_moves_a_running_task_counts_the_death_and_fences_the_owner(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     one = shard.take("ann.1")
     assert shard.drain("ann.1", "x") == ("ok", 1, 0)
@@ -50,7 +50,7 @@ def test_a_running_task_moves_with_its_death_counted_and_its_old_owner_is_fenced
     assert (two.attempt, two.deaths) == (2, 1)
 
 
-def test_a_task_that_nobody_else_can_do_is_a_dead_letter(shard: Shard) -> None:
+def test_drain_dead_letters_a_task_that_no_other_agent_offers(shard: Shard) -> None:
     shard.new("a", to="ann.1", extra={"waiters": "cli"})
     assert shard.drain("ann.1", "y") == ("ok", 0, 1)
     assert (shard.state("a"), shard.record("a")["reason"]) == ("dead", "agent_died")
@@ -58,7 +58,7 @@ def test_a_task_that_nobody_else_can_do_is_a_dead_letter(shard: Shard) -> None:
     assert [reply["state"] for reply in shard.replies("cli")] == ["dead"]
 
 
-def test_a_request_is_answered_died_and_a_message_is_a_letter(shard: Shard) -> None:
+def test_drain_answers_requests_with_died_and_dead_letters_messages(shard: Shard) -> None:
     ann = shard.join("ann")
     shard.send(ann, id="m1", type="ask", payload="1", reply_to="cli")
     shard.send(ann, id="m2", type="tell", payload="2")
@@ -69,7 +69,7 @@ def test_a_request_is_answered_died_and_a_message_is_a_letter(shard: Shard) -> N
     assert (letter["id"], letter["payload"], letter["reason"]) == ("m2", "2", "message_undelivered")
 
 
-def test_twice_is_once(shard: Shard) -> None:
+def test_second_drain_changes_nothing(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     shard.drain("ann.1", "x")
     before = shard.dump()
@@ -77,14 +77,14 @@ def test_twice_is_once(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_a_long_inbox_is_drained_in_pieces(shard: Shard) -> None:
+def test_long_inbox_is_drained_in_batches(shard: Shard) -> None:
     shard.enqueue(*(New(f"t{n}", to="ann.1") for n in range(1000)))
     assert shard.drain("ann.1", "x", limit=600) == ("more", 600, 0)
     assert shard.drain("ann.1", "x", limit=600) == ("ok", 400, 0)
     assert len(shard.entries()) == 1000
 
 
-def test_a_cancelled_task_has_left_the_inbox(shard: Shard) -> None:
+def test_cancelled_task_is_removed_from_the_inbox(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     shard.open("ann.1")
     shard.read("ann.1", "inbox:ann.1")
@@ -93,7 +93,7 @@ def test_a_cancelled_task_has_left_the_inbox(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("claimed", [False, True])
-def test_a_raw_task_moves_under_the_id_that_it_has(shard: Shard, claimed: bool) -> None:
+def test_drained_raw_task_keeps_its_id(shard: Shard, claimed: bool) -> None:
     entry = shard.raw("inbox:ann.1", payload='{"n":1}', capability="x", tenant="acme")
     shard.open("ann.1")
     id = f"{shard.raw_word('inbox:ann.1')}~{entry}"
@@ -104,13 +104,13 @@ def test_a_raw_task_moves_under_the_id_that_it_has(shard: Shard, claimed: bool) 
     assert (two.id, two.fields["payload"], two.fields["tenant"]) == (id, '{"n":1}', "acme")
 
 
-def test_what_nobody_understands_is_a_dead_letter(shard: Shard) -> None:
+def test_drain_dead_letters_an_unrecognized_entry(shard: Shard) -> None:
     shard.raw("inbox:ann.1", payload="{}")
     assert shard.drain("ann.1", "x") == ("ok", 0, 1)
     assert len(shard.letters("inbox")) == 1
 
 
-def test_a_record_of_another_type_does_not_stop_the_drain(shard: Shard) -> None:
+def test_record_of_the_wrong_type_does_not_stop_the_drain(shard: Shard) -> None:
     shard.redis.set(shard.key("task:a"), "mine")
     shard.raw("inbox:ann.1", id="a", payload="{}", capability="x")
     shard.new("b", to="ann.1")
@@ -119,7 +119,7 @@ def test_a_record_of_another_type_does_not_stop_the_drain(shard: Shard) -> None:
     shard.redis.delete(shard.key("task:a"))
 
 
-def test_an_inbox_of_another_type_is_forgotten(shard: Shard) -> None:
+def test_drain_unregisters_an_inbox_of_the_wrong_type(shard: Shard) -> None:
     shard.redis.set(shard.key("inbox:ann.1"), "mine")
     shard.redis.zadd(shard.key("inboxes"), {"ann.1": 1})
     assert shard.drain("ann.1", "x") == ("ok", 0, 0)
@@ -127,7 +127,7 @@ def test_an_inbox_of_another_type_is_forgotten(shard: Shard) -> None:
     shard.redis.delete(shard.key("inbox:ann.1"))
 
 
-def test_a_retry_for_an_agent_that_died_meanwhile_moves_to_the_others(shard: Shard) -> None:
+def test_retry_directed_at_a_dead_agent_moves_to_the_shared_queue(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     shard.settle("ann.1", fail(shard.take("ann.1")))
     assert shard.drain("ann.1", "x") == ("ok", 0, 0)
@@ -139,7 +139,7 @@ def test_a_retry_for_an_agent_that_died_meanwhile_moves_to_the_others(shard: Sha
     assert shard.take("bob.2").failures == 1
 
 
-def test_an_agent_that_comes_back_has_a_listed_inbox_again(shard: Shard) -> None:
+def test_rejoining_agent_has_its_inbox_registered_again(shard: Shard) -> None:
     ann = shard.join("ann", "x")
     shard.open(ann)
     shard.crash(ann)
@@ -152,7 +152,7 @@ def test_an_agent_that_comes_back_has_a_listed_inbox_again(shard: Shard) -> None
     assert shard.sweep()[1] == [ann]
 
 
-def test_a_message_sent_again_since_its_reply_was_lost_is_one_message(shard: Shard) -> None:
+def test_message_resent_after_a_lost_reply_is_delivered_once(shard: Shard) -> None:
     agent = shard.join("ann")
     shard.open(agent)
     for _ in range(2):
@@ -172,7 +172,7 @@ def test_the_third_death_of_a_task_from_an_inbox_makes_it_a_dead_letter(shard: S
     assert shard.settle("ann.1", complete(one)) == ["stale"]
 
 
-def test_a_task_from_an_inbox_that_was_at_work_for_long_goes_on(shard: Shard) -> None:
+def test_long_running_inbox_task_is_requeued_after_its_third_death(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     shard.take("ann.1")
     shard.redis.hset(shard.key("task:a"), mapping={"deaths": "2", "started_at": "2024-01-01T00:00:00.000Z"})
@@ -180,7 +180,7 @@ def test_a_task_from_an_inbox_that_was_at_work_for_long_goes_on(shard: Shard) ->
     assert (shard.state("a"), shard.record("a")["deaths"]) == ("queued", "3")
 
 
-def test_what_waits_for_an_agent_that_was_chosen_may_be_handed_on_and_what_is_for_its_id_stays(shard: Shard) -> None:
+def test_routed_task_can_be_reassigned_but_a_task_addressed_by_id_cannot(shard: Shard) -> None:
     shard.new("strict", to="ann.1")
     shard.new("loose", to="ann.1", extra={"chosen": "1", "header.tenant": "acme"})
     bob = shard.join("bob", "x")
@@ -208,7 +208,7 @@ def test_what_waits_for_an_agent_that_was_chosen_may_be_handed_on_and_what_is_fo
     assert list(shard.entries("inbox:ann.1")) == [strict]
 
 
-def test_what_has_begun_is_not_handed_on(shard: Shard) -> None:
+def test_started_task_is_not_reassigned(shard: Shard) -> None:
     shard.new("a", to="ann.1", extra={"chosen": "1"})
     (waits,) = shard.waiting("ann.1")
     shard.take("ann.1")
@@ -217,7 +217,7 @@ def test_what_has_begun_is_not_handed_on(shard: Shard) -> None:
     assert shard.state("a") == "running"
 
 
-def test_the_second_time_it_is_for_everybody(shard: Shard) -> None:
+def test_second_reassignment_moves_the_task_to_the_shared_queue(shard: Shard) -> None:
     shard.new("a", to="ann.1", priority="high", extra={"chosen": "1", "refused": "bob.2"})
     (waits,) = shard.waiting("ann.1")
     assert waits[3] == "bob.2"
@@ -227,7 +227,7 @@ def test_the_second_time_it_is_for_everybody(shard: Shard) -> None:
     assert len(shard.entries("tasks:x:high")) == 1
 
 
-def test_the_mail_of_an_agent_is_held_to_a_bound(shard: Shard) -> None:
+def test_full_mailbox_rejects_new_messages(shard: Shard) -> None:
     ann = shard.join("ann")
 
     def send(id: str) -> str:

@@ -1,4 +1,4 @@
-"""Queues that share a limit take turns, pauses and changed rates hold, and older tasks are not overtaken."""
+"""Queues that share a limit take turns, pauses and rate changes apply, and older tasks are not overtaken."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 
 from streammesh.limits.limit import Limit
-from tests.lua.gated import declare, flaws, members, move_clock
+from tests.lua.limit_helpers import declare, flaws, members, move_clock
 from tests.lua.shard import New, Shard, complete
 
 LANES = ["tasks:x:high", "tasks:x", "tasks:x:low"]
@@ -59,7 +59,7 @@ def test_priorities_share_a_limit_six_three_one_in_any_claim_order(shard: Shard,
 
 
 @EACH
-def test_a_costly_task_is_not_overtaken_by_cheap_ones(shard: Shard, each: str | None) -> None:
+def test_costly_task_is_not_overtaken_by_cheap_tasks(shard: Shard, each: str | None) -> None:
     share_tokens(shard, each)
     assert run_minutes(shard, 14)[:3] == ["c0", "big", "c1"]
 

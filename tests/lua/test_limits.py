@@ -1,11 +1,11 @@
-"""Limits: how many tasks run at once, how often one starts, whose turn it is; slots that cannot leak."""
+"""Concurrency limits, rate limits, fairness and ordering. Slots must never leak."""
 
 from __future__ import annotations
 
 import pytest
 
 from streammesh.limits.limit import Limit
-from tests.lua.gated import declare, flaws, members
+from tests.lua.limit_helpers import declare, flaws, members
 from tests.lua.shard import New, Shard, cancelled, complete, dead, fail, release
 
 
@@ -13,7 +13,7 @@ def ids(claims: object) -> list[str]:
     return [one.id for one in claims]  # type: ignore[attr-defined]
 
 
-def test_no_more_run_than_the_limit_and_a_freed_slot_wakes_the_next(shard: Shard) -> None:
+def test_concurrency_limit_holds_and_a_freed_slot_wakes_the_next_task(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=2))
     shard.enqueue(*(New(f"t{n}") for n in range(5)))
     assert members(shard, "wait:x") == ["t0", "t1", "t2", "t3", "t4"]
@@ -29,7 +29,7 @@ def test_no_more_run_than_the_limit_and_a_freed_slot_wakes_the_next(shard: Shard
     assert flaws(shard) == []
 
 
-def test_an_agent_without_more_slots_wakes_another_one_for_the_rest(shard: Shard) -> None:
+def test_agent_without_free_slots_wakes_another_agent_for_the_remaining_tasks(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=10))
     shard.enqueue(*(New(f"t{n}") for n in range(4)))
     assert ids(shard.claim("ann.1", count=2)) == ["t0", "t1"]
@@ -38,14 +38,14 @@ def test_an_agent_without_more_slots_wakes_another_one_for_the_rest(shard: Shard
     assert shard.read("cid.3", count=9) == []
 
 
-def test_ungated_capabilities_have_no_line(shard: Shard) -> None:
+def test_capability_without_limits_has_no_wait_queue(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=1), y="api")
     assert shard.new("a")
     assert shard.take().id == "a"
     assert shard.redis.exists(shard.key("wait:x")) == 0
 
 
-def test_each_key_has_a_limit_of_its_own_and_the_other_keys_go_on(shard: Shard) -> None:
+def test_each_key_has_a_separate_limit(shard: Shard) -> None:
     declare(shard, Limit.make("tenant", concurrency=1, each="key"))
     shard.enqueue(*(New(f"{key}{n}", extra={"key": key}) for key in "ab" for n in range(3)))
     running = shard.claim("ann.1")
@@ -56,7 +56,7 @@ def test_each_key_has_a_limit_of_its_own_and_the_other_keys_go_on(shard: Shard) 
     assert flaws(shard) == []
 
 
-def test_a_rate_lets_a_burst_begin_and_then_one_at_a_time(shard: Shard) -> None:
+def test_rate_limit_allows_a_burst_and_then_one_task_at_a_time(shard: Shard) -> None:
     declare(shard, Limit.make("api", rate=(10, 10), burst=3))
     shard.enqueue(*(New(f"t{n}") for n in range(5)))
     assert ids(shard.claim("ann.1")) == ["t0", "t1", "t2"]
@@ -69,14 +69,14 @@ def test_a_rate_lets_a_burst_begin_and_then_one_at_a_time(shard: Shard) -> None:
     assert ids(shard.claim("bob.2")) == ["t3"]
 
 
-def test_a_task_that_costs_more_than_the_burst_begins_when_the_bucket_is_full(shard: Shard) -> None:
+def test_task_costing_more_than_the_burst_starts_when_the_bucket_is_full(shard: Shard) -> None:
     declare(shard, Limit.make("api", rate=(10, 10), burst=2))
     shard.enqueue(New("big", extra={"cost": "5"}), New("small"))
     assert ids(shard.claim("ann.1")) == ["big"]
     assert 3900 < int(shard.opens) <= 4000
 
 
-def test_slots_are_taken_all_or_none(shard: Shard) -> None:
+def test_task_takes_the_slots_of_all_its_limits_or_none(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=5), Limit.make("gpu", concurrency=1), x="api gpu", y="gpu")
     shard.new("a", capability="y")
     shard.claim("ann.1", streams=["tasks:y"])
@@ -86,7 +86,7 @@ def test_slots_are_taken_all_or_none(shard: Shard) -> None:
     assert flaws(shard, "x", "y") == []
 
 
-def test_fair_keys_share_turns_and_weights_count(shard: Shard) -> None:
+def test_fair_keys_share_turns_by_weight(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=1), fair=True)
     shard.enqueue(*(New(f"a{n}", extra={"key": "a"}) for n in range(20)))
     shard.enqueue(*(New(f"b{n}", extra={"key": "b"}) for n in range(20)))
@@ -107,7 +107,7 @@ def test_fair_keys_share_turns_and_weights_count(shard: Shard) -> None:
 
 
 @pytest.mark.full
-def test_a_key_behind_thousands_of_another_one_has_every_second_turn(shard: Shard) -> None:
+def test_fair_key_is_not_starved_by_thousands_of_tasks_of_another_key(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=100), fair=True)
     shard.enqueue(*(New(f"a{n}", extra={"key": "a"}) for n in range(5000)))
     shard.enqueue(*(New(f"b{n}", extra={"key": "b"}) for n in range(100)))
@@ -119,7 +119,7 @@ def test_a_key_behind_thousands_of_another_one_has_every_second_turn(shard: Shar
     assert len(begun) <= 250
 
 
-def test_without_fair_they_begin_as_they_came(shard: Shard) -> None:
+def test_tasks_start_in_arrival_order_without_fairness(shard: Shard) -> None:
     declare(shard, Limit.make("tenant", concurrency=9, each="key"))
     shard.enqueue(*(New(f"t{n}", extra={"key": "ab"[n % 3 == 0]}) for n in range(9)))
     assert ids(shard.claim("ann.1")) == [f"t{n}" for n in range(9)]
@@ -141,7 +141,7 @@ def test_strict_order_lasts_through_retries(shard: Shard) -> None:
     assert ids(shard.claim("bob.2")) == ["a1"]
 
 
-def test_a_task_that_comes_back_has_its_old_place(shard: Shard) -> None:
+def test_requeued_task_keeps_its_queue_position(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=1))
     shard.enqueue(*(New(f"t{n}") for n in range(3)))
     shard.settle("ann.1", release(shard.take()))
@@ -149,7 +149,7 @@ def test_a_task_that_comes_back_has_its_old_place(shard: Shard) -> None:
     assert shard.take().id == "t0"
 
 
-def test_entries_added_by_hand_wait_as_well(shard: Shard) -> None:
+def test_raw_xadd_entries_obey_limits(shard: Shard) -> None:
     declare(shard, Limit.make("tenant", concurrency=1, each="key"))
     shard.open()
     for n in range(3):
@@ -159,7 +159,7 @@ def test_entries_added_by_hand_wait_as_well(shard: Shard) -> None:
     assert flaws(shard) == []
 
 
-def test_a_task_for_one_agent_is_refused_and_one_in_an_inbox_goes_to_the_line(shard: Shard) -> None:
+def test_limits_reject_directed_tasks_and_move_inbox_tasks_to_the_wait_queue(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     declare(shard, Limit.make("api", concurrency=1))
     assert shard.enqueue(New("b", to="ann.1")) == ["refused limits"]
@@ -168,7 +168,7 @@ def test_a_task_for_one_agent_is_refused_and_one_in_an_inbox_goes_to_the_line(sh
     assert flaws(shard) == []
 
 
-def test_a_limit_that_an_operator_changes_counts_at_the_next_start_until_it_is_reset(shard: Shard) -> None:
+def test_operator_override_applies_from_the_next_claim_until_reset(shard: Shard) -> None:
     limit = Limit.make("api", concurrency=1)
     declare(shard, limit)
     shard.enqueue(*(New(f"t{n}") for n in range(6)))
@@ -183,7 +183,7 @@ def test_a_limit_that_an_operator_changes_counts_at_the_next_start_until_it_is_r
     assert shard.run("limit_act", "reset", "api2", "ada") == "missing"
 
 
-def test_a_closed_limit_opens_by_itself(shard: Shard) -> None:
+def test_paused_limit_reopens_automatically(shard: Shard) -> None:
     declare(shard, Limit.make("host", concurrency=5, each="key"))
     assert shard.run("limit_act", "close", "host", "a", 3000) == "ok"
     shard.enqueue(New("a", extra={"key": "a"}), New("b", extra={"key": "b"}))
@@ -194,7 +194,7 @@ def test_a_closed_limit_opens_by_itself(shard: Shard) -> None:
     assert ids(shard.claim("ann.1")) == ["a"]
 
 
-def test_limits_that_are_taken_away_leave_nobody_behind(shard: Shard) -> None:
+def test_removing_limits_releases_all_waiting_tasks(shard: Shard) -> None:
     declare(shard, Limit.make("tenant", concurrency=1, each="key"))
     shard.enqueue(*(New(f"t{n}", extra={"key": "a"}) for n in range(3)))
     one = shard.take()
@@ -206,7 +206,7 @@ def test_limits_that_are_taken_away_leave_nobody_behind(shard: Shard) -> None:
     assert shard.new("b"), "it has an entry of its own again"
 
 
-def test_a_cancelled_or_expired_task_leaves_the_line(shard: Shard) -> None:
+def test_cancelled_or_expired_task_leaves_the_wait_queue(shard: Shard) -> None:
     declare(shard, Limit.make("tenant", concurrency=1, each="key"))
     shard.new("a")
     shard.take()
@@ -217,7 +217,7 @@ def test_a_cancelled_or_expired_task_leaves_the_line(shard: Shard) -> None:
     assert shard.redis.exists(shard.key("wait:x"), shard.key("turns:x")) == 0
 
 
-def test_one_that_is_found_expired_leaves_its_slot_to_the_next_at_once(shard: Shard) -> None:
+def test_expired_task_frees_its_slot_within_the_same_claim(shard: Shard) -> None:
     declare(shard, Limit.make("tenant", concurrency=1, each="key"), Limit.make("api", concurrency=1))
     shard.enqueue(New("late", extra={"deadline": str(shard.now() - 1)}), New("b"), New("c"))
     assert ids(shard.claim(count=5)) == ["b"]
@@ -225,7 +225,7 @@ def test_one_that_is_found_expired_leaves_its_slot_to_the_next_at_once(shard: Sh
     assert flaws(shard) == []
 
 
-def test_a_slot_whose_record_somebody_deleted_is_found_again(shard: Shard) -> None:
+def test_slot_of_a_deleted_task_record_is_reclaimed(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=1))
     shard.running("a")
     shard.new("b")
@@ -243,7 +243,7 @@ def test_a_takeover_keeps_the_slot(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("size", [600_000])
-def test_what_is_too_much_for_one_reply_keeps_its_slots_until_the_next_claim(shard: Shard, size: int) -> None:
+def test_tasks_over_the_reply_budget_keep_their_slots_until_the_next_claim(shard: Shard, size: int) -> None:
     declare(shard, Limit.make("api", concurrency=50))
     shard.enqueue(*(New(f"t{n:02}", payload='"' + "x" * size + '"') for n in range(20)))
     found = shard.claim("ann.1", count=20)
@@ -254,7 +254,7 @@ def test_what_is_too_much_for_one_reply_keeps_its_slots_until_the_next_claim(sha
     assert flaws(shard) == []
 
 
-def test_a_dead_task_holds_up_its_key_until_somebody_decides(shard: Shard) -> None:
+def test_dead_task_blocks_its_key_until_retried_or_skipped(shard: Shard) -> None:
     declare(shard, Limit.make("chat", each="key", strict=True, on_dead="stop"))
     shard.enqueue(*(New(f"{key}{n}", extra={"key": key}) for n in range(3) for key in "ab"))
     first = {one.id: one for one in shard.claim()}
@@ -274,7 +274,7 @@ def test_a_dead_task_holds_up_its_key_until_somebody_decides(shard: Shard) -> No
     assert flaws(shard) == []
 
 
-def test_tokens_are_settled_by_what_was_really_used(shard: Shard) -> None:
+def test_rate_tokens_are_adjusted_to_actual_usage(shard: Shard) -> None:
     declare(shard, Limit.make("tokens", rate=(1000, 1000), burst=100))
     shard.enqueue(*(New(f"t{n}", extra={"cost": "90"}) for n in range(3)))
     first = shard.take()

@@ -14,7 +14,7 @@ import pytest
 
 from streammesh.agent.claiming.streams import TaskStreams
 from streammesh.limits.limit import Limit
-from tests.lua.gated import declare, flaws, move_clock
+from tests.lua.limit_helpers import declare, flaws, move_clock
 from tests.lua.shard import Claimed, New, Shard, complete, fail
 
 PRIORITIES = ("high", "", "low")

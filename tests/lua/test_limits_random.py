@@ -1,7 +1,7 @@
-"""Limits under random load: agents that sleep until an entry wakes them, failures, deaths, cancellations.
+"""Limits under random load, with failures, deaths, cancellations and agents that sleep until an entry wakes them.
 
-Never more run than a limit allows, nothing stands still, no key is left behind, and the slots are those of the tasks
-that run. The same with a mistake in the scripts shows that these tests can fail.
+No limit may be exceeded, no task may stall, no key may leak, and only running tasks may hold slots. Runs against
+scripts with injected bugs show that these tests can fail.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import pytest
 
 from streammesh.limits.limit import Limit
 from streammesh.store import scripts
-from tests.lua.gated import declare, flaws, members
+from tests.lua.limit_helpers import declare, flaws, members
 from tests.lua.shard import Claimed, New, Outcome, Shard, again, complete, dead, fail, reject, release
 
 LIMITS = (
@@ -164,7 +164,7 @@ class World:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 10))])
 @pytest.mark.full
-def test_random_load(shard: Shard, seed: int) -> None:
+def test_limit_invariants_hold_under_random_load(shard: Shard, seed: int) -> None:
     world = World(shard, seed)
     world.run(400)
     world.finish()
@@ -223,7 +223,7 @@ def rest(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("case", [pass_on, skip, rest])
-def test_case(shard: Shard, case: Callable[[Shard], None]) -> None:
+def test_fixed_limit_scenario_keeps_the_invariants(shard: Shard, case: Callable[[Shard], None]) -> None:
     case(shard)
 
 
@@ -268,7 +268,7 @@ EACH = [
 
 
 @pytest.mark.parametrize("mistake", EACH)
-def test_a_mistake_is_found(shard: Shard, mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_injected_script_bug_is_detected(shard: Shard, mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
     name, right, wrong, test = MISTAKES[mistake]
     sources = scripts._sources()
     assert right in sources[name]

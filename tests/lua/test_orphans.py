@@ -1,6 +1,4 @@
-"""task_claim, what dead agents left: taken over with the death counted, poison at the third,
-and never from the living.
-"""
+"""task_claim takes over the tasks of dead agents only, counts each death and detects poison tasks."""
 
 from __future__ import annotations
 
@@ -9,7 +7,7 @@ import pytest
 from tests.lua.shard import LEASE, New, Shard, complete, dead
 
 
-def test_an_entry_that_was_read_and_never_begun_starts_without_a_death(shard: Shard) -> None:
+def test_orphan_that_was_read_but_never_started_counts_no_death(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read("ann.1")
@@ -30,14 +28,14 @@ def test_a_task_of_a_dead_agent_is_taken_over_and_its_death_is_counted(shard: Sh
     assert shard.settle("bob.2", complete(second)) == ["ok"]
 
 
-def test_an_agent_that_renewed_within_its_lease_keeps_what_it_has(shard: Shard) -> None:
+def test_agent_that_renewed_within_its_lease_keeps_its_tasks(shard: Shard) -> None:
     shard.running("a", "ann.1")
     shard.age("ann.1", ms=LEASE - 2000)
     assert shard.claim("bob.2", orphans=[("tasks:x", "ann.1")]) == []
     assert shard.record("a")["agent"] == "ann.1"
 
 
-def test_nothing_is_taken_over_during_the_grace_after_a_stall(shard: Shard) -> None:
+def test_no_takeover_during_the_grace_period_after_a_stall(shard: Shard) -> None:
     shard.running("a", "ann.1")
     shard.crash("ann.1")
     shard.redis.hset(shard.key("sweep"), "grace", str(shard.now() + 5000))
@@ -46,7 +44,7 @@ def test_nothing_is_taken_over_during_the_grace_after_a_stall(shard: Shard) -> N
     assert shard.take("bob.2", orphans=[("tasks:x", "ann.1")]).id == "a"
 
 
-def test_the_fourth_death_makes_a_task_poison_of_which_it_was_alone_for_two(shard: Shard) -> None:
+def test_task_is_poison_after_four_deaths_with_two_while_running_alone(shard: Shard) -> None:
     shard.new("a", payload='{"n":1}', extra={"waiters": "cli"})
     last = shard.take("a.1")
     for number in (1, 2, 3):
@@ -73,7 +71,7 @@ def test_the_fourth_death_makes_a_task_poison_of_which_it_was_alone_for_two(shar
     assert shard.settle("a.4", dead(last)) == ["stale"], "what the last one says when it comes back was not recorded"
 
 
-def test_a_task_that_was_at_work_for_long_has_six_deaths(shard: Shard) -> None:
+def test_long_running_task_is_poison_only_after_six_deaths(shard: Shard) -> None:
     """A person who kills agents also interrupts the tasks that they are at."""
     shard.new("a")
     last = shard.take("a.1")
@@ -114,7 +112,7 @@ def test_an_orphan_past_its_deadline_expires(shard: Shard) -> None:
     assert shard.state("b") == "expired"
 
 
-def test_an_entry_that_somebody_deleted_is_an_alarm_and_no_ghost(shard: Shard) -> None:
+def test_deleted_orphan_entry_emits_entry_lost_and_leaves_nothing_pending(shard: Shard) -> None:
     one = shard.running("a", "ann.1")
     shard.crash("ann.1")
     shard.redis.xdel(shard.key("tasks:x"), one.entry)
@@ -123,7 +121,7 @@ def test_an_entry_that_somebody_deleted_is_an_alarm_and_no_ghost(shard: Shard) -
     assert shard.pending() == {}
 
 
-def test_orphans_of_a_stream_that_went_away_do_not_stop_the_claim(shard: Shard) -> None:
+def test_orphans_of_a_deleted_stream_do_not_fail_the_claim(shard: Shard) -> None:
     shard.running("a", "ann.1")
     shard.crash("ann.1")
     shard.redis.delete(shard.key("tasks:x"))
@@ -132,7 +130,7 @@ def test_orphans_of_a_stream_that_went_away_do_not_stop_the_claim(shard: Shard) 
     assert shard.take("bob.2", orphans=[("tasks:x", "ann.1")]).id == "b"
 
 
-def test_orphans_come_first_and_count_is_the_most(shard: Shard) -> None:
+def test_orphans_are_claimed_first_up_to_count(shard: Shard) -> None:
     shard.enqueue(*(New(f"t{n}") for n in range(5)))
     shard.claim("ann.1", count=3)
     shard.crash("ann.1")
@@ -141,7 +139,7 @@ def test_orphans_come_first_and_count_is_the_most(shard: Shard) -> None:
 
 
 @pytest.mark.full
-def test_what_dead_agents_left_of_thousands_is_taken_away_in_one_claim(shard: Shard) -> None:
+def test_one_claim_deletes_thousands_of_obsolete_orphan_entries(shard: Shard) -> None:
     """More entries to be dropped than Lua can pass as arguments of one call."""
     shard.open()
     with shard.redis.pipeline(transaction=False) as pipe:
@@ -158,7 +156,7 @@ def test_what_dead_agents_left_of_thousands_is_taken_away_in_one_claim(shard: Sh
     assert len(shard.entries()) <= 1
 
 
-def test_a_zombie_is_not_told_that_its_outcome_counts(shard: Shard) -> None:
+def test_zombie_outcome_for_a_cancelled_task_is_stale(shard: Shard) -> None:
     """The task was cancelled when its agent seemed dead: nothing of what the agent brings then is recorded."""
     one = shard.running("a", "ann.1")
     shard.cancel("a")
@@ -170,13 +168,13 @@ def test_a_zombie_is_not_told_that_its_outcome_counts(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_the_work_of_one_that_is_known_to_be_gone_need_not_be_idle(shard: Shard) -> None:
+def test_tasks_of_a_vanished_agent_are_taken_over_without_idle_time(shard: Shard) -> None:
     shard.running("a", "ann.1")
     assert shard.claim("bob.2", orphans=[("tasks:x", "ann.1")]) == []
     assert shard.take("bob.2", orphans=[("tasks:x", "ann.1")], vanished=["ann.1"]).attempt == 2
 
 
-def test_a_task_that_is_tried_alone_is_blamed_for_deaths_in_its_turn_only(shard: Shard) -> None:
+def test_task_tried_alone_is_charged_only_for_deaths_during_its_turn(shard: Shard) -> None:
     """As batches do after a death: the others wait, and are not to blame for the next one."""
     taken = before = shard.running("a", "ann.1")
     for turn, agent, deaths in (

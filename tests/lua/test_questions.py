@@ -1,4 +1,4 @@
-"""Questions of runs to people: one answer counts, and on every way out nothing of a question stays behind."""
+"""Questions from runs to people. Only one answer counts, and a closed question leaves no data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def told(runs: Runs) -> list[tuple[str, str]]:
     return [(one["type"], one["question"]) for one in runs.shard.events() if one["type"].startswith("ask.")]
 
 
-def test_an_open_question_is_listed_and_its_answer_says_who_gave_it(runs: Runs) -> None:
+def test_open_question_is_listed_and_its_answer_records_the_author(runs: Runs) -> None:
     runs.parked("r", question(options=["yes", "no"]))
     assert runs.asks() == ["r ask.0"]
     (event,) = runs.shard.events("ask.opened")
@@ -44,7 +44,7 @@ def test_an_open_question_is_listed_and_its_answer_says_who_gave_it(runs: Runs) 
     assert runs.shard.events("ask.answered")[0]["by"] == "jane"
 
 
-def test_the_first_answer_counts_and_the_second_person_is_told_who_was_first(runs: Runs) -> None:
+def test_first_answer_wins_and_the_second_caller_learns_who_answered(runs: Runs) -> None:
     runs.parked("r", question())
     assert runs.answer("yes", by="jane doe") == "ok"
     before = runs.shard.dump()
@@ -54,13 +54,13 @@ def test_the_first_answer_counts_and_the_second_person_is_told_who_was_first(run
     assert runs.answer("no", by="bob") == "answered jane doe"
 
 
-def test_an_answer_whose_reply_was_lost_is_given_once(runs: Runs) -> None:
+def test_answer_repeated_after_a_lost_reply_is_recorded_once(runs: Runs) -> None:
     runs.parked("r", question())
     assert [runs.answer(word="w1"), runs.answer(word="w1"), runs.answer(word="w2")] == ["ok", "ok", "answered jane"]
     assert [one["what"] for one in runs.journal()] == ["start", "done"]
 
 
-def test_what_is_no_open_question_takes_no_answer(runs: Runs) -> None:
+def test_answer_is_rejected_unless_the_question_is_open(runs: Runs) -> None:
     assert runs.answer() == "missing"
     runs.parked("r", ("wait", "hold.0", "operator"))
     assert runs.answer(path="hold.0") == "not_open"
@@ -69,7 +69,7 @@ def test_what_is_no_open_question_takes_no_answer(runs: Runs) -> None:
     assert runs.answer() == "closed cancelled"
 
 
-def test_after_its_time_a_question_takes_no_answer_even_before_its_run_knows(runs: Runs) -> None:
+def test_expired_question_rejects_answers_before_its_timer_fires(runs: Runs) -> None:
     runs.parked("r", question(lasts=1))
     while runs.shard.now() <= next(iter(runs.shard.due().values())):
         pass
@@ -108,7 +108,7 @@ WAYS: dict[str, tuple[Callable[[Runs, Any], object], str]] = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_on_every_way_out_nothing_of_a_question_stays_and_one_event_says_so(runs: Runs, way: str) -> None:
+def test_closing_a_question_removes_its_data_and_emits_one_event(runs: Runs, way: str) -> None:
     leave, how = WAYS[way]
     taken = runs.parked("r", question(lasts=60_000))
     assert runs.shard.due() != {}
@@ -118,7 +118,7 @@ def test_on_every_way_out_nothing_of_a_question_stays_and_one_event_says_so(runs
 
 
 @pytest.mark.parametrize("verb", ["pause", "stuck"])
-def test_a_run_that_is_held_keeps_its_question_and_the_answer(runs: Runs, verb: str) -> None:
+def test_paused_or_stuck_run_keeps_its_question_and_accepts_the_answer(runs: Runs, verb: str) -> None:
     runs.parked("r", question())
     if verb == "pause":
         runs.act("pause")
@@ -131,7 +131,7 @@ def test_a_run_that_is_held_keeps_its_question_and_the_answer(runs: Runs, verb: 
     assert runs.told()[-1] == ("done", "ask.0")
 
 
-def test_a_question_that_somebody_took_off_the_list_is_listed_again(runs: Runs) -> None:
+def test_question_missing_from_the_index_is_listed_again(runs: Runs) -> None:
     runs.parked("r", question(lasts=60_000))
     due = runs.shard.due()
     runs.shard.redis.delete(runs.shard.key("asks"), runs.shard.key("due"))
@@ -141,7 +141,7 @@ def test_a_question_that_somebody_took_off_the_list_is_listed_again(runs: Runs) 
     assert len(runs.shard.events("run.mended")) == 2
 
 
-def test_a_clock_that_was_ahead_does_not_keep_a_question_open(runs: Runs) -> None:
+def test_clock_jump_does_not_extend_a_question_timeout(runs: Runs) -> None:
     runs.parked("r", question(lasts=60_000, options=["100 %s", "%d"]))
     (member,) = runs.shard.due()
     ahead = runs.shard.now() + 10**9

@@ -1,4 +1,4 @@
-"""task_renew: what is held stays held; what is pending and unknown to its agent is handed back."""
+"""task_renew: renews held entries, and requeues strays (pending entries that their agent does not know about)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def idle(shard: Shard, stream: str = "tasks:x") -> list[int]:
     return [one["time_since_delivered"] for one in found]
 
 
-def test_a_renewed_entry_is_young_again_and_counts_no_delivery(shard: Shard) -> None:
+def test_renew_resets_idle_time_without_counting_a_delivery(shard: Shard) -> None:
     one = shard.running("a")
     shard.age("ann.1")
     assert shard.renew("ann.1", [one]) == ([], [], 0)
@@ -23,14 +23,14 @@ def test_a_renewed_entry_is_young_again_and_counts_no_delivery(shard: Shard) -> 
     assert pending["times_delivered"] == 1
 
 
-def test_what_is_young_is_no_stray(shard: Shard) -> None:
+def test_recently_delivered_entry_is_not_a_stray(shard: Shard) -> None:
     shard.running("a")
     before = shard.dump()
     assert shard.renew("ann.1", []) == ([], [], 0)
     assert shard.dump() == before
 
 
-def test_what_came_after_the_agent_had_looked_is_no_stray(shard: Shard) -> None:
+def test_entry_claimed_after_the_agent_listed_its_tasks_is_not_a_stray(shard: Shard) -> None:
     """A claim and then a beat reach a server that stands still in between: the beat knows nothing of that claim."""
     shard.running("a")
     shard.age("ann.1")
@@ -40,7 +40,7 @@ def test_what_came_after_the_agent_had_looked_is_no_stray(shard: Shard) -> None:
     assert shard.renew("ann.1", []) == ([], [], 1)
 
 
-def test_a_task_that_another_took_over_is_lost_and_stays_with_the_other(shard: Shard) -> None:
+def test_task_taken_over_by_another_agent_is_reported_lost(shard: Shard) -> None:
     one = shard.running("a", "ann.1")
     shard.crash("ann.1")
     shard.take("bob.2", orphans=[("tasks:x", "ann.1")])
@@ -49,7 +49,7 @@ def test_a_task_that_another_took_over_is_lost_and_stays_with_the_other(shard: S
     assert shard.dump() == before
 
 
-def test_what_is_lost(shard: Shard) -> None:
+def test_renew_reports_attempts_that_the_agent_no_longer_owns_as_lost(shard: Shard) -> None:
     one = shard.running("a")
     assert shard.renew("ann.1", [dataclasses.replace(one, attempt=2)])[0] == ["a 2"]
     shard.settle("ann.1", complete(one))
@@ -58,13 +58,13 @@ def test_what_is_lost(shard: Shard) -> None:
     assert shard.renew("ann.1", [one])[0] == ["a 1"]
 
 
-def test_a_task_that_is_to_be_cancelled_is_told(shard: Shard) -> None:
+def test_renew_reports_a_requested_cancellation(shard: Shard) -> None:
     one = shard.running("a")
     shard.cancel("a")
     assert shard.renew("ann.1", [one]) == ([], ["a"], 0)
 
 
-def test_a_claim_whose_reply_was_lost_is_handed_back(shard: Shard) -> None:
+def test_task_is_requeued_if_the_claim_reply_was_lost(shard: Shard) -> None:
     one = shard.running("a", extra={"header.tenant": "acme"})
     shard.age("ann.1")
     assert shard.renew("ann.1", []) == ([], [], 1)
@@ -78,7 +78,7 @@ def test_a_claim_whose_reply_was_lost_is_handed_back(shard: Shard) -> None:
     assert len(shard.events("task.strays_handed_back")) == 1
 
 
-def test_a_read_whose_reply_was_lost_is_handed_back(shard: Shard) -> None:
+def test_task_is_requeued_if_the_read_reply_was_lost(shard: Shard) -> None:
     shard.new("a")
     shard.open()
     shard.read("ann.1")
@@ -87,7 +87,7 @@ def test_a_read_whose_reply_was_lost_is_handed_back(shard: Shard) -> None:
     assert shard.take("bob.2").attempt == 1
 
 
-def test_a_raw_task_keeps_its_id_when_it_is_handed_back(shard: Shard) -> None:
+def test_requeued_raw_task_keeps_its_id(shard: Shard) -> None:
     shard.raw(payload="{}", tenant="acme")
     shard.open()
     one = shard.take("ann.1")
@@ -97,7 +97,7 @@ def test_a_raw_task_keeps_its_id_when_it_is_handed_back(shard: Shard) -> None:
     assert (two.id, two.attempt, two.fields["tenant"]) == (one.id, 2, "acme")
 
 
-def test_a_raw_entry_with_a_bad_id_keeps_the_id_that_it_got(shard: Shard) -> None:
+def test_requeued_raw_task_keeps_its_replacement_id(shard: Shard) -> None:
     shard.raw(id="a b", payload="{}")
     shard.open()
     one = shard.take("ann.1")
@@ -106,7 +106,7 @@ def test_a_raw_entry_with_a_bad_id_keeps_the_id_that_it_got(shard: Shard) -> Non
     assert shard.take("bob.2").id == one.id
 
 
-def test_a_raw_entry_that_was_only_read_is_added_again(shard: Shard) -> None:
+def test_raw_entry_that_was_only_read_is_requeued_with_its_fields(shard: Shard) -> None:
     shard.raw(payload="{}", tenant="acme")
     shard.open()
     shard.read("ann.1")
@@ -115,7 +115,7 @@ def test_a_raw_entry_that_was_only_read_is_added_again(shard: Shard) -> None:
     assert shard.take("bob.2").fields["tenant"] == "acme"
 
 
-def test_a_stray_that_is_settled_already_is_only_taken_away(shard: Shard) -> None:
+def test_stray_entry_of_a_settled_task_is_only_deleted(shard: Shard) -> None:
     one = shard.running("a")
     shard.settle("ann.1", complete(one))
     shard.raw(id="a", payload="{}")
@@ -127,7 +127,7 @@ def test_a_stray_that_is_settled_already_is_only_taken_away(shard: Shard) -> Non
     assert shard.entries() == {}
 
 
-def test_a_second_entry_of_a_queued_task_is_only_taken_away(shard: Shard) -> None:
+def test_stray_duplicate_entry_of_a_queued_task_is_only_deleted(shard: Shard) -> None:
     shard.open()
     shard.raw(id="a", payload="{}")
     shard.read("ann.1")
@@ -137,7 +137,7 @@ def test_a_second_entry_of_a_queued_task_is_only_taken_away(shard: Shard) -> Non
     assert (shard.record("a")["entry"], shard.entries()) == ("9-9", {})
 
 
-def test_a_message_whose_delivery_was_lost_comes_again(shard: Shard) -> None:
+def test_message_is_redelivered_after_a_lost_delivery(shard: Shard) -> None:
     ann = shard.join("ann")
     shard.send(ann, id="m", type="tell", payload="1")
     shard.take(ann)
@@ -156,7 +156,7 @@ def test_a_held_message_is_renewed(shard: Shard) -> None:
     assert shard.settle(ann, ack(one)) == ["ok"]
 
 
-def test_streams_that_went_away_do_not_stop_the_renewal_of_others(shard: Shard) -> None:
+def test_deleted_streams_do_not_block_other_renewals(shard: Shard) -> None:
     ann = shard.join("ann")
     shard.send(ann, id="m", type="tell", payload="1")
     message = shard.take(ann)
@@ -170,7 +170,7 @@ def test_streams_that_went_away_do_not_stop_the_renewal_of_others(shard: Shard) 
     assert max(idle(shard)) < LEASE
 
 
-def test_a_record_of_another_type_does_not_stop_the_renewal_of_others(shard: Shard) -> None:
+def test_record_of_the_wrong_type_does_not_block_other_renewals(shard: Shard) -> None:
     one = shard.running("a")
     two = shard.running("b")
     shard.redis.delete(shard.key("task:a"))
@@ -183,7 +183,7 @@ def test_a_record_of_another_type_does_not_stop_the_renewal_of_others(shard: Sha
     shard.redis.delete(shard.key("task:a"))
 
 
-def test_a_stray_with_thousands_of_fields_stops_nobody(shard: Shard) -> None:
+def test_stray_with_thousands_of_fields_is_dead_lettered(shard: Shard) -> None:
     shard.open()
     shard.redis.xadd(shard.key("tasks:x"), {f"f{n}": "1" for n in range(5000)})
     shard.read("ann.1")
@@ -200,14 +200,14 @@ def test_a_released_or_failed_task_is_not_renewed(shard: Shard) -> None:
 
 
 @pytest.mark.full
-def test_many_held(shard: Shard) -> None:
+def test_renew_handles_many_held_tasks_in_one_call(shard: Shard) -> None:
     held = [shard.running(f"t{n}") for n in range(600)]
     shard.age("ann.1")
     assert shard.renew("ann.1", held) == ([], [], 0)
     assert max(idle(shard)[:100]) < LEASE
 
 
-def test_at_most_a_hundred_strays_at_once(shard: Shard) -> None:
+def test_renew_requeues_at_most_100_strays_per_call(shard: Shard) -> None:
     for n in range(120):
         shard.running(f"t{n}")
     shard.age("ann.1")
@@ -216,7 +216,7 @@ def test_at_most_a_hundred_strays_at_once(shard: Shard) -> None:
     assert len(shard.claim("bob.2", 200)) == 120
 
 
-def test_nobody_renews_for_another(shard: Shard) -> None:
+def test_agent_cannot_renew_the_task_of_another_agent(shard: Shard) -> None:
     one = shard.running("a", "ann.1")
     before = shard.dump()
     lost, cancel, strays = shard.renew("bob.2", [one])

@@ -1,4 +1,4 @@
-"""task_retry: finished tasks run again under the same id, with a fresh budget; dead letters are replayed."""
+"""task_retry: reruns finished tasks under the same ID with a fresh retry budget, and replays dead letters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ FINAL = [complete, reject, cancelled, expire, dead]
 
 
 @pytest.mark.parametrize("verb", FINAL, ids=lambda verb: verb.__name__)
-def test_a_finished_task_runs_again(shard: Shard, verb: Callable[..., Outcome]) -> None:
+def test_retry_requeues_a_finished_task_with_reset_counters(shard: Shard, verb: Callable[..., Outcome]) -> None:
     shard.new("a", payload='{"n":1}', priority="high", extra={"header.tenant": "acme", "deadline": "+60000"})
     streams = ["inbox:ann.1", "tasks:x:high"]
     shard.settle("ann.1", verb(shard.take(streams=streams)))
@@ -41,7 +41,7 @@ def test_a_finished_task_runs_again(shard: Shard, verb: Callable[..., Outcome]) 
     assert (two.fields["payload"], two.fields["tenant"]) == ('{"n":1}', "acme")
 
 
-def test_what_is_not_finished_is_left_alone(shard: Shard) -> None:
+def test_retry_does_not_change_an_unfinished_task(shard: Shard) -> None:
     shard.new("queued")
     shard.new("delayed", when="+5000")
     before = shard.dump()
@@ -53,7 +53,7 @@ def test_what_is_not_finished_is_left_alone(shard: Shard) -> None:
     assert shard.retry("queued") == "open running"
 
 
-def test_twice_is_once(shard: Shard) -> None:
+def test_second_retry_changes_nothing(shard: Shard) -> None:
     shard.settle("ann.1", complete(shard.running("a")))
     shard.retry("a")
     before = shard.dump()
@@ -61,7 +61,7 @@ def test_twice_is_once(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_a_zombie_of_the_first_life_is_refused(shard: Shard) -> None:
+def test_outcome_from_before_the_retry_is_stale(shard: Shard) -> None:
     one = shard.running("a")
     shard.settle("ann.1", dead(one))
     shard.retry("a")
@@ -70,7 +70,7 @@ def test_a_zombie_of_the_first_life_is_refused(shard: Shard) -> None:
     assert shard.settle("ann.1", complete(two)) == ["ok"]
 
 
-def test_a_letter_is_replayed_and_taken_away(shard: Shard) -> None:
+def test_replay_requeues_the_task_and_removes_the_dead_letter(shard: Shard) -> None:
     shard.settle("ann.1", dead(shard.running("a")))
     (place,) = shard.entries("dead:x")
     assert shard.replay(place) == "ok a"
@@ -80,7 +80,7 @@ def test_a_letter_is_replayed_and_taken_away(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_a_replay_asked_again_since_its_reply_was_lost_is_ok(shard: Shard) -> None:
+def test_replay_repeated_after_a_lost_reply_changes_nothing(shard: Shard) -> None:
     shard.settle("ann.1", dead(shard.running("a")))
     (place,) = shard.entries("dead:x")
     shard.replay(place, word="w")
@@ -89,7 +89,7 @@ def test_a_replay_asked_again_since_its_reply_was_lost_is_ok(shard: Shard) -> No
     assert shard.dump() == before
 
 
-def test_a_letter_whose_record_has_ended_is_replayed_from_what_it_says(shard: Shard) -> None:
+def test_dead_letter_is_replayed_from_its_fields_if_the_record_expired(shard: Shard) -> None:
     shard.settle("ann.1", dead(shard.running("a", payload='{"n":1}')))
     shard.redis.delete(shard.key("task:a"))
     (place,) = shard.entries("dead:x")
@@ -99,7 +99,7 @@ def test_a_letter_whose_record_has_ended_is_replayed_from_what_it_says(shard: Sh
     assert shard.record("a")["enqueued_at"]
 
 
-def test_a_letter_of_a_task_that_runs_again_already_stays(shard: Shard) -> None:
+def test_dead_letter_is_kept_if_its_task_is_already_queued_again(shard: Shard) -> None:
     shard.settle("ann.1", dead(shard.running("a")))
     (place,) = shard.entries("dead:x")
     shard.redis.delete(shard.key("task:a"))
@@ -108,7 +108,7 @@ def test_a_letter_of_a_task_that_runs_again_already_stays(shard: Shard) -> None:
     assert len(shard.letters()) == 1
 
 
-def test_a_task_for_one_agent_is_retried_by_anybody(shard: Shard) -> None:
+def test_retried_directed_task_can_run_on_any_agent(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     shard.settle("ann.1", fail(shard.take("ann.1")))
     shard.cancel("a")
@@ -116,7 +116,7 @@ def test_a_task_for_one_agent_is_retried_by_anybody(shard: Shard) -> None:
     assert shard.take("bob.2").id == "a"
 
 
-def test_a_letter_of_a_message_cannot_be_run(shard: Shard) -> None:
+def test_dead_letter_of_a_message_cannot_be_replayed(shard: Shard) -> None:
     ann = shard.join("ann")
     shard.send(ann, id="m", type="tell", payload="1")
     shard.settle(ann, ack(shard.take(ann), "dead boom"))
@@ -128,7 +128,7 @@ def test_a_letter_of_a_message_cannot_be_run(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_a_step_that_its_run_has_given_up_stays_as_it_is(shard: Shard) -> None:
+def test_step_abandoned_by_its_run_cannot_be_retried(shard: Shard) -> None:
     """An agent would cancel it at once: the letter, or the result, would be gone for nothing."""
     shard.settle("ann.1", dead(shard.running("a")))
     shard.redis.hset(shard.key("task:a"), mapping={"run": "r", "step": "charge.0"})
@@ -141,7 +141,7 @@ def test_a_step_that_its_run_has_given_up_stays_as_it_is(shard: Shard) -> None:
     shard.redis.delete(shard.key("run:r"))
 
 
-def test_a_record_of_another_type_is_missing(shard: Shard) -> None:
+def test_retry_treats_a_record_of_the_wrong_type_as_missing(shard: Shard) -> None:
     shard.settle("ann.1", dead(shard.running("a")))
     (place,) = shard.entries("dead:x")
     shard.redis.delete(shard.key("task:a"))
@@ -153,7 +153,7 @@ def test_a_record_of_another_type_is_missing(shard: Shard) -> None:
     shard.redis.delete(shard.key("task:a"))
 
 
-def test_into_a_stream_of_another_type_it_is_dead_again(shard: Shard) -> None:
+def test_retry_into_a_stream_of_the_wrong_type_leaves_the_task_dead(shard: Shard) -> None:
     shard.settle("ann.1", dead(shard.running("a")))
     shard.redis.delete(shard.key("tasks:x"))
     shard.redis.set(shard.key("tasks:x"), "mine")
@@ -164,7 +164,7 @@ def test_into_a_stream_of_another_type_it_is_dead_again(shard: Shard) -> None:
     shard.redis.delete(shard.key("tasks:x"))
 
 
-def test_a_call_repeated_since_its_reply_was_lost_is_no_second_run(shard: Shard) -> None:
+def test_retry_repeated_after_a_lost_reply_does_not_run_the_task_again(shard: Shard) -> None:
     """Even when the first run has ended by then: the repeat must not wipe its result."""
     shard.settle("ann.1", dead(shard.running("a")))
     assert shard.retry("a", "call-1") == "ok a"
@@ -176,7 +176,7 @@ def test_a_call_repeated_since_its_reply_was_lost_is_no_second_run(shard: Shard)
     assert shard.record("a")["state"] == "queued"
 
 
-def test_a_task_whose_letter_could_not_be_kept_runs_again(shard: Shard) -> None:
+def test_dead_task_can_be_retried_if_its_dead_letter_was_not_stored(shard: Shard) -> None:
     shard.redis.set(shard.key("dead:x"), "mine")
     one = shard.running("a")
     assert shard.settle("ann.1", dead(one)) == ["ok"]

@@ -1,6 +1,4 @@
-"""run_commit: going on, parking, every end, every effect; the fence, lost replies;
-and what tells a run of its steps.
-"""
+"""run_commit: continuing, parking, ending, effects, fencing and lost replies. Also how step results reach a run."""
 
 from __future__ import annotations
 
@@ -24,7 +22,7 @@ def runs(shard: Shard) -> Runs:
 # -- words
 
 
-def test_going_on_writes_records_and_effects_and_keeps_the_run(runs: Runs) -> None:
+def test_commit_writes_records_and_effects_and_keeps_the_run_running(runs: Runs) -> None:
     one = runs.running()
     assert runs.commit(Doing(one, records=[CALL], effects=[task()])) == [["ok"]]
     assert runs.state() == "running"
@@ -33,7 +31,7 @@ def test_going_on_writes_records_and_effects_and_keeps_the_run(runs: Runs) -> No
     assert runs.wakes() == [one.entry]
 
 
-def test_what_was_told_meanwhile_comes_along(runs: Runs) -> None:
+def test_commit_returns_records_delivered_since_the_last_read(runs: Runs) -> None:
     one = runs.running()
     runs.signal("a")
     ((word, told),) = runs.commit(Doing(one, records=[CALL], seen=1))
@@ -42,7 +40,7 @@ def test_what_was_told_meanwhile_comes_along(runs: Runs) -> None:
 
 
 @pytest.mark.parametrize("then", ["park", "succeeded", "failed", "cancelled", "again", "stuck"])
-def test_nothing_unread_is_left_behind(runs: Runs, then: str) -> None:
+def test_commit_returns_unread_records_instead_of_dropping_them(runs: Runs, then: str) -> None:
     one = runs.running()
     runs.signal("a")
     before = runs.shard.dump()
@@ -52,7 +50,7 @@ def test_nothing_unread_is_left_behind(runs: Runs, then: str) -> None:
     assert runs.do(one, then, "1", records=[ANEW]) == "ok"
 
 
-def test_a_claim_says_how_far_the_journal_may_have_been_read(runs: Runs) -> None:
+def test_claim_reports_how_much_of_the_journal_may_have_been_read(runs: Runs) -> None:
     one = runs.running()
     assert one.read == 0
     assert runs.do(one, "park", records=[CALL]) == "ok"
@@ -73,7 +71,7 @@ def test_a_claim_says_how_far_the_journal_may_have_been_read(runs: Runs) -> None
     assert runs.take().read == 0
 
 
-def test_a_parked_run_holds_nothing(runs: Runs) -> None:
+def test_parked_run_has_no_wake_up_or_pending_entry(runs: Runs) -> None:
     one = runs.running()
     assert runs.do(one, "park") == "ok"
     assert runs.state() == "parked"
@@ -83,7 +81,7 @@ def test_a_parked_run_holds_nothing(runs: Runs) -> None:
 
 
 @pytest.mark.parametrize("state", ["succeeded", "failed", "cancelled"])
-def test_an_end_is_told_once_and_kept_for_a_while(runs: Runs, state: str) -> None:
+def test_run_end_is_recorded_once_and_retained(runs: Runs, state: str) -> None:
     one = runs.running(waiters="c-8 c-9")
     value = '{"n":1}' if state == "succeeded" else 'b"oom'
     assert runs.do(one, state, value) == "ok"
@@ -106,7 +104,7 @@ def test_an_end_is_told_once_and_kept_for_a_while(runs: Runs, state: str) -> Non
 
 
 @pytest.mark.parametrize("close", ["cancel", "terminate", "abandon"])
-def test_an_end_takes_back_what_is_open(runs: Runs, close: str) -> None:
+def test_run_end_cancels_open_steps_timers_and_children(runs: Runs, close: str) -> None:
     one = runs.running()
     runs.do(one, effects=[task(), timer(runs.shard.now() + 99_999), child(close=close)])
     assert runs.do(one, "succeeded", "1", number="2") == "ok"
@@ -117,7 +115,7 @@ def test_an_end_takes_back_what_is_open(runs: Runs, close: str) -> None:
     runs.wakes("r:k.0", "runs:k")
 
 
-def test_continuing_as_new(runs: Runs) -> None:
+def test_continue_as_new_resets_the_journal_and_open_steps(runs: Runs) -> None:
     one = runs.running()
     runs.do(one, records=[CALL], effects=[task(), timer(runs.shard.now() + 99_999)])
     assert runs.do(one, "again", records=[ANEW, {"what": "signal", "name": "s"}], number="2") == "ok"
@@ -131,7 +129,7 @@ def test_continuing_as_new(runs: Runs) -> None:
     assert (two.attempt, len(two.journal)) == (2, 2)
 
 
-def test_an_answer_to_the_old_beginning_is_none_to_the_new_one(runs: Runs) -> None:
+def test_step_result_from_before_continue_as_new_is_ignored(runs: Runs) -> None:
     one = runs.running()
     runs.do(one, effects=[task()])
     working = runs.shard.take("wes.1")
@@ -147,7 +145,7 @@ def test_an_answer_to_the_old_beginning_is_none_to_the_new_one(runs: Runs) -> No
 
 
 @pytest.mark.parametrize("then", ["continue", "park", "succeeded", "failed", "cancelled", "stuck", "again"])
-def test_a_commit_that_is_repeated_counts_once(runs: Runs, then: str) -> None:
+def test_repeated_commit_is_applied_once(runs: Runs, then: str) -> None:
     one = runs.running()
     seen = 1
     if then == "continue":
@@ -160,7 +158,7 @@ def test_a_commit_that_is_repeated_counts_once(runs: Runs, then: str) -> None:
 
 
 @pytest.mark.parametrize("then", ["continue", "park", "succeeded", "stuck", "again"])
-def test_others_change_nothing(runs: Runs, then: str) -> None:
+def test_commit_from_another_agent_or_attempt_is_fenced(runs: Runs, then: str) -> None:
     one = runs.running()
     before = runs.shard.dump()
     effects = [task(), timer(), child(), ("status", "status", "{}")]
@@ -172,7 +170,7 @@ def test_others_change_nothing(runs: Runs, then: str) -> None:
 # -- effects
 
 
-def test_a_task_is_enqueued_as_the_runs(runs: Runs) -> None:
+def test_step_task_is_linked_to_its_run(runs: Runs) -> None:
     one = runs.running()
     runs.do(one, effects=[task("r:x.0", "x.0", '{"n":1}', "priority", "normal", "header.k", "v")])
     record = runs.shard.record("r:x.0")
@@ -180,7 +178,7 @@ def test_a_task_is_enqueued_as_the_runs(runs: Runs) -> None:
     assert runs.shard.take("wes.1").fields["k"] == "v"
 
 
-def test_a_task_whose_id_is_taken_is_answered_by_the_refusal(runs: Runs) -> None:
+def test_step_fails_if_its_task_id_is_taken(runs: Runs) -> None:
     runs.shard.new("r:x.0", payload='{"other":1}')
     one = runs.running()
     runs.do(one, effects=[task()])
@@ -189,7 +187,7 @@ def test_a_task_whose_id_is_taken_is_answered_by_the_refusal(runs: Runs) -> None
     assert "already" in runs.journal()[-1]["error"]
 
 
-def test_a_stream_that_is_none_is_answered_as_well_and_harms_no_neighbour(runs: Runs) -> None:
+def test_unusable_stream_fails_the_step_without_affecting_other_runs(runs: Runs) -> None:
     runs.shard.redis.set(runs.shard.key("tasks:x"), "text")
     one, two = runs.running("r1"), runs.running("r2")
     assert runs.commit(Doing(one, effects=[task("r1:x.0")]), Doing(two, "succeeded", "1")) == [["ok"], ["ok"]]
@@ -209,7 +207,7 @@ def test_a_timer_fires_once_and_not_early(runs: Runs) -> None:
     assert runs.shard.fire(ahead=99_999) == (0, "")
 
 
-def test_a_span_begins_with_its_commit_and_a_point_in_time_stays(runs: Runs) -> None:
+def test_relative_timer_starts_at_commit_and_absolute_timer_is_unchanged(runs: Runs) -> None:
     """The run's own time is that of its last event: an hour ago, or of a clock that was an hour ahead."""
     one = runs.running()
     now = runs.shard.now()
@@ -240,7 +238,7 @@ def test_a_dropped_timer_never_fires(runs: Runs) -> None:
     assert runs.told() == []
 
 
-def test_a_dropped_task_is_cancelled_and_tells_nothing(runs: Runs) -> None:
+def test_dropped_step_is_cancelled_without_a_journal_record(runs: Runs) -> None:
     one = runs.running()
     runs.do(one, effects=[task()])
     runs.do(one, effects=[("drop", "x.0", "task r:x.0")], number="2")
@@ -248,7 +246,7 @@ def test_a_dropped_task_is_cancelled_and_tells_nothing(runs: Runs) -> None:
     assert runs.told() == []
 
 
-def test_a_child_runs_and_answers_its_parent(runs: Runs) -> None:
+def test_child_result_is_delivered_to_its_parent(runs: Runs) -> None:
     runs.parked("r", child())
     assert runs.open() == {"k.0": "child r:k.0 cancel"}
     kid = runs.take("bob.2", stream="runs:k")
@@ -259,7 +257,7 @@ def test_a_child_runs_and_answers_its_parent(runs: Runs) -> None:
     assert len(runs.wakes()) == 1
 
 
-def test_a_child_that_has_ended_already_answers_at_once_and_is_read(runs: Runs) -> None:
+def test_awaiting_a_finished_child_delivers_its_outcome_immediately(runs: Runs) -> None:
     runs.do(_kid(runs), "failed", "no")
     one = runs.running()
     assert runs.do(one, "park", effects=[child()]) == "ok"
@@ -272,13 +270,13 @@ def _kid(runs: Runs) -> Any:
     return runs.take(stream="runs:k")
 
 
-def test_a_child_that_two_places_wait_for_answers_both(runs: Runs) -> None:
+def test_child_awaited_from_two_paths_answers_both(runs: Runs) -> None:
     runs.parked("r", child(path="k.0"), child(path="k.1"))
     assert runs.do(runs.take(stream="runs:k"), "succeeded", "1") == "ok"
     assert sorted(runs.told()) == [("done", "k.0"), ("done", "k.1")]
 
 
-def test_a_status_is_there_at_once(runs: Runs) -> None:
+def test_committed_status_is_readable_immediately(runs: Runs) -> None:
     runs.do(runs.running(), effects=[("status", "status", '{"n":1}')])
     assert runs.head()["status"] == '{"n":1}'
 
@@ -296,7 +294,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("verb", ENDS)
-def test_the_end_of_a_step_is_told_once(runs: Runs, verb: str) -> None:
+def test_step_outcome_is_journaled_once(runs: Runs, verb: str) -> None:
     make, word = ENDS[verb]
     runs.parked("r", task())
     one = runs.shard.take("wes.1")
@@ -310,7 +308,7 @@ def test_the_end_of_a_step_is_told_once(runs: Runs, verb: str) -> None:
 
 
 @pytest.mark.parametrize("make", [fail, again, release], ids=lambda make: make.__name__)
-def test_a_step_that_will_be_tried_again_tells_nothing(runs: Runs, make: Any) -> None:
+def test_step_failure_that_will_be_retried_is_not_journaled(runs: Runs, make: Any) -> None:
     runs.parked("r", task())
     runs.shard.settle("wes.1", make(runs.shard.take("wes.1")))
     assert runs.told() == []
@@ -320,7 +318,7 @@ def test_a_step_that_will_be_tried_again_tells_nothing(runs: Runs, make: Any) ->
     assert runs.told() == [("done", "x.0")]
 
 
-def test_a_step_that_is_cancelled_from_outside_is_told(runs: Runs) -> None:
+def test_externally_cancelled_step_is_journaled_as_failed(runs: Runs) -> None:
     runs.parked("r", task())
     assert runs.shard.cancel("r:x.0") == ["ok"]
     assert runs.journal()[-1]["state"] == "cancelled"
@@ -328,7 +326,7 @@ def test_a_step_that_is_cancelled_from_outside_is_told(runs: Runs) -> None:
     assert runs.told() == [("failed", "x.0")]
 
 
-def test_a_step_that_expires_in_the_queue_or_is_poison_is_told(runs: Runs) -> None:
+def test_expired_or_poison_step_is_journaled_as_failed(runs: Runs) -> None:
     runs.parked("r", task("r:x.0", "x.0", "{}", "deadline", "1"), task("r:x.1", "x.1"))
     taken = runs.shard.take("wes.1")
     assert taken.id == "r:x.1"
@@ -343,7 +341,7 @@ def test_a_step_that_expires_in_the_queue_or_is_poison_is_told(runs: Runs) -> No
     assert runs.journal()[-1]["state"] == "dead"
 
 
-def test_a_step_that_its_run_no_longer_wants_is_skipped_and_who_else_waits_is_told(runs: Runs) -> None:
+def test_abandoned_step_is_cancelled_on_takeover_and_its_waiters_are_notified(runs: Runs) -> None:
     runs.parked("r", task())
     runs.shard.wait("c-7", "r:x.0")
     runs.shard.take("wes.1")
@@ -356,7 +354,7 @@ def test_a_step_that_its_run_no_longer_wants_is_skipped_and_who_else_waits_is_to
     assert [reply["state"] for reply in runs.shard.replies("c-7")] == ["cancelled"]
 
 
-def test_an_answer_nudges_an_executor_that_lingers(runs: Runs) -> None:
+def test_step_result_notifies_the_agent_that_still_runs_the_workflow(runs: Runs) -> None:
     one = runs.running()
     runs.do(one, effects=[task()])
     runs.shard.settle("wes.1", complete(runs.shard.take("wes.1"), '"r"'))
@@ -368,7 +366,7 @@ def test_an_answer_nudges_an_executor_that_lingers(runs: Runs) -> None:
 # -- what a workflow gives out
 
 
-def test_chunks_that_followed_an_event_are_given_out_once_though_the_code_has_changed(runs: Runs) -> None:
+def test_chunks_after_an_event_are_emitted_once_despite_changed_code(runs: Runs) -> None:
     one, later = runs.running(), 1 << 20
     first = ("emit", "emit", "a.0", 0, "1", "2"), ("emit", "emit", "a.0", 2, "3")
     runs.commit(Doing(one, effects=[*first]))

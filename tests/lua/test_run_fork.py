@@ -1,4 +1,4 @@
-"""run_fork and run_skip_step: what they write, what they refuse, and that a second call changes nothing."""
+"""run_fork and run_skip_step: what they write, what they reject, and their idempotency."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def skip(runs: Runs, path: str = "x.0", result: Any = 7, token: str = "t1") -> s
     return str(runs.shard.run("run_skip_step", "r", path, json.dumps(result), "ada", token))
 
 
-def test_a_fork_is_a_queued_run_with_the_records_and_the_time_in_the_first(runs: Runs) -> None:
+def test_fork_creates_a_queued_run_with_the_copied_records_and_clock(runs: Runs) -> None:
     assert fork(runs, generation="2") == "ok"
     head = runs.head("f")
     assert (head["state"], head["forked_of"], head["forked_from"], head["generation"]) == ("queued", "r", "x.0", "2")
@@ -38,7 +38,7 @@ def test_a_fork_is_a_queued_run_with_the_records_and_the_time_in_the_first(runs:
     assert runs.take().id == "f"
 
 
-def test_the_same_fork_again_changes_nothing_and_another_one_is_refused(runs: Runs) -> None:
+def test_repeated_fork_attaches_and_a_different_fork_conflicts(runs: Runs) -> None:
     assert fork(runs) == "ok"
     before = runs.shard.dump()
     assert fork(runs) == "attached queued"
@@ -58,7 +58,9 @@ def test_a_fork_goes_to_the_stream_of_its_version(runs: Runs) -> None:
     ("effect", "path", "record"),
     [(task(), "x.0", "done"), (timer(9_999_999_999_999), "timer.0", "fired"), (child(), "k.0", "done")],
 )
-def test_skipping_answers_takes_back_and_wakes(runs: Runs, effect: tuple[Any, ...], path: str, record: str) -> None:
+def test_skip_records_a_result_cancels_the_step_and_wakes_the_run(
+    runs: Runs, effect: tuple[Any, ...], path: str, record: str
+) -> None:
     runs.parked("r", effect)
     assert skip(runs, path) == "ok"
     last = runs.journal()[-1]
@@ -76,7 +78,7 @@ def test_skipping_answers_takes_back_and_wakes(runs: Runs, effect: tuple[Any, ..
     assert runs.shard.dump() == before
 
 
-def test_a_stuck_run_stays_stuck_and_an_ended_one_is_closed(runs: Runs) -> None:
+def test_skip_leaves_a_stuck_run_stuck_and_rejects_a_finished_run(runs: Runs) -> None:
     assert skip(runs) == "missing"
     one = runs.running()
     runs.do(one, effects=[task()], number="1")

@@ -1,4 +1,4 @@
-"""run_start, the claim of wake-ups, run_deliver, run_act: every arrow of a run's states, and every refused one."""
+"""run_start, wake-up claims, run_deliver and run_act: valid and invalid state transitions of runs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def runs(shard: Shard) -> Runs:
 # -- start
 
 
-def test_a_new_run_is_queued_with_one_wake_up_and_a_journal_of_its_start(runs: Runs) -> None:
+def test_new_run_is_queued_with_one_wake_up_and_a_start_record(runs: Runs) -> None:
     assert runs.start(input='{"n":1}', signals=["go"], waiters="c-9") == "ok"
     head = runs.head()
     assert (head["state"], head["capability"], head["version"], head["waiters"]) == ("queued", "w", "1", "c-9")
@@ -29,14 +29,14 @@ def test_a_new_run_is_queued_with_one_wake_up_and_a_journal_of_its_start(runs: R
     assert runs.shard.ttl("run:r") == -1
 
 
-def test_a_later_version_has_a_stream_of_its_own(runs: Runs) -> None:
+def test_later_workflow_version_has_a_separate_stream(runs: Runs) -> None:
     runs.start(version=2)
     assert len(runs.wakes(stream="runs:w@2")) == 1
     assert runs.claim() == []
     assert runs.take(stream="runs:w@2").id == "r"
 
 
-def test_a_known_id_is_attached_to_or_refused(runs: Runs) -> None:
+def test_start_with_an_existing_id_attaches_or_conflicts_by_policy(runs: Runs) -> None:
     runs.start()
     before = runs.shard.dump()
     assert runs.start() == "attached queued"
@@ -67,7 +67,7 @@ def test_replacing_ends_the_old_run_and_its_executor_is_fenced(runs: Runs) -> No
 
 
 @pytest.mark.parametrize("policy", ["fail", "replace", "again"])
-def test_a_start_whose_reply_was_lost_makes_one_run(runs: Runs, policy: str) -> None:
+def test_start_repeated_after_a_lost_reply_creates_one_run(runs: Runs, policy: str) -> None:
     assert runs.start(policy=policy, made="one") == "ok"
     life = runs.journal()[0]["life"]
     assert runs.start(policy=policy, made="one") == "ok"
@@ -77,7 +77,7 @@ def test_a_start_whose_reply_was_lost_makes_one_run(runs: Runs, policy: str) -> 
     assert runs.start(policy=policy, made="two") == ("conflict succeeded" if policy == "fail" else "ok")
 
 
-def test_replacing_an_ended_run(runs: Runs) -> None:
+def test_replacing_a_finished_run_clears_its_ttl_and_error(runs: Runs) -> None:
     runs.do(runs.running(), "failed", "boom")
     assert runs.start(policy="replace") == "ok"
     assert runs.shard.ttl("run:r") == -1
@@ -100,7 +100,7 @@ def test_a_wake_up_is_claimed_with_its_journal(runs: Runs) -> None:
     assert runs.claim("bob.2") == []
 
 
-def test_an_orphan_is_taken_over_with_another_attempt(runs: Runs) -> None:
+def test_orphaned_run_is_taken_over_with_a_new_attempt(runs: Runs) -> None:
     one = runs.running()
     runs.shard.crash("ann.1", "runs:w")
     two = runs.take("bob.2", dead="ann.1")
@@ -129,7 +129,7 @@ def test_a_run_that_kills_every_agent_is_stuck(runs: Runs) -> None:
     assert runs.take().deaths == 0
 
 
-def test_a_run_that_took_an_agent_along_waits_for_the_end_of_the_next_one(runs: Runs) -> None:
+def test_run_that_survived_one_agent_death_waits_until_its_next_agent_is_known_gone(runs: Runs) -> None:
     """Were it taken from one that is merely silent, the next one would be lost while that one has not ended yet."""
     runs.running()
     runs.shard.crash("ann.1", "runs:w")
@@ -141,7 +141,7 @@ def test_a_run_that_took_an_agent_along_waits_for_the_end_of_the_next_one(runs: 
     assert (runs.state(), "bob.2 until it was declared dead [app.py:7]" in runs.head()["error"]) == ("stuck", True)
 
 
-def test_a_run_whose_turn_never_came_is_not_blamed(runs: Runs) -> None:
+def test_run_is_not_charged_for_deaths_while_waiting_to_be_tried_alone(runs: Runs) -> None:
     taken, before, counted = runs.running(), "ann.1", []
     for number in range(10):
         runs.shard.crash(before, "runs:w")
@@ -160,7 +160,7 @@ def test_a_run_whose_turn_never_came_is_not_blamed(runs: Runs) -> None:
     assert not {"deaths", "tried"} & runs.head().keys()
 
 
-def test_entries_of_no_run_and_old_ones_are_taken_away(runs: Runs) -> None:
+def test_claim_deletes_unknown_and_outdated_wake_ups(runs: Runs) -> None:
     runs.parked()
     runs.shard.raw("runs:w", id="r")
     runs.shard.raw("runs:w", id="nobody")
@@ -171,7 +171,7 @@ def test_entries_of_no_run_and_old_ones_are_taken_away(runs: Runs) -> None:
     assert runs.state() == "parked"
 
 
-def test_a_bare_xadd_starts_a_run(runs: Runs) -> None:
+def test_raw_xadd_starts_a_run(runs: Runs) -> None:
     runs.shard.raw("runs:w", id="mine", payload='{"n":1}')
     assert runs.claim() == [], "the group is made at the first claim"
     one = runs.take()
@@ -181,7 +181,7 @@ def test_a_bare_xadd_starts_a_run(runs: Runs) -> None:
     assert runs.do(one, "succeeded", "1") == "ok"
 
 
-def test_a_given_entry_and_one_that_is_not_ours(runs: Runs) -> None:
+def test_given_wake_up_is_claimed_only_by_the_agent_that_read_it(runs: Runs) -> None:
     runs.start()
     (entry,) = runs.wakes()
     runs.shard.read("ann.1", "runs:w")
@@ -202,7 +202,7 @@ def test_a_signal_wakes_a_parked_run_once(runs: Runs) -> None:
     assert runs.told() == [("signal", "go"), ("signal", "go")]
 
 
-def test_a_signal_comes_after_the_timers_that_no_agent_has_fired(runs: Runs) -> None:
+def test_signal_is_journaled_after_overdue_timers(runs: Runs) -> None:
     now = runs.shard.now()
     times = {"later": now + 60_000, "second": now - 2000, "first": now - 5000}
     runs.parked("r", *(("timer", path, due, "") for path, due in times.items()))
@@ -212,7 +212,7 @@ def test_a_signal_comes_after_the_timers_that_no_agent_has_fired(runs: Runs) -> 
     assert len(runs.wakes()) == 1
 
 
-def test_a_signal_nudges_whoever_executes(runs: Runs) -> None:
+def test_signal_notifies_the_executing_agent(runs: Runs) -> None:
     runs.running()
     assert runs.signal("go", payload='{"n":1}') == "ok"
     (nudge,) = runs.shard.replies(CLIENT)
@@ -222,7 +222,7 @@ def test_a_signal_nudges_whoever_executes(runs: Runs) -> None:
     assert len(runs.wakes()) == 1
 
 
-def test_a_nudge_for_a_long_record_says_how_long_it_is(runs: Runs) -> None:
+def test_notification_for_a_long_record_carries_only_its_length(runs: Runs) -> None:
     runs.running()
     assert runs.signal("go", payload=json.dumps("x" * 5000)) == "ok"
     (nudge,) = runs.shard.replies(CLIENT)
@@ -230,7 +230,7 @@ def test_a_nudge_for_a_long_record_says_how_long_it_is(runs: Runs) -> None:
     assert "value" not in nudge
 
 
-def test_a_signal_with_an_id_counts_once_also_after_a_new_beginning(runs: Runs) -> None:
+def test_signal_id_is_deduplicated_across_continue_as_new(runs: Runs) -> None:
     one = runs.running()
     assert runs.signal(unique="s1") == "ok"
     assert runs.signal(unique="s1") == "duplicate"
@@ -240,7 +240,7 @@ def test_a_signal_with_an_id_counts_once_also_after_a_new_beginning(runs: Runs) 
     assert runs.told() == []
 
 
-def test_nothing_is_delivered_to_what_has_ended_or_never_was(runs: Runs) -> None:
+def test_signal_and_cancel_are_not_delivered_to_missing_or_finished_runs(runs: Runs) -> None:
     assert runs.signal() == "missing"
     assert runs.cancel() == "missing"
     runs.do(runs.running(), "succeeded", "1")
@@ -251,7 +251,7 @@ def test_nothing_is_delivered_to_what_has_ended_or_never_was(runs: Runs) -> None
     assert runs.shard.dump() == before
 
 
-def test_a_cancellation_is_a_record_like_others(runs: Runs) -> None:
+def test_cancellation_is_journaled_and_wakes_the_run(runs: Runs) -> None:
     runs.parked()
     assert runs.cancel() == "ok"
     assert runs.told() == [("cancel", "tests")]
@@ -262,7 +262,7 @@ def test_a_cancellation_is_a_record_like_others(runs: Runs) -> None:
 
 
 @pytest.mark.parametrize("close", ["cancel", "terminate", "abandon"])
-def test_terminating_takes_back_what_is_open(runs: Runs, close: str) -> None:
+def test_terminate_cancels_the_run_and_its_open_steps(runs: Runs, close: str) -> None:
     runs.shard.running("other")
     runs.parked("r", task(), timer(runs.shard.now() + 99_999), child(close=close))
     assert runs.act("terminate") == "ok"
@@ -287,7 +287,7 @@ def test_terminating_takes_back_what_is_open(runs: Runs, close: str) -> None:
     runs.wakes("r:k.0", "runs:k")
 
 
-def test_terminating_a_running_one_fences_it(runs: Runs) -> None:
+def test_terminate_fences_a_running_execution(runs: Runs) -> None:
     one = runs.running()
     assert runs.act("terminate") == "ok"
     before = runs.shard.dump()
@@ -298,7 +298,7 @@ def test_terminating_a_running_one_fences_it(runs: Runs) -> None:
 
 
 @pytest.mark.parametrize("state", ["queued", "parked"])
-def test_a_paused_run_is_nobodys_until_it_is_resumed(runs: Runs, state: str) -> None:
+def test_paused_run_is_not_woken_until_resumed(runs: Runs, state: str) -> None:
     one = runs.parked() if state == "parked" else None
     if one is None:
         runs.start()
@@ -317,7 +317,7 @@ def test_a_paused_run_is_nobodys_until_it_is_resumed(runs: Runs, state: str) -> 
 
 
 @pytest.mark.parametrize("how", ["it parks", "it is handed back", "its agent dies"])
-def test_a_run_at_work_is_paused_when_it_leaves_its_agent(runs: Runs, how: str) -> None:
+def test_running_run_is_paused_when_its_agent_releases_it(runs: Runs, how: str) -> None:
     one = runs.running()
     assert (runs.act("pause"), runs.act("pause")) == ("ok", "unchanged paused")
     (nudge,) = {entry["state"] for entry in runs.shard.replies(CLIENT)}
@@ -336,14 +336,14 @@ def test_a_run_at_work_is_paused_when_it_leaves_its_agent(runs: Runs, how: str) 
     assert len(runs.take().journal) == 2
 
 
-def test_a_pause_is_taken_back_before_the_run_has_left_its_agent(runs: Runs) -> None:
+def test_resume_cancels_a_pending_pause(runs: Runs) -> None:
     one = runs.running()
     assert (runs.act("pause"), runs.act("resume"), runs.act("resume")) == ("ok", "ok", "unchanged running")
     assert runs.do(one, "park") == "ok"
     assert runs.state() == "parked"
 
 
-def test_a_stuck_run_is_resumed(runs: Runs) -> None:
+def test_resume_requeues_a_stuck_run(runs: Runs) -> None:
     one = runs.running()
     assert runs.do(one, "stuck", "it does not fit") == "ok"
     assert (runs.state(), runs.head()["error"]) == ("stuck", "it does not fit")
@@ -355,7 +355,7 @@ def test_a_stuck_run_is_resumed(runs: Runs) -> None:
     assert len(runs.take().journal) == 2
 
 
-def test_acting_on_nothing(runs: Runs) -> None:
+def test_terminate_pause_and_resume_report_a_missing_run(runs: Runs) -> None:
     assert [runs.act(verb) for verb in ("terminate", "pause", "resume")] == ["missing"] * 3
 
 
@@ -375,7 +375,7 @@ def test_a_released_run_is_queued_again(runs: Runs) -> None:
     assert runs.state() == "parked"
 
 
-def test_what_is_held_is_renewed_and_what_is_not_is_handed_back(runs: Runs) -> None:
+def test_renew_keeps_held_runs_and_requeues_strays(runs: Runs) -> None:
     one = runs.running()
     runs.shard.age("ann.1", "runs:w")
     assert runs.renew(one) == ([], 0)
@@ -387,7 +387,7 @@ def test_what_is_held_is_renewed_and_what_is_not_is_handed_back(runs: Runs) -> N
     assert runs.renew(one)[0] == ["run r 1"]
 
 
-def test_commits_of_many_runs_with_a_fenced_one_in_the_middle(runs: Runs) -> None:
+def test_fenced_item_does_not_affect_the_rest_of_a_commit_batch(runs: Runs) -> None:
     taken = [runs.running(f"r{n}") for n in range(4)]
     items = [
         Doing(taken[0], records=[{"what": "call", "path": "x.0", "after": 0}], effects=[task("r0:x.0")]),
@@ -406,7 +406,7 @@ def test_commits_of_many_runs_with_a_fenced_one_in_the_middle(runs: Runs) -> Non
 # -- run_give_up
 
 
-def test_a_run_that_is_given_up_for_a_while_is_parked(runs: Runs) -> None:
+def test_run_give_up_with_backoff_parks_the_run(runs: Runs) -> None:
     one, began = runs.running(), runs.shard.now()
     assert runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it failed", "failed", 3, 30_000) == "parked"
     assert runs.state() == "parked"
@@ -418,7 +418,7 @@ def test_a_run_that_is_given_up_for_a_while_is_parked(runs: Runs) -> None:
     assert runs.state() == "queued"
 
 
-def test_a_run_that_is_given_up_is_queued_and_in_the_end_stuck(runs: Runs) -> None:
+def test_run_give_up_requeues_until_the_limit_and_then_marks_the_run_stuck(runs: Runs) -> None:
     for number in range(1, 4):
         one = runs.running() if number == 1 else runs.take()
         said = runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it failed", "failed", 3)
@@ -433,7 +433,7 @@ def test_a_run_that_is_given_up_is_queued_and_in_the_end_stuck(runs: Runs) -> No
     assert "tries" not in runs.head()
 
 
-def test_a_commit_with_records_begins_the_count_of_tries_anew(runs: Runs) -> None:
+def test_commit_with_records_resets_the_try_count(runs: Runs) -> None:
     one = runs.running()
     assert runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it does not fit", "misfit", 9) == "queued"
     assert runs.head()["misfits"] == "ann.1"
@@ -441,7 +441,7 @@ def test_a_commit_with_records_begins_the_count_of_tries_anew(runs: Runs) -> Non
     assert not {"misfits", "tries"} & runs.head().keys()
 
 
-def test_nobody_else_gives_a_run_up(runs: Runs) -> None:
+def test_only_the_owner_can_give_up_a_run(runs: Runs) -> None:
     one = runs.running()
     assert runs.shard.run("run_give_up", "bob.2", "r", one.attempt, "no", "failed", 3) == "fenced"
     assert runs.shard.run("run_give_up", "ann.1", "r", one.attempt + 1, "no", "failed", 3) == "fenced"
@@ -451,7 +451,7 @@ def test_nobody_else_gives_a_run_up(runs: Runs) -> None:
 # -- signals with a start, and the bound of a journal
 
 
-def test_signals_of_a_start_reach_a_run_that_is_there_once(runs: Runs) -> None:
+def test_start_signals_reach_an_existing_run_once(runs: Runs) -> None:
     assert runs.start(signals=["a"], mark="one") == "ok"
     # Its reply was lost.
     assert runs.start(signals=["a"], mark="one") == "attached queued"
@@ -464,7 +464,7 @@ def test_signals_of_a_start_reach_a_run_that_is_there_once(runs: Runs) -> None:
     assert runs.start(signals=["d"], mark="three") == "late cancelled"
 
 
-def test_a_full_journal_takes_no_more_signals(runs: Runs) -> None:
+def test_full_journal_rejects_signals_but_accepts_cancellation(runs: Runs) -> None:
     runs.start(signals=["a", "b"])
     before = runs.journal()
     assert runs.shard.run("run_deliver", "r", "signal", "c", "1", "", 3) == "full 3 records"
@@ -475,7 +475,7 @@ def test_a_full_journal_takes_no_more_signals(runs: Runs) -> None:
 # -- a run that wedges its agent
 
 
-def test_a_run_that_wedged_its_agent_is_tried_by_no_other(runs: Runs) -> None:
+def test_run_that_blocked_its_agent_becomes_stuck_instead_of_being_taken_over(runs: Runs) -> None:
     runs.running()
     assert runs.shard.run("run_note_blocking", "bob.2", "r", "w.py:3") == "fenced"
     assert runs.shard.run("run_note_blocking", "ann.1", "r", "w.py:3") == "ok"
@@ -487,7 +487,7 @@ def test_a_run_that_wedged_its_agent_is_tried_by_no_other(runs: Runs) -> None:
     assert "wedged" not in runs.head()
 
 
-def test_an_agent_that_came_back_from_its_run_did_not_wedge(runs: Runs) -> None:
+def test_commit_clears_the_blocking_mark_of_a_run(runs: Runs) -> None:
     one = runs.running()
     runs.shard.run("run_note_blocking", "ann.1", "r", "w.py:3")
     assert runs.do(one, records=[{"what": "patched", "path": "patched.0", "name": "p", "after": 0}]) == "ok"

@@ -1,4 +1,4 @@
-"""schedule_put, schedule_fire, schedule_act: every arrow, what is refused, and calls whose reply was lost."""
+"""schedule_put, schedule_fire and schedule_act: state transitions, rejected calls and lost replies."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_an_agent_replaces_only_the_declaration_that_it_has_seen(shard: Shard) -
     assert put(shard, RUN) == "changed"
 
 
-def test_it_is_made_changed_or_left_alone(shard: Shard) -> None:
+def test_put_reports_created_changed_or_unchanged(shard: Shard) -> None:
     assert put(shard, RUN) == "created"
     before = shard.dump()
     # Also when it is a repetition of a call whose reply was lost.
@@ -73,7 +73,7 @@ def test_it_is_made_changed_or_left_alone(shard: Shard) -> None:
     assert shard.redis.smembers(shard.key("schedules")) == {"s"}
 
 
-def test_a_run_is_started_once_and_the_next_time_set(shard: Shard) -> None:
+def test_fire_starts_a_run_once_and_sets_the_next_time(shard: Shard) -> None:
     put(shard, RUN)
     assert fire(shard, "s:1") == "ok"
     head = shard.redis.hgetall(shard.key("run:s:1"))
@@ -85,7 +85,7 @@ def test_a_run_is_started_once_and_the_next_time_set(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_a_task_is_enqueued_once(shard: Shard) -> None:
+def test_fire_enqueues_a_task_once(shard: Shard) -> None:
     put(shard, TASK)
     assert fire(shard, "s:1") == "ok"
     assert fire(shard, "s:1") == "stale"
@@ -94,7 +94,7 @@ def test_a_task_is_enqueued_once(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("definition", [RUN, TASK], ids=["run", "task"])
-def test_what_was_started_under_that_id_before_is_not_started_again(shard: Shard, definition: dict[str, str]) -> None:
+def test_fire_does_not_restart_an_existing_occurrence_id(shard: Shard, definition: dict[str, str]) -> None:
     put(shard, definition)
     fire(shard, "s:1")
     act(shard, "remove")
@@ -104,7 +104,7 @@ def test_what_was_started_under_that_id_before_is_not_started_again(shard: Shard
     assert shard.redis.xlen(shard.key("runs:digest")) + shard.redis.xlen(shard.key("tasks:x")) == length
 
 
-def test_a_caller_that_reckoned_with_another_definition_changes_nothing(shard: Shard) -> None:
+def test_fire_with_a_stale_revision_or_time_changes_nothing(shard: Shard) -> None:
     put(shard, RUN)
     put(shard, {**RUN, "every": "90"})
     before = shard.dump()
@@ -113,7 +113,7 @@ def test_a_caller_that_reckoned_with_another_definition_changes_nothing(shard: S
     assert shard.dump() == before
 
 
-def test_none_is_left(shard: Shard) -> None:
+def test_schedule_ends_when_no_occurrence_remains(shard: Shard) -> None:
     put(shard, RUN)
     assert fire(shard, "s:1", following="") == "ok"
     assert (record(shard)["state"], due(shard)) == ("ended", {})
@@ -124,7 +124,7 @@ def test_none_is_left(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("definition", [RUN, TASK], ids=["run", "task"])
-def test_overlap(shard: Shard, definition: dict[str, str]) -> None:
+def test_overlap_policy_controls_whether_occurrences_are_skipped(shard: Shard, definition: dict[str, str]) -> None:
     word = "run" if definition is RUN else "task"
     put(shard, definition)
     assert fire(shard, "s:1", "s:2") == "ok"
@@ -145,7 +145,7 @@ def test_overlap(shard: Shard, definition: dict[str, str]) -> None:
     assert (record(shard)["fired"], record(shard)["missed_count"]) == ("4", "7")
 
 
-def test_a_pause_takes_it_out_of_what_is_due(shard: Shard) -> None:
+def test_pause_removes_the_schedule_timer_until_resume(shard: Shard) -> None:
     put(shard, RUN)
     assert act(shard, "pause") == "ok"
     assert act(shard, "pause") == "unchanged paused"
@@ -159,7 +159,7 @@ def test_a_pause_takes_it_out_of_what_is_due(shard: Shard) -> None:
     assert due(shard) == {"schedule s": NEXT}
 
 
-def test_one_by_hand_is_started_once_though_the_reply_was_lost(shard: Shard) -> None:
+def test_manual_trigger_repeated_after_a_lost_reply_starts_one_run(shard: Shard) -> None:
     put(shard, RUN)
     assert act(shard, "run", "s:x", "1970-01-01T00:16:40Z") == "ok"
     assert act(shard, "run", "s:x", "1970-01-01T00:16:40Z") == "ok"
@@ -167,7 +167,7 @@ def test_one_by_hand_is_started_once_though_the_reply_was_lost(shard: Shard) -> 
     assert shard.redis.xlen(shard.key("runs:digest")) == 1
 
 
-def test_what_is_removed_is_gone(shard: Shard) -> None:
+def test_remove_deletes_the_schedule_and_its_timer(shard: Shard) -> None:
     put(shard, RUN)
     assert act(shard, "remove") == "ok"
     assert [act(shard, verb) for verb in ("remove", "pause", "resume", "run")] == ["missing"] * 4
@@ -177,7 +177,7 @@ def test_what_is_removed_is_gone(shard: Shard) -> None:
     assert due(shard) == {}
 
 
-def test_a_stream_that_is_something_else_starts_nothing(shard: Shard) -> None:
+def test_fire_into_a_stream_of_the_wrong_type_changes_nothing(shard: Shard) -> None:
     put(shard, TASK)
     shard.redis.set(shard.key("tasks:x"), "?")
     before = record(shard)
@@ -187,7 +187,7 @@ def test_a_stream_that_is_something_else_starts_nothing(shard: Shard) -> None:
     shard.redis.delete(shard.key("tasks:x"))
 
 
-def test_it_is_named_until_somebody_acts(shard: Shard) -> None:
+def test_due_schedule_is_reported_and_rearmed_until_it_is_fired(shard: Shard) -> None:
     put(shard, RUN)
     now = shard.now()
     assert shard.run("due_fire", 10, 0)[2:] == ["schedule s"]

@@ -1,4 +1,4 @@
-"""task_settle: the outcome of an attempt, once; whoever does not own the attempt changes nothing."""
+"""task_settle: records an attempt's outcome once. Only the owner of the attempt can settle it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ arrows = pytest.mark.parametrize(("verb", "state"), ARROWS, ids=[verb.__name__ f
 
 
 @arrows
-def test_an_outcome_ends_the_attempt(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_settle_ends_the_attempt_and_sets_the_final_state(
+    shard: Shard, verb: Callable[..., Outcome], state: str
+) -> None:
     one = shard.running("a", extra={"waiters": "cli"})
     assert shard.settle("ann.1", verb(one)) == ["ok"]
     assert shard.state("a") == state
@@ -65,7 +67,7 @@ def test_the_same_outcome_again_is_ok_and_changes_nothing(
 
 
 @arrows
-def test_twice_in_one_batch_is_once(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_duplicate_outcome_in_a_batch_is_applied_once(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
     one = shard.running("a", extra={"waiters": "cli"})
     assert shard.settle("ann.1", verb(one), verb(one)) == ["ok", "ok"]
     assert shard.state("a") == state
@@ -75,7 +77,7 @@ def test_twice_in_one_batch_is_once(shard: Shard, verb: Callable[..., Outcome], 
 
 
 @arrows
-def test_another_agent_is_refused(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_outcome_from_another_agent_is_stale(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
     one = shard.running("a", "ann.1")
     before = shard.dump()
     assert shard.settle("bob.2", verb(one)) == ["stale"]
@@ -83,7 +85,7 @@ def test_another_agent_is_refused(shard: Shard, verb: Callable[..., Outcome], st
 
 
 @arrows
-def test_another_attempt_is_refused(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_outcome_for_another_attempt_is_stale(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
     one = shard.running("a")
     before = shard.dump()
     assert shard.settle("ann.1", verb(dataclasses.replace(one, attempt=2))) == ["stale"]
@@ -92,7 +94,7 @@ def test_another_attempt_is_refused(shard: Shard, verb: Callable[..., Outcome], 
 
 
 @arrows
-def test_another_entry_is_refused(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_outcome_for_another_entry_is_stale(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
     one = shard.running("a")
     before = shard.dump()
     assert shard.settle("ann.1", verb(dataclasses.replace(one, entry="1-1"))) == ["stale"]
@@ -100,7 +102,7 @@ def test_another_entry_is_refused(shard: Shard, verb: Callable[..., Outcome], st
 
 
 @arrows
-def test_a_missing_record_is_refused(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_outcome_for_a_missing_record_is_stale(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
     one = shard.running("a")
     shard.redis.delete(shard.key("task:a"))
     before = shard.dump()
@@ -109,7 +111,7 @@ def test_a_missing_record_is_refused(shard: Shard, verb: Callable[..., Outcome],
 
 
 @arrows
-def test_a_record_of_another_type_is_told_and_left_alone(
+def test_record_of_the_wrong_type_is_reported_broken_and_left_unchanged(
     shard: Shard, verb: Callable[..., Outcome], state: str
 ) -> None:
     one = shard.running("a")
@@ -122,7 +124,7 @@ def test_a_record_of_another_type_is_told_and_left_alone(
 
 
 @arrows
-def test_a_zombie_is_refused(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_outcome_after_a_takeover_is_stale(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
     """Its lease ran out, and the task was taken over."""
     one = shard.running("a", "ann.1")
     shard.crash("ann.1")
@@ -135,7 +137,7 @@ def test_a_zombie_is_refused(shard: Shard, verb: Callable[..., Outcome], state: 
 
 @arrows
 @pytest.mark.parametrize("first", [complete, dead, cancelled, fail], ids=lambda first: first.__name__)
-def test_a_bad_one_in_the_middle_leaves_the_others_right(
+def test_stale_outcome_does_not_affect_the_rest_of_the_batch(
     shard: Shard, verb: Callable[..., Outcome], state: str, first: Callable[..., Outcome]
 ) -> None:
     shard.enqueue(New("a"), New("b"), New("c"))
@@ -147,7 +149,7 @@ def test_a_bad_one_in_the_middle_leaves_the_others_right(
 
 
 @pytest.mark.parametrize("other", [verb for verb, _ in ARROWS if verb is not complete], ids=lambda verb: verb.__name__)
-def test_another_outcome_after_the_first_is_refused(shard: Shard, other: Callable[..., Outcome]) -> None:
+def test_different_outcome_after_the_first_is_stale(shard: Shard, other: Callable[..., Outcome]) -> None:
     one = shard.running("a")
     shard.settle("ann.1", complete(one))
     before = shard.dump()
@@ -158,7 +160,7 @@ def test_another_outcome_after_the_first_is_refused(shard: Shard, other: Callabl
 # -- what each one writes
 
 
-def test_complete(shard: Shard) -> None:
+def test_complete_stores_the_result_and_notifies_waiters(shard: Shard) -> None:
     one = shard.running("a", extra={"waiters": "cli other"})
     before = shard.record("a")
     shard.settle("ann.1", complete(one, '{"n":4}', keep=5000))
@@ -171,14 +173,14 @@ def test_complete(shard: Shard) -> None:
         assert shard.ttl(f"replies:{client}") > 0
 
 
-def test_a_long_result_does_not_travel_with_the_reply(shard: Shard) -> None:
+def test_long_result_is_omitted_from_the_notification(shard: Shard) -> None:
     one = shard.running("a", extra={"waiters": "cli"})
     shard.settle("ann.1", complete(one, '"' + "x" * 4096 + '"'))
     assert shard.replies("cli") == [{"id": "a", "state": "succeeded"}]
     assert len(shard.record("a")["result"]) == 4098
 
 
-def test_reject(shard: Shard) -> None:
+def test_reject_fails_the_task_and_notifies_waiters(shard: Shard) -> None:
     one = shard.running("a", extra={"waiters": "cli"})
     shard.settle("ann.1", reject(one, "not mine", keep=5000))
     assert shard.record("a")["error"] == "not mine"
@@ -186,7 +188,7 @@ def test_reject(shard: Shard) -> None:
     assert shard.replies("cli") == [{"id": "a", "state": "failed", "value": "not mine"}]
 
 
-def test_fail_waits_and_counts_a_failure(shard: Shard) -> None:
+def test_fail_delays_the_task_and_counts_a_failure(shard: Shard) -> None:
     one = shard.running("a")
     shard.settle("ann.1", fail(one, "boom", wait=5000, detail="Traceback"))
     record = shard.record("a")
@@ -201,7 +203,7 @@ def test_fail_waits_and_counts_a_failure(shard: Shard) -> None:
     assert shard.state("a") == "succeeded"
 
 
-def test_again_waits_and_counts_no_failure(shard: Shard) -> None:
+def test_again_outcome_delays_the_task_without_counting_a_failure(shard: Shard) -> None:
     one = shard.running("a")
     shard.settle("ann.1", again(one, wait=0))
     assert "failures" not in shard.record("a")
@@ -209,7 +211,7 @@ def test_again_waits_and_counts_no_failure(shard: Shard) -> None:
     assert shard.take().failures == 0
 
 
-def test_dead_writes_a_letter(shard: Shard) -> None:
+def test_dead_outcome_writes_a_dead_letter(shard: Shard) -> None:
     one = shard.running("a", payload='{"n":1}', extra={"waiters": "cli"})
     shard.settle("ann.1", dead(one, "boom", "attempts", "Traceback"))
     record = shard.record("a")
@@ -229,7 +231,7 @@ def test_dead_writes_a_letter(shard: Shard) -> None:
     assert shard.replies("cli") == [{"id": "a", "state": "dead", "value": "boom"}]
 
 
-def test_release_puts_the_task_back_at_once(shard: Shard) -> None:
+def test_release_requeues_the_task_immediately(shard: Shard) -> None:
     shard.new("a", priority="high", extra={"header.tenant": "acme", "correlation": "c"})
     streams = ["inbox:ann.1", "tasks:x:high", "tasks:x"]
     one = shard.take(streams=streams)
@@ -243,7 +245,7 @@ def test_release_puts_the_task_back_at_once(shard: Shard) -> None:
     assert two.fields["attempt"] == str(two.attempt), "the entry says what the record says"
 
 
-def test_a_task_for_one_agent_goes_back_to_its_inbox(shard: Shard) -> None:
+def test_requeued_directed_task_returns_to_its_inbox(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     one = shard.take("ann.1")
     shard.settle("ann.1", release(one))
@@ -252,7 +254,7 @@ def test_a_task_for_one_agent_goes_back_to_its_inbox(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("verb", [fail, again, release, delegate], ids=lambda verb: verb.__name__)
-def test_a_cancelled_task_does_not_come_back(shard: Shard, verb: Callable[..., Outcome]) -> None:
+def test_cancelled_task_is_not_retried_or_requeued(shard: Shard, verb: Callable[..., Outcome]) -> None:
     one = shard.running("a", extra={"waiters": "cli"})
     shard.cancel("a", by="joe")
     assert shard.settle("ann.1", verb(one)) == ["ok"]
@@ -263,14 +265,14 @@ def test_a_cancelled_task_does_not_come_back(shard: Shard, verb: Callable[..., O
     assert [reply["state"] for reply in shard.replies("cli")] == ["cancelled"]
 
 
-def test_a_task_that_was_done_before_it_could_obey_has_succeeded(shard: Shard) -> None:
+def test_task_that_completes_despite_a_cancel_request_succeeds(shard: Shard) -> None:
     one = shard.running("a")
     shard.cancel("a")
     shard.settle("ann.1", complete(one))
     assert shard.state("a") == "succeeded"
 
 
-def test_release_into_a_stream_of_another_type_is_a_dead_letter(shard: Shard) -> None:
+def test_release_into_a_stream_of_the_wrong_type_creates_a_dead_letter(shard: Shard) -> None:
     one = shard.running("a")
     shard.redis.delete(shard.key("tasks:x"))
     shard.redis.set(shard.key("tasks:x"), "mine")
@@ -279,7 +281,7 @@ def test_release_into_a_stream_of_another_type_is_a_dead_letter(shard: Shard) ->
     shard.redis.delete(shard.key("tasks:x"))
 
 
-def test_a_stream_that_went_away_takes_no_outcome_with_it(shard: Shard) -> None:
+def test_outcome_is_recorded_even_if_the_stream_was_deleted(shard: Shard) -> None:
     one = shard.running("a")
     shard.redis.delete(shard.key("tasks:x"))
     assert shard.settle("ann.1", complete(one)) == ["ok"]
@@ -289,7 +291,7 @@ def test_a_stream_that_went_away_takes_no_outcome_with_it(shard: Shard) -> None:
 # -- messages
 
 
-def test_a_request_is_answered(shard: Shard) -> None:
+def test_acknowledging_a_request_sends_the_reply_once(shard: Shard) -> None:
     ann = shard.join("ann")
     shard.send(ann, id="m", type="ask", payload="1", reply_to="cli")
     one = shard.take(ann)
@@ -300,7 +302,7 @@ def test_a_request_is_answered(shard: Shard) -> None:
     assert len(shard.replies("cli")) == 1
 
 
-def test_a_message_that_fails_is_a_letter(shard: Shard) -> None:
+def test_failed_message_becomes_a_dead_letter(shard: Shard) -> None:
     ann = shard.join("ann")
     shard.send(ann, id="m", type="tell", payload="[1]")
     one = shard.take(ann)
@@ -337,7 +339,7 @@ def test_the_outcome_of_a_cancelled_task_may_be_repeated(shard: Shard, verb: Cal
     assert shard.dump() == before
 
 
-def test_a_failed_task_carries_when_its_first_attempt_began(shard: Shard) -> None:
+def test_retried_task_carries_the_time_of_its_first_attempt(shard: Shard) -> None:
     one = shard.running("a")
     began = shard.record("a")["started_at"]
     for _ in range(2):
@@ -350,7 +352,7 @@ def test_a_failed_task_carries_when_its_first_attempt_began(shard: Shard) -> Non
     assert "first_attempt_at" not in shard.take("ann.1").fields
 
 
-def test_a_delegated_task_is_another_agents_with_all_that_it_carries(shard: Shard) -> None:
+def test_delegated_task_moves_to_the_other_agent_with_all_its_fields(shard: Shard) -> None:
     one = shard.running("a", extra={"deadline": str(shard.now() + 60000), "header.k": "v"})
     assert shard.settle("ann.1", delegate(one, "bob.2")) == ["ok"]
     (entry,) = shard.entries("inbox:bob.2").values()

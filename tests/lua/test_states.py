@@ -1,7 +1,6 @@
-"""Walks every task transition in docs/reference/states.md, and checks that the scripts write no state that
-the table lacks.
+"""Walks every task transition in docs/reference/states.md, and checks that the scripts write no unlisted state.
 
-The arrows of runs, votes, auctions and schedules are held by `Watched` in conftest.py, in every test of the scripts.
+`Watched` in conftest.py checks the transitions of runs, votes, auctions and schedules in every script test.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from streammesh.auctions.record import ENDED
 from streammesh.inspection.run_listing import STATES
 from streammesh.limits.limit import Limit
 from streammesh.tasks.record import TaskState
-from tests.lua.gated import declare, flaws, members
+from tests.lua.limit_helpers import declare, flaws, members
 from tests.lua.shard import LEASE, Claimed, Outcome, Shard, cancelled, complete, dead, expire, fail, reject, release
 from tests.support.state_tables import NOUNS, Arrow, arrows, drawn, tables
 
@@ -240,17 +239,17 @@ WALKS: dict[Arrow, tuple[Step, Step]] = {
 }
 
 
-def test_the_table_has_these_arrows_and_each_once() -> None:
+def test_documented_task_transitions_match_the_tested_transitions() -> None:
     assert sorted(table()) == sorted(WALKS)
     assert {state for arrow in table() for state in arrow[:2]} == {*TaskState, "gone"}
 
 
 @pytest.mark.parametrize("noun", NOUNS)
-def test_a_diagram_has_the_arrows_of_its_tables(noun: str) -> None:
+def test_state_diagram_matches_its_transition_table(noun: str) -> None:
     assert drawn(noun) == {arrow[:2] for arrow in arrows(noun)}
 
 
-def test_the_states_of_runs_and_auctions_are_those_of_the_package() -> None:
+def test_documented_run_and_auction_states_match_the_package() -> None:
     assert {state for arrow in arrows("run") for state in arrow[:2]} == {*STATES, "gone"}
     assert {state for arrow in arrows("auction") for state in arrow[:2]} >= ENDED
 
@@ -261,7 +260,7 @@ def test_scripts_in_the_tables_exist(noun: str) -> None:
 
 
 @pytest.mark.parametrize("arrow", WALKS, ids="-".join)
-def test_an_arrow(shard: Shard, arrow: Arrow) -> None:
+def test_script_performs_the_documented_transition(shard: Shard, arrow: Arrow) -> None:
     begin, end, _ = arrow
     to_where_it_begins, along = WALKS[arrow]
     to_where_it_begins(shard)
@@ -280,7 +279,7 @@ def test_an_arrow(shard: Shard, arrow: Arrow) -> None:
 
 @pytest.mark.parametrize("strict", [False, True], ids=["plain", "strict"])
 @pytest.mark.parametrize("arrow", WALKS, ids="-".join)
-def test_an_arrow_leaves_no_slot_and_no_place_behind(shard: Shard, arrow: Arrow, strict: bool) -> None:
+def test_transition_leaks_no_limit_slot_or_queue_position(shard: Shard, arrow: Arrow, strict: bool) -> None:
     """Each arrow with limits: who leaves `running` gives back what it holds, and somebody else can begin."""
     _, end, script = arrow
     to_where_it_begins, along = WALKS[arrow]
@@ -305,7 +304,7 @@ def test_an_arrow_leaves_no_slot_and_no_place_behind(shard: Shard, arrow: Arrow,
 
 
 @pytest.mark.parametrize("arrow", WALKS, ids="-".join)
-def test_an_arrow_to_an_end_frees_the_unique_key(shard: Shard, arrow: Arrow) -> None:
+def test_terminal_transition_frees_the_unique_key(shard: Shard, arrow: Arrow) -> None:
     begin, end, _ = arrow
     to_where_it_begins, along = WALKS[arrow]
     to_where_it_begins(shard)
@@ -322,7 +321,7 @@ def test_an_arrow_to_an_end_frees_the_unique_key(shard: Shard, arrow: Arrow) -> 
 
 
 @pytest.mark.parametrize("path", sorted(LUA.glob("*.lua")), ids=lambda path: path.stem)
-def test_a_script_writes_the_states_that_the_table_says(path: Path) -> None:
+def test_script_writes_only_its_documented_states(path: Path) -> None:
     if path.stem.startswith(("run_", "vote_", "auction_", "schedule_", "bulk_begin")):
         return  # they move other things than tasks, with states of their own
     assert written(path.read_text()) == {end for _, end, script in table() if script == path.stem} - only_kept(
@@ -360,7 +359,7 @@ def only_kept(script: str) -> set[str]:
     return {"running"} if script in ("task_cancel", "task_deduplicate", "bulk_step") else set()
 
 
-def test_every_arrow_to_a_stream_ends_dead_where_the_key_holds_another_type(shard: Shard) -> None:
+def test_transition_into_a_stream_of_the_wrong_type_makes_the_task_dead(shard: Shard) -> None:
     shard.new("a", when="1")
     shard.redis.set(shard.key("tasks:x"), "mine")
     shard.fire(ahead=LEASE)

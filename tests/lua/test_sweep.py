@@ -1,4 +1,4 @@
-"""task_find_orphans: whose entries are orphans, and when nobody may say so."""
+"""task_find_orphans: finding the entries of dead consumers, and the grace period after a stall."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ def tick(shard: Shard, ago: int) -> None:
     shard.redis.hset(shard.key("sweep"), "tick", str(shard.now() - ago))
 
 
-def test_consumers_with_entries_that_do_not_live_are_orphaned(shard: Shard) -> None:
+def test_sweep_reports_dead_consumers_with_pending_entries(shard: Shard) -> None:
     orphaned(shard)
     assert shard.sweep("bob.2") == ([("tasks:x", "ann.1")], [])
     assert shard.sweep("ann.1", "bob.2") == ([], [])
 
 
-def test_a_sweep_changes_nothing_but_its_own_clock(shard: Shard) -> None:
+def test_sweep_changes_only_its_own_timestamp(shard: Shard) -> None:
     orphaned(shard)
     before = shard.dump()
     shard.sweep("bob.2")
@@ -30,7 +30,7 @@ def test_a_sweep_changes_nothing_but_its_own_clock(shard: Shard) -> None:
     assert after == before
 
 
-def test_after_a_gap_nothing_is_taken_for_one_lease(shard: Shard) -> None:
+def test_sweep_reports_no_orphans_for_one_lease_after_a_gap(shard: Shard) -> None:
     """The server stood still, or nobody was there: live agents had no chance to beat either."""
     orphaned(shard)
     tick(shard, LEASE)
@@ -42,7 +42,7 @@ def test_after_a_gap_nothing_is_taken_for_one_lease(shard: Shard) -> None:
     assert shard.sweep("bob.2")[0] == [("tasks:x", "ann.1")]
 
 
-def test_the_grace_is_not_for_those_who_are_known_to_be_gone(shard: Shard) -> None:
+def test_grace_period_does_not_protect_vanished_agents(shard: Shard) -> None:
     orphaned(shard)
     shard.running("b", "cid.3")
     shard.crash("cid.3")
@@ -54,7 +54,7 @@ def test_the_grace_is_not_for_those_who_are_known_to_be_gone(shard: Shard) -> No
     assert [one.id for one in shard.claim("bob.2", orphans=orphans, vanished=["ann.1"])] == ["a"]
 
 
-def test_sweeps_in_time_give_no_grace(shard: Shard) -> None:
+def test_regular_sweeps_start_no_grace_period(shard: Shard) -> None:
     orphaned(shard)
     tick(shard, LEASE // 4)
     assert shard.sweep("bob.2")[0] == [("tasks:x", "ann.1")]
@@ -68,7 +68,7 @@ def test_an_agent_with_a_short_lease_does_not_shorten_the_grace_of_others(shard:
     assert shard.redis.hget(shard.key("sweep"), "grace") == far
 
 
-def test_idle_consumers_of_dead_agents_are_forgotten_when_nothing_is_pending(shard: Shard) -> None:
+def test_idle_consumers_of_dead_agents_are_deleted_when_nothing_is_pending(shard: Shard) -> None:
     shard.open("ann.1")
     shard.read("ann.1")
     shard.new("a")
@@ -93,26 +93,26 @@ def test_idle_consumers_of_dead_agents_are_forgotten_when_nothing_is_pending(sha
     assert consumers() == ["bob.2"]
 
 
-def test_consumers_with_entries_are_never_forgotten(shard: Shard) -> None:
+def test_consumers_with_pending_entries_are_never_deleted(shard: Shard) -> None:
     shard.running("a", "ann.1")
     shard.run("task_find_orphans", 0, LEASE, 1, FAR, "bob.2", streams=["tasks:x"])
     assert list(shard.pending().values()) == ["ann.1"]
 
 
-def test_streams_that_are_not_there_are_skipped(shard: Shard) -> None:
+def test_sweep_skips_missing_streams(shard: Shard) -> None:
     shard.redis.set(shard.key("tasks:y"), "mine")
     assert shard.sweep("bob.2", streams=["tasks:x", "tasks:y"]) == ([], [])
     shard.redis.delete(shard.key("tasks:y"))
 
 
-def test_inboxes_that_outlived_their_agents_by_a_lease(shard: Shard) -> None:
+def test_sweep_reports_inboxes_that_outlived_their_agent_by_a_lease(shard: Shard) -> None:
     for agent, age in (("ann.1", 2 * LEASE), ("bob.2", 2 * LEASE), ("new.3", 0)):
         shard.open(agent)
         shard.redis.zadd(shard.key("inboxes"), {agent: shard.now() - age})
     assert shard.sweep("bob.2")[1] == ["ann.1"]
 
 
-def test_a_sweep_says_when_something_is_due_and_which_missing_streams_have_appeared(shard: Shard) -> None:
+def test_sweep_returns_the_next_due_time_and_newly_created_streams(shard: Shard) -> None:
     streams = ["tasks:x", "tasks:x:high", "tasks:x:low"]
     assert shard.run("task_find_orphans", LEASE, LEASE, 1, FAR, streams=streams)[2:4] == ["", []]
     shard.new("late", when="+60000")
@@ -127,7 +127,7 @@ def test_a_sweep_says_when_something_is_due_and_which_missing_streams_have_appea
     )
 
 
-def test_a_caller_that_stood_still_takes_nothing_from_those_who_joined_meanwhile(shard: Shard) -> None:
+def test_sweep_with_an_outdated_agent_list_reports_no_orphans(shard: Shard) -> None:
     orphaned(shard)
     streams = ["tasks:x"]
     assert shard.run("task_find_orphans", LEASE, LEASE, 1, shard.now() - LEASE - 1, "bob.2", streams=streams)[0] == []

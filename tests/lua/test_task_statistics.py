@@ -1,4 +1,4 @@
-"""agent_beat and the scripts that end tasks count what is done, each thing once."""
+"""Task statistics: agent_beat and the scripts that end tasks count each event once."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def totals(shard: Shard, capability: str = "x") -> dict[str, int]:
     return {name: int(count) for name, count in shard.redis.hgetall(shard.key(f"totals:{capability}")).items()}
 
 
-def test_a_report_that_comes_again_counts_once(shard: Shard) -> None:
+def test_repeated_statistics_report_is_counted_once(shard: Shard) -> None:
     shard.join("ann", "x")
     report(shard, 1, "x started 2 run_ms 40 run_to_0.025 2\ny started 1")
     report(shard, 1, "x started 2 run_ms 40 run_to_0.025 2\ny started 1")
@@ -29,7 +29,7 @@ def test_a_report_that_comes_again_counts_once(shard: Shard) -> None:
     assert 0 < shard.ttl("reported:ann.1") <= 3_600_000
 
 
-def test_the_hash_of_the_hour_has_the_numbers_before_each_five_minutes(shard: Shard) -> None:
+def test_hourly_hash_keeps_five_minute_snapshots(shard: Shard) -> None:
     shard.join("ann", "x")
     for number in (1, 2):
         report(shard, number, "x started 2 wait_ms 7")
@@ -51,7 +51,7 @@ def test_tasks_that_end_without_an_agent_are_counted_by_the_script_that_ends_the
     assert totals(shard, "*") == totals(shard)
 
 
-def test_dead_letters_are_counted_where_they_are_written(shard: Shard) -> None:
+def test_dead_letter_increments_the_dead_counter(shard: Shard) -> None:
     held = shard.running("a")
     for _ in range(2):
         shard.settle("ann.1", dead(held))

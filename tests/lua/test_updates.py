@@ -1,4 +1,4 @@
-"""Updates of runs: each gets one answer, whatever becomes of its run."""
+"""Run updates: each update gets exactly one answer, however its run ends."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_an_update_is_delivered_and_answered_once(runs: Runs) -> None:
 
 
 @pytest.mark.parametrize("end", ["succeeded", "terminated", "again"])
-def test_an_update_that_its_run_leaves_open_fails(runs: Runs, end: str) -> None:
+def test_update_fails_if_its_run_ends_without_answering(runs: Runs, end: str) -> None:
     one = runs.running()
     assert deliver(runs) == "ok"
     if end == "terminated":

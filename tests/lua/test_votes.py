@@ -1,6 +1,4 @@
-"""vote_open, vote_cast, vote_close and what inbox_drain does for votes: every arrow, every refused arrow, and the
-arithmetic against `tally`.
-"""
+"""vote_open, vote_cast, vote_close and inbox_drain: vote state transitions, and counting compared with `tally`."""
 
 from __future__ import annotations
 
@@ -81,7 +79,7 @@ def closed(shard: Shard) -> Any:
             shard.run("vote_close", key.removeprefix(shard.key("vote:")), "tests", "1")
 
 
-def test_opening_asks_every_voter_and_says_so(shard: Shard) -> None:
+def test_opening_a_vote_messages_every_voter_and_emits_an_event(shard: Shard) -> None:
     vote = Vote(shard)
     assert vote.opened == ("ok", "open")
     assert vote.is_open()
@@ -99,7 +97,7 @@ def test_opening_asks_every_voter_and_says_so(shard: Shard) -> None:
     assert (event["vote"], event["correlation"], event["causation"]) == ("v", "c-1", "m-1")
 
 
-def test_the_same_opening_again_changes_nothing_and_another_is_a_conflict(shard: Shard) -> None:
+def test_reopening_a_vote_id_is_a_duplicate_or_a_conflict(shard: Shard) -> None:
     vote = Vote(shard)
     before = shard.dump()
     assert vote.open() == ("known", "open")
@@ -107,7 +105,7 @@ def test_the_same_opening_again_changes_nothing_and_another_is_a_conflict(shard:
     assert shard.dump() == before
 
 
-def test_the_deciding_ballot_closes_it_and_tells_who_waits(shard: Shard) -> None:
+def test_deciding_ballot_closes_the_vote_and_notifies_waiters(shard: Shard) -> None:
     vote = Vote(shard)
     assert vote.cast("ann.1", "2") == ("ok", "open")
     assert vote.is_open()
@@ -125,7 +123,7 @@ def test_the_deciding_ballot_closes_it_and_tells_who_waits(shard: Shard) -> None
     assert vote.audit == ["open", "ballot", "ballot", "close"]
 
 
-def test_refused_ballots_are_on_record_and_count_for_nothing(shard: Shard) -> None:
+def test_rejected_ballots_are_audited_but_not_counted(shard: Shard) -> None:
     vote = Vote(shard)
     vote.cast("ann.1", "1")
     assert vote.cast("ann.1", "1") == ("ok", "open")  # a reply was lost
@@ -142,7 +140,7 @@ def test_refused_ballots_are_on_record_and_count_for_nothing(shard: Shard) -> No
     assert shard.run("vote_cast", "gone", "ann.1", "", "1", "null") == ["missing", "", 0]
 
 
-def test_refusals_are_kept_up_to_a_bound(shard: Shard) -> None:
+def test_audit_keeps_at_most_1000_rejected_ballots(shard: Shard) -> None:
     vote = Vote(shard)
     for _ in range(1003):
         vote.cast("zoe.9", "1")
@@ -171,14 +169,16 @@ def test_refusals_are_kept_up_to_a_bound(shard: Shard) -> None:
         ("invalid why", {}, False),
     ],
 )
-def test_what_is_a_ballot(shard: Shard, ballot: str, rules: dict[str, Any], valid: bool) -> None:
+def test_ballots_are_classified_as_valid_or_invalid(
+    shard: Shard, ballot: str, rules: dict[str, Any], valid: bool
+) -> None:
     vote = Vote(shard, **rules)
     assert vote.cast("ann.1", ballot) == ("ok" if valid else "invalid", "open")
     assert vote.ballots["ann.1"].startswith("invalid ") != valid
     assert vote.cast("ann.1", "1") == ("ok" if ballot == "1" or not valid else "duplicate", "open")
 
 
-def test_the_last_ballot_counts_where_it_is_so_said_and_nothing_ends_early(shard: Shard) -> None:
+def test_changeable_ballots_count_the_last_choice_and_prevent_early_closing(shard: Shard) -> None:
     vote = Vote(shard, change="last")
     for ballot in ("1", "2"):
         assert vote.cast("ann.1", ballot) == ("ok", "open")
@@ -187,7 +187,7 @@ def test_the_last_ballot_counts_where_it_is_so_said_and_nothing_ends_early(shard
     assert vote.result["tally"] == [1, 2, 0]
 
 
-def test_a_ballot_after_the_deadline_closes_it_and_is_late(shard: Shard) -> None:
+def test_ballot_after_the_deadline_closes_the_vote_and_is_not_counted(shard: Shard) -> None:
     vote = Vote(shard, method="plurality", quorum=1)
     vote.cast("ann.1", "1")
     vote.late()
@@ -199,7 +199,7 @@ def test_a_ballot_after_the_deadline_closes_it_and_is_late(shard: Shard) -> None
     )
 
 
-def test_closing_waits_for_the_deadline_and_happens_once(shard: Shard) -> None:
+def test_vote_closes_only_after_its_deadline_and_only_once(shard: Shard) -> None:
     vote = Vote(shard)
     vote.cast("ann.1", "1")
     assert vote.close() == "open"
@@ -212,14 +212,14 @@ def test_closing_waits_for_the_deadline_and_happens_once(shard: Shard) -> None:
     assert shard.run("vote_close", "gone", "me", "") == ["missing", "", 0]
 
 
-def test_due_fire_names_it(shard: Shard) -> None:
+def test_due_fire_reports_a_due_vote_without_closing_it(shard: Shard) -> None:
     vote = Vote(shard)
     shard.redis.zadd(shard.key("due"), {"vote v": 1})
     assert shard.run("due_fire", 100, 0)[2:] == ["vote v"]
     assert vote.is_open()
 
 
-def test_cancelling_and_the_mark_of_a_run(shard: Shard) -> None:
+def test_vote_can_be_cancelled_directly_or_by_its_run(shard: Shard) -> None:
     vote = Vote(shard)
     assert vote.close(cancel=True, by="me") == "cancelled"
     assert (vote.result["reason"], vote.result["winner"]) == ("cancelled by me", None)
@@ -229,7 +229,7 @@ def test_cancelling_and_the_mark_of_a_run(shard: Shard) -> None:
     assert other.result["reason"] == "cancelled by its run"
 
 
-def test_the_dead_are_not_waited_for_and_the_quorum_stays(shard: Shard) -> None:
+def test_vote_does_not_wait_for_dead_voters_and_keeps_its_quorum(shard: Shard) -> None:
     vote = Vote(shard, {f"v.{n}": 1 for n in range(9)}, quorum=5, method="plurality")
     for n in range(4):
         vote.cast(f"v.{n}", "1")
@@ -245,7 +245,7 @@ def test_the_dead_are_not_waited_for_and_the_quorum_stays(shard: Shard) -> None:
     assert shard.letters("inbox") == []
 
 
-def test_who_voted_before_it_died_has_voted_and_who_comes_back_votes(shard: Shard) -> None:
+def test_ballots_of_dead_voters_count_and_rejoined_voters_can_vote(shard: Shard) -> None:
     vote = Vote(shard)
     vote.cast("ann.1", "1")
     shard.drain("ann.1")
@@ -255,7 +255,7 @@ def test_who_voted_before_it_died_has_voted_and_who_comes_back_votes(shard: Shar
     assert vote.result["dead"] == []
 
 
-def test_a_runoff_asks_again_once_between_the_leaders(shard: Shard) -> None:
+def test_tie_triggers_one_runoff_between_the_leaders(shard: Shard) -> None:
     vote = Vote(shard, method="plurality", tie="runoff")
     for voter, ballot in (("ann.1", "1"), ("bob.2", "2"), ("eve.3", "abstain")):
         vote.cast(voter, ballot, round="1")
@@ -269,7 +269,7 @@ def test_a_runoff_asks_again_once_between_the_leaders(shard: Shard) -> None:
     assert (vote.head["state"], vote.result["round"], vote.result["tally"]) == ("tie", 2, [1, 1, None])
 
 
-def test_a_collection(shard: Shard) -> None:
+def test_collection_gathers_answers_and_closes_by_its_rules(shard: Shard) -> None:
     def collect(id: str, **limits: Any) -> Vote:
         vote = Vote.__new__(Vote)
         vote.shard, vote.id, vote.voters = shard, id, VOTERS
@@ -316,7 +316,7 @@ def test_a_collection(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("seed", [*range(60), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(60, 200))])
-def test_the_scripts_count_as_tally_does_after_every_ballot(shard: Shard, seed: int) -> None:
+def test_script_counts_match_tally_after_every_ballot(shard: Shard, seed: int) -> None:
     chance = random.Random(seed)
     voters, rules, planned = draw(chance)
     vote = Vote(shard, voters, **rules)

@@ -1,4 +1,4 @@
-"""The scripts of auctions under readable names: capability `x`, bidders `b1.1`, `b2.2` … in one shard."""
+"""Wrappers for the auction scripts. They use one shard, capability `x` and bidders such as `b1.1` and `b2.2`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ THREE = ("b1.1", "b2.2", "b3.3")
 
 
 class Sale:
-    """The auctions of one shard; `a` is meant where none is named."""
+    """The auctions of one shard. The auction ID defaults to `a`."""
 
     def __init__(self, shard: Shard) -> None:
         self.shard = shard
@@ -48,7 +48,7 @@ class Sale:
         return self.bid(bidder, id, kind="refusal", free="", reason=reason)
 
     def all_bid(self, id: str = "a", bidders: Sequence[str] = THREE) -> None:
-        """The first is best."""
+        """Submit a bid for each bidder. The first bidder has the best bid."""
         for eta, bidder in enumerate(bidders, 1):
             assert self.bid(bidder, id, eta=eta) == "ok"
 
@@ -68,11 +68,11 @@ class Sale:
         return str(self.shard.run("auction_cancel", id, "tests"))
 
     def pass_time(self, id: str = "a", field: str = "due") -> None:
-        """The time that it waits for is over."""
+        """Make the auction's current timeout elapse."""
         self.shard.redis.hset(self.shard.key(f"auction:{id}"), field, "1")
 
     def working(self, id: str = "a", **terms: Any) -> list[Any]:
-        """Open, all have bid, the first has confirmed."""
+        """Open an auction, submit all bids and confirm the award as the first bidder."""
         assert self.open(id, **terms) == "ok"
         self.all_bid(id)
         got = self.confirm(id=id)
@@ -80,7 +80,7 @@ class Sale:
         return got
 
     def finish(self, got: Sequence[Any], agent: str, verb: str = "complete", a: Any = "1", b: Any = 60_000) -> str:
-        """The agent settles the work that `got` (a confirmation) gave it."""
+        """Settle the task that the confirmation `got` assigned to the agent."""
         _, entry, task, attempt, *_ = got
         words = self.shard.run(
             "task_settle", agent, 1, 2, entry, task, attempt, verb, a, b, "", streams=[f"inbox:{agent}"]

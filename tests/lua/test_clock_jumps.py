@@ -1,4 +1,7 @@
-"""The server's clock was an hour or a day ahead for a moment: what its dead left is taken over within a lease or so."""
+"""Recovery after the Redis clock was briefly an hour or a day ahead.
+
+Takeover must still happen within about a lease.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ HOUR, DAY = 3_600_000, 86_400_000
 
 
 @pytest.mark.parametrize("ahead", [HOUR, DAY])
-def test_a_clock_that_was_ahead_costs_a_lease(shard: Shard, ahead: int) -> None:
+def test_clock_jump_delays_takeover_by_at_most_one_lease(shard: Shard, ahead: int) -> None:
     """Times that a sweep wrote meanwhile, and entries that were handed out then, look as if they were from just now."""
     shard.running("a", "ann.1")
     shard.redis.execute_command(
@@ -41,7 +44,7 @@ def test_a_clock_that_was_ahead_costs_a_lease(shard: Shard, ahead: int) -> None:
 
 
 @pytest.mark.parametrize("ahead", [HOUR, DAY])
-def test_an_agent_that_beat_by_a_clock_that_was_ahead_dies_like_any_other(shard: Shard, ahead: int) -> None:
+def test_agent_whose_heartbeat_has_a_future_timestamp_still_expires(shard: Shard, ahead: int) -> None:
     id = shard.join("ann", "x")
     shard.join("bob", "x")
     shard.redis.delete(shard.key(f"agent:{id}"))
@@ -50,13 +53,13 @@ def test_an_agent_that_beat_by_a_clock_that_was_ahead_dies_like_any_other(shard:
     assert shard.bury_agents()[0] == [id]
 
 
-def test_an_inbox_that_was_made_by_a_clock_that_was_ahead_is_cleared(shard: Shard) -> None:
+def test_inbox_with_a_future_timestamp_is_still_swept(shard: Shard) -> None:
     shard.redis.zadd(shard.key("inboxes"), {"ann.1": shard.now() + DAY, "bob.2": shard.now() + DAY})
     assert shard.sweep("bob.2")[1] == ["ann.1"]
 
 
 @pytest.mark.parametrize("ahead", [HOUR, DAY])
-def test_an_agent_that_died_while_the_clock_was_ahead_lives_for_one_lease_more(shard: Shard, ahead: int) -> None:
+def test_agent_that_died_during_a_clock_jump_expires_within_one_lease(shard: Shard, ahead: int) -> None:
     """Its card would have ended a lease after its last beat, by the clock of then."""
     id = shard.join("ann", "x")
     other = shard.join("bob", "x")

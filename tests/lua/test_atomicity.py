@@ -1,8 +1,7 @@
-"""All or none: each script with each key that it comes to, which holds another type, or is a stream whose ids are used
-up.
+"""Script atomicity when a key has the wrong type or a stream has run out of entry IDs.
 
-The keys are not listed here: a clean call says which there are. With one of them spoilt, a script either raises and has
-changed nothing, or returns and has done the whole of it, but for what needs that very key.
+A clean call reveals which keys a script uses. With one of those keys corrupted, the script must either raise without
+changing anything, or complete all the work that does not need that key.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Any
 import pytest
 
 from streammesh.errors import MeshError
-from tests.lua.bidders import Sale
+from tests.lua.auction_shard import Sale
 from tests.lua.run_shard import Doing, Runs, child, question, task, timer
 from tests.lua.shard import Claimed, New, Outcome, Shard, again, complete, dead, fail, reject, release
 from tests.lua.test_schedules import AT, NEXT, RUN, TASK, fire, put
@@ -346,7 +345,7 @@ def refuses(reply: Any) -> bool:
 
 
 @pytest.mark.parametrize("name", sorted(SCENES))
-def test_a_script_does_all_or_nothing_whatever_key_is_spoilt(each_server: Server, namespace: str, name: str) -> None:
+def test_script_is_atomic_whichever_key_is_corrupted(each_server: Server, namespace: str, name: str) -> None:
     scene, numbers = SCENES[name], itertools.count()
     with empty(each_server, f"{namespace}-{next(numbers)}") as shard:
         call = scene(shard, Runs(shard))

@@ -1,4 +1,4 @@
-"""Limits for the tests of the scripts: how they are declared, and what has to be true of a shard that has some."""
+"""Helpers that declare limits for the script tests and check the invariants of a shard with limits."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LANES = ("", ":high", ":low")
 
 
 def declare(shard: Shard, *limits: Limit, fair: bool = False, **capabilities: str) -> None:
-    """Capability -> the names of its limits; without any, `x` has them all."""
+    """Declare limits. Capabilities map to their limit names. By default, capability `x` has all the limits."""
     named = {one.name: one for one in limits}
     wanted = capabilities or {"x": " ".join(named)}
     said = [word for name, names in wanted.items() for word in (name, gates_word(name, names.split(), fair, named))]
@@ -19,13 +19,13 @@ def declare(shard: Shard, *limits: Limit, fair: bool = False, **capabilities: st
 
 
 def move_clock(shard: Shard, ms: int) -> None:
-    """Move the clock of a shard that is `movable`, and fire the timers that are due."""
+    """Advance the clock of a `movable` shard, and fire the timers that are due."""
     shard.redis.incrby(shard.key("clock"), ms)
     shard.fire()
 
 
 def members(shard: Shard, word: str) -> list[str]:
-    """The members of a set or a line; of a line the ids."""
+    """Return the members of a set, or the task IDs in a wait queue."""
     key = shard.key(word)
     if word.startswith("slots:"):
         return sorted(shard.redis.smembers(key))
@@ -33,8 +33,10 @@ def members(shard: Shard, word: str) -> list[str]:
 
 
 def flaws(shard: Shard, *capabilities: str) -> list[str]:
-    """The faults in the slots and lines of a shard: every task that runs has its slots, every queued one a place
-    or an entry, and nothing else has any."""
+    """Return the violated invariants of a shard's slots and wait queues.
+
+    Every running task holds its slots. Every queued task has a queue position or a stream entry. Other tasks have none.
+    """
     wrong: list[str] = []
     held: dict[str, set[str]] = {}
     lined: set[str] = set()

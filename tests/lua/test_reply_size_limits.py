@@ -1,4 +1,4 @@
-"""The size of one reply is bounded: entries, journals, signals."""
+"""Size limits on script replies, for entries, journals and signals."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ MB = 1024 * 1024
 BUDGET = 8 * MB
 
 
-def test_a_claim_stops_at_its_budget_and_names_what_is_left_over(shard: Shard) -> None:
+def test_claim_stops_at_its_byte_budget_and_returns_the_leftover_entries(shard: Shard) -> None:
     for _ in range(8):
         shard.raw(payload="x" * 3 * MB)
     seen: list[str] = []
@@ -28,7 +28,7 @@ def test_a_claim_stops_at_its_budget_and_names_what_is_left_over(shard: Shard) -
     assert given == []
 
 
-def test_an_entry_that_is_too_large_becomes_a_dead_letter_and_never_travels(shard: Shard) -> None:
+def test_oversized_entry_is_dead_lettered_and_not_delivered(shard: Shard) -> None:
     shard.raw(payload="x" * (BUDGET + 1))
     shard.raw("inbox:ann.1", payload="1", note="x" * (BUDGET + 1))
     shard.raw("mail:ann.1", payload="1", type="hello", note="x" * (BUDGET + 1))
@@ -42,7 +42,7 @@ def test_an_entry_that_is_too_large_becomes_a_dead_letter_and_never_travels(shar
     assert not shard.entries("mail:ann.1")
 
 
-def test_orphans_beyond_the_budget_stay_for_the_next_claim(shard: Shard) -> None:
+def test_orphans_over_the_byte_budget_wait_for_the_next_claim(shard: Shard) -> None:
     for _ in range(5):
         shard.raw(payload="x" * 3 * MB)
     shard.open("dead.9")
@@ -53,7 +53,7 @@ def test_orphans_beyond_the_budget_stay_for_the_next_claim(shard: Shard) -> None
     assert (len(first), len(second)) == (3, 2)
 
 
-def test_a_long_journal_does_not_come_along(shard: Shard) -> None:
+def test_claim_omits_a_long_journal_from_its_reply(shard: Shard) -> None:
     runs = Runs(shard)
     for id in ("short", "long", "many"):
         assert runs.start(id) == "ok"
@@ -72,7 +72,7 @@ def test_a_long_journal_does_not_come_along(shard: Shard) -> None:
     assert isinstance(items[1][6], int)
 
 
-def test_signals_to_one_run_are_bounded_in_bytes(shard: Shard) -> None:
+def test_signals_to_a_run_are_limited_in_total_bytes(shard: Shard) -> None:
     runs = Runs(shard)
     runs.start()
     payload = '"' + "x" * (MB - 2) + '"'

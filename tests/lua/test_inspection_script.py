@@ -1,4 +1,4 @@
-"""The script that reads for people: it changes nothing, is bounded, and a user may call it who has no other right."""
+"""The inspection script is read-only and bounded, and needs no other permissions."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def runs_in(shard: Shard, states: str, workflow: str = "", *, most: int = 100) -
     return list(dict.fromkeys(row[0] for row in (*rows, *others)))
 
 
-def test_it_reads_and_never_goes_through_all_keys() -> None:
+def test_inspection_script_only_reads_and_never_scans_all_keys() -> None:
     called = set(re.findall(r"(?:redis\.p?call|see|attempt)\('(\w+)'", reached("look")))
     assert called <= {
         *("EXISTS", "HGET", "HGETALL", "HKEYS", "HLEN", "HMGET", "LLEN", "LRANGE", "SCARD", "SISMEMBER", "SMEMBERS"),
@@ -63,14 +63,14 @@ def test_tasks_are_found_in_every_state(shard: Shard) -> None:
     assert tasks(shard, " queued ", limit=1)[1] != []
 
 
-def test_a_list_has_a_bound_and_says_so(shard: Shard) -> None:
+def test_task_listing_is_bounded_and_reports_truncation(shard: Shard) -> None:
     shard.enqueue(*(New(f"t{n}") for n in range(60)))
     shard.enqueue(New("old", "{}", extra={"header.user": "ada"}), *(New(f"u{n}") for n in range(30)))
     assert tasks(shard, " queued ", most=10)[0] == 0
     assert tasks(shard, " queued ", most=10, user="ada") == (1, ["old"])
 
 
-def test_an_ended_task_that_runs_again_is_listed_where_it_is(shard: Shard) -> None:
+def test_retried_task_is_listed_under_its_current_state(shard: Shard) -> None:
     shard.settle("ann.1", dead(shard.running("a")))
     shard.retry("a")
     assert tasks(shard, " dead ")[1] == []
@@ -101,7 +101,7 @@ def test_runs_are_found_in_every_state(shard: Shard) -> None:
     assert (complete_, rows) == (1, [["w", 2, 1, "1", "1", "1", "1", "1", "1", 1, 0]])
 
 
-def test_a_run_that_goes_on_is_counted_there_no_more(shard: Shard) -> None:
+def test_terminated_run_is_removed_from_all_open_state_counts(shard: Shard) -> None:
     """Through every wait that there is."""
     runs = Runs(shard)
     runs.parked()

@@ -1,5 +1,6 @@
-"""When the server is out of memory: a script is refused whole, before its first write; whatever drains the mesh still
-runs.
+"""When Redis is out of memory, scripts that add work fail before their first write.
+
+Scripts that drain work still run.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ def no_memory(shard: Shard) -> Iterator[None]:
         shard.redis.config_set("maxmemory", "0")
 
 
-def test_what_makes_new_work_is_refused_whole(shard: Shard) -> None:
+def test_scripts_that_add_work_raise_server_full_and_change_nothing(shard: Shard) -> None:
     ann = shard.join("ann", "x")
     shard.settle(ann, dead(shard.running("dead", ann)))
     shard.new("a")
@@ -38,7 +39,7 @@ def test_what_makes_new_work_is_refused_whole(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_a_full_mesh_drains(shard: Shard) -> None:
+def test_claims_timers_and_settlement_work_when_memory_is_full(shard: Shard) -> None:
     """Claims and timers must run, else no memory would ever become free."""
     shard.enqueue(*(New(f"t{n}") for n in range(6)), New("later", when="1"))
     with no_memory(shard):
@@ -61,7 +62,7 @@ def test_a_full_mesh_drains(shard: Shard) -> None:
     ]
 
 
-def test_a_capability_is_paused_and_resumed(shard: Shard) -> None:
+def test_pause_and_resume_work_when_memory_is_full(shard: Shard) -> None:
     with no_memory(shard):
         assert shard.run("capability_pause", "x", "pause", "ann") == 1
         assert shard.redis.hget(shard.key("cap:x"), "paused") == "ann"
@@ -69,7 +70,7 @@ def test_a_capability_is_paused_and_resumed(shard: Shard) -> None:
     assert [fields["type"] for fields in shard.entries("control").values()] == ["pause", "resume"]
 
 
-def test_nobody_seems_dead_and_the_dead_are_buried(shard: Shard) -> None:
+def test_heartbeats_and_agent_expiry_work_when_memory_is_full(shard: Shard) -> None:
     shard.join("ann", "x")
     shard.new("a", to="ann.1")
     with no_memory(shard):
@@ -83,7 +84,7 @@ def test_nobody_seems_dead_and_the_dead_are_buried(shard: Shard) -> None:
     assert shard.take("cal.3").id == "a"
 
 
-def test_orphans_are_taken_over(shard: Shard) -> None:
+def test_orphans_are_taken_over_when_memory_is_full(shard: Shard) -> None:
     shard.running("a", "ann.1")
     shard.crash("ann.1")
     with no_memory(shard):
@@ -91,14 +92,14 @@ def test_orphans_are_taken_over(shard: Shard) -> None:
         assert shard.take("bob.2", orphans=[("tasks:x", "ann.1")]).attempt == 2
 
 
-def test_what_is_asked_is_answered(shard: Shard) -> None:
+def test_wait_and_progress_work_when_memory_is_full(shard: Shard) -> None:
     shard.running("a")
     with no_memory(shard):
         assert shard.wait("cli", "a") == [("running", "", "")]
         assert shard.run("task_progress", "a", "ann.1", 1, "1") == "ok"
 
 
-def test_a_script_that_is_not_known_any_more_is_sent_again(shard: Shard) -> None:
+def test_script_missing_from_the_server_cache_is_sent_again(shard: Shard) -> None:
     shard.new("a")
     shard.redis.script_flush()
     assert shard.take().id == "a"
