@@ -1,4 +1,4 @@
-"""An app for the tests of the command line: quick, slow, failing and refusing capabilities."""
+"""An app for the CLI tests, with fast, slow, failing and rejecting capabilities."""
 
 import asyncio
 import os

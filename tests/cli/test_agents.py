@@ -10,7 +10,7 @@ from tests.cli.conftest import APP, Cli, Spawner
 from tests.support.eventually import eventually_sync
 
 
-def test_ls_show_and_ping(shop: Cli) -> None:
+def test_ls_show_and_ping_report_a_live_agent(shop: Cli) -> None:
     (agent,) = shop.ok("agents", "ls", "--json").objects
     assert (agent["id"], agent["state"], agent["slots"], agent["lease"]) == ("shop.1", "ready", 2, 2.0)
     assert {"greet", "hold"} <= set(agent["capabilities"])
@@ -33,13 +33,13 @@ def test_ls_show_and_ping(shop: Cli) -> None:
     assert shop.ok("agents", "ping", "shop").out.startswith("shop.1  ")
 
 
-def test_show_names_what_an_agent_holds(shop: Cli) -> None:
+def test_show_lists_the_tasks_that_an_agent_holds(shop: Cli) -> None:
     shop.ok("enqueue", "hold", "seconds:=60", "--id", "heldbyshop")
     eventually_sync(lambda: shop.ok("agents", "show", "shop", "--json").json["holds"] == ["heldbyshop"])
     shop("task", "cancel", "heldbyshop")
 
 
-def test_an_agent_that_is_not_there(cli: Cli, shop: Cli) -> None:
+def test_unknown_agent_exits_4(cli: Cli, shop: Cli) -> None:
     for verb in ("show", "ping", "drain"):
         outcome = shop("agents", verb, "shpo")
         assert (outcome.code, outcome.out) == (4, "")
@@ -50,7 +50,7 @@ def test_an_agent_that_is_not_there(cli: Cli, shop: Cli) -> None:
     assert "start one: streammesh agent --app" in nobody.err
 
 
-def test_an_agent_that_does_not_answer_is_exit_1(cli: Cli, spawn: Spawner) -> None:
+def test_ping_without_an_answer_exits_1(cli: Cli, spawn: Spawner) -> None:
     agent = spawn("agent", "--app", APP)
     agent.says(" ready ")
     agent.send(signal.SIGSTOP)
@@ -62,7 +62,7 @@ def test_an_agent_that_does_not_answer_is_exit_1(cli: Cli, spawn: Spawner) -> No
         agent.send(signal.SIGCONT)
 
 
-def test_drain_waits_until_it_has_left(cli: Cli, spawn: Spawner) -> None:
+def test_drain_waits_until_the_agent_has_left(cli: Cli, spawn: Spawner) -> None:
     agent = spawn("agent", "--app", APP)
     agent.says(" ready ")
     cli.ok("enqueue", "hold", "seconds:=1", "--id", "last")
@@ -76,7 +76,7 @@ def test_drain_waits_until_it_has_left(cli: Cli, spawn: Spawner) -> None:
     assert "shop.1  left" in cli.ok("agents", "ls", "--gone", "1h").out
 
 
-def test_drain_that_takes_too_long_is_exit_5(cli: Cli, spawn: Spawner) -> None:
+def test_drain_timeout_exits_5(cli: Cli, spawn: Spawner) -> None:
     spawn("agent", "--app", APP, "--grace", "20s").says(" ready ")
     cli.ok("enqueue", "hold", "seconds:=60", "--id", "long")
     eventually_sync(lambda: cli.state("long") == "running")
@@ -86,7 +86,7 @@ def test_drain_that_takes_too_long_is_exit_5(cli: Cli, spawn: Spawner) -> None:
     cli.ok("task", "cancel", "long")
 
 
-def test_caps_are_listed_with_what_they_take(shop: Cli) -> None:
+def test_caps_ls_shows_parameters_and_agent_counts(shop: Cli) -> None:
     listed = {item["capability"]: item for item in shop.ok("caps", "ls", "--json").objects}
     assert listed["greet"]["takes"] == "name, times?"
     assert (listed["greet"]["agents"], listed["greet"]["paused_by"]) == (1, None)
@@ -94,7 +94,7 @@ def test_caps_are_listed_with_what_they_take(shop: Cli) -> None:
     assert "greet" in shop.ok("caps", "ls", "-q").lines
 
 
-def test_pause_holds_and_resume_lets_go(shop: Cli) -> None:
+def test_caps_pause_and_resume_toggle_a_capability(shop: Cli) -> None:
     assert shop.ok("caps", "pause", "greet", "--by", "ada").out == "greet\n"
     again = shop("caps", "pause", "greet", "--by", "ada", "--json")
     assert again.json == {"capability": "greet", "paused": True, "changed": False}
@@ -108,7 +108,7 @@ def test_pause_holds_and_resume_lets_go(shop: Cli) -> None:
     assert "was not paused" in shop("caps", "resume", "greet").err
 
 
-def test_a_capability_that_is_not_there(cli: Cli, shop: Cli) -> None:
+def test_unknown_capability_exits_4_with_a_suggestion(cli: Cli, shop: Cli) -> None:
     for verb in ("pause", "resume"):
         outcome = shop("caps", verb, "hold", "gret")
         assert (outcome.code, outcome.out) == (4, "")
@@ -117,7 +117,7 @@ def test_a_capability_that_is_not_there(cli: Cli, shop: Cli) -> None:
     assert "no capabilities yet" in cli("caps", "ls").err
 
 
-def test_the_process_that_answers_is_the_one_that_is_listed(shop: Cli) -> None:
+def test_listed_agent_pid_is_a_live_process(shop: Cli) -> None:
     pid = shop.ok("agents", "ls", "--json").json["pid"]
     os.kill(pid, 0)
 
@@ -136,7 +136,7 @@ CARD = {
 SKILL = {"id": str, "name": str, "description": str, "tags": list}
 
 
-def test_the_card_is_an_a2a_agent_card(shop: Cli) -> None:
+def test_card_prints_an_a2a_agent_card(shop: Cli) -> None:
     card = shop.ok("agents", "card", "shop").json
     assert {name: type(value) for name, value in card.items()} == CARD
     assert card["skills"]
@@ -151,7 +151,7 @@ def test_the_card_is_an_a2a_agent_card(shop: Cli) -> None:
     assert shop("agents", "card", "nobody").code == 4
 
 
-def test_members_tells_who_came_and_went(shop: Cli) -> None:
+def test_members_lists_membership_events(shop: Cli) -> None:
     first, *_ = shop.ok("agents", "members", "--json").objects
     assert (first["type"], first["reason"], first["agent"]) == ("joined", "new", "shop.1")
     later = shop.ok("agents", "members", "--json", "--after", first["cursor"]).objects
@@ -159,7 +159,7 @@ def test_members_tells_who_came_and_went(shop: Cli) -> None:
     assert shop.ok("agents", "members").lines[0].split() == ["CURSOR", "EVENT", "AGENT", "REASON", "CAPABILITIES"]
 
 
-def test_evict_takes_an_id_and_says_what_it_did(shop: Cli) -> None:
+def test_evict_requires_an_agent_id_and_reports_the_eviction(shop: Cli) -> None:
     assert shop("agents", "evict", "shop").code == 2, "a name is not enough"
     assert shop.ok("agents", "evict", "shop.1", "--json").json == {"id": "shop.1", "state": "evicted"}
     last = shop.ok("agents", "members", "--json").objects[-1]

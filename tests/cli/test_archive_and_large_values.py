@@ -25,7 +25,7 @@ def reports(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterato
     yield from _served(APP, server, tmp_path_factory.mktemp("reports"))
 
 
-def test_tasks_and_dead_letters_show_the_size_until_asked(reports: Cli) -> None:
+def test_large_values_are_shown_by_size_unless_full_is_given(reports: Cli) -> None:
     reports.ok("call", "echo", "--id", "t-1", "-p", "-", stdin=json.dumps({"text": TEXT}))
     assert reports.ok("task", "show", "t-1").out.count(SIZE) == 2
     assert reports.ok("task", "show", "t-1", "--json").json["result"]["bytes"] == LARGE + 2

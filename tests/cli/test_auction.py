@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.cli.conftest import Cli
 
 
-def test_open_show_and_cancel_while_it_waits_in_the_queue(cli: Cli) -> None:
+def test_queued_auction_can_be_shown_and_cancelled(cli: Cli) -> None:
     assert cli.ok("auction", "open", "summarize", "text=hi", "--id", "doc-1").out == "doc-1\n"
     again = cli.ok("auction", "open", "summarize", "text=hi", "--id", "doc-1", "--json")
     assert again.json == {"id": "doc-1", "created": False}
@@ -23,7 +23,7 @@ def test_open_show_and_cancel_while_it_waits_in_the_queue(cli: Cli) -> None:
     assert "no open auctions" in cli.ok("auction", "ls").err
 
 
-def test_waiting_for_one_that_nobody_bids_for(cli: Cli) -> None:
+def test_waiting_for_an_auction_without_bids_exits_1_or_5(cli: Cli) -> None:
     ended = cli("auction", "open", "summarize", "--fallback", "none", "--wait", "--json")
     assert (ended.code, ended.json["state"]) == (1, "no_bids")
     later = cli("auction", "open", "summarize", "--id", "later", "--wait", "--timeout", "100ms")
@@ -32,7 +32,7 @@ def test_waiting_for_one_that_nobody_bids_for(cli: Cli) -> None:
     cli.ok("auction", "cancel", "later")
 
 
-def test_what_is_refused(cli: Cli) -> None:
+def test_invalid_auction_arguments_exit_2_or_4(cli: Cli) -> None:
     for command in ("show", "cancel"):
         assert cli("auction", command, "never").code == 4
     assert cli("auction", "open", "x", "--weight", "speed=1").code == 2

@@ -18,7 +18,7 @@ def explained(cli: Cli, id: str) -> tuple[str, str, str]:
     return output["state"], output["cause"], output["text"]
 
 
-def test_what_has_ended(shop: Cli) -> None:
+def test_explain_reports_the_outcome_of_finished_tasks(shop: Cli) -> None:
     shop.ok("call", "greet", "name=a", "--id", "done")
     state, word, text = explained(shop, "done")
     assert (state, word) == ("succeeded", "finished")
@@ -42,7 +42,7 @@ def test_what_has_ended(shop: Cli) -> None:
     assert explained(shop, "late")[:2] == ("expired", "expired")
 
 
-def test_what_is_delayed(shop: Cli) -> None:
+def test_explain_reports_when_a_delayed_task_starts(shop: Cli) -> None:
     shop.ok("enqueue", "greet", "name=a", "--id", "later", "--in", "1h")
     state, word, text = explained(shop, "later")
     assert (state, word) == ("delayed", "delayed")
@@ -53,7 +53,7 @@ def test_what_is_delayed(shop: Cli) -> None:
     eventually_sync(lambda: why.match(shop.ok("task", "explain", "again").out) is not None)
 
 
-def test_nobody_offers_it(cli: Cli) -> None:
+def test_explain_reports_that_no_agent_offers_the_capability(cli: Cli) -> None:
     cli.ok("enqueue", "greet", "--id", "t")
     state, word, text = explained(cli, "t")
     assert (state, word) == ("queued", "nobody")
@@ -61,7 +61,7 @@ def test_nobody_offers_it(cli: Cli) -> None:
 
 
 @pytest.mark.full
-def test_the_last_one_that_offered_it_is_named(cli: Cli, spawn: Spawner) -> None:
+def test_explain_names_the_last_agent_that_offered_the_capability(cli: Cli, spawn: Spawner) -> None:
     agent = spawn("agent", "--app", APP, "--name", "lefty")
     agent.says(" ready ")
     agent.send(signal.SIGTERM)
@@ -77,7 +77,7 @@ def test_the_last_one_that_offered_it_is_named(cli: Cli, spawn: Spawner) -> None
     assert "(last: dier.2, died " in explained(cli, "t2")[2]
 
 
-def test_paused_by_whom_and_since_when(shop: Cli) -> None:
+def test_explain_reports_who_paused_the_capability(shop: Cli) -> None:
     shop.ok("caps", "pause", "headers", "--by", "ada")
     outcome = shop("enqueue", "headers", "--id", "paused")
     assert "headers is paused by ada" in outcome.err
@@ -88,7 +88,7 @@ def test_paused_by_whom_and_since_when(shop: Cli) -> None:
     eventually_sync(lambda: shop.state("paused") == "succeeded")
 
 
-def test_all_slots_are_busy_and_an_inbox_waits(shop: Cli) -> None:
+def test_explain_reports_busy_agents_for_queued_and_directed_tasks(shop: Cli) -> None:
     for id in ("busy0", "busy1"):
         shop.ok("enqueue", "hold", "seconds:=60", "--id", id, "-q")
     # Both slots are taken before anything waits, so that the order is known.
@@ -108,7 +108,7 @@ def test_all_slots_are_busy_and_an_inbox_waits(shop: Cli) -> None:
     shop("task", "cancel", "busy0", "busy1", "busy2", "busy3", "mine")
 
 
-def test_the_lease_of_a_dead_agent(cli: Cli, spawn: Spawner) -> None:
+def test_explain_reports_the_lost_lease_of_a_dead_agent(cli: Cli, spawn: Spawner) -> None:
     agent = spawn("agent", "--app", APP)
     agent.says(" ready ")
     cli.ok("enqueue", "hold", "seconds:=60", "--id", "t")
@@ -121,13 +121,13 @@ def test_the_lease_of_a_dead_agent(cli: Cli, spawn: Spawner) -> None:
     assert "no live agent offers hold (last: shop.1, silent for " in text
 
 
-def test_what_is_due_while_nobody_is_there(cli: Cli) -> None:
+def test_explain_reports_a_due_task_with_no_agent_to_queue_it(cli: Cli) -> None:
     cli.ok("enqueue", "greet", "--id", "t", "--in", "50ms")
     eventually_sync(lambda: explained(cli, "t")[1] == "due")
     assert "but there is no live agent to queue it" in explained(cli, "t")[2]
 
 
-def test_it_would_start_at_once(cli: Cli) -> None:
+def test_explain_reports_free_slots_for_a_task_about_to_start(cli: Cli) -> None:
     """This state is brief in a healthy mesh, so register an agent that never claims tasks."""
     cli.ok("enqueue", "greet", "--id", "t")
     prefix = f"{{{cli.namespace}}}:"

@@ -22,7 +22,9 @@ def chat(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
     namespace = f"t-{secrets.token_hex(5)}"
     spawner = Spawner(tmp_path_factory.mktemp("chat"), server.url, namespace)
     try:
-        for process in [spawner("agent", "--app", f"tests.cli.chat:{name}") for name in ("north", "south", "west")]:
+        for process in [
+            spawner("agent", "--app", f"tests.cli.gossip_app:{name}") for name in ("north", "south", "west")
+        ]:
             process.says(" ready ")
         yield Cli(server.url, namespace)
     finally:
@@ -33,7 +35,7 @@ def ids(cli: Cli) -> dict[str, str]:
     return {item["name"]: item["id"] for item in cli.ok("agents", "ls", "--json").objects}
 
 
-def test_what_is_set_on_one_is_known_everywhere_and_they_converge(chat: Cli) -> None:
+def test_value_set_on_one_agent_reaches_all_agents(chat: Cli) -> None:
     id = ids(chat)
     assert chat.ok("gossip", "set", "mood", '{"is": "good"}', "--agent", "north").out == f"{id['north']}\n"
 
@@ -56,7 +58,7 @@ def test_what_is_set_on_one_is_known_everywhere_and_they_converge(chat: Cli) -> 
     eventually_sync(agreed, timeout=20)
 
 
-def test_the_digest_names_owners_versions_and_who_is_behind(chat: Cli) -> None:
+def test_digest_shows_owners_versions_and_lagging_agents(chat: Cli) -> None:
     id = ids(chat)
 
     def known() -> bool:
@@ -71,7 +73,7 @@ def test_the_digest_names_owners_versions_and_who_is_behind(chat: Cli) -> None:
     assert chat.ok("gossip", "digest", "west", "-q").lines == [id["west"]]
 
 
-def test_info_says_whether_they_have_converged(chat: Cli) -> None:
+def test_info_reports_gossip_convergence(chat: Cli) -> None:
     def agreed() -> bool:
         found = chat.ok("info", "--sample", "0", "--json").json["gossip"]
         assert found == {"agents": 3, "distinct_root_hashes": 1, "converged": True}, found
@@ -80,7 +82,7 @@ def test_info_says_whether_they_have_converged(chat: Cli) -> None:
     eventually_sync(agreed, timeout=20)
 
 
-def test_peers_tells_what_an_agent_observed(chat: Cli) -> None:
+def test_peers_shows_the_statistics_that_an_agent_observed(chat: Cli) -> None:
     id = ids(chat)
 
     async def ask() -> None:
@@ -98,7 +100,7 @@ def test_peers_tells_what_an_agent_observed(chat: Cli) -> None:
     assert any(line.split()[:2] == [id["north"], id["south"]] and "closed" in line for line in lines)
 
 
-def test_what_is_not_there_is_exit_4_and_what_may_not_be_is_2(chat: Cli) -> None:
+def test_missing_agent_or_key_exits_4_and_invalid_input_exits_2(chat: Cli) -> None:
     for verb in (
         ["digest", "noth"],
         ["peers", "noth"],
@@ -118,9 +120,9 @@ def test_what_is_not_there_is_exit_4_and_what_may_not_be_is_2(chat: Cli) -> None
     assert "would exceed" in chat("gossip", "set", "large", "x" * 9000, "--agent", "north").err
 
 
-def test_where_gossip_is_off_it_is_said_how_to_turn_it_on(cli: Cli, spawn: Spawner) -> None:
+def test_disabled_gossip_exits_6_with_a_hint_to_enable_it(cli: Cli, spawn: Spawner) -> None:
     assert cli("gossip", "digest").code == 4
-    spawn("agent", "--app", "tests.cli.chat:mute").says(" ready ")
+    spawn("agent", "--app", "tests.cli.gossip_app:mute").says(" ready ")
     for verb in (["digest"], ["get", "mood"], ["set", "mood", "bad", "--agent", "mute"]):
         outcome = cli("gossip", *verb)
         assert (outcome.code, outcome.out) == (6, "")
@@ -133,9 +135,9 @@ def test_where_gossip_is_off_it_is_said_how_to_turn_it_on(cli: Cli, spawn: Spawn
     assert "gossip" not in cli.ok("info", "--sample", "0").out
 
 
-def test_who_has_not_heard_of_something_is_behind(cli: Cli, spawn: Spawner) -> None:
+def test_agent_that_missed_an_update_is_reported_as_behind(cli: Cli, spawn: Spawner) -> None:
     for name in ("north", "south"):
-        spawn("agent", "--app", f"tests.cli.chat:{name}", CHAT_INTERVAL="3600").says(" ready ")
+        spawn("agent", "--app", f"tests.cli.gossip_app:{name}", CHAT_INTERVAL="3600").says(" ready ")
     id = ids(cli)
     cli.ok("gossip", "set", "secret", "1", "--agent", "north")
     seen = cli.ok("gossip", "digest", "--json").json
@@ -149,9 +151,9 @@ def test_who_has_not_heard_of_something_is_behind(cli: Cli, spawn: Spawner) -> N
     eventually_sync(lambda: "gossip: 2 agents · 2 root hashes · not converged" in cli.ok("info", "--sample", "0").lines)
 
 
-def test_an_agent_that_does_not_answer_is_named_and_exit_1(cli: Cli, spawn: Spawner) -> None:
-    spawn("agent", "--app", "tests.cli.chat:north").says(" ready ")
-    stopped = spawn("agent", "--app", "tests.cli.chat:south")
+def test_silent_agent_is_named_and_the_command_exits_1(cli: Cli, spawn: Spawner) -> None:
+    spawn("agent", "--app", "tests.cli.gossip_app:north").says(" ready ")
+    stopped = spawn("agent", "--app", "tests.cli.gossip_app:south")
     stopped.says(" ready ")
     id = ids(cli)
     stopped.send(signal.SIGSTOP)
@@ -164,7 +166,7 @@ def test_an_agent_that_does_not_answer_is_named_and_exit_1(cli: Cli, spawn: Spaw
         stopped.send(signal.SIGCONT)
 
 
-def test_root_hashes_are_counted_where_there_are_some() -> None:
+def test_convergence_ignores_agents_without_a_root_hash() -> None:
     assert convergence(["", ""]) is None
     assert convergence(["a", "a", ""]) == {"agents": 2, "distinct_root_hashes": 1, "converged": True}
     assert convergence(["a", "b"]) == {"agents": 2, "distinct_root_hashes": 2, "converged": False}

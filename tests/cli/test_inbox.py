@@ -11,7 +11,7 @@ import subprocess
 from tests.cli.conftest import Cli, Spawner
 from tests.support.eventually import eventually_sync
 
-APP = "tests.cli.till:agent"
+APP = "tests.cli.inbox_app:agent"
 
 
 def asked(cli: Cli, id: str) -> None:
@@ -51,7 +51,7 @@ def test_questions_are_listed_shown_and_answered(cli: Cli, spawn: Spawner) -> No
     assert kinds == ["ask.opened", "ask.answered"] * 3
 
 
-def test_the_commands_that_show_prints_can_be_pasted_into_a_shell(cli: Cli, spawn: Spawner) -> None:
+def test_commands_printed_by_show_work_in_a_shell(cli: Cli, spawn: Spawner) -> None:
     options = ["a|b", "it's $HOME", "--later"]
     spawn("agent", "--app", APP).says(" ready ")
     for index, option in enumerate(options):
@@ -65,7 +65,7 @@ def test_the_commands_that_show_prints_can_be_pasted_into_a_shell(cli: Cli, spaw
         assert cli.ok("run", "wait", id, "--timeout", "10s").json == option
 
 
-def test_an_answer_counts_that_came_while_no_agent_was_alive(cli: Cli, spawn: Spawner) -> None:
+def test_answer_given_while_no_agent_is_running_is_accepted(cli: Cli, spawn: Spawner) -> None:
     agent = spawn("agent", "--app", APP)
     agent.says(" ready ")
     cli.ok("run", "start", "refund", "order:=7", "--id", "r7")
@@ -80,7 +80,7 @@ def test_an_answer_counts_that_came_while_no_agent_was_alive(cli: Cli, spawn: Sp
     assert cli.ok("run", "wait", "r7", "--timeout", "20s").json == ["refuse"]
 
 
-def test_what_cannot_be_an_answer_is_refused_with_its_exit_code(cli: Cli, spawn: Spawner) -> None:
+def test_invalid_answers_exit_with_the_matching_code(cli: Cli, spawn: Spawner) -> None:
     missing = cli("inbox", "answer", "nowhere/ask.0", "yes")
     assert (missing.code, missing.out) == (4, "")
     assert "there is no question nowhere/ask.0" in missing.err

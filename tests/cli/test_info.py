@@ -18,7 +18,7 @@ from tests.support.servers import Server
 GOLDEN = Path(__file__).parent / "golden"
 
 
-def test_info_is_the_golden_screen(cli: Cli) -> None:
+def test_info_output_matches_the_golden_file(cli: Cli) -> None:
     for n in range(12):
         cli.ok("enqueue", "email.send", f"n:={n}", "-q")
     for n in range(3):
@@ -42,13 +42,13 @@ def test_info_is_the_golden_screen(cli: Cli) -> None:
     assert screen == (GOLDEN / "info.txt").read_text()
 
 
-def test_info_of_an_empty_mesh_says_how_to_begin(cli: Cli) -> None:
+def test_info_on_an_empty_mesh_suggests_starting_an_agent(cli: Cli) -> None:
     text = cli.ok("info").out
     assert "0 agents ready" in text
     assert "nothing here yet: start an agent" in text
 
 
-def test_the_numbers_are_those_of_redis_cli(shop: Cli) -> None:
+def test_info_counts_match_the_raw_redis_counts(shop: Cli) -> None:
     for n in range(5):
         shop.ok("enqueue", "hold", "seconds:=60", "--id", f"n{n}", "-q")
     eventually_sync(lambda: shop.ok("info", "--sample", "0", "--json").json["capabilities"]["hold"]["running"] == 2)
@@ -65,7 +65,7 @@ def test_the_numbers_are_those_of_redis_cli(shop: Cli) -> None:
         shop("task", "cancel", f"n{n}")
 
 
-def test_rates_are_measured(shop: Cli, spawn: Spawner) -> None:
+def test_top_measures_throughput_rates(shop: Cli, spawn: Spawner) -> None:
     lines = '{"name": "x"}\n' * 200
     busy = spawn("-u", shop.url, "-N", shop.namespace, "top", "--json", "--interval", "200ms", "--count", "40")
 
@@ -76,7 +76,7 @@ def test_rates_are_measured(shop: Cli, spawn: Spawner) -> None:
     eventually_sync(rated, timeout=8)
 
 
-def test_top_without_a_terminal_is_a_table_for_each_look(shop: Cli) -> None:
+def test_top_without_a_terminal_prints_one_table_per_sample(shop: Cli) -> None:
     text = shop.ok("top", "--interval", "100ms", "--count", "2").out
     assert text.count("CAPABILITY  WAITING") == 2
     assert re.search(r"shop\.1 +ready +\d/2  [█·]{16}  greet", text)
@@ -85,7 +85,7 @@ def test_top_without_a_terminal_is_a_table_for_each_look(shop: Cli) -> None:
 
 @pytest.mark.skipif(shutil.which("redis-cli") is None, reason="needs redis-cli (apt-get install redis-tools)")
 @pytest.mark.full
-def test_every_line_that_keys_prints_works(shop: Cli) -> None:
+def test_every_command_printed_by_keys_runs_successfully(shop: Cli) -> None:
     shop.ok("call", "greet", "name=x")
     listed = shop.ok("keys", "--json").objects
     kinds = {item["key"]: item["type"] for item in listed if "key" in item}
@@ -112,14 +112,14 @@ def test_every_line_that_keys_prints_works(shop: Cli) -> None:
         ("memory://x", ""),
     ],
 )
-def test_the_redis_cli_call_fits_the_url_and_holds_no_password(
+def test_redis_cli_command_matches_the_url_and_omits_the_password(
     url: str, line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shutil, "which", lambda name: name if name == "redis-cli" else None)
     assert redis_cli(url) == line
 
 
-def test_the_password_is_told_by_its_file(tmp_path: Path) -> None:
+def test_redis_cli_auth_hint_never_prints_the_password(tmp_path: Path) -> None:
     """That of a server with a port of `streammesh dev`; any other one somebody has to know."""
     (tmp_path / "password").write_text("secret")
     assert redis_auth(f"unix://:secret@{tmp_path}/valkey.sock") == f"export REDISCLI_AUTH=$(cat {tmp_path}/password)"
@@ -127,7 +127,7 @@ def test_the_password_is_told_by_its_file(tmp_path: Path) -> None:
     assert redis_auth(f"unix://{tmp_path}/valkey.sock") == ""
 
 
-def test_a_mesh_in_memory_has_no_redis_cli() -> None:
+def test_in_memory_mesh_works_and_reports_that_redis_cli_cannot_reach_it() -> None:
     cli = Cli("memory://cli-test", "mesh")
     outcome = cli("keys")
     assert outcome.code == 0
@@ -144,7 +144,7 @@ def verdicts(cli: Cli, url: str | None = None) -> tuple[int, dict[str, tuple[str
     return outcome.code, found
 
 
-def test_a_healthy_mesh(shop: Cli) -> None:
+def test_doctor_exits_0_for_a_healthy_mesh(shop: Cli) -> None:
     code, found = verdicts(shop)
     assert code == 0
     assert found["durability"][:2] == (
@@ -159,7 +159,7 @@ def test_a_healthy_mesh(shop: Cli) -> None:
     assert "✔" not in shop("doctor", "-q").out
 
 
-def test_a_server_that_would_lose_work(cli: Cli, redis_server_that_evicts: str) -> None:
+def test_doctor_reports_eviction_and_durability_faults(cli: Cli, redis_server_that_evicts: str) -> None:
     code, found = verdicts(cli, redis_server_that_evicts)
     assert code == 1
     assert found["eviction"][0] == "fault"
@@ -174,12 +174,12 @@ def test_a_server_that_would_lose_work(cli: Cli, redis_server_that_evicts: str) 
 
 
 @pytest.mark.full
-def test_a_server_that_is_away(cli: Cli) -> None:
+def test_doctor_exits_3_if_redis_is_unavailable(cli: Cli) -> None:
     code, found = verdicts(cli, f"redis://{CLOSED}")
     assert (code, found["server"][0]) == (3, "fault")
 
 
-def test_a_replica(cli: Cli, url: str, tmp_path: Path) -> None:
+def test_doctor_reports_a_replica_as_a_fault(cli: Cli, url: str, tmp_path: Path) -> None:
     replica = Server("valkey", tmp_path, {"replicaof": f"127.0.0.1 {url.rpartition(':')[2].partition('/')[0]}"})
     replica.start()
     try:
@@ -191,7 +191,7 @@ def test_a_replica(cli: Cli, url: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_work_that_nobody_will_do(cli: Cli, spawn: Spawner) -> None:
+def test_doctor_reports_tasks_that_no_agent_offers(cli: Cli, spawn: Spawner) -> None:
     cli.ok("enqueue", "greet", "-q")
     cli.redis("XADD", f"{{{cli.namespace}}}:tasks:typo", "*", "payload", "{}")
     code, found = verdicts(cli)
@@ -210,7 +210,7 @@ def test_work_that_nobody_will_do(cli: Cli, spawn: Spawner) -> None:
     assert cure == "start an agent that offers hold"
 
 
-def test_a_stream_without_its_group(cli: Cli) -> None:
+def test_doctor_reports_a_stream_without_its_consumer_group(cli: Cli) -> None:
     cli.ok("enqueue", "greet", "-q")
     stream = f"{{{cli.namespace}}}:tasks:greet"
     cli.redis("XGROUP", "DESTROY", stream, "agents")

@@ -34,7 +34,9 @@ def enqueued_payloads(cli: Cli, ids: list[str]) -> list[Any]:
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_every_reader_decodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
+def test_all_file_readers_decode_common_encodings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str
+) -> None:
     assert token_in(write(tmp_path, "sample-token\r\n", encoding)) == "sample-token"
     url_file = write(tmp_path, "memory://\r\n", encoding)
     assert from_env({"STREAMMESH_REDIS_URL_FILE": str(url_file)}).url == "memory://"

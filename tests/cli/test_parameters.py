@@ -27,17 +27,17 @@ from streammesh.wire.times import duration
         ("1w", 604800),
     ],
 )
-def test_durations(text: str, seconds: float) -> None:
+def test_durations_are_parsed_to_seconds(text: str, seconds: float) -> None:
     assert DURATION.convert(text, None, None) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("text", ["", "soon", "5 parsecs", "-5", "5m!", "1h 3x"])
-def test_what_is_no_duration_says_what_would_be_one(text: str) -> None:
+def test_invalid_duration_error_shows_the_expected_format(text: str) -> None:
     with pytest.raises(click.BadParameter, match="is not a duration; expected seconds or"):
         DURATION.convert(text, None, None)
 
 
-def test_moments_carry_a_zone() -> None:
+def test_parsed_timestamps_have_a_time_zone() -> None:
     assert MOMENT.convert("2030-01-02T03:04:05Z", None, None) == datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
     assert MOMENT.convert("2030-01-02T03:04:05", None, None).tzinfo is not None
     assert UNTIL.convert("2030-01-02", None, None).year == 2030
@@ -46,7 +46,7 @@ def test_moments_carry_a_zone() -> None:
         MOMENT.convert("tomorrow", None, None)
 
 
-def test_a_payload_from_fields_files_and_json(tmp_path: Path) -> None:
+def test_payload_merges_fields_files_and_json(tmp_path: Path) -> None:
     text, data = tmp_path / "note.txt", tmp_path / "data.json"
     text.write_text("hello = world\n")
     data.write_text('{"a": [1, 2]}')
@@ -72,23 +72,23 @@ def test_a_payload_from_fields_files_and_json(tmp_path: Path) -> None:
         ("data:=@nowhere.json", "cannot be read from nowhere.json: No such file"),
     ],
 )
-def test_a_field_that_cannot_be_used(field: str, says: str) -> None:
+def test_invalid_field_raises_usage_error(field: str, says: str) -> None:
     with pytest.raises(click.UsageError, match=says):
         payload_of(None, [field])
 
 
-def test_a_field_that_is_given_twice_is_refused() -> None:
+def test_duplicate_field_raises_usage_error() -> None:
     with pytest.raises(click.UsageError, match="the field 'n' is given twice"):
         payload_of('{"n": 0}', ["n:=1", "n:=2"])
 
 
 @pytest.mark.parametrize("text", ["[1]", "{", '{"a": NaN}', '{"a": 1, "a": 2}', "nonsense"])
-def test_a_payload_that_is_no_object(text: str) -> None:
+def test_non_object_payload_raises_invalid_payload(text: str) -> None:
     with pytest.raises(InvalidPayload):
         payload_of(text, [])
 
 
-def test_headers() -> None:
+def test_headers_are_parsed_and_validated() -> None:
     assert header_pairs(["a=b", "c=d=e"]) == {"a": "b", "c": "d=e"}
     assert header_pairs([]) is None
     with pytest.raises(click.UsageError, match="expected name=value"):
@@ -111,10 +111,10 @@ def test_headers() -> None:
         (None, ""),
     ],
 )
-def test_spans_as_people_say_them(seconds: float | None, text: str) -> None:
+def test_durations_are_formatted_for_humans(seconds: float | None, text: str) -> None:
     assert duration(seconds) == text
 
 
-def test_a_terminal_does_not_obey_what_a_task_says() -> None:
+def test_control_characters_are_escaped_for_the_terminal() -> None:
     assert clean("a\x1b[31mb\x07\r\nc") == "a\\x1b[31mb\\x07\\r⏎c"
     assert clean("a\nb", lines=True) == "a\nb"

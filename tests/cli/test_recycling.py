@@ -77,7 +77,7 @@ def test_max_memory_replaces_the_process_that_leaked(cli: Cli, spawn: Spawner, a
 
 
 @pytest.mark.full
-def test_worker_tasks_count_toward_the_worker_only(cli: Cli, spawn: Spawner, app: Path) -> None:
+def test_tasks_in_worker_processes_do_not_count_toward_agent_recycling(cli: Cli, spawn: Spawner, app: Path) -> None:
     agent = spawn("agent", "--app", "leaky", "--max-tasks", "2", cwd=app)
     with Mesh.connect(cli.url, namespace=cli.namespace) as mesh:
         pids = [mesh.call("in-worker", timeout=60) for _ in range(3)]
@@ -106,7 +106,7 @@ def test_recycling_waits_for_a_later_attempt_unless_terminated(
             assert task.result(60) == 4
 
 
-def test_sizes(cli: Cli) -> None:
+def test_memory_sizes_are_parsed_and_validated(cli: Cli) -> None:
     sizes = [SIZE.convert(text, None, None) for text in ("500MB", "1.5 GiB", "512Mi", "200000000")]
     assert sizes == [500 * 10**6, 3 * 2**29, 2**29, 2 * 10**8]
     for mistake in ("512", "lots"):

@@ -1,6 +1,4 @@
-"""`run fork`, `run skip`, `run graph`, `run show --depth`, `run replay`: runs once more, drawn, and against changed
-code.
-"""
+"""`run fork`, `run retry`, `run skip`, `run graph`, `run show --depth` and `run replay`."""
 
 from __future__ import annotations
 
@@ -10,7 +8,7 @@ from tests.cli.conftest import PRESS, Cli
 from tests.cli.test_run import in_state
 
 
-def test_fork_keeps_what_was_done_and_skip_answers_for_a_step(press: Cli) -> None:
+def test_fork_keeps_completed_steps_and_skip_supplies_a_step_result(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["ab"]', "--id", "forked", "--signal", "approved=1")
     press.ok("run", "wait", "forked", "--timeout", "10s")
     assert press.ok("run", "fork", "forked", "--from", "basename.0", "--id", "copy").out == "copy\n"
@@ -45,7 +43,7 @@ def test_retry_takes_ids_and_filters(press: Cli) -> None:
     press.ok("dead", "rm", letter)
 
 
-def test_a_step_of_a_run_that_has_failed_is_done_again_by_a_fork(press: Cli) -> None:
+def test_replaying_a_step_of_a_failed_run_exits_6_and_suggests_a_fork(press: Cli) -> None:
     """By itself it would be cancelled at once: the words say so, and the command that they name does it."""
     press.ok("run", "start", "page", 'words:=["torn"]', "--id", "torn-1")
     assert press("run", "wait", "torn-1", "--timeout", "10s").code == 1
@@ -62,7 +60,7 @@ def test_a_step_of_a_run_that_has_failed_is_done_again_by_a_fork(press: Cli) -> 
     press.ok("dead", "rm", letter)
 
 
-def test_replay_tries_the_code_of_an_app_against_a_journal(press: Cli) -> None:
+def test_replay_checks_app_code_against_a_journal(press: Cli) -> None:
     press.ok("run", "start", "dry", "--id", "drying")
     in_state(press, "drying", "parked")
     same = press.ok("run", "replay", "drying", "--app", PRESS, "--prefixes")
@@ -81,7 +79,7 @@ def test_replay_tries_the_code_of_an_app_against_a_journal(press: Cli) -> None:
     press.ok("run", "cancel", "drying")
 
 
-def test_replay_knows_where_a_parked_run_waits_for_a_signal(press: Cli) -> None:
+def test_replay_detects_code_that_no_longer_waits_for_a_signal(press: Cli) -> None:
     press.ok("run", "start", "draft", "--id", "drafted")
     in_state(press, "drafted", "parked")
     assert "the code waits" in press.ok("run", "replay", "drafted", "--app", PRESS, "--prefixes").out
@@ -90,7 +88,7 @@ def test_replay_knows_where_a_parked_run_waits_for_a_signal(press: Cli) -> None:
     press.ok("run", "cancel", "drafted")
 
 
-def test_graph_draws_the_flow_for_people_and_for_programs(press: Cli) -> None:
+def test_graph_renders_a_run_in_every_format(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a","b"]', "--id", "drawn", "--signal", "approved=1")
     press.ok("run", "wait", "drawn", "--timeout", "10s")
     text = press.ok("run", "graph", "drawn").out.splitlines()
@@ -113,7 +111,7 @@ def test_graph_draws_the_flow_for_people_and_for_programs(press: Cli) -> None:
     assert press("run", "graph", "no-such-run").code == 4
 
 
-def test_a_chain_in_a_drawing_does_not_go_further_in() -> None:
+def test_graph_does_not_indent_chains_and_escapes_labels() -> None:
     steps = [Step("step", "s", f"s.{n}", "succeeded") for n in range(3_000)]
     nodes = [Node(step.path, steps[n - 1].path if n else "", step) for n, step in enumerate(steps)]
     lines = list(tree("long", nodes))
@@ -125,7 +123,7 @@ def test_a_chain_in_a_drawing_does_not_go_further_in() -> None:
     assert '"a\\nfailed · say \\"no\\"\\\\ <b>#"' in "\n".join(dot("t", [odd]))
 
 
-def test_show_goes_down_to_children_and_says_what_open_steps_wait_for(press: Cli) -> None:
+def test_show_depth_includes_children_and_explains_open_steps(press: Cli) -> None:
     press.ok("run", "start", "book", 'pages:=["a"]', "--id", "bound")
     in_state(press, "bound:p0", "parked")
     in_state(press, "bound", "parked")

@@ -11,12 +11,12 @@ from tests.cli.conftest import Cli, Spawner
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
 
-APP = "tests.cli.desk:agent"
+APP = "tests.cli.run_waits_app:agent"
 
 
 @pytest.fixture(scope="module")
 def desk(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cli]:
-    """A mesh with one agent of `tests.cli.desk`, for all tests of this module."""
+    """A mesh with one agent of `tests.cli.run_waits_app`, for all tests of this module."""
     spawner = Spawner(tmp_path_factory.mktemp("desk"), server.url, f"t-{secrets.token_hex(5)}")
     try:
         spawner("agent", "--app", APP).says(" ready ")
@@ -42,7 +42,7 @@ def signals(cli: Cli, id: str) -> dict[str, str]:
     return {step["name"]: step["state"] for step in steps if step["what"] == "signal"}
 
 
-def test_the_list_and_the_explanation_say_the_real_waits_first(desk: Cli) -> None:
+def test_ls_and_explain_list_the_most_relevant_waits_first(desk: Cli) -> None:
     parked(desk, "both")
     line, text = listed(desk, "both"), desk.ok("run", "explain", "both").out
     for output in (line, text):
@@ -70,7 +70,7 @@ def test_the_list_and_the_explanation_say_the_real_waits_first(desk: Cli) -> Non
     desk.ok("run", "terminate", "both", child["id"])
 
 
-def test_the_list_says_when_a_run_begins_and_passes_over_a_spoilt_one(desk: Cli) -> None:
+def test_ls_shows_a_delayed_start_and_tolerates_unreadable_waits(desk: Cli) -> None:
     parked(desk, "soon", "--in", "1h")
     assert "starts " in listed(desk, "soon")
     parked(desk, "spoilt")
@@ -79,7 +79,7 @@ def test_the_list_says_when_a_run_begins_and_passes_over_a_spoilt_one(desk: Cli)
     desk.ok("run", "terminate", "soon", "spoilt")
 
 
-def test_a_misspelt_signal_is_told_when_it_is_sent_and_afterwards(desk: Cli) -> None:
+def test_misspelled_signal_warns_when_sent_and_is_shown_as_unread(desk: Cli) -> None:
     parked(desk, "cork", "question:=false")
     sent = desk.ok("run", "signal", "cork", "sgined")
     assert (sent.out, sent.err) == (
@@ -95,7 +95,7 @@ def test_a_misspelt_signal_is_told_when_it_is_sent_and_afterwards(desk: Cli) -> 
     assert signals(desk, "cork") == {"sgined": "unread", "paid": "received", "signed": "received"}
 
 
-def test_a_signal_that_comes_early_is_unread_until_the_code_asks_for_it(desk: Cli) -> None:
+def test_early_signal_is_unread_until_the_workflow_receives_it(desk: Cli) -> None:
     desk.ok("run", "start", "steps", "--id", "early", "--signal", "second", "--signal", "second")
     eventually_sync(lambda: "signal first" in listed(desk, "early"))
     assert signals(desk, "early") == {"second": "unread"}

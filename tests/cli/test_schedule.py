@@ -7,7 +7,7 @@ import pytest
 from tests.cli.conftest import Cli
 
 
-def test_add_prints_the_name_and_when_it_comes(cli: Cli) -> None:
+def test_add_prints_the_name_and_next_occurrence(cli: Cli) -> None:
     words = ["schedule", "add", "morning", "folder=docs", "-w", "digest", "--cron", "0 7 * * mon-fri"]
     words += ["--tz", "Europe/Berlin"]
     added = cli.ok(*words)
@@ -19,7 +19,7 @@ def test_add_prints_the_name_and_when_it_comes(cli: Cli) -> None:
     assert (again.json["verdict"], again.json["input"]) == ("unchanged", {"folder": "docs"})
 
 
-def test_ls_show_and_next(cli: Cli) -> None:
+def test_ls_show_and_next_display_a_schedule(cli: Cli) -> None:
     assert "no schedules; add one" in cli.ok("schedule", "ls").err
     cli.ok(
         "schedule", "add", "morning", "-w", "digest", "--cron", "0 7 * * *", "--tz", "Europe/Berlin", "--jitter", "5m"
@@ -44,7 +44,7 @@ def test_ls_show_and_next(cli: Cli) -> None:
     assert upcoming["id"] == "morning~" + upcoming["utc"].replace("-", "").replace(":", "")
 
 
-def test_pause_resume_run_now_and_rm(cli: Cli) -> None:
+def test_schedule_can_be_paused_resumed_triggered_and_removed(cli: Cli) -> None:
     cli.ok("schedule", "add", "morning", "-w", "digest", "--every", "1h")
     assert cli.ok("schedule", "pause", "morning", "--by", "ada").out == "morning\n"
     assert "is paused: nothing was changed" in cli.ok("schedule", "pause", "morning").err
@@ -59,7 +59,7 @@ def test_pause_resume_run_now_and_rm(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize("verb", ["show", "next", "pause", "resume", "run-now", "rm"])
-def test_one_that_is_not_there(cli: Cli, verb: str) -> None:
+def test_unknown_schedule_exits_4(cli: Cli, verb: str) -> None:
     gone = cli("schedule", verb, "nowhere")
     assert (gone.code, gone.out) == (4, "")
     assert "there is no schedule nowhere" in gone.err
@@ -74,13 +74,13 @@ def test_one_that_is_not_there(cli: Cli, verb: str) -> None:
         (["--every", "1h"], "one of workflow= and task="),
     ],
 )
-def test_what_cannot_work(cli: Cli, options: list[str], says: str) -> None:
+def test_invalid_schedule_exits_2(cli: Cli, options: list[str], says: str) -> None:
     refused = cli("schedule", "add", "bad", *options)
     assert (refused.code, refused.out) == (2, "")
     assert says in refused.err
 
 
-def test_info_and_doctor_tell_of_a_schedule_that_nobody_serves(cli: Cli) -> None:
+def test_info_and_doctor_report_a_schedule_that_no_agent_serves(cli: Cli) -> None:
     cli.ok("schedule", "add", "morning", "-w", "digest", "--every", "1h")
     assert (
         "schedules: 1 active (! morning starts digest, which no live agent has)" in cli.ok("info", "--sample", "0").out

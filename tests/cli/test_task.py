@@ -49,7 +49,7 @@ def test_ls_shows_every_state_newest_first(shop: Cli, held: str) -> None:
     assert "use --limit for more" in shop("task", "ls", "--limit", "2").err
 
 
-def test_ls_and_explain_know_what_a_bare_xadd_brought(cli: Cli) -> None:
+def test_ls_and_explain_include_raw_xadd_tasks(cli: Cli) -> None:
     cli.ok("enqueue", "byhand", "--id", "first")
     stream = f"{{{cli.namespace}}}:tasks:byhand"
     cli.redis("XADD", stream, "*", "payload", '{"a":1}')
@@ -59,13 +59,13 @@ def test_ls_and_explain_know_what_a_bare_xadd_brought(cli: Cli) -> None:
     assert "no live agent offers byhand" in cli.ok("task", "explain", raw).out
 
 
-def test_ls_of_nothing(cli: Cli) -> None:
+def test_ls_without_tasks_prints_only_a_hint(cli: Cli) -> None:
     assert cli.ok("task", "ls").out == ""
     assert "no tasks" in cli("task", "ls").err
     assert cli.ok("task", "ls", "--json").objects == []
 
 
-def test_show_is_the_whole_record(shop: Cli) -> None:
+def test_show_prints_the_whole_record(shop: Cli) -> None:
     shop.ok("call", "greet", "name=Ada", "--id", "shown")
     record = shop.ok("task", "show", "shown", "--json").json
     assert (record["id"], record["state"], record["result"], record["attempt"]) == (
@@ -90,13 +90,13 @@ def test_show_is_the_whole_record(shop: Cli) -> None:
 
 
 @pytest.mark.parametrize("verb", ["show", "wait", "cancel", "retry", "explain", "tail", "stream"])
-def test_a_task_that_is_not_there_is_exit_4(shop: Cli, verb: str) -> None:
+def test_unknown_task_exits_4(shop: Cli, verb: str) -> None:
     outcome = shop("task", verb, "nowhere")
     assert (outcome.code, outcome.out) == (4, "")
     assert "there is no task nowhere" in outcome.err
 
 
-def test_wait_prints_results_and_the_worst_decides(shop: Cli, held: str) -> None:
+def test_wait_prints_results_and_exits_with_the_worst_outcome(shop: Cli, held: str) -> None:
     shop.ok("call", "greet", "name=a", "--id", "w1")
     shop("call", "refuse", "--id", "w2")
     assert shop.ok("task", "wait", "w1").json == {"hello": "a"}
@@ -107,7 +107,7 @@ def test_wait_prints_results_and_the_worst_decides(shop: Cli, held: str) -> None
     assert "no result after 0.1 s" in late.err
 
 
-def test_stream_ends_as_the_task_does(shop: Cli) -> None:
+def test_stream_exit_code_follows_the_task_outcome(shop: Cli) -> None:
     shop.ok("call", "greet", "name=a", "--id", "s1")
     shop("call", "refuse", "--id", "s2")
     assert shop.ok("task", "stream", "s1").out == ""
@@ -116,7 +116,7 @@ def test_stream_ends_as_the_task_does(shop: Cli) -> None:
     assert "s2 did not succeed" in outcome.err
 
 
-def test_cancel_a_waiting_a_running_and_a_finished_one(shop: Cli, held: str) -> None:
+def test_cancel_handles_delayed_running_and_finished_tasks(shop: Cli, held: str) -> None:
     shop.ok("enqueue", "greet", "name=x", "--id", "c-delayed", "--in", "1h")
     assert shop.ok("task", "cancel", "c-delayed").out == "c-delayed\n"
     assert shop.state("c-delayed") == "cancelled"
@@ -131,7 +131,7 @@ def test_cancel_a_waiting_a_running_and_a_finished_one(shop: Cli, held: str) -> 
     assert shop("task", "wait", held).code == 1
 
 
-def test_retry_a_finished_and_an_open_one(shop: Cli, held: str) -> None:
+def test_retry_accepts_a_finished_task_and_rejects_a_running_task(shop: Cli, held: str) -> None:
     shop("call", "broken", "--id", "r1")
     assert shop.ok("task", "retry", "r1").out == "r1\n"
     eventually_sync(lambda: shop.state("r1") == "dead")
@@ -151,7 +151,7 @@ def test_tail_follows_one_task_until_it_has_ended(shop: Cli) -> None:
     assert shop("task", "tail", "refused").code == 1
 
 
-def test_tail_shows_past_events_and_goes_on(shop: Cli, spawn: Spawner) -> None:
+def test_tail_shows_past_events_and_follows_new_events(shop: Cli, spawn: Spawner) -> None:
     shop("call", "broken", "text=\x1b[31m", "--id", "loud")
     past = shop.ok("task", "tail", "--no-follow", "--since", "1h")
     assert "task.dead" in past.out

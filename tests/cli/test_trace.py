@@ -68,7 +68,7 @@ def kinds(node: Any, depth: int = 0) -> list[tuple[int, str, str, str]]:
     return [(depth, node["kind"], node.get("name", ""), node.get("state", "")), *below]
 
 
-def test_everything_that_a_task_caused_is_one_tree(cli: Cli) -> None:
+def test_trace_shows_everything_a_task_caused_as_one_tree(cli: Cli) -> None:
     asyncio.run(work(cli))
     tree = cli.ok("trace", "root", "--json").json
     assert sorted(kinds(tree)) == sorted(
@@ -94,7 +94,7 @@ def test_everything_that_a_task_caused_is_one_tree(cli: Cli) -> None:
     assert "no trace found for nothing-like-it" in missing.err
 
 
-def test_events_by_type_and_flow(cli: Cli) -> None:
+def test_events_are_filtered_by_type_and_correlation(cli: Cli) -> None:
     asyncio.run(work(cli))
     kinds = {event["type"] for event in cli.ok("events", "--json").objects}
     assert "run.succeeded" in kinds
@@ -106,7 +106,7 @@ def test_events_by_type_and_flow(cli: Cli) -> None:
     assert cli.ok("events", "--correlation", "nobody").out == ""
 
 
-def test_what_came_to_a_boundary_is_counted_and_told(cli: Cli) -> None:
+def test_reached_flow_limits_are_counted_and_reported(cli: Cli) -> None:
     async def work() -> str:
         agent = Agent("parrot")
 

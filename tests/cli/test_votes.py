@@ -14,7 +14,7 @@ def opened(cli: Cli, id: str, **rules: object) -> None:
         mesh.wait(lambda m: m.votes.open(motion, {"ann.1": 1, "bob.2": 2}, id=id))
 
 
-def test_open_asks_and_tells(shop: Cli) -> None:
+def test_open_collects_ballots_and_prints_the_decision(shop: Cli) -> None:
     output = shop.ok(
         "vote", "open", "What do we drink?", "tea", "milk", "--topic", "taste", "-p", '"milk"', "--json"
     ).json
@@ -50,7 +50,7 @@ def test_open_asks_and_tells(shop: Cli) -> None:
     assert (nobody.code, "no_majority" in nobody.out) == (1, True)
 
 
-def test_open_says_what_is_wrong(cli: Cli) -> None:
+def test_open_reports_invalid_arguments(cli: Cli) -> None:
     for words, code, output in (
         (["?", "tea"], 2, "2 to 100"),
         (["?", "tea", "tea"], 2, "twice"),
@@ -65,7 +65,7 @@ def test_open_says_what_is_wrong(cli: Cli) -> None:
         assert output in ended.err, words
 
 
-def test_by_hand(cli: Cli) -> None:
+def test_ballots_can_be_cast_and_the_vote_closed_manually(cli: Cli) -> None:
     opened(cli, "v")
     assert cli("vote", "close", "v").code == 5
     assert cli.ok("vote", "cast", "v", "tea", "--as", "ann.1").out == "open\n"
@@ -93,7 +93,7 @@ def test_by_hand(cli: Cli) -> None:
     assert "tea" in cli.ok("vote", "close", "v").out
 
 
-def test_ls_and_cancel(cli: Cli) -> None:
+def test_votes_can_be_listed_and_cancelled(cli: Cli) -> None:
     assert "no votes" in cli("vote", "ls").err
     opened(cli, "first")
     opened(cli, "second", method="approval")

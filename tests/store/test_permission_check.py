@@ -16,8 +16,8 @@ from streammesh.agent.liveness import heartbeat
 from streammesh.errors import Forbidden
 from streammesh.store import permission_check, store
 from streammesh.store.permission_check import LOOKING, RIGHTS
+from tests.cli.all_commands import every, words
 from tests.cli.conftest import APP, Cli, Spawner
-from tests.cli.every import every, words
 from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.servers import Server

@@ -44,7 +44,7 @@ def output(*, json: bool) -> Output:
     return Output(json=json, quiet=False, color=False, time="iso")
 
 
-async def test_texts_stand_behind_each_other(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_text_chunks_are_concatenated_with_gap_and_restart_warnings(capsys: pytest.CaptureFixture[str]) -> None:
     reported: Any = Told()
     assert await chunks(output(json=False), reported, "") == 0
     printed = capsys.readouterr()
@@ -53,7 +53,7 @@ async def test_texts_stand_behind_each_other(capsys: pytest.CaptureFixture[str])
     assert "attempt 2 started; discard its earlier output" in printed.err
 
 
-async def test_json_has_a_line_for_each_part(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_json_output_has_one_line_per_chunk(capsys: pytest.CaptureFixture[str]) -> None:
     reported: Any = Told(TaskDead("out of ink", id="t-1"))
     assert await chunks(output(json=True), reported, "") == 1
     printed = capsys.readouterr()

@@ -12,8 +12,8 @@ import redis
 
 from streammesh.client.services import LAYOUT
 from streammesh.text.printable import OneLine, clean
+from tests.cli.all_commands import every, words
 from tests.cli.conftest import Cli
-from tests.cli.every import every, words
 from tests.support.servers import Server
 
 COMMANDS = dict(every())
@@ -224,7 +224,7 @@ def unclean(text: str, styled: bool) -> str:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_no_command_lets_a_control_character_of_a_stranger_out(client: redis.Redis, server: Server, name: str) -> None:
+def test_no_command_prints_stored_control_characters(client: redis.Redis, server: Server, name: str) -> None:
     for way in WAYS:
         cli = Cli(server.url, f"t-{secrets.token_hex(5)}")
         call = [*words(name, COMMANDS[name], sow(client, cli.namespace)), *way]
@@ -241,7 +241,9 @@ def test_no_command_lets_a_control_character_of_a_stranger_out(client: redis.Red
 
 
 @pytest.mark.parametrize("name", ["task", "run", "vote", "schedule", "auction"])
-def test_the_sown_mesh_is_seen(client: redis.Redis, server: Server, name: str) -> None:
+def test_planted_control_characters_appear_escaped_in_the_output(
+    client: redis.Redis, server: Server, name: str
+) -> None:
     """Check that the data reaches the output, because otherwise the test above could not fail."""
     cli = Cli(server.url, f"t-{secrets.token_hex(5)}")
     sow(client, cli.namespace)
@@ -250,7 +252,7 @@ def test_the_sown_mesh_is_seen(client: redis.Redis, server: Server, name: str) -
     assert clean(BAD) in seen.out
 
 
-def test_a_result_is_json_that_means_the_same(cli: Cli) -> None:
+def test_escaped_json_result_decodes_to_the_original_value(cli: Cli) -> None:
     value = {"k": BAD[:-1]}
     record = {"state": "succeeded", "capability": "c", "result": json.dumps(value), "finished_at": "x"}
     cli.redis("HSET", f"{{{cli.namespace}}}:task:t1", *(word for pair in record.items() for word in pair))
@@ -261,7 +263,7 @@ def test_a_result_is_json_that_means_the_same(cli: Cli) -> None:
         assert (seen.json["result"] if way else seen.json) == value
 
 
-def test_a_record_of_the_log_is_one_line_and_a_traceback_begins_none() -> None:
+def test_log_record_is_one_line_and_traceback_lines_are_indented() -> None:
     logger, form = (
         logging.getLogger("streammesh.x"),
         OneLine("%(asctime)s %(levelname)s %(message)s", datefmt="%H:%M:%S"),

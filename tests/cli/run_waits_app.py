@@ -9,7 +9,7 @@ agent = Agent("desk", slots=8, lease=1.0, grace=2.0)
 
 @agent.workflow("order")
 async def order(run: Run, question: bool = True) -> list[str]:
-    """Goes out when two people have signed it, and a third has answered a question."""
+    """Completes after two signatures and the answer to a question."""
 
     @run.update("amend")
     def amend(text: str) -> str:
@@ -23,12 +23,12 @@ async def order(run: Run, question: bool = True) -> list[str]:
 
 @agent.workflow("note")
 async def note(run: Run) -> None:
-    """Waits for a task that nobody does."""
+    """Waits for a task that no agent offers."""
     await run.call("file-it")
 
 
 @agent.workflow("steps")
 async def steps(run: Run) -> None:
-    """Asks for one signal after the other."""
+    """Waits for signals in sequence."""
     for name in ("first", "second", "third"):
         await run.signal(name)

@@ -24,7 +24,7 @@ def letters(shop: Cli) -> list[str]:
     return ["d1", "d2", "d3"]
 
 
-def test_ls_and_its_filters(shop: Cli, letters: list[str]) -> None:
+def test_ls_filters_dead_letters(shop: Cli, letters: list[str]) -> None:
     assert sorted(shop.ok("dead", "ls", "-q").lines) == letters
     assert sorted(shop.ok("dead", "ls", "-q", "-c", "broken").lines) == ["d1", "d2"]
     assert shop.ok("dead", "ls", "-q", "--error", "this: tw[o]").lines == ["d2"]
@@ -41,14 +41,14 @@ def test_ls_and_its_filters(shop: Cli, letters: list[str]) -> None:
     assert "2 older entries are not shown" in limited.err
 
 
-def test_show_has_the_traceback(shop: Cli, letters: list[str]) -> None:
+def test_show_prints_the_payload_and_traceback(shop: Cli, letters: list[str]) -> None:
     text = shop.ok("dead", "show", "d1").out
     assert 'payload     {"text":"one"}' in text
     assert "raise ValueError" in text
     assert "Traceback" in shop.ok("dead", "show", "d1", "--json").json["detail"]
 
 
-def test_a_letter_that_is_not_there_is_exit_4(shop: Cli, letters: list[str]) -> None:
+def test_unknown_dead_letter_exits_4(shop: Cli, letters: list[str]) -> None:
     for verb in ("show", "replay", "rm"):
         outcome = shop("dead", verb, "nowhere")
         assert (outcome.code, outcome.out) == (4, "")
@@ -56,7 +56,7 @@ def test_a_letter_that_is_not_there_is_exit_4(shop: Cli, letters: list[str]) -> 
 
 
 @pytest.mark.parametrize("verb", ["replay", "rm"])
-def test_many_need_a_word_and_a_yes(shop: Cli, letters: list[str], verb: str) -> None:
+def test_bulk_operations_require_a_selection_and_confirmation(shop: Cli, letters: list[str], verb: str) -> None:
     nothing = shop("dead", verb)
     assert nothing.code == 2
     assert "select the dead letters" in nothing.err
@@ -69,7 +69,7 @@ def test_many_need_a_word_and_a_yes(shop: Cli, letters: list[str], verb: str) ->
     assert sorted(shop.ok("dead", "ls", "-q").lines) == letters
 
 
-def test_replay_runs_them_again_under_the_same_id(shop: Cli, letters: list[str]) -> None:
+def test_replay_reruns_dead_letters_under_the_same_id(shop: Cli, letters: list[str]) -> None:
     before = shop.ok("task", "show", "d1", "--json").json["attempt"]
     outcome = shop.ok("dead", "replay", "--capability", "broken", "--yes")
     assert sorted(outcome.lines) == ["d1", "d2"]
@@ -79,7 +79,7 @@ def test_replay_runs_them_again_under_the_same_id(shop: Cli, letters: list[str])
     assert shop.ok("dead", "replay", "d1", "--json").json == {"id": "d1", "verdict": "ok"}
 
 
-def test_rm_takes_them_away(shop: Cli, letters: list[str]) -> None:
+def test_rm_removes_dead_letters(shop: Cli, letters: list[str]) -> None:
     assert shop.ok("dead", "rm", "d3").out == "d3\n"
     assert sorted(shop.ok("dead", "rm", "--all", "-y", "--json").out.splitlines()) == [
         '{"id": "d1", "verdict": "removed"}',
@@ -90,7 +90,7 @@ def test_rm_takes_them_away(shop: Cli, letters: list[str]) -> None:
     assert "no dead letters match" in shop("dead", "replay", "--all", "--yes").err
 
 
-def test_a_letter_that_was_a_message_cannot_be_replayed(cli: Cli) -> None:
+def test_dead_letter_of_a_message_cannot_be_replayed(cli: Cli) -> None:
     """A message is addressed to one agent, so it cannot be replayed like a task."""
     with Redis.from_url(cli.url) as redis:
         redis.zadd(f"{{{cli.namespace}}}:letters", {"inbox": 1})

@@ -53,7 +53,7 @@ async def mesh(url: str, namespace: str) -> AsyncIterator[Mesh]:
         yield mesh
 
 
-async def test_a_look_goes_through_a_page_and_what_agents_offer_is_in_it(mesh: Mesh) -> None:
+async def test_inspection_reads_one_page_of_capabilities_including_the_offered_ones(mesh: Mesh) -> None:
     agent = Agent("bob")
 
     @agent.capability("zoom")
@@ -83,7 +83,7 @@ async def test_a_look_goes_through_a_page_and_what_agents_offer_is_in_it(mesh: M
     assert "stream" not in findings, "a capability beyond the page is none that was never offered"
 
 
-async def test_a_death_goes_through_what_the_dead_offered_alone(mesh: Mesh, url: str) -> None:
+async def test_agent_expiry_touches_only_the_capabilities_of_the_dead_agent(mesh: Mesh, url: str) -> None:
     card = Card("dee", "boot", 10.0, ("zoom", "cap1"), {"state": "ready"})
     id, _ = await mesh.registry.join(card)
     await mesh.store.command("DEL", mesh.keys.agent(id))
@@ -98,7 +98,7 @@ async def test_a_death_goes_through_what_the_dead_offered_alone(mesh: Mesh, url:
     assert await mesh.store.command("SMEMBERS", mesh.keys.cap_agents("cap1")) == []
 
 
-async def test_a_quick_look_at_letters_reads_only_some_large_ones(url: str, namespace: str) -> None:
+async def test_dead_letter_listing_reads_only_a_few_large_entries(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         await mesh.store.command("ZADD", mesh.keys.letters(), 1, "zoom")
         for n in range(20):
@@ -109,7 +109,7 @@ async def test_a_quick_look_at_letters_reads_only_some_large_ones(url: str, name
 
 
 @pytest.mark.full
-async def test_letters_are_read_from_the_newest_and_no_further_than_shown(url: str, namespace: str) -> None:
+async def test_dead_letters_are_read_newest_first_and_only_up_to_the_limit(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         # Of 1,000 others the letters are older: their streams are not read.
         others = [word for n in range(1000) for word in (0, f"other{n}")]

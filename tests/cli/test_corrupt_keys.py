@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import redis
 
+from tests.cli.all_commands import every, words
 from tests.cli.conftest import APP, PRESS, Cli, Outcome, Spawner
-from tests.cli.every import every, words
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
 
@@ -123,7 +123,7 @@ def judged(mesh: Mesh, name: str, key: bytes, way: str, good: Mapping[str, Outco
     return ""
 
 
-def test_every_list_and_screen_is_among_them() -> None:
+def test_corruption_tests_cover_every_read_only_command() -> None:
     wanted = {
         "doctor",
         "info",
@@ -159,13 +159,13 @@ def tried(mesh: Mesh, some: list[tuple[str, bytes, str]]) -> list[str]:
 
 
 @pytest.mark.full
-def test_looking_at_garbage_is_no_fault_of_ours(mesh: Mesh) -> None:
+def test_sampled_corrupt_keys_cause_no_internal_error(mesh: Mesh) -> None:
     assert tried(mesh, pairs(mesh)[::SAMPLE]) == []
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_looking_at_any_garbage_in_any_way_is_no_fault_of_ours(mesh: Mesh) -> None:
+def test_no_corrupt_key_causes_an_internal_error(mesh: Mesh) -> None:
     assert tried(mesh, pairs(mesh)) == []
 
 
@@ -174,7 +174,7 @@ def _every_key(client: redis.Redis, namespace: str) -> dict[bytes, Any]:
 
 
 @pytest.mark.parametrize("name", LOOKS)
-def test_looking_creates_nothing(mesh: Mesh, name: str) -> None:
+def test_read_only_commands_create_no_keys(mesh: Mesh, name: str) -> None:
     cli = Cli(mesh.cli.url, f"typo-{secrets.token_hex(4)}")
     seen = cli(*words(name, LOOKS[name], mesh.there))
     assert "internal error in streammesh" not in seen.err

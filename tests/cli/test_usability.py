@@ -26,7 +26,7 @@ def _commands(group: click.Group, context: click.Context) -> Iterator[click.Comm
         yield from _commands(item, context) if isinstance(item, click.Group) else [item]
 
 
-def test_the_options_of_lists_are_the_same_everywhere() -> None:
+def test_list_commands_share_the_same_options() -> None:
     seen: dict[str, set[str]] = {}
     for item in _commands(root, click.Context(root)):
         for option in item.params:
@@ -82,7 +82,7 @@ def _completed(cli: Cli, *words: str) -> list[str]:
     return [item.value for item in completion.get_completions(before, begun)]
 
 
-async def test_the_shell_completes_what_the_mesh_knows(cli: Cli) -> None:
+async def test_shell_completion_offers_names_from_the_mesh(cli: Cli) -> None:
     async with Mesh.connect(cli.url, namespace=cli.namespace) as mesh, working(mesh, _critic()):
         await mesh.call("review", timeout=10)
         await mesh.enqueue("review", id="t-17")
@@ -102,18 +102,18 @@ async def test_the_shell_completes_what_the_mesh_knows(cli: Cli) -> None:
         await mesh.schedules.named("morning").remove()
 
 
-def test_a_server_that_is_away_completes_nothing_and_says_nothing(capfd: pytest.CaptureFixture[str]) -> None:
+def test_completion_is_empty_and_silent_if_redis_is_unavailable(capfd: pytest.CaptureFixture[str]) -> None:
     assert _completed(Cli(f"redis://{CLOSED}", "any"), "task", "show", "") == []
     assert capfd.readouterr() == ("", "")
 
 
-async def test_agents_ls_names_all_that_an_agent_does_for_others(cli: Cli) -> None:
+async def test_agents_ls_shows_capabilities_workflows_votes_and_message_handlers(cli: Cli) -> None:
     async with Mesh.connect(cli.url, namespace=cli.namespace) as mesh, working(mesh, _critic()):
         row = (await asyncio.to_thread(cli.ok, "agents", "ls")).lines[1]
         assert row.endswith("  review run:judge vote:taste on:ask")
 
 
-async def test_a_trace_has_times_and_says_once_what_repeats(cli: Cli) -> None:
+async def test_trace_shows_durations_and_collapses_repeated_entries(cli: Cli) -> None:
     async with Mesh.connect(cli.url, namespace=cli.namespace) as mesh, working(mesh, _critic()):
         await (await mesh.start("judge", texts=5, id="many")).result(20)
     top, tasks, *_ = (await asyncio.to_thread(cli.ok, "trace", "many")).lines
@@ -122,7 +122,7 @@ async def test_a_trace_has_times_and_says_once_what_repeats(cli: Cli) -> None:
     assert tasks.endswith("  and 4 more like it")
 
 
-def test_a_table_folds_where_the_terminal_is_narrow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_wraps_in_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True, raising=False)
     heads = ("ID", "STATE", "CAPABILITY", "AGENT", "ENQUEUED", "")
     row = ("1a203d10d7eff4dc21f9baf", "dead", "summarize", "librarian.7", "12s ago", "! ValueError: " + "x" * 90)

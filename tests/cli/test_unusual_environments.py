@@ -19,7 +19,7 @@ from tests.support.servers import Server
 
 
 @pytest.mark.full
-def test_a_disk_that_is_full_is_said_with_its_cure(tmp_path: Path) -> None:
+def test_disk_write_failure_exits_3_and_doctor_suggests_a_fix(tmp_path: Path) -> None:
     """The server's data directory is not writable."""
     server = Server("valkey", tmp_path, {"save": "3600 1", "enable-protected-configs": "yes"})
     server.start()
@@ -57,7 +57,7 @@ def sharded(cli: Cli, spawn: Spawner) -> Cli:
 
 
 @pytest.mark.full
-def test_three_shards_look_like_one_mesh(sharded: Cli) -> None:
+def test_commands_aggregate_three_shards(sharded: Cli) -> None:
     ids = [f"t{n}" for n in range(12)]
     for id in ids:
         sharded.ok("enqueue", "greet", "name=x", "--id", id, "-q")
@@ -84,7 +84,7 @@ def test_three_shards_look_like_one_mesh(sharded: Cli) -> None:
     }
 
 
-def test_a_full_server_refuses_the_task_and_says_so(tmp_path: Path) -> None:
+def test_enqueue_exits_3_if_redis_is_out_of_memory(tmp_path: Path) -> None:
     server = Server("valkey", tmp_path)
     server.start()
     try:
@@ -104,7 +104,7 @@ def test_a_full_server_refuses_the_task_and_says_so(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["ascii:strict", "utf-8:strict"])
-def test_bytes_that_are_no_text_are_shown_and_escaped(cli: Cli, encoding: str) -> None:
+def test_invalid_utf_8_and_control_bytes_are_escaped(cli: Cli, encoding: str) -> None:
     cli.ok("enqueue", "greet", "--id", "t", "-q")
     key = f"{{{cli.namespace}}}:task:t"
     with redis.Redis.from_url(cli.url) as client:
@@ -124,7 +124,7 @@ def test_bytes_that_are_no_text_are_shown_and_escaped(cli: Cli, encoding: str) -
 
 
 @pytest.mark.full
-def test_an_ascii_terminal_gets_every_screen(cli: Cli) -> None:
+def test_commands_work_on_an_ascii_terminal(cli: Cli) -> None:
     cli.ok("enqueue", "greet", "-q")
     cli.ok("caps", "pause", "greet")
     for arguments in (["info"], ["doctor"], ["caps", "ls"], ["keys"], ["top", "--count", "1", "--interval", "100ms"]):
@@ -143,7 +143,7 @@ def test_the_app_may_come_from_the_environment(cli: Cli, spawn: Spawner) -> None
     assert (item["name"], item["slots"]) == ("clerk", 5)
 
 
-def test_errors_are_coloured_only_where_it_is_wanted(cli: Cli) -> None:
+def test_error_color_follows_the_color_option(cli: Cli) -> None:
     assert "\x1b[" in cli("--color", "always", "task", "show", "nowhere").err
     assert "\x1b[" not in cli("--color", "never", "task", "show", "nowhere").err
     assert "\x1b[" not in cli("task", "show", "nowhere").err
