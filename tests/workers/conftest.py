@@ -1,4 +1,4 @@
-"""The tests of the workers share one rule: the root of the documents is the folder of the test."""
+"""Shared fixture for the worker tests: the document root is the test's temporary folder."""
 
 from __future__ import annotations
 

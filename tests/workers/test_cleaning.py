@@ -1,4 +1,4 @@
-"""Markup goes, prose stays, word for word."""
+"""Text cleaning removes markup and keeps the prose unchanged."""
 
 import pytest
 
@@ -25,11 +25,11 @@ def test_lines_of_a_paragraph_are_joined_and_paragraphs_kept_apart() -> None:
         ("One thing -- and another.", "One thing – and another."),
     ],
 )
-def test_inline_marks_of_rst_go(marked: str, clean: str) -> None:
+def test_inline_rst_markup_is_removed(marked: str, clean: str) -> None:
     assert plain(marked) == clean
 
 
-def test_what_is_in_a_code_span_is_no_markup() -> None:
+def test_code_span_content_is_not_treated_as_markup() -> None:
     assert plain("Call ``f(*args)`` or ``g(**kw)`` now.") == "Call f(*args) or g(**kw) now."
     assert markdown("The file `src/__init__.py` and `a[0](x)`.") == "The file src/__init__.py and a[0](x)."
 
@@ -49,15 +49,15 @@ def test_what_is_in_a_code_span_is_no_markup() -> None:
         ":param x: the item\n:returns: nothing",
     ],
 )
-def test_what_is_no_prose_goes(block: str) -> None:
+def test_non_prose_blocks_are_removed(block: str) -> None:
     assert plain(f"Before it.\n\n{block}\n\nAfter it.") == "Before it.\n\nAfter it."
 
 
-def test_a_literal_block_goes_but_not_what_introduces_it() -> None:
+def test_literal_block_is_removed_and_its_introduction_is_kept() -> None:
     assert plain("For example::\n\n    any text at all\n\nAnd on.") == "For example:\n\nAnd on."
 
 
-def test_a_note_is_prose() -> None:
+def test_note_directive_is_kept_as_prose() -> None:
     assert plain(".. note:: Mind the gap,\n   it is wide.\n\nDone.") == "Mind the gap, it is wide.\n\nDone."
 
 
@@ -66,7 +66,7 @@ def test_headings_and_list_items_are_paragraphs() -> None:
     assert plain(text) == "Title of it\n\nText here.\n\nfirst item goes on\n\nsecond item\n\nnumbered"
 
 
-def test_a_signature_before_the_description_goes() -> None:
+def test_leading_signature_is_removed() -> None:
     assert plain("openpty() -> (master, slave)\nOpen a pty pair.") == "Open a pty pair."
 
 
@@ -74,12 +74,12 @@ def test_a_line_without_full_stop_does_not_run_into_the_next_sentence() -> None:
     assert plain("Path operations common to all systems\nDo not use directly.").count("\n\n") == 1
 
 
-def test_prose_with_symbols_in_it_stays() -> None:
+def test_prose_with_symbols_is_unchanged() -> None:
     text = "Heaps are arrays for which a[k] <= a[2*k+1] and a[k] <= a[2*k+2] for all k,\ncounting elements from 0."
     assert plain(text) == text.replace("\n", " ")
 
 
-def test_markdown_leaves_its_prose() -> None:
+def test_markdown_is_reduced_to_its_prose() -> None:
     text = """---
 title: front matter
 ---
@@ -120,14 +120,14 @@ The end is 3 < 4.
     ]
 
 
-def test_a_fence_that_is_never_closed_hides_the_rest() -> None:
+def test_unclosed_code_fence_hides_the_remaining_text() -> None:
     assert markdown("Before.\n\n```\ncode\n\nmore code") == "Before."
 
 
 @pytest.mark.parametrize(
     "piece", ["![", "[a](", "<!--", "`", "*", "_", "\n", "   \n", "    x\n", ":a", "<a ", "- ", "("]
 )
-def test_odd_input_takes_no_longer_than_its_length_allows(piece: str) -> None:
+def test_pathological_input_is_cleaned_without_timing_out(piece: str) -> None:
     """A pattern that tries again from every position would need minutes here; the suite's timeout says so."""
     text = piece * (60_000 // len(piece))
     markdown(text)

@@ -1,6 +1,4 @@
-"""How the mesh chooses a summary: proposals, scores, votes; auctions for what is long; and what happens when nobody
-agrees.
-"""
+"""How the digest chooses a summary: proposals, scores, votes, auctions for long documents, and fallbacks."""
 
 from __future__ import annotations
 
@@ -73,7 +71,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.full
-async def test_summarizers_propose_critics_vote_and_the_long_one_is_auctioned(
+async def test_summaries_are_voted_on_and_the_long_document_is_auctioned(
     url: str, namespace: str, folder: Path
 ) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
@@ -94,7 +92,7 @@ async def test_summarizers_propose_critics_vote_and_the_long_one_is_auctioned(
     assert sum(made["methods"].values()) == made["documents"] == 2
 
 
-async def test_without_another_summarizer_there_is_nothing_to_vote_on(url: str, namespace: str, folder: Path) -> None:
+async def test_single_proposal_skips_the_vote(url: str, namespace: str, folder: Path) -> None:
     async with (
         Mesh.connect(url, namespace=namespace) as mesh,
         at_work(mesh, *several(summarizer.agent, 1), keywords.agent, reader.agent, editor.agent, digest.agent),
@@ -104,7 +102,7 @@ async def test_without_another_summarizer_there_is_nothing_to_vote_on(url: str, 
     assert ", the only proposal\n" in made["markdown"]
 
 
-async def test_without_a_voter_the_scores_decide(url: str, namespace: str, folder: Path) -> None:
+async def test_scores_decide_the_summary_if_there_is_no_voter(url: str, namespace: str, folder: Path) -> None:
     dumb = Agent("dumb")
     dumb.capability("criticize")(critic.criticize)
     async with (
@@ -134,7 +132,7 @@ async def test_a_person_may_choose_the_summary_of_the_first_document(url: str, n
         assert "by a person" not in (await late.result(30))["markdown"]
 
 
-def test_what_is_proposed_twice_is_one_proposal() -> None:
+def test_duplicate_proposals_are_merged() -> None:
     made = [
         {"method": "lead", "sentences": ["A."]},
         {"method": "frequency", "sentences": ["B."]},
@@ -143,5 +141,5 @@ def test_what_is_proposed_twice_is_one_proposal() -> None:
     assert digest.distinct(made) == {"graph": ["A."], "frequency": ["B."]}
 
 
-def test_neighbours_differ() -> None:
+def test_consecutive_summarizers_use_different_methods() -> None:
     assert len({summarizer.own(f"summarizer.{epoch}") for epoch in (7, 8, 9)}) == 3

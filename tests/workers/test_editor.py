@@ -1,4 +1,4 @@
-"""The digest is a text to read, and Markdown that means what it shows."""
+"""The editor assembles a readable digest with correctly escaped Markdown."""
 
 from typing import Any
 
@@ -58,7 +58,7 @@ Heaps are arrays for which `a[k] <= a[2*k+1]` holds. `class Heap`: A `heap_queue
 """
 
 
-def test_the_digest_reads_like_this() -> None:
+def test_digest_matches_the_expected_markdown() -> None:
     assert assemble_digest(DOCUMENTS, "All of it") == {"markdown": DIGEST, "documents": 3, "keywords": 3}
 
 
@@ -66,7 +66,7 @@ def test_the_order_of_the_documents_does_not_matter() -> None:
     assert assemble_digest(DOCUMENTS[::-1], "All of it")["markdown"] == DIGEST
 
 
-def test_sections_written_one_by_one_make_the_whole() -> None:
+def test_separately_written_sections_join_into_the_full_digest() -> None:
     def section(name: str, documents: list[dict[str, Any]]) -> str:
         text: str = assemble_digest(documents, "All of it", sections=[name])["markdown"]
         return text
@@ -98,11 +98,11 @@ def test_sections_written_one_by_one_make_the_whole() -> None:
         ("", ""),
     ],
 )
-def test_code_is_set_as_code_and_prose_is_left_alone(text: str, marked: str) -> None:
+def test_code_is_marked_up_and_prose_is_unchanged(text: str, marked: str) -> None:
     assert prose(text) == marked
 
 
-def test_entries_in_portions_name_each_folder_once() -> None:
+def test_entries_written_in_batches_name_each_folder_once() -> None:
     paths = ["x.md", "a/1.md", "a/2.md", "b/1.md"]
     documents = [{"path": path, "title": "t", "words": 1} for path in paths]
     whole = assemble_digest(documents, sections=["entries"])["markdown"]
@@ -113,16 +113,16 @@ def test_entries_in_portions_name_each_folder_once() -> None:
     assert whole.count("## a/\n") == 1
 
 
-def test_a_keyword_of_very_many_documents_names_some_and_counts_the_rest() -> None:
+def test_common_keyword_lists_some_documents_and_counts_the_rest() -> None:
     documents = [{"path": f"{n:02}.md", "title": "t", "words": 1, "keywords": ["codec"]} for n in range(20)]
     assert "`11.md` and 8 more" in assemble_digest(documents)["markdown"]
 
 
-def test_nothing_at_all_is_a_digest_too() -> None:
+def test_no_documents_produce_an_empty_digest() -> None:
     assert assemble_digest([])["markdown"].startswith("# Digest\n\n0 documents with 0 words")
 
 
-def test_a_wrong_request_is_refused() -> None:
+def test_invalid_request_raises_reject() -> None:
     with pytest.raises(Reject, match="unknown section 'tail'"):
         assemble_digest([], sections=["tail"])
     with pytest.raises(Reject, match="without a path"):

@@ -48,7 +48,7 @@ except ImportError:
 '''
 
 
-def test_a_page_is_its_visible_prose() -> None:
+def test_web_page_yields_its_visible_prose() -> None:
     title, text = web_page(PAGE, "page")
     assert title == "Closures"
     assert text.split("\n\n") == [
@@ -62,17 +62,17 @@ def test_a_page_is_its_visible_prose() -> None:
     ]
 
 
-def test_the_title_of_a_page_loses_the_name_of_the_site() -> None:
+def test_page_title_omits_the_site_name() -> None:
     assert web_page("<title>Lints - The Book</title><h1>The Book</h1>", "page")[0] == "Lints"
     assert web_page("<h1>Only a heading</h1>", "page")[0] == "Only a heading"
     assert web_page("<p>No heading at all.", "page")[0] == "page"
 
 
-def test_an_element_left_open_does_not_silence_the_page() -> None:
+def test_unclosed_element_does_not_hide_the_page_text() -> None:
     assert web_page("<nav><form>x</nav><p>Seen.", "page")[1] == "Seen."
 
 
-def test_a_module_is_its_public_docstrings_in_order() -> None:
+def test_module_yields_its_public_docstrings_in_order() -> None:
     title, text = python_module(MODULE, "tools.heap")
     assert title == "tools.heap: Priority queues"
     assert text.split("\n\n") == [
@@ -92,7 +92,7 @@ def test_a_module_without_a_short_first_line_has_its_name_as_title() -> None:
     assert python_module(b'"""One sentence. Another one."""', "a.b")[0] == "a.b"
 
 
-def test_odd_escapes_in_source_are_nobodys_warning() -> None:
+def test_invalid_escapes_in_source_emit_no_warning() -> None:
     source = '"""Text."""\nx = "\\d"'
     code = "import sys; from workers.text import extraction; print(extraction.python_module(sys.argv[1].encode(), 'm'))"
     command = [sys.executable, "-W", "default", "-c", code, source]
@@ -100,14 +100,14 @@ def test_odd_escapes_in_source_are_nobodys_warning() -> None:
     assert (done.stdout, done.stderr) == ("('m: Text', 'Text.')\n", "")
 
 
-def test_the_first_line_is_the_title_when_it_could_be_one() -> None:
+def test_first_line_is_the_title_if_it_looks_like_a_heading() -> None:
     assert prose("# A guide\n\nText here.", "file", "markdown") == ("A guide", "A guide\n\nText here.")
     assert prose("It begins with a sentence. And goes on.", "file")[0] == "file"
     assert prose("x" * 200, "file")[0] == "file"
     assert prose("", "file") == ("file", "")
 
 
-def test_names_of_modules() -> None:
+def test_module_name_is_derived_from_the_path() -> None:
     assert module_name("asyncio/base_events.py") == "asyncio.base_events"
     assert module_name("json/__init__.py") == "json"
     assert module_name("config-3.11/python-config.py") == "python-config"

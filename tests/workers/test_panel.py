@@ -79,6 +79,6 @@ async def test_an_unanswered_tie_has_no_winner(mesh: Mesh, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("path", ["missing.md", "../outside.md"])
-def test_the_model_is_told_about_a_bad_path(path: str) -> None:
+def test_invalid_path_raises_model_retry(path: str) -> None:
     with pytest.raises(ModelRetry, match=path):
         panel.read_document(path)

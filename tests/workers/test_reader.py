@@ -1,4 +1,4 @@
-"""Which documents a folder holds, and what is read from them."""
+"""The reader lists the documents in a folder and extracts their text."""
 
 import os
 import socket
@@ -39,7 +39,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_listing_is_sorted_and_says_what_it_left_out(folder: Path) -> None:
+def test_listing_is_sorted_and_reports_skipped_files(folder: Path) -> None:
     assert list_documents(str(folder)) == {
         "folder": str(folder.resolve()),
         "documents": ["a.TXT", "b.md", "deep/er/page.html", "package/module.py"],
@@ -67,7 +67,7 @@ def test_a_listing_is_sorted_and_says_what_it_left_out(folder: Path) -> None:
     }
 
 
-def test_documents_of_one_folder_stand_together(tmp_path: Path) -> None:
+def test_listing_groups_documents_by_folder(tmp_path: Path) -> None:
     for name in ("a/b/1.md", "a/2.md", "a-b/3.md", "z.md"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("Text.")
@@ -77,15 +77,15 @@ def test_documents_of_one_folder_stand_together(tmp_path: Path) -> None:
         assert list_documents(str(tmp_path), after=path)["documents"] == listed[number + 1 :]
 
 
-def test_a_folder_of_tests_can_be_read_when_it_is_what_was_asked_for(folder: Path) -> None:
+def test_tests_folder_is_listed_if_requested_directly(folder: Path) -> None:
     assert list_documents(str(folder / "tests"))["documents"] == ["notes.md"]
 
 
-def test_other_extensions_can_be_asked_for(folder: Path) -> None:
+def test_extensions_option_selects_other_file_types(folder: Path) -> None:
     assert list_documents(str(folder), extensions=[".PNG"])["documents"] == ["picture.png"]
 
 
-def test_a_long_listing_comes_in_pages(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_listing_is_paginated(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "MAX_DOCUMENTS", 3)
     first = list_documents(str(folder))
     assert (len(first["documents"]), first["more"]) == (3, True)
@@ -93,12 +93,12 @@ def test_a_long_listing_comes_in_pages(folder: Path, monkeypatch: pytest.MonkeyP
     assert (second["documents"], second["more"]) == (["package/module.py"], False)
 
 
-def test_a_folder_that_is_not_there_is_refused(tmp_path: Path) -> None:
+def test_missing_folder_raises_reject(tmp_path: Path) -> None:
     with pytest.raises(Reject, match="no such folder"):
         list_documents(str(tmp_path / "nowhere"))
 
 
-def test_a_document_is_title_text_and_where_it_came_from(folder: Path) -> None:
+def test_document_record_has_title_text_and_path(folder: Path) -> None:
     assert read_document("b.md", folder=str(folder)) == {
         "path": "b.md",
         "title": "Title",
@@ -124,14 +124,14 @@ def test_a_document_is_title_text_and_where_it_came_from(folder: Path) -> None:
         (b"Two\r\nlines.\r\rMac.", "utf-8", "Two lines.\n\nMac."),
     ],
 )
-def test_encodings_are_told_apart(tmp_path: Path, data: bytes, encoding: str, text: str) -> None:
+def test_encoding_is_detected(tmp_path: Path, data: bytes, encoding: str, text: str) -> None:
     (tmp_path / "a.txt").write_bytes(data)
     record = read_document("a.txt", folder=str(tmp_path))
     assert (record["encoding"], record["text"]) == (encoding, text)
 
 
 @pytest.mark.parametrize("name", ["none.txt", "blank.txt", "code.py", "bare.html"])
-def test_a_document_without_prose_is_a_record_without_words(tmp_path: Path, name: str) -> None:
+def test_document_without_prose_has_zero_words(tmp_path: Path, name: str) -> None:
     contents = {"none.txt": "", "blank.txt": " \n\n", "code.py": "x = 1\n", "bare.html": "<script>x</script>"}
     (tmp_path / name).write_text(contents[name])
     record = read_document(name, folder=str(tmp_path))
@@ -151,7 +151,7 @@ def test_a_document_without_prose_is_a_record_without_words(tmp_path: Path, name
         ("/etc/hostname", None, "leads out of"),
     ],
 )
-def test_what_cannot_be_read_is_refused_with_the_reason(
+def test_unreadable_document_raises_reject_with_the_reason(
     tmp_path: Path, name: str, data: bytes | None, reason: str
 ) -> None:
     if data is not None:
@@ -160,7 +160,7 @@ def test_what_cannot_be_read_is_refused_with_the_reason(
         read_document(name, folder=str(tmp_path))
 
 
-def test_a_long_text_is_cut_after_a_paragraph_and_says_so(tmp_path: Path) -> None:
+def test_long_text_is_cut_at_a_paragraph_and_marked_truncated(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("One paragraph.\n\nSecond paragraph.\n\nThird paragraph.")
     record = read_document("a.txt", folder=str(tmp_path), max_text=40)
     assert record["text"] == "One paragraph.\n\nSecond paragraph."
@@ -214,7 +214,7 @@ def test_nothing_outside_of_the_root_is_listed(outside: Path, folder: str) -> No
         list_documents(folder.format(out=outside))
 
 
-def test_what_is_inside_is_read_by_any_way(outside: Path, tmp_path: Path) -> None:
+def test_every_path_form_inside_the_root_is_readable(outside: Path, tmp_path: Path) -> None:
     for folder, path in (
         ("", "b.md"),
         ("", "in.txt"),
@@ -227,7 +227,7 @@ def test_what_is_inside_is_read_by_any_way(outside: Path, tmp_path: Path) -> Non
 
 
 @pytest.mark.timeout(20)
-def test_what_is_no_regular_file_is_refused_at_once(tmp_path: Path) -> None:
+def test_non_regular_file_raises_reject(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe.txt")
     (tmp_path / "folder.txt").mkdir()
     with socket.socket(socket.AF_UNIX) as listener:
@@ -239,7 +239,7 @@ def test_what_is_no_regular_file_is_refused_at_once(tmp_path: Path) -> None:
     assert list_documents("")["documents"] == []
 
 
-def test_a_link_that_comes_in_between_is_not_followed(outside: Path, tmp_path: Path) -> None:
+def test_symlink_swapped_in_after_the_check_is_not_followed(outside: Path, tmp_path: Path) -> None:
     """Looked at as a file, and a link by the time that it is opened."""
     place = document_folder.inside("b.md")
     place.unlink()
@@ -248,7 +248,7 @@ def test_a_link_that_comes_in_between_is_not_followed(outside: Path, tmp_path: P
         document_folder.read(place, 100)
 
 
-def test_the_root_is_the_operators(tmp_path: Path) -> None:
+def test_document_root_is_set_by_the_operator(tmp_path: Path) -> None:
     program = "from workers import document_folder; print(document_folder.ROOT)"
     for given, expected in (
         ({"STREAMMESH_DOCUMENTS": str(tmp_path)}, str(tmp_path)),

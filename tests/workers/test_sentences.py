@@ -1,4 +1,4 @@
-"""Where sentences end, and which of them can be quoted."""
+"""Sentence splitting, and the fitness of sentences for quoting."""
 
 import pytest
 
@@ -19,7 +19,7 @@ GOOD = "The heap queue algorithm keeps the smallest item at the front of a list.
         "It says 'always the same.' in lower case",
     ],
 )
-def test_one_sentence_stays_one(text: str) -> None:
+def test_single_sentence_is_not_split(text: str) -> None:
     assert sentences(text) == [text]
 
 
@@ -35,16 +35,16 @@ def test_one_sentence_stays_one(text: str) -> None:
         ("", 0),
     ],
 )
-def test_sentences_are_told_apart(text: str, count: int) -> None:
+def test_text_is_split_into_the_expected_number_of_sentences(text: str, count: int) -> None:
     assert len(sentences(text)) == count
 
 
-def test_no_word_is_lost_or_moved() -> None:
+def test_splitting_loses_and_reorders_no_words() -> None:
     text = "One. Two e.g. three!  Four...\n\n\n\nFive (six. Seven) Eight. "
     assert " ".join(sentences(text)).split() == text.split()
 
 
-def test_a_plain_sentence_is_fit() -> None:
+def test_plain_sentence_has_full_fitness() -> None:
     assert fitness(GOOD) == 1.0
     assert fitness(f"heapify(): {GOOD}") == 1.0
     assert fitness(f"class Heap: {GOOD}") == 1.0
@@ -74,7 +74,7 @@ def test_a_plain_sentence_is_fit() -> None:
         "Here os.pardir is the parent directory (always '..')",
     ],
 )
-def test_fragments_code_licences_and_credits_are_never_fit(sentence: str) -> None:
+def test_fragments_code_licences_and_credits_have_zero_fitness(sentence: str) -> None:
     assert fitness(sentence) == 0.0
 
 
@@ -88,11 +88,11 @@ def test_fragments_code_licences_and_credits_are_never_fit(sentence: str) -> Non
         "Does the heap queue algorithm keep the smallest item at the front?",
     ],
 )
-def test_sentences_that_lean_on_others_are_less_fit(sentence: str) -> None:
+def test_context_dependent_sentences_have_lower_fitness(sentence: str) -> None:
     assert 0.0 < fitness(sentence) < fitness(GOOD)
 
 
-def test_a_text_says_first_what_it_is_about_and_its_parts_count_less() -> None:
+def test_opening_sentences_weigh_more_than_later_sections() -> None:
     first, later, named, unnamed = places(["What it is.", "And more.", "push(): Push an item.", "It returns nothing."])
     assert first == 1.0
     assert first > later > named > unnamed > 0.0

@@ -1,4 +1,4 @@
-"""The choice of each method, and the rules that hold for all of them."""
+"""Sentence selection by each summarization method, and the rules that all methods share."""
 
 import math
 import random
@@ -29,19 +29,19 @@ def chosen(text: str, count: int = 3, method: str = "graph") -> list[str]:
 
 @pytest.mark.parametrize("method", ALL)
 @pytest.mark.parametrize("count", [1, 2, 3, 50])
-def test_a_summary_is_sentences_of_the_text_in_order(method: str, count: int) -> None:
+def test_summary_keeps_sentences_in_text_order(method: str, count: int) -> None:
     source = sentences(TEXT.replace("\n\n", "\0").replace("\n", " ").replace("\0", "\n\n"))
     positions = [source.index(sentence) for sentence in chosen("\n\n".join(source), count, method)]
     assert positions == sorted(set(positions))
     assert 1 <= len(positions) <= count
 
 
-def test_its_sentences_are_given_out_as_well() -> None:
+def test_summary_sentences_are_also_emitted_as_chunks() -> None:
     given: list[str] = []
     assert summarize(TEXT, ctx=TaskContext.fake(emit=given.append))["sentences"] == given != []
 
 
-def test_lead_takes_the_first_that_can_stand_alone() -> None:
+def test_lead_picks_the_first_self_contained_sentence() -> None:
     text = (
         "However, this depends on it all.\n\nA heading\n\nThe first real sentence is here. The second one follows it."
     )
@@ -50,7 +50,7 @@ def test_lead_takes_the_first_that_can_stand_alone() -> None:
     assert summarize(text, 1, "lead")["sentences"] == ["The first real sentence is here."]
 
 
-def test_frequency_prefers_frequent_terms_and_does_not_say_them_twice() -> None:
+def test_frequency_prefers_frequent_terms_without_repeating_them() -> None:
     text = (
         "The wheel turns the mill beside the river. The wheel of the mill turns and the mill wheel turns. The wheel "
         "turns the mill again and again. Bread comes from an oven in town. The oven in town bakes the bread of all the "
@@ -62,13 +62,13 @@ def test_frequency_prefers_frequent_terms_and_does_not_say_them_twice() -> None:
     assert any("oven" in sentence for sentence in both)
 
 
-def test_graph_prefers_what_resembles_the_rest() -> None:
+def test_graph_prefers_sentences_similar_to_the_rest() -> None:
     summary = chosen(TEXT, 2)
     assert not any("cat" in sentence or "umbrellas" in sentence for sentence in summary)
     assert any("north wind" in sentence for sentence in summary)
 
 
-def test_graph_does_not_repeat_itself() -> None:
+def test_graph_avoids_near_duplicate_sentences() -> None:
     text = (
         "The north wind brings rain to the coast. The north wind brings much rain to the coast. "
         "Fishing boats leave the coast before the rain."
@@ -93,7 +93,7 @@ def test_a_text_with_nothing_to_quote_has_an_empty_summary(method: str, text: st
     assert summarize(text, 3, method) == {"sentences": [], "method": method, "considered": 0}
 
 
-def test_a_text_of_list_items_offers_its_items() -> None:
+def test_list_items_can_be_chosen_as_sentences() -> None:
     text = "Features of it\n\nFast builds on every platform there is\n\nNo configuration of any kind needed"
     assert len(chosen(text, 2, "lead")) == 2
 
@@ -105,7 +105,7 @@ def test_a_sentence_that_only_repeats_the_title_is_not_chosen() -> None:
     ]
 
 
-def test_the_overview_of_a_module_comes_before_its_parts() -> None:
+def test_module_overview_is_preferred_over_member_docstrings() -> None:
     text = (
         "Mailboxes are read and written with the classes here.\n\n"
         "class Mailbox: A group of messages in a mailbox on a disk.\n\n"
@@ -116,19 +116,19 @@ def test_the_overview_of_a_module_comes_before_its_parts() -> None:
 
 
 @pytest.mark.parametrize(("arguments", "reason"), [({"method": "magic"}, "magic"), ({"sentences": 0}, "1 to 50")])
-def test_a_wrong_request_is_refused(arguments: dict[str, object], reason: str) -> None:
+def test_invalid_request_raises_reject(arguments: dict[str, object], reason: str) -> None:
     with pytest.raises(Reject, match=reason):
         summarize(TEXT, **arguments)  # type: ignore[arg-type]
 
 
-def test_a_very_long_text_is_judged_by_its_first_sentences() -> None:
+def test_only_the_first_400_sentences_are_considered() -> None:
     pick = random.Random(7).choice
     nouns = [f"{a}{b}" for a in ("stone", "river", "cloud", "forest") for b in ("bank", "side", "line", "house", "way")]
     text = " ".join(f"The {pick(nouns)} near the {pick(nouns)} has {pick(nouns)} number {n}." for n in range(2_000))
     assert summarize(text)["considered"] == 400
 
 
-def test_similarity_is_symmetric_and_a_cosine() -> None:
+def test_similarity_is_a_symmetric_cosine() -> None:
     edges = similarities([["rain", "wind"], ["rain", "coast"], ["cat"], ["wind", "rain"]])
     assert edges[0][1] == edges[1][0]
     assert math.isclose(edges[0][3], 1.0)
@@ -136,7 +136,7 @@ def test_similarity_is_symmetric_and_a_cosine() -> None:
     assert edges[2] == {}
 
 
-def test_centrality_is_a_distribution_and_the_hub_is_its_peak() -> None:
+def test_centrality_sums_to_one_and_peaks_at_the_hub() -> None:
     star: list[dict[int, float]] = [{1: 1.0, 2: 1.0, 3: 1.0}, {0: 1.0}, {0: 1.0}, {0: 1.0}, {}]
     ranks = centrality(star, [1.0] * 5)
     assert math.isclose(sum(ranks), 1.0, rel_tol=1e-9)
@@ -144,5 +144,5 @@ def test_centrality_is_a_distribution_and_the_hub_is_its_peak() -> None:
     assert math.isclose(ranks[1], ranks[3])
 
 
-def test_candidates_are_different_sentences() -> None:
+def test_duplicate_sentences_are_one_candidate() -> None:
     assert len(quotable("The same sentence stands here. The same sentence stands here.")) == 1

@@ -1,4 +1,4 @@
-"""Words and the terms they count for."""
+"""Splitting text into words, and normalizing words to terms."""
 
 import pytest
 
@@ -39,7 +39,7 @@ from workers.text.terms import fold, overlap, terms, words
         ("state-of-the-art", ""),
     ],
 )
-def test_what_a_word_counts_for(word: str, term: str) -> None:
+def test_fold_normalizes_a_word_to_its_term(word: str, term: str) -> None:
     assert fold(word) == term
 
 
@@ -47,7 +47,7 @@ def test_terms_keep_the_order_of_the_text_and_drop_stop_words() -> None:
     assert terms("The heaps of a Queue are heaps.") == ["heap", "queue", "heap"]
 
 
-def test_a_dotted_name_is_one_word_and_an_address_none() -> None:
+def test_dotted_name_is_one_word_and_urls_are_dropped() -> None:
     assert words("Import os.path from https://example.org/a/b?c=d e.g. now.") == [
         "Import",
         "os.path",
@@ -58,7 +58,7 @@ def test_a_dotted_name_is_one_word_and_an_address_none() -> None:
     ]
 
 
-def test_overlap_is_a_share_of_the_smaller_set() -> None:
+def test_overlap_is_relative_to_the_smaller_set() -> None:
     assert overlap({"a", "b"}, {"b", "c", "d"}) == 0.5
     assert overlap({"a"}, {"a", "b"}) == 1.0
     assert overlap(set(), {"a"}) == 0.0

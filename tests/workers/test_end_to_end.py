@@ -1,4 +1,4 @@
-"""The five agents on one mesh: a folder goes in, a digest comes out, and what cannot be read is said."""
+"""The five agents on one mesh turn a folder into a digest and report unreadable files."""
 
 import asyncio
 from pathlib import Path
