@@ -1,4 +1,4 @@
-"""A step whose result has a type variable gives the class that its call names."""
+"""A step with a generic result type returns the class that the call passes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Invoices(Repo[Invoice]):
     pass
 
 
-async def test_live_and_in_a_replay(mesh: Mesh) -> None:
+async def test_generic_step_returns_its_class_live_and_in_replay(mesh: Mesh) -> None:
     agent, seen = Agent("clerk"), []
 
     @agent.workflow("read")
@@ -63,7 +63,7 @@ async def test_live_and_in_a_replay(mesh: Mesh) -> None:
     assert all(one == [Invoice(total=total) for total in (1, 2, 3, 3)] for one in seen)
 
 
-async def test_a_subclass_that_would_lose_its_fields_is_refused(mesh: Mesh) -> None:
+async def test_subclass_that_would_lose_fields_fails_the_run(mesh: Mesh) -> None:
     agent = Agent("clerk")
 
     def load(kind: type[D]) -> D:
@@ -79,7 +79,7 @@ async def test_a_subclass_that_would_lose_its_fields_is_refused(mesh: Mesh) -> N
             await (await mesh.start(read)).result(10)
 
 
-def test_a_parameter_of_any_model_is_refused() -> None:
+def test_bare_base_model_parameter_raises_config_error() -> None:
     async def keep(model: BaseModel) -> None: ...
 
     with pytest.raises(ConfigError, match="BaseModel does not say which model it is"):

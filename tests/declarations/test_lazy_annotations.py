@@ -1,6 +1,6 @@
-"""Newer Pythons evaluate annotations late. A name there that only type checkers import leaves one value as JSON.
+"""Newer Pythons evaluate annotations lazily. An unresolvable name leaves only its own value as plain JSON.
 
-`tests/runs/test_programs.py` runs these on each Python.
+`tests/runs/test_programs.py` runs these tests on each Python.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ WAYS = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_a_missing_name_switches_nothing_else_off(
+async def test_unresolvable_annotation_does_not_disable_other_conversions(
     mesh: Mesh, serve: Serve, tmp_path: Path, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if sys.version_info < (3, WAYS[way][0]):
