@@ -1,4 +1,4 @@
-"""Generic classes, used for one type and another."""
+"""Generic classes that the tests use with different type arguments."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Page(Generic[Item]):
 
 @dataclass
 class Ids(Page[UUID]):
-    """A generic class for one type."""
+    """A generic class with its type argument fixed."""
 
 
 @dataclass
@@ -30,7 +30,7 @@ class Pair(Generic[Item, Other]):
 
 @dataclass
 class Turned(Pair[Other, Item], Generic[Item, Other]):
-    """The same type variables in another order."""
+    """Uses the same type variables in a different order."""
 
 
 class Cell(NamedTuple, Generic[Item]):
@@ -46,6 +46,6 @@ class Dates(Row[date]):
 
 
 class Dated(TypedDict):
-    """The modules of its subclasses do not know the names in its annotations."""
+    """Its annotations use names that the modules of its subclasses do not import."""
 
     day: NotRequired[date]

@@ -1,4 +1,4 @@
-"""Annotations of which more than one reading is possible."""
+"""Annotations that could be resolved in more than one way."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     ("kind", "kept", "built"),
     [(Path, "https://example.org/", "a/b"), (UUID, "0" * 32, str(UUID(int=1))), (Decimal, "007", "7.50")],
 )
-def test_beside_str_no_text_is_changed(kind: Any, kept: str, built: str) -> None:
+def test_string_in_a_union_with_str_is_not_converted(kind: Any, kept: str, built: str) -> None:
     shape = shape_of(kind | str)
     assert shape is not None
     assert (shape.build(kept), shape.build(built)) == (kept, kind(built))
@@ -35,7 +35,7 @@ class Partly(Dated):
     price: NotRequired[Fraction]
 
 
-def test_a_key_whose_type_is_not_found_changes_nothing_else() -> None:
+def test_unresolvable_key_type_does_not_affect_other_keys() -> None:
     shape = shape_of(Partly)
     assert shape is not None
     assert shape.build({}) == {}
@@ -51,7 +51,7 @@ class Outer:
     price: Fraction
 
 
-def test_a_nested_class_is_found_beside_a_name_that_is_not() -> None:
+def test_nested_class_resolves_despite_another_unresolvable_name() -> None:
     shape = shape_of(Outer)
     assert shape is not None
     assert shape.build({"kind": "a", "price": 1}).kind is Outer.Kind.A
@@ -70,7 +70,7 @@ class Invoice:
     before: Optional["Status"] = None  # noqa: UP037, UP045
 
 
-def test_a_nested_class_hides_that_of_the_module() -> None:
+def test_nested_class_shadows_a_module_level_class() -> None:
     shape = shape_of(Invoice)
     assert shape is not None
     assert shape.build({"status": "paid"}).status is Invoice.Status.PAID
@@ -78,7 +78,7 @@ def test_a_nested_class_hides_that_of_the_module() -> None:
     assert resolved(Optional["Status"], lambda: None) == Status | None
 
 
-def test_the_keys_of_a_base_have_the_types_of_its_own_module(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inherited_keys_resolve_types_in_the_module_of_the_base_class(monkeypatch: pytest.MonkeyPatch) -> None:
     sources = {
         "bills": "from decimal import Decimal as Price\nclass Bill(typing.TypedDict): net: 'Price'",
         "orders": "import bills\nPrice = str\nclass Order(bills.Bill): shown: 'Price'",
@@ -96,7 +96,7 @@ class Note:
     text: str = None  # type: ignore[assignment]
 
 
-def test_a_field_whose_default_is_none_takes_null() -> None:
+def test_field_with_a_none_default_accepts_null() -> None:
     shape = shape_of(Note)
     assert shape is not None
     assert shape.build({"text": None}) == Note()

@@ -1,4 +1,4 @@
-"""Dates and times in unions and models, and numbers for a Decimal."""
+"""Dates and times in unions and models, and JSON numbers as input for a Decimal."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from streammesh.serialization.value_errors import ValueMismatch
 
 
 @pytest.mark.parametrize("annotation", [datetime | date, date | datetime, datetime | date | str | None])
-def test_a_date_stays_one_beside_a_datetime(annotation: Any) -> None:
+def test_date_stays_a_date_in_a_union_with_datetime(annotation: Any) -> None:
     shape = shape_of(annotation)
     assert shape is not None
     for value in (date(2024, 1, 1), datetime(2024, 1, 1, tzinfo=UTC)):
@@ -30,12 +30,12 @@ class Receipt(BaseModel):
 
 
 @pytest.mark.parametrize(("month", "day", "fold"), [(10, 25, 0), (10, 25, 1), (3, 29, 0)])
-def test_a_model_is_written_in_the_hour_in_which_clocks_change(month: int, day: int, fold: int) -> None:
+def test_model_with_an_ambiguous_dst_time_is_serialized(month: int, day: int, fold: int) -> None:
     at = datetime(2026, month, day, 2, 30, fold=fold, tzinfo=ZoneInfo("Europe/Berlin"))
     assert codec.decode(codec.encode(Receipt(at=at, earlier={at})))["at"] == at.isoformat()
 
 
-def test_no_decimal_is_made_of_a_number_that_may_have_been_rounded() -> None:
+def test_decimal_is_not_built_from_a_possibly_rounded_float() -> None:
     shape = shape_of(Decimal)
     assert shape is not None
     assert shape.build(codec.decode("1234567890123.45")) == Decimal("1234567890123.45")

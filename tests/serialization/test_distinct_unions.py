@@ -1,4 +1,4 @@
-"""A union with a class that could never arrive is refused where it is declared."""
+"""A union whose members cannot be told apart in JSON is rejected at declaration."""
 
 from collections.abc import Callable
 from dataclasses import field, make_dataclass
@@ -57,7 +57,9 @@ DISTINCT: dict[str, tuple[Fields, Fields]] = {
 @makers
 @places
 @pytest.mark.parametrize("case", ALIKE)
-def test_it_is_refused(make: Callable[[str, Fields], Any], place: str, case: str) -> None:
+def test_union_of_classes_with_identical_json_raises_config_error(
+    make: Callable[[str, Fields], Any], place: str, case: str
+) -> None:
     first, other = map(make, ("Approved", "Declined"), ALIKE[case])
     with pytest.raises(ConfigError, match="Declined has the same JSON as Approved"):
         declare(place, make_dataclass("Report", [("events", list[first | other | None])]))  # type: ignore[valid-type]
@@ -66,12 +68,14 @@ def test_it_is_refused(make: Callable[[str, Fields], Any], place: str, case: str
 @makers
 @places
 @pytest.mark.parametrize("case", DISTINCT)
-def test_classes_that_differ_pass(make: Callable[[str, Fields], Any], place: str, case: str) -> None:
+def test_union_of_distinguishable_classes_is_accepted(
+    make: Callable[[str, Fields], Any], place: str, case: str
+) -> None:
     first, other = map(make, ("Approved", "Declined"), DISTINCT[case])
     declare(place, first | other)
 
 
-def test_a_class_may_tell_by_its_own_code() -> None:
+def test_union_is_accepted_if_a_class_has_custom_validation() -> None:
     picky = make_dataclass("Approved", [("by", str)], namespace={"__post_init__": lambda self: None})
     validators: Any = {"known": pydantic.field_validator("by")(lambda value: value)}
     model = pydantic.create_model("Approved", by=(str, ...), __validators__=validators)
@@ -79,7 +83,9 @@ def test_a_class_may_tell_by_its_own_code() -> None:
     declare("capability it", model | as_model("Declined", BY))
 
 
-async def test_the_type_of_a_signal_gets_a_warning(url: str, namespace: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_ambiguous_signal_union_logs_a_warning(
+    url: str, namespace: str, caplog: pytest.LogCaptureFixture
+) -> None:
     agent, answer = Agent("shop"), as_dataclass("Yes", BY) | as_dataclass("No", BY)
 
     @agent.workflow("decide")
@@ -103,7 +109,7 @@ class Priced(TypedDict):
 
 
 @pytest.mark.parametrize("union", [Item | Priced, Priced | Item, Item | int | Priced | None])
-def test_a_typed_dict_arrives_as_the_one_that_knows_its_keys(union: Any) -> None:
+def test_typed_dict_union_picks_the_member_that_knows_the_keys(union: Any) -> None:
     shape = shape_of(union)
     assert shape is not None
     assert shape.build({"name": "pen", "price": "1.10"}) == {"name": "pen", "price": Decimal("1.10")}
@@ -111,7 +117,7 @@ def test_a_typed_dict_arrives_as_the_one_that_knows_its_keys(union: Any) -> None
         assert shape.build(other) == other
 
 
-def test_a_decimal_is_not_rounded_for_another_type_of_its_union() -> None:
+def test_decimal_is_not_rounded_to_fit_another_union_member() -> None:
     def either() -> list[float] | list[Decimal]:
         return [Decimal("0.12345678901234567890")]
 

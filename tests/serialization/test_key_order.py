@@ -1,4 +1,4 @@
-"""The keys of a payload arrive in their order, also where the same payload is known again in another one."""
+"""Payload keys keep their order, even if the same payload is submitted again in a different order."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def sorting(seen: list[list[str]]) -> Agent:
     return agent
 
 
-async def test_in_an_auction(mesh: Mesh, serve: Serve) -> None:
+async def test_auction_preserves_payload_key_order(mesh: Mesh, serve: Serve) -> None:
     seen: list[list[str]] = []
     await serve(sorting(seen))
     for payload in (COLUMNS, SORTED):
@@ -37,7 +37,7 @@ async def test_in_an_auction(mesh: Mesh, serve: Serve) -> None:
 
 
 @pytest.mark.leaves_work
-async def test_in_a_schedule(mesh: Mesh, serve: Serve) -> None:
+async def test_schedule_preserves_payload_key_order(mesh: Mesh, serve: Serve) -> None:
     seen: list[list[str]] = []
     await serve(sorting(seen))
     await mesh.schedule("hourly", task="sort", input=SORTED, every=3600)
@@ -60,7 +60,7 @@ class Cheap(Prices): ...
 
 
 @pytest.mark.parametrize("kind", [OrderedDict[int, Decimal], Prices, Cheap, ById[Decimal]])
-def test_the_keys_and_values_of_an_ordered_dict_are_built(kind: Any) -> None:
+def test_ordered_dict_keys_and_values_are_deserialized(kind: Any) -> None:
     shape = shape_of(kind)
     assert shape is not None
     built = shape.build({"7": "1.5", "2": "3"})

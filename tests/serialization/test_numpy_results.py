@@ -46,6 +46,6 @@ def test_values_without_a_json_form_are_rejected(value: Any) -> None:
         written_result(lambda: None, {"values": value})
 
 
-def test_array_in_a_payload_names_the_fix() -> None:
+def test_array_in_a_payload_raises_with_a_tolist_hint() -> None:
     with pytest.raises(InvalidPayload, match="tolist"):
         codec.encode({"vector": np.zeros(2)})

@@ -1,4 +1,4 @@
-"""A tree whose nodes are of several classes is built in a time that grows with its size."""
+"""Recursive unions are deserialized in time proportional to the size of the tree."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ def chain(deepest: Any) -> Any:
     return reduce(Or, "x" * 50, deepest)
 
 
-def test_a_deep_tree_is_built() -> None:
+def test_deep_recursive_union_is_deserialized() -> None:
     assert built(chain(And("a", "b"))) == chain(And("a", "b"))
 
 
-def test_a_deep_tree_with_a_wrong_leaf_is_refused_in_few_words() -> None:
+def test_deep_tree_with_an_invalid_leaf_raises_a_short_error() -> None:
     with pytest.raises(ValueMismatch, match="it is no And") as refused:
         built(chain(7))
     assert len(str(refused.value)) < 2000

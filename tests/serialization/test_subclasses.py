@@ -1,4 +1,4 @@
-"""Objects of subclasses of the types of JSON are written as they show themselves, and nothing is left out."""
+"""Instances of subclasses of JSON types are serialized as their own methods present them, without losing data."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ def test_an_ordered_dict_keeps_its_order() -> None:
 
 
 @pytest.mark.parametrize("value", [{"a": [1]}, [1], "text", 7])
-def test_a_subclass_whose_methods_raise_is_written_as_it_is_stored(value: Any) -> None:
+def test_subclass_whose_methods_raise_is_serialized_from_its_stored_data(value: Any) -> None:
     odd = type("Odd", (type(value),), dict.fromkeys(("items", "copy", "__iter__", "__str__", "__int__")))
     assert codec.decode(codec.encode(odd(value))) == value
 
 
 @pytest.mark.parametrize("form", [MultiDict, MultiValueDict])
 @pytest.mark.parametrize("key", ["form", 1])
-def test_a_form_has_one_value_for_a_key(form: Any, key: Any) -> None:
+def test_form_with_several_values_for_a_key_is_rejected(form: Any, key: Any) -> None:
     assert codec.decode(codec.encode({key: form({"name": ["Ada"]})})) == {str(key): {"name": "Ada"}}
     with pytest.raises(InvalidPayload, match="several values for a key"):
         codec.encode({key: form({"name": ["Ada", "Bob"]})})
 
 
-def test_the_errors_of_a_form_are_kept() -> None:
+def test_form_error_list_is_serialized() -> None:
     errors = ErrorList(["no address"], renderer=object())
     assert codec.encode({"email": errors}) == b'{"email":["no address"]}'
