@@ -1,1 +1,1 @@
-"""Keys, values and texts on the wire."""
+"""Tests of `streammesh.wire`: keys, values and strings as Redis stores them."""

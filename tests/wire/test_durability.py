@@ -1,4 +1,4 @@
-"""Levels of durability by name, and the commands that wait for them."""
+"""Named durability levels, and the commands that wait for them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from streammesh.wire.durability import Durability
         ("disk:1", ("WAITAOF", 1, 1, 9), [1, 1], [1, 0]),
     ],
 )
-def test_a_level_is_a_command_and_a_reply(name: str, command: object, enough: object, too_little: object) -> None:
+def test_durability_level_builds_its_wait_command_and_checks_the_reply(
+    name: str, command: object, enough: object, too_little: object
+) -> None:
     level = Durability.named(name)
     assert level.wait(9) == command
     if command:
@@ -27,6 +29,6 @@ def test_a_level_is_a_command_and_a_reply(name: str, command: object, enough: ob
 
 
 @pytest.mark.parametrize("name", ["", "Replica", "replicas", "replicas:0", "replicas:-1", "disks:1", 2, None])
-def test_anything_else_is_refused_with_the_names_that_there_are(name: object) -> None:
+def test_unknown_durability_level_error_lists_the_valid_names(name: object) -> None:
     with pytest.raises(ConfigError, match="expected 'primary', 'replica'"):
         Durability.named(name)

@@ -1,4 +1,4 @@
-"""Hash slots are those of Redis Cluster; the shards of a mesh spread evenly over its primaries."""
+"""Hash slots match Redis Cluster, and a mesh's shards spread evenly over the primaries."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from streammesh.wire.hash_slots import SLOTS, shard_tags, slot_of
         ("foo{bar}{zap}", slot_of("bar")),
     ],
 )
-def test_a_slot_is_that_of_the_hash_tag(key: str, slot: int) -> None:
+def test_slot_is_computed_from_the_hash_tag(key: str, slot: int) -> None:
     assert slot_of(key) == slot
 
 

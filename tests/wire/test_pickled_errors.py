@@ -1,4 +1,4 @@
-"""Errors of streammesh leave a process pool of the user, which pickles them, as they are."""
+"""streammesh errors survive pickling, so they can leave a user's process pool unchanged."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ KINDS = [*(getattr(errors, name) for name in errors.__all__), Defer, Refuse, Rej
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_error_comes_back_with_its_text_and_attributes(kind: Any) -> None:
+def test_pickled_error_keeps_its_message_and_attributes(kind: Any) -> None:
     own = inspect.isfunction(kind.__init__)
     names = [*inspect.signature(kind).parameters] if own else []
     error = kind(**{name: "why" if name in ("message", "reason") else 2 for name in names}) if own else kind("why")

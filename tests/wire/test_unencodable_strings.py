@@ -1,6 +1,4 @@
-"""Text that UTF-8 cannot carry is refused by every call of a client before anything is sent: every parameter of every
-method.
-"""
+"""Every parameter of every client method rejects strings that cannot be encoded as UTF-8, before anything is sent."""
 
 from __future__ import annotations
 
@@ -145,7 +143,7 @@ async def dump(url: str, namespace: str) -> AsyncIterator[Dump]:
         yield dumped
 
 
-def test_every_method_is_looked_at() -> None:
+def test_cases_cover_every_public_method() -> None:
     public = {name for name, member in inspect.getmembers(Mesh, inspect.isfunction) if not name.startswith("_")}
     assert public <= CALLS.keys() | READ
     for kind in (Task, RunHandle, Schedule, Auction):
@@ -162,7 +160,7 @@ async def refused(call: Any, args: tuple[Any, ...], options: dict[str, Any], dum
 
 
 @pytest.mark.parametrize("name", CALLS)
-async def test_the_client_refuses_it(url: str, namespace: str, dump: Dump, name: str) -> None:
+async def test_client_rejects_unencodable_strings(url: str, namespace: str, dump: Dump, name: str) -> None:
     args, options = CALLS[name]
     async with Mesh.connect(url, namespace=namespace) as mesh:
         before = await dump()
@@ -171,7 +169,7 @@ async def test_the_client_refuses_it(url: str, namespace: str, dump: Dump, name:
 
 
 @pytest.mark.parametrize("kind", HANDLES, ids=lambda kind: f"{kind[0].__name__}.{kind[1]}")
-async def test_a_handle_refuses_it(url: str, namespace: str, dump: Dump, kind: tuple[type, str]) -> None:
+async def test_handle_rejects_unencodable_strings(url: str, namespace: str, dump: Dump, kind: tuple[type, str]) -> None:
     args, options = HANDLES[kind]
     async with Mesh.connect(url, namespace=namespace) as mesh:
         handle: Any = {
@@ -187,7 +185,7 @@ async def test_a_handle_refuses_it(url: str, namespace: str, dump: Dump, kind: t
 
 
 @pytest.mark.parametrize(("name", "values"), [("answer", (1,)), ("decline", ())])
-async def test_the_inbox_refuses_it(mesh: Mesh, dump: Dump, name: str, values: tuple[Any, ...]) -> None:
+async def test_inbox_rejects_unencodable_strings(mesh: Mesh, dump: Dump, name: str, values: tuple[Any, ...]) -> None:
     agent = Agent("asker")
 
     @agent.workflow("asks")
@@ -206,7 +204,7 @@ async def test_the_inbox_refuses_it(mesh: Mesh, dump: Dump, name: str, values: t
 # -- in workflows
 
 
-async def test_a_workflow_hears_of_it_where_it_asks(mesh: Mesh) -> None:
+async def test_workflow_can_catch_the_error_for_an_unencodable_string(mesh: Mesh) -> None:
     """And can go on: nothing of it is in the journal."""
     agent = Agent("asker")
     refusals: list[str] = []
@@ -250,7 +248,7 @@ async def test_a_workflow_hears_of_it_where_it_asks(mesh: Mesh) -> None:
 
 
 @pytest.mark.parametrize("field", ["correlation", "traceparent", "by", "a header", "via"])
-async def test_an_entry_that_is_no_utf_8_is_a_dead_letter(mesh: Mesh, redis: Redis, field: str) -> None:
+async def test_entry_with_invalid_utf_8_is_dead_lettered(mesh: Mesh, redis: Redis, field: str) -> None:
     agent = Agent("taker")
 
     @agent.capability("take")
@@ -266,7 +264,7 @@ async def test_an_entry_that_is_no_utf_8_is_a_dead_letter(mesh: Mesh, redis: Red
     assert letter.error == f"the entry's field {field!r} is not UTF-8 text"
 
 
-async def test_a_run_whose_input_is_no_utf_8_fails(mesh: Mesh, redis: Redis) -> None:
+async def test_run_with_invalid_utf_8_input_fails(mesh: Mesh, redis: Redis) -> None:
     agent = Agent("runner")
 
     @agent.workflow("take")
@@ -283,7 +281,7 @@ async def test_a_run_whose_input_is_no_utf_8_fails(mesh: Mesh, redis: Redis) -> 
 
 
 @pytest.mark.parametrize("what", ["step", "child", "task"])
-async def test_an_error_that_is_no_utf_8_is_told_with_escapes(mesh: Mesh, what: str) -> None:
+async def test_unencodable_error_message_is_escaped(mesh: Mesh, what: str) -> None:
     agent = Agent("failing")
 
     def fail(*_: Any) -> None:
