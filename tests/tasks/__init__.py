@@ -1,1 +1,1 @@
-"""The states of tasks, and ids of raw entries."""
+"""Tests of tasks through the client API."""

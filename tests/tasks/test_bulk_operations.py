@@ -1,4 +1,4 @@
-"""One act on many tasks that were chosen together: each is done once, whoever does the steps."""
+"""Bulk operations on selected tasks. Each task is processed once, whichever process runs the steps."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ async def enqueued(mesh: Mesh, count: int) -> list[str]:
     return [task.id for task in tasks if isinstance(task, Task)]
 
 
-async def test_all_that_were_chosen_are_cancelled(mesh: Mesh) -> None:
+async def test_bulk_cancel_cancels_every_selected_task(mesh: Mesh) -> None:
     ids = await enqueued(mesh, 250)
     act = await mesh.bulk.cancel([*ids, "unknown"], "capability read", by="ada")
     before = await mesh.bulk.get(act)
@@ -29,7 +29,7 @@ async def test_all_that_were_chosen_are_cancelled(mesh: Mesh) -> None:
     assert [one.id for one in await mesh.bulk.all()] == [act]
 
 
-async def test_an_agent_goes_on_where_nobody_does(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_resumes_an_abandoned_bulk_operation(mesh: Mesh, serve: Serve) -> None:
     """Who began it has died."""
     ids = await enqueued(mesh, 250)
     act = await mesh.bulk.cancel(ids, "all")
@@ -51,7 +51,7 @@ def idle() -> Agent:
     return agent
 
 
-async def test_the_rest_stays_as_it_is_when_it_is_stopped(mesh: Mesh) -> None:
+async def test_stopping_a_bulk_operation_leaves_the_remaining_tasks_unchanged(mesh: Mesh) -> None:
     ids = await enqueued(mesh, 3)
     act = await mesh.bulk.cancel(ids, "all")
     assert await mesh.bulk.stop(act, by="ada")

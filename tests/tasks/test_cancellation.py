@@ -1,4 +1,4 @@
-"""A task tells how far it has come, and stops when it is asked to."""
+"""Task progress reports and cancellation."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def test_progress_may_come_from_a_thread(mesh: Mesh, serve: Serve) -> None
     await task.result(5)
 
 
-async def test_a_queued_task_is_cancelled_at_once(mesh: Mesh) -> None:
+async def test_queued_task_is_cancelled_immediately(mesh: Mesh) -> None:
     agent, begun = Agent("copyist"), []
     agent.capability("copy")(lambda: begun.append(1))
     task = await mesh.enqueue("copy")
@@ -67,14 +67,14 @@ async def test_a_queued_task_is_cancelled_at_once(mesh: Mesh) -> None:
     assert begun == []
 
 
-async def test_a_delayed_task_is_cancelled_at_once(mesh: Mesh) -> None:
+async def test_delayed_task_is_cancelled_immediately(mesh: Mesh) -> None:
     task = await mesh.enqueue("copy", delay=3600)
     assert await task.cancel() == "ok"
     assert await task.cancel() == "closed cancelled"
     assert await mesh.timers.waiting() == 0
 
 
-async def test_whoever_waits_is_told(mesh: Mesh) -> None:
+async def test_waiting_client_gets_task_cancelled(mesh: Mesh) -> None:
     task = await mesh.enqueue("copy")
     waiting = asyncio.create_task(task.result(5))
 
@@ -108,7 +108,7 @@ async def test_a_running_async_handler_is_cancelled_where_it_awaits(mesh: Mesh, 
     assert (await task.record()).attempt == 1
 
 
-async def test_a_thread_looks_now_and_then_whether_it_should_stop(mesh: Mesh, serve: Serve) -> None:
+async def test_thread_handler_can_poll_for_cancellation(mesh: Mesh, serve: Serve) -> None:
     agent, begun, stopped = Agent("copyist", lease=1.0), threading.Event(), threading.Event()
 
     @agent.capability("copy")
@@ -127,7 +127,7 @@ async def test_a_thread_looks_now_and_then_whether_it_should_stop(mesh: Mesh, se
     await eventually(stopped.is_set)
 
 
-async def test_what_is_finished_stays_finished(mesh: Mesh) -> None:
+async def test_cancel_does_not_change_a_finished_task(mesh: Mesh) -> None:
     agent = Agent("copyist")
     agent.capability("copy")(lambda: "done")
     task = await mesh.enqueue("copy")

@@ -1,4 +1,4 @@
-"""A task that could not be done is kept with its payload and its cause, until somebody runs it again or removes it."""
+"""A dead task is kept with its payload and cause until it is replayed or removed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def press(broken: list[bool]) -> Agent:
     return agent
 
 
-async def test_a_dead_letter_says_what_why_and_by_whom(mesh: Mesh) -> None:
+async def test_dead_letter_records_the_payload_reason_and_agent(mesh: Mesh) -> None:
     await mesh.enqueue("print", {"text": "A"}, id="print-1")
     await run_until_idle(mesh, press(broken=[True]))
     assert await mesh.dead.counts() == {"print": 1}
@@ -33,7 +33,7 @@ async def test_a_dead_letter_says_what_why_and_by_whom(mesh: Mesh) -> None:
     assert letter.agent.startswith("press.")
 
 
-async def test_a_replay_is_the_same_task_with_a_fresh_budget(mesh: Mesh) -> None:
+async def test_replay_reruns_the_same_task_with_a_fresh_retry_budget(mesh: Mesh) -> None:
     broken = [True]
     task = await mesh.enqueue("print", {"text": "A"}, id="print-1")
     await run_until_idle(mesh, press(broken))
@@ -54,7 +54,7 @@ async def test_a_replay_is_the_same_task_with_a_fresh_budget(mesh: Mesh) -> None
     assert await mesh.dead.replay(letter) == "missing"
 
 
-async def test_letters_are_chosen_by_their_error(mesh: Mesh) -> None:
+async def test_dead_letters_can_be_filtered_by_error(mesh: Mesh) -> None:
     await mesh.enqueue_many("print", [{"text": "A"}, {"words": "B"}, {"text": "C"}])
     await run_until_idle(mesh, press(broken=[True]))
     async for letter in mesh.dead.letters("print", error="out of ink"):
@@ -63,7 +63,7 @@ async def test_letters_are_chosen_by_their_error(mesh: Mesh) -> None:
     assert (await run_until_idle(mesh, press(broken=[]))).succeeded == 2
 
 
-async def test_a_letter_may_be_thrown_away(mesh: Mesh) -> None:
+async def test_dead_letter_can_be_removed(mesh: Mesh) -> None:
     task = await mesh.enqueue("print", text="A")
     await run_until_idle(mesh, press(broken=[True]))
     (letter,) = [one async for one in mesh.dead.letters()]
@@ -74,7 +74,7 @@ async def test_a_letter_may_be_thrown_away(mesh: Mesh) -> None:
         await task.result()
 
 
-async def test_enqueueing_a_dead_id_again_does_not_bring_it_back(mesh: Mesh) -> None:
+async def test_enqueueing_a_dead_id_does_not_rerun_the_task(mesh: Mesh) -> None:
     """Whether it is worth another try is for somebody to decide who has seen the cause."""
     await mesh.enqueue("print", {"text": "A"}, id="print-1")
     await run_until_idle(mesh, press(broken=[True]))

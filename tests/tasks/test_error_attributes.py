@@ -1,5 +1,6 @@
-"""An error that callers catch says more than its text: why, of what class, how often tried, where; and what was mended
-is no outcome.
+"""Errors that callers catch have attributes for the reason, error type, attempts and location.
+
+An error that a retry resolved is not part of the outcome.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def boom(**_: Any) -> Any:
     raise ValueError("the disk is full")
 
 
-async def test_a_dead_task(mesh: Mesh, serve: Serve) -> None:
+async def test_task_dead_has_reason_error_type_and_attempts(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
     agent.capability("boom")(boom)
     agent.capability("again", retries=1)(boom)
@@ -76,7 +77,7 @@ async def test_a_dead_task(mesh: Mesh, serve: Serve) -> None:
         assert failures == str(attempts if kind else 0), capability
 
 
-async def test_a_rejected_task(mesh: Mesh, serve: Serve) -> None:
+async def test_task_failed_has_the_rejection_reason(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
 
     @agent.capability("refuse")
@@ -100,7 +101,7 @@ async def test_a_rejected_task(mesh: Mesh, serve: Serve) -> None:
         (["a", "b"], "['a', 'b']"),
     ],
 )
-async def test_a_reason_that_is_no_text_is_made_one(mesh: Mesh, reason: Any, said: str) -> None:
+async def test_non_string_reason_is_converted_to_a_string(mesh: Mesh, reason: Any, said: str) -> None:
     agent = Agent("shop")
 
     @agent.capability("refuse")
@@ -114,7 +115,7 @@ async def test_a_reason_that_is_no_text_is_made_one(mesh: Mesh, reason: Any, sai
     assert str(failed.value) == said
 
 
-async def test_the_class_is_that_of_an_error_and_no_word_of_a_reason(mesh: Mesh, serve: Serve) -> None:
+async def test_error_type_comes_from_the_exception_and_not_the_reason_text(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
 
     Disturbance = type("Störung", (Exception,), {})
@@ -150,7 +151,7 @@ async def test_the_class_is_that_of_an_error_and_no_word_of_a_reason(mesh: Mesh,
         assert await (await mesh.start("fail", how=how)).result(10) == said
 
 
-async def test_a_run_and_its_step(mesh: Mesh, serve: Serve) -> None:
+async def test_run_failed_and_step_failed_have_error_details(mesh: Mesh, serve: Serve) -> None:
     agent, seen = Agent("shop"), []
     agent.capability("boom")(boom)
 
@@ -175,7 +176,7 @@ async def test_a_run_and_its_step(mesh: Mesh, serve: Serve) -> None:
     assert set(seen) == {("ValueError: the disk is full", "ValueError", "boom.0", 1, True)}
 
 
-async def test_a_request_and_an_auction(mesh: Mesh, serve: Serve) -> None:
+async def test_remote_error_and_auction_failed_have_the_error_type(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
     agent.capability("boom")(boom)
     agent.on("boom")(lambda message: boom())
@@ -191,7 +192,7 @@ async def test_a_request_and_an_auction(mesh: Mesh, serve: Serve) -> None:
 
 
 @pytest.mark.leaves_work
-async def test_a_timeout_says_how_it_stands(mesh: Mesh, serve: Serve) -> None:
+async def test_result_timeout_reports_the_task_state(mesh: Mesh, serve: Serve) -> None:
     with pytest.raises(
         ResultTimeout, match=r"within 0.3 s: it is queued, and no live agent offers nothing; it was not"
     ):
@@ -219,7 +220,7 @@ async def test_a_timeout_says_how_it_stands(mesh: Mesh, serve: Serve) -> None:
 
 
 @pytest.mark.leaves_work
-async def test_who_waits_for_a_misspelt_capability_is_told(
+async def test_waiting_on_a_misspelled_capability_suggests_the_right_name(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(reply_listener, "FIRST_POLL_DELAY_S", 0.02)
@@ -237,13 +238,13 @@ async def test_who_waits_for_a_misspelt_capability_is_told(
     ]
 
 
-async def test_what_was_never_sent_is_not_the_servers_fault(mesh: Mesh) -> None:
+async def test_client_side_error_says_that_nothing_was_sent(mesh: Mesh) -> None:
     with pytest.raises(InvalidPayload, match="Nothing was sent"):
         await mesh.store.command("GET", None)
 
 
 @pytest.mark.parametrize("how", ["fail", "again"])
-async def test_what_succeeds_in_the_end_has_no_error(mesh: Mesh, serve: Serve, how: str) -> None:
+async def test_task_that_succeeds_on_retry_has_no_error(mesh: Mesh, serve: Serve, how: str) -> None:
     from streammesh import Retry, TaskContext
 
     agent = Agent("shop")
@@ -271,7 +272,7 @@ def _at_once() -> Any:
     return tenacity.Retrying(stop=tenacity.stop_after_attempt(3), wait=tenacity.wait_none())
 
 
-async def test_code_that_fails_as_it_is_stopped_is_stopped(mesh: Mesh, serve: Serve) -> None:
+async def test_error_during_cancellation_is_not_counted_as_a_failure(mesh: Mesh, serve: Serve) -> None:
     agent, begun = Agent("shop", lease=1.0, grace=0.05), []
 
     def declared(agent: Agent) -> Callable[..., Any]:
@@ -303,7 +304,7 @@ async def test_code_that_fails_as_it_is_stopped_is_stopped(mesh: Mesh, serve: Se
 
 @pytest.mark.leaves_work
 @pytest.mark.full
-async def test_a_timeout_says_why_a_run_is_stuck(mesh: Mesh, serve: Serve) -> None:
+async def test_result_timeout_explains_why_a_run_is_stuck(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
 
     @agent.workflow("spins")
@@ -324,7 +325,7 @@ async def _is_stuck(run: RunHandle[Any]) -> bool:
     return (await run.head()).state == "stuck"
 
 
-async def test_a_long_text_leaves_room_for_the_place_where_a_step_failed(mesh: Mesh, serve: Serve) -> None:
+async def test_long_error_message_keeps_the_step_location(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("a")
 
     def verbose() -> None:
@@ -342,7 +343,7 @@ async def test_a_long_text_leaves_room_for_the_place_where_a_step_failed(mesh: M
     assert "in verbose" in await (await mesh.start("w")).result(10)
 
 
-async def test_a_long_text_leaves_room_for_the_place_in_the_detail_of_a_step(mesh: Mesh) -> None:
+async def test_long_error_message_keeps_the_location_in_step_detail(mesh: Mesh) -> None:
     agent = Agent("ann")
 
     @agent.capability("fails")
@@ -359,7 +360,7 @@ async def test_a_long_text_leaves_room_for_the_place_in_the_detail_of_a_step(mes
         assert "in fails_here" in await (await mesh.start("asks")).result(10)
 
 
-async def test_the_frames_of_a_library_leave_room_for_the_line_of_the_step(mesh: Mesh) -> None:
+async def test_library_frames_do_not_push_the_step_line_out_of_the_traceback(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     def fetch() -> None:

@@ -1,4 +1,4 @@
-"""Finding tasks again: the newest first, by state, by capability, by header, by when they were enqueued."""
+"""Listing tasks, newest first, by state, capability, header and enqueue time."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def printer(go_on: asyncio.Event) -> Agent:
     return agent
 
 
-async def test_tasks_are_listed_newest_first_by_all_that_is_known_of_them(mesh: Mesh, serve: Serve) -> None:
+async def test_tasks_are_listed_newest_first_with_every_filter(mesh: Mesh, serve: Serve) -> None:
     go_on = asyncio.Event()
     agent = printer(go_on)
     await serve(agent)
@@ -74,7 +74,7 @@ async def test_tasks_are_listed_newest_first_by_all_that_is_known_of_them(mesh: 
     await mesh.task("queued").result(10)
 
 
-async def test_what_cannot_be_meant_is_refused(mesh: Mesh) -> None:
+async def test_invalid_filter_raises_invalid_payload(mesh: Mesh) -> None:
     with pytest.raises(InvalidPayload, match=r"'done' is not a task state; expected open, queued"):
         await mesh.tasks("done")
     with pytest.raises(InvalidPayload, match="no time zone"):
@@ -86,7 +86,7 @@ async def test_what_cannot_be_meant_is_refused(mesh: Mesh) -> None:
 
 
 @pytest.mark.leaves_work
-async def test_a_listed_task_says_where_its_payload_is(mesh: Mesh) -> None:
+async def test_listed_task_omits_its_payload_and_points_to_the_record(mesh: Mesh) -> None:
     task = await mesh.enqueue("read", {"page": 7}, headers={"user": "ada"})
     (listed,) = await mesh.tasks()
     for name in ("payload", "result", "headers"):

@@ -1,4 +1,4 @@
-"""A task that came by a bare XADD has one id: the one that is shown while it waits is the one of its record later."""
+"""A task added with a raw XADD keeps the same ID while it waits and after it gets a record."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def agent() -> Agent:
 
 @pytest.mark.parametrize("shard", [0, 1])
 @pytest.mark.parametrize("lane", ["normal", "high"])
-async def test_the_id_that_is_shown_is_the_id_that_it_gets(
+async def test_listed_raw_task_id_matches_its_later_record(
     url: str, namespace: str, agent: Agent, lane: str, shard: int
 ) -> None:
     async with Mesh.connect(url, namespace=namespace, shards=2) as mesh:
@@ -46,7 +46,7 @@ async def ended(mesh: Mesh, id: str) -> str | None:
     return state
 
 
-async def test_an_id_of_another_shard_is_a_dead_letter_and_runs_once_where_it_belongs(url: str, namespace: str) -> None:
+async def test_raw_id_in_the_wrong_shard_is_dead_lettered_and_replays_once(url: str, namespace: str) -> None:
     agent, done = Agent("reader"), list[int]()
 
     @agent.capability("read")
@@ -87,7 +87,7 @@ async def test_an_id_of_another_shard_is_a_dead_letter_and_runs_once_where_it_be
         assert await ended(mesh, letter.id) == "succeeded"
 
 
-async def test_an_inbox_of_the_dead_hands_on_no_id_of_another_shard(url: str, namespace: str, agent: Agent) -> None:
+async def test_inbox_drain_dead_letters_an_id_of_another_shard(url: str, namespace: str, agent: Agent) -> None:
     async with Mesh.connect(url, namespace=namespace, shards=2) as mesh:
         await run_until_idle(mesh, agent)
         id = next(f"page-{n}" for n in range(9) if mesh.keys.shard_of(f"page-{n}") == 0)

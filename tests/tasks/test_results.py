@@ -1,4 +1,4 @@
-"""Results are waited for, not polled for: and they wait for you."""
+"""Waiting for task results without polling, and result retention."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def test_call_enqueues_and_waits(mesh: Mesh, serve: Serve) -> None:
     assert await mesh.call("greet", name="Ada", timeout=5) == "hello Ada"
 
 
-async def test_a_timeout_ends_the_waiting_and_not_the_task(mesh: Mesh) -> None:
+async def test_result_timeout_does_not_cancel_the_task(mesh: Mesh) -> None:
     task = await mesh.enqueue("greet", name="Ada")
     with pytest.raises(ResultTimeout, match=task.id):
         await task.result(timeout=0.05)
@@ -41,7 +41,7 @@ async def test_a_timeout_ends_the_waiting_and_not_the_task(mesh: Mesh) -> None:
     assert await task.result(timeout=5) == "hello Ada"
 
 
-async def test_without_any_time_it_is_looked_whether_there_is_a_result(mesh: Mesh) -> None:
+async def test_zero_timeout_checks_for_a_result_without_waiting(mesh: Mesh) -> None:
     agent = greeter()
 
     @agent.workflow("greeting")
@@ -71,13 +71,13 @@ async def test_without_any_time_it_is_looked_whether_there_is_a_result(mesh: Mes
         await failed.result(timeout=0)
 
 
-async def test_a_timeout_error_is_what_it_is(mesh: Mesh) -> None:
+async def test_result_timeout_is_a_builtin_timeout_error(mesh: Mesh) -> None:
     with pytest.raises(TimeoutError):
         await mesh.call("greet", {"name": "Ada"}, timeout=0.05)
     await run_until_idle(mesh, greeter())
 
 
-async def test_after_a_restart_the_client_asks_again_by_the_id(mesh: Mesh) -> None:
+async def test_new_client_gets_the_result_by_task_id(mesh: Mesh) -> None:
     async with Mesh.connect(mesh.url, namespace=mesh.namespace) as before:
         await before.enqueue("greet", {"name": "Ada"}, id="greet-1")
     await run_until_idle(mesh, greeter())
@@ -85,7 +85,7 @@ async def test_after_a_restart_the_client_asks_again_by_the_id(mesh: Mesh) -> No
         assert await after.task("greet-1").result(timeout=5) == "hello Ada"
 
 
-async def test_many_may_wait_for_one_task(mesh: Mesh, serve: Serve) -> None:
+async def test_many_waiters_receive_the_same_result(mesh: Mesh, serve: Serve) -> None:
     task = await mesh.enqueue("greet", name="Ada")
     async with Mesh.connect(mesh.url, namespace=mesh.namespace) as other:
         waiting = [asyncio.create_task(client.task(task.id).result(5)) for client in (mesh, mesh, other, other)]
@@ -94,7 +94,7 @@ async def test_many_may_wait_for_one_task(mesh: Mesh, serve: Serve) -> None:
         assert await asyncio.gather(*waiting) == ["hello Ada"] * 4
 
 
-async def test_waiting_goes_on_when_the_connection_breaks(mesh: Mesh, serve: Serve, redis: Redis) -> None:
+async def test_result_wait_survives_a_broken_connection(mesh: Mesh, serve: Serve, redis: Redis) -> None:
     task = await mesh.enqueue("greet", name="Ada")
     waiting = asyncio.create_task(task.result(10))
     await eventually(lambda: _waiters(task.id, mesh, 1))
@@ -103,7 +103,7 @@ async def test_waiting_goes_on_when_the_connection_breaks(mesh: Mesh, serve: Ser
     assert await waiting == "hello Ada"
 
 
-async def test_the_record_tells_the_whole_story(mesh: Mesh) -> None:
+async def test_record_has_the_state_payload_result_and_timestamps(mesh: Mesh) -> None:
     task = await mesh.enqueue("greet", name="Ada")
     await run_until_idle(mesh, greeter())
     record = await task.record()
@@ -117,7 +117,7 @@ async def test_the_record_tells_the_whole_story(mesh: Mesh) -> None:
     assert record.fields["enqueued_at"] <= record.fields["started_at"] <= record.fields["finished_at"]
 
 
-async def test_an_unknown_id_is_an_error_at_once(mesh: Mesh) -> None:
+async def test_unknown_id_raises_task_not_found(mesh: Mesh) -> None:
     with pytest.raises(TaskNotFound, match="never enqueued"):
         await mesh.task("no-such-task").result(timeout=5)
     with pytest.raises(TaskNotFound):
@@ -125,7 +125,7 @@ async def test_an_unknown_id_is_an_error_at_once(mesh: Mesh) -> None:
     assert await mesh.task("no-such-task").cancel() == "missing"
 
 
-async def test_results_are_kept_as_long_as_the_capability_says(mesh: Mesh, redis: Redis) -> None:
+async def test_result_retention_follows_the_capability_setting(mesh: Mesh, redis: Redis) -> None:
     agent = Agent("forgetful")
     agent.capability("think", retention=0.05)(lambda: 1)
     agent.capability("learn", retention=3600)(lambda: 2)
@@ -145,7 +145,7 @@ async def _gone(redis: Redis, key: str) -> bool:
     return not await redis.exists(key)
 
 
-async def test_an_answer_comes_though_the_stream_of_answers_began_anew(mesh: Mesh, serve: Serve) -> None:
+async def test_result_arrives_after_the_reply_stream_is_recreated(mesh: Mesh, serve: Serve) -> None:
     """It ended while the server's clock was ahead: what comes now has ids before the last one that was read."""
     agent = Agent("echo")
     go = asyncio.Event()

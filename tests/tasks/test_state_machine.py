@@ -1,7 +1,8 @@
-"""Agents, clients and bad luck in any order on a real server; after every step the server holds what the oracle says.
+"""Random sequences of agent actions, client actions and faults on a real server, checked against an oracle at each
+step.
 
-Lost replies, zombies, crashes and repeated calls are ordinary steps here. At the end everybody is gone, one agent
-comes, and every task that is not finished is finished by it: nothing was lost, and nothing is left over.
+Lost replies, zombies, crashes and repeated calls are ordinary steps. At the end, all agents are gone and one new agent
+must finish every remaining task. No task may be lost, and no data may be left over.
 """
 
 from __future__ import annotations
@@ -339,11 +340,11 @@ def run(server: Server, examples: int, steps: int) -> None:
 
 
 @pytest.mark.full
-def test_any_order_of_steps(each_server: Server) -> None:
+def test_random_step_sequences_match_the_oracle(each_server: Server) -> None:
     run(each_server, examples=40, steps=40)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_any_order_of_many_steps(each_server: Server) -> None:
+def test_long_random_step_sequences_match_the_oracle(each_server: Server) -> None:
     run(each_server, examples=1000, steps=100)

@@ -1,4 +1,4 @@
-"""A task gives out items while it is at work: in order, to any number of readers, also when its agent is killed."""
+"""A running task streams chunks in order to any number of readers, even if its agent is killed."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def writer(go_on: asyncio.Event) -> Agent:
     return agent
 
 
-async def test_chunks_come_while_the_task_is_at_work(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+async def test_chunks_arrive_while_the_task_is_running(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
     await serve(writer(go_on))
     task = await mesh.enqueue("write", words=["once", "upon"])
     seen, places = [], []
@@ -89,7 +89,7 @@ async def test_many_chunks_of_a_thread_reach_many_readers_in_order(
         assert 0 < len([one for one in connections if f"name={mesh.store.name}:" in one and own in one]) <= 16
 
 
-async def test_another_attempt_gives_out_its_own(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+async def test_retry_emits_a_restart_marker_and_new_chunks(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
     go_on.set()
     await serve(writer(go_on))
     task = await mesh.enqueue("write", words=["a", "b"], fails=1)
@@ -106,7 +106,7 @@ async def test_another_attempt_gives_out_its_own(mesh: Mesh, serve: Serve, go_on
         assert [one async for one in task.stream(part.cursor)] == parts[number + 1 :]
 
 
-async def test_one_that_lost_its_task_gives_out_nothing_more(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+async def test_agent_that_lost_the_task_cannot_emit_chunks(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
     id = await serve(writer(go_on))
     task = await mesh.enqueue("write", words=["a"])
     await anext(task.stream())
@@ -123,7 +123,9 @@ async def test_one_that_lost_its_task_gives_out_nothing_more(mesh: Mesh, serve: 
     assert await values(task.stream()) == ["a", "b"]
 
 
-async def test_chunks_beyond_what_may_wait_are_dropped_and_told(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+async def test_chunks_over_the_buffer_limit_are_dropped_with_a_stream_gap(
+    mesh: Mesh, serve: Serve, go_on: asyncio.Event
+) -> None:
     await serve(writer(go_on))
     task = await mesh.enqueue("much", drained=True)
     go_on.set()
@@ -142,7 +144,7 @@ async def test_chunks_beyond_what_may_wait_are_dropped_and_told(mesh: Mesh, serv
     assert await values(task.stream(gap.value.cursor)) == []
 
 
-async def test_a_reader_is_told_of_chunks_that_are_not_kept(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+async def test_reading_trimmed_chunks_raises_stream_gap(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
     await serve(writer(go_on))
     go_on.set()
     task = await mesh.enqueue("write", words=["a"])
@@ -153,7 +155,7 @@ async def test_a_reader_is_told_of_chunks_that_are_not_kept(mesh: Mesh, serve: S
     assert gap.value.lost is None
 
 
-async def test_what_cannot_be_read_is_told(mesh: Mesh) -> None:
+async def test_unknown_task_bad_cursor_and_oversized_chunk_raise(mesh: Mesh) -> None:
     with pytest.raises(TaskNotFound):
         await values(mesh.task("nobody").stream())
     with pytest.raises(InvalidPayload, match="cursor"):
@@ -166,7 +168,9 @@ async def test_what_cannot_be_read_is_told(mesh: Mesh) -> None:
         context.emit("x" * 70_000)
 
 
-async def test_idle_ticks_fill_a_pause_and_lose_no_chunk(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
+async def test_idle_markers_are_yielded_during_a_pause_without_losing_chunks(
+    mesh: Mesh, serve: Serve, go_on: asyncio.Event
+) -> None:
     await serve(writer(go_on))
     task = await mesh.enqueue("write", words=["first"])
     seen: list[object] = []

@@ -1,4 +1,4 @@
-"""Watchers see what happens to a task while it happens: state and progress, any number of watchers, no polling."""
+"""Any number of watchers receive a task's state and progress changes without polling."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def baker(baked: asyncio.Queue[int]) -> Agent:
     return agent
 
 
-async def test_each_change_is_told_and_the_end_ends_it(mesh: Mesh, serve: Serve) -> None:
+async def test_watch_yields_each_change_and_stops_at_the_final_state(mesh: Mesh, serve: Serve) -> None:
     baked: asyncio.Queue[int] = asyncio.Queue()
     task = await mesh.enqueue("bake")
     seen = []
@@ -53,7 +53,7 @@ async def test_each_change_is_told_and_the_end_ends_it(mesh: Mesh, serve: Serve)
     assert [one.state async for one in task.watch()] == ["succeeded"]
 
 
-async def test_a_failed_attempt_is_told_too_and_to_all_who_watch(mesh: Mesh, serve: Serve) -> None:
+async def test_every_watcher_sees_a_failed_attempt(mesh: Mesh, serve: Serve) -> None:
     baked: asyncio.Queue[int] = asyncio.Queue()
     task = await mesh.enqueue("bake", {"fails": 1})
 
@@ -74,7 +74,7 @@ async def _watched(mesh: Mesh, id: str) -> bool:
     return "watched" in ((await mesh.queue.record(id)).fields.get("waiters") or "")
 
 
-async def test_the_death_of_an_agent_is_told_by_the_next_attempt(
+async def test_watch_shows_a_new_attempt_after_an_agent_dies(
     mesh: Mesh, serve: Serve, script: Callable[..., subprocess.Popen[str]]
 ) -> None:
     first = script(
@@ -104,7 +104,7 @@ if __name__ == "__main__":
     assert seen == [("queued", 0), ("running", 1), ("running", 2), ("succeeded", 2)]
 
 
-async def test_nothing_is_told_of_a_task_that_is_only_waited_for(mesh: Mesh, serve: Serve) -> None:
+async def test_waiting_client_receives_no_watch_notifications(mesh: Mesh, serve: Serve) -> None:
     baked: asyncio.Queue[int] = asyncio.Queue()
     await serve(baker(baked))
     for done in (1, 2, 0):
@@ -118,6 +118,6 @@ async def test_nothing_is_told_of_a_task_that_is_only_waited_for(mesh: Mesh, ser
     assert len(entries) == 1
 
 
-async def test_a_task_that_is_not_there_cannot_be_watched(mesh: Mesh) -> None:
+async def test_watching_an_unknown_task_raises_task_not_found(mesh: Mesh) -> None:
     with pytest.raises(TaskNotFound):
         [record async for record in mesh.task("nobody").watch()]
