@@ -1,4 +1,4 @@
-"""A ledger outside of the mesh, in which agents' processes write who worked when, and what has to be true of it."""
+"""A ledger outside the mesh, in which agent processes record their attempts, and the checks on that ledger."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 __all__ = ["APP", "Ledger"]
 
-#: An agent's process; its arguments are url, namespace and ledger.
+#: The source of an agent process. Its arguments are the URL, the namespace and the ledger path.
 APP = """
 import asyncio, os, sys, time
 from streammesh import Agent, Run, TaskContext
@@ -57,7 +57,7 @@ class _Attempt:
 
 
 class Ledger:
-    """The attempts of one capability after another, as the handlers have noted them."""
+    """The attempts of one capability, in the order in which the handlers recorded them."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -67,8 +67,10 @@ class Ledger:
         return len(self.path.read_bytes().splitlines())
 
     def attempts(self, capability: str) -> list[_Attempt]:
-        """Those that were their task's own. An attempt is over when the next one of its task begins: then its agent was
-        killed, or it stood still and has lost its task, whatever it does later."""
+        """Return the attempts, each limited to the time in which it owned its task.
+
+        An attempt ends when the next attempt starts. By then its agent was killed, or was frozen and lost the task.
+        """
         found: dict[str, dict[int, _Attempt]] = defaultdict(dict)
         for line in self.path.read_text().splitlines():
             word, name, n, id, attempt, key, at = line.split()
@@ -87,7 +89,7 @@ class Ledger:
         return own
 
     def most_at_once(self, capability: str) -> dict[str, int]:
-        """Key -> how many tasks ran at once, at most."""
+        """Map each key to its highest number of concurrent tasks."""
         events = [event for one in self.attempts(capability) for event in ((one.begun, 1, one), (one.ended, -1, one))]
         now: dict[str, int] = defaultdict(int)
         most: dict[str, int] = defaultdict(int)
@@ -97,7 +99,7 @@ class Ledger:
         return most
 
     def order(self, capability: str) -> dict[str, list[int]]:
-        """Key -> its tasks, as they began for the first time."""
+        """Map each key to its tasks, in the order in which they first started."""
         order: dict[str, list[int]] = defaultdict(list)
         for one in sorted(self.attempts(capability), key=lambda one: one.begun):
             if one.n not in order[one.key]:

@@ -1,7 +1,6 @@
-"""Limits while agents are killed or stand still, and servers restart: agents are processes, and a ledger outside of the
-mesh says who worked when.
+"""Limits while agent processes are killed or frozen and servers restart. An external ledger records every attempt.
 
-Seed 0 runs always, 20 seeds with --slow.
+Seed 0 always runs. With --slow, 20 seeds run.
 """
 
 from __future__ import annotations
@@ -122,7 +121,7 @@ def own_server(tmp_path: Path) -> Iterator[Server]:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.full
-async def test_faults_neither_exceed_a_limit_nor_lose_a_slot_nor_mix_an_order(
+async def test_faults_do_not_exceed_limits_leak_slots_or_reorder_tasks(
     own_server: Server, namespace: str, tmp_path: Path, seed: int
 ) -> None:
     ledger, dice = Ledger(tmp_path / "ledger"), random.Random(seed)

@@ -1,4 +1,4 @@
-"""Limits as users meet them: declared by an agent, kept by all of them, changed by an operator."""
+"""Limits through the public API: declared by one agent, enforced by all agents, and changed by an operator."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.serving import at_work
 pytestmark = pytest.mark.anyio
 
 
-async def test_two_agents_share_one_budget(mesh: Mesh) -> None:
+async def test_two_agents_share_one_concurrency_limit(mesh: Mesh) -> None:
     at_once: list[int] = []
     running = 0
 
@@ -55,7 +55,7 @@ async def test_two_agents_share_one_budget(mesh: Mesh) -> None:
     assert (seen.entered, seen.left) == (60, 60), "entries that only wake agents are no tasks"
 
 
-async def test_a_rate_holds_back_and_wakes_in_time(mesh: Mesh) -> None:
+async def test_rate_limit_delays_tasks_and_starts_them_on_time(mesh: Mesh) -> None:
     agent = Agent("ann")
     agent.limit("api", rate=(20, 1), burst=5)
     starts: list[float] = []
@@ -70,7 +70,7 @@ async def test_a_rate_holds_back_and_wakes_in_time(mesh: Mesh) -> None:
     assert 0.9 < starts[-1] - starts[0] < 8
 
 
-async def test_a_throttled_task_closes_its_key_for_all(mesh: Mesh) -> None:
+async def test_throttled_task_pauses_only_its_own_key(mesh: Mesh) -> None:
     agent = Agent("ann")
     agent.limit("host", concurrency=1, each="key")
     tries: list[tuple[str, float]] = []
@@ -92,7 +92,7 @@ async def test_a_throttled_task_closes_its_key_for_all(mesh: Mesh) -> None:
     assert times[1] - times[0] >= 0.45
 
 
-async def test_a_task_says_how_many_tokens_it_has_used(mesh: Mesh) -> None:
+async def test_task_reports_its_actual_token_usage(mesh: Mesh) -> None:
     agent = Agent("ann")
     agent.limit("tokens", rate=(1000, 1), burst=100)
 
@@ -111,7 +111,7 @@ async def test_a_task_says_how_many_tokens_it_has_used(mesh: Mesh) -> None:
         assert time.monotonic() - began > 1.0
 
 
-async def test_an_operator_skips_a_dead_task_that_holds_up_its_key(mesh: Mesh) -> None:
+async def test_operator_can_skip_a_dead_task_that_blocks_its_key(mesh: Mesh) -> None:
     agent, begun = Agent("ann"), []
     agent.limit("chat", each="key", strict=True, on_dead="stop")
 
@@ -135,7 +135,7 @@ async def test_an_operator_skips_a_dead_task_that_holds_up_its_key(mesh: Mesh) -
         assert begun == [0, 1]
 
 
-async def test_a_limit_that_one_task_holds_for_long_is_told_of(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_doctor_reports_a_limit_that_one_task_holds_for_long(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     agent, begun, go_on = Agent("ann"), asyncio.Event(), asyncio.Event()
     agent.limit("ledger", concurrency=1)
 
@@ -159,7 +159,7 @@ async def test_a_limit_that_one_task_holds_for_long_is_told_of(mesh: Mesh, monke
         await mesh.results([first, second])
 
 
-async def test_keys_that_wait_behind_many_tasks_of_another_one_are_told_of(mesh: Mesh) -> None:
+async def test_doctor_reports_keys_waiting_behind_the_backlog_of_another_key(mesh: Mesh) -> None:
     agent, go_on = Agent("ann"), asyncio.Event()
     agent.limit("api", concurrency=1)
 
@@ -177,7 +177,7 @@ async def test_keys_that_wait_behind_many_tasks_of_another_one_are_told_of(mesh:
         await mesh.results(tasks)
 
 
-async def test_a_workflow_gives_its_steps_a_key(mesh: Mesh) -> None:
+async def test_workflow_can_set_a_limit_key_on_its_steps(mesh: Mesh) -> None:
     agent = Agent("ann")
     agent.limit("order", each="key", strict=True)
 
@@ -200,7 +200,7 @@ async def test_a_workflow_gives_its_steps_a_key(mesh: Mesh) -> None:
             await (await mesh.start("whisper")).result()
 
 
-async def test_an_operator_changes_a_limit_until_it_is_reset(mesh: Mesh) -> None:
+async def test_operator_override_applies_until_it_is_reset(mesh: Mesh) -> None:
     agent = Agent("ann")
     agent.limit("api", concurrency=2)
     go_on = asyncio.Event()
@@ -235,7 +235,7 @@ async def test_an_operator_changes_a_limit_until_it_is_reset(mesh: Mesh) -> None
         await mesh.results(tasks)
 
 
-async def test_mistakes_are_named_with_their_cure(mesh: Mesh) -> None:
+async def test_invalid_limit_declarations_raise_with_a_fix(mesh: Mesh) -> None:
     agent = Agent("ann")
     with pytest.raises(ConfigError, match="limits nothing; pass concurrency=20"):
         agent.limit("api")

@@ -1,4 +1,4 @@
-"""Limits on a mesh with several shards: they live in the first one, and hold for tasks that live in any other."""
+"""Limits on a sharded mesh are stored in the first shard and apply to tasks in every shard."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Asker:
             return ""
 
 
-async def test_a_limit_holds_wherever_its_tasks_live(mesh: Mesh) -> None:
+async def test_limit_applies_across_shards(mesh: Mesh) -> None:
     asker = Asker()
     async with working(mesh, asker.agent), asyncio.timeout(30):
         tasks = await mesh.enqueue_many("ask", [{"n": n} for n in range(10)])
@@ -74,7 +74,7 @@ async def test_a_limit_holds_wherever_its_tasks_live(mesh: Mesh) -> None:
     assert asker.most == 2
 
 
-async def test_strict_order_is_that_of_the_calls(mesh: Mesh) -> None:
+async def test_strict_order_follows_call_order_across_shards(mesh: Mesh) -> None:
     agent, begun = Agent("ann"), []
     agent.limit("chat", each="key", strict=True)
 
@@ -87,7 +87,7 @@ async def test_strict_order_is_that_of_the_calls(mesh: Mesh) -> None:
     assert begun == list(range(40))
 
 
-async def test_a_failure_comes_back_and_leaves_one_dead_letter(mesh: Mesh) -> None:
+async def test_limited_task_failure_reaches_the_caller_and_leaves_one_dead_letter(mesh: Mesh) -> None:
     asker = Asker()
     id = next(f"t{n}" for n in range(99) if mesh.keys.shard_of(f"t{n}"))
     async with working(mesh, asker.agent), asyncio.timeout(20):
@@ -105,7 +105,7 @@ async def test_a_failure_comes_back_and_leaves_one_dead_letter(mesh: Mesh) -> No
         assert asker.begun.count(-2) == 2
 
 
-async def test_one_that_waits_elsewhere_is_explained_and_cancelled(mesh: Mesh) -> None:
+async def test_limited_task_of_another_shard_can_be_explained_and_cancelled(mesh: Mesh) -> None:
     asker = Asker()
     asker.go_on.clear()
     ids = [f"t{n}" for n in range(99) if mesh.keys.shard_of(f"t{n}")][:3]

@@ -1,4 +1,4 @@
-"""Webhooks to many hosts: a rate for each of them, errors now and then, and one that is down."""
+"""Webhooks to many hosts, with a rate limit per host, occasional errors and one host that is down."""
 
 from __future__ import annotations
 
@@ -73,7 +73,9 @@ def hosts() -> Iterator[Hosts]:
 
 @pytest.mark.parametrize("count", [160, pytest.param(2000, marks=[pytest.mark.slow, pytest.mark.timeout(300)])])
 @pytest.mark.full
-async def test_a_dead_host_throttles_itself_and_no_other(url: str, namespace: str, hosts: Hosts, count: int) -> None:
+async def test_dead_host_is_throttled_without_slowing_other_hosts(
+    url: str, namespace: str, hosts: Hosts, count: int
+) -> None:
     names = ["ada", "bob", "cid", "dead"]
     each = count // len(names)
 
