@@ -1,4 +1,4 @@
-"""Schedules and death: an occurrence is started once and in its turn, whoever is killed in between."""
+"""Each occurrence of a schedule starts once and in order, even if agents are killed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ def spawn(tmp_path: Path, url: str, namespace: str) -> Iterator[Spawner]:
 
 @pytest.mark.parametrize("kind", ["workflow", pytest.param("task", marks=pytest.mark.slow)])
 @pytest.mark.full
-async def test_agents_are_killed_while_it_fires(url: str, namespace: str, spawn: Spawner, kind: str) -> None:
+async def test_each_occurrence_starts_once_while_agents_are_killed(
+    url: str, namespace: str, spawn: Spawner, kind: str
+) -> None:
     """Three agents, of which one is killed again and again; every second of a dozen is started once."""
 
     def more() -> Process:
@@ -69,7 +71,7 @@ async def test_agents_are_killed_while_it_fires(url: str, namespace: str, spawn:
                 assert await mesh.task(id).result(15) == "A"
 
 
-async def test_whoever_took_it_and_died_is_succeeded_two_seconds_later(url: str, namespace: str) -> None:
+async def test_occurrence_taken_by_a_dead_agent_is_fired_two_seconds_later(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         clock = await MeshClock.take(mesh)
         schedule = await mesh.schedule("hourly", task="set-type", input={"word": "a"}, every=3600)
@@ -86,7 +88,7 @@ async def test_whoever_took_it_and_died_is_succeeded_two_seconds_later(url: str,
         assert (await schedule.record()).fired == 1
 
 
-async def test_a_firing_whose_reply_was_lost_starts_nothing_more(url: str, namespace: str) -> None:
+async def test_fire_repeated_after_a_lost_reply_starts_one_occurrence(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         clock = await MeshClock.take(mesh)
         schedule = await mesh.schedule("hourly", workflow="page", input={"words": []}, every=3600)

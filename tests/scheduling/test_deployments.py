@@ -141,7 +141,7 @@ async def test_an_operators_changes_survive_a_rollback(mesh: Mesh, checks: list[
 
 
 @pytest.mark.parametrize(("other_agent", "skipped"), [(False, 0), (True, 1)])
-async def test_a_run_of_a_rolled_back_version_blocks_only_while_an_agent_has_it(
+async def test_run_of_a_rolled_back_version_blocks_its_schedule_only_while_an_agent_serves_it(
     mesh: Mesh, caplog: pytest.LogCaptureFixture, other_agent: bool, skipped: int
 ) -> None:
     agent = Agent("other")
@@ -163,7 +163,7 @@ async def test_a_run_of_a_rolled_back_version_blocks_only_while_an_agent_has_it(
 
 
 @pytest.mark.parametrize("change", [{"version": 2}, {"input": {"full": True}}, {"jitter": 0.001}, {"overlap": "allow"}])
-async def test_a_change_keeps_an_overdue_occurrence(mesh: Mesh, change: dict[str, Any]) -> None:
+async def test_changing_a_schedule_keeps_its_overdue_occurrence(mesh: Mesh, change: dict[str, Any]) -> None:
     schedule = await mesh.schedule("backup", workflow="backup", every=86_400)
     await make_due(mesh, "backup")
     due = (await schedule.record()).next_at
@@ -174,7 +174,7 @@ async def test_a_change_keeps_an_overdue_occurrence(mesh: Mesh, change: dict[str
     assert (record.last, record.next_at) == (f"backup~{due:%Y%m%dT%H%M%SZ}", due + timedelta(days=1))
 
 
-async def test_only_a_new_length_restarts_an_interval(mesh: Mesh) -> None:
+async def test_only_a_changed_period_restarts_an_interval(mesh: Mesh) -> None:
     schedule = await mesh.schedule("backup", workflow="backup", every=86_400)
     for field in ("anchor", "next"):
         await mesh.store.command("HINCRBY", mesh.keys.schedule("backup"), field, -3_600_000)

@@ -1,4 +1,4 @@
-"""When schedules come: cron in time zones over both changes of the clocks, intervals, bounds, and what cannot work."""
+"""Occurrence times: cron across both DST changes, intervals, bounds and invalid rules."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def comes(rhythm: Recurrence, since: str, count: int) -> list[str]:
     ]
 
 
-def test_on_weekdays_at_seven() -> None:
+def test_weekday_cron_skips_the_weekend() -> None:
     assert comes(Recurrence("0 7 * * mon-fri", tz=BERLIN), "2026-11-19T12:00Z", 3) == [
         "11-20T07:00 +01:00",
         "11-23T07:00 +01:00",
@@ -45,7 +45,7 @@ def test_on_weekdays_at_seven() -> None:
         (NEW_YORK, "2027-03-12T12:00Z", ["03-13T02:30 -05:00", "03-14T03:00 -04:00", "03-15T02:30 -04:00"]),
     ],
 )
-def test_a_time_that_does_not_exist_comes_once_when_the_gap_ends(tz: str, spring: str, expected: list[str]) -> None:
+def test_time_skipped_by_dst_occurs_once_when_the_gap_ends(tz: str, spring: str, expected: list[str]) -> None:
     assert comes(Recurrence("30 2 * * *", tz=tz), spring, 3) == expected
 
 
@@ -56,16 +56,16 @@ def test_a_time_that_does_not_exist_comes_once_when_the_gap_ends(tz: str, spring
         (NEW_YORK, "2026-10-31T12:00Z", "30 1 * * *", ["11-01T01:30 -04:00", "11-02T01:30 -05:00"]),
     ],
 )
-def test_a_time_that_exists_twice_comes_once_at_the_first(tz: str, autumn: str, cron: str, expected: list[str]) -> None:
+def test_time_repeated_by_dst_occurs_only_the_first_time(tz: str, autumn: str, cron: str, expected: list[str]) -> None:
     assert comes(Recurrence(cron, tz=tz), autumn, 2) == expected
 
 
-def test_asked_in_the_second_of_two_equal_hours_it_does_not_come_again() -> None:
+def test_occurrence_is_not_repeated_when_queried_during_the_repeated_hour() -> None:
     second = "2026-10-25T01:10Z"  # 02:10 in Berlin, the second time
     assert comes(Recurrence("30 2 * * *", tz=BERLIN), second, 1) == ["10-26T02:30 +01:00"]
 
 
-def test_several_in_one_gap_come_once() -> None:
+def test_several_times_in_one_dst_gap_occur_once() -> None:
     assert comes(Recurrence("0,30 2,3 * * *", tz=BERLIN), "2027-03-28T00:00Z", 3) == [
         "03-28T03:00 +02:00",
         "03-28T03:30 +02:00",
@@ -73,13 +73,13 @@ def test_several_in_one_gap_come_once() -> None:
     ]
 
 
-def test_every_hour_is_a_real_hour_on_both_days() -> None:
+def test_hourly_cron_keeps_real_hours_across_both_dst_changes() -> None:
     for day in ("2026-10-24T22:00Z", "2027-03-27T22:00Z"):
         found = list(islice(Recurrence("0 * * * *", tz=BERLIN).after(ms(day)), 6))
         assert {b - a for a, b in pairwise(found)} == {3_600_000}
 
 
-def test_every_other_hour_comes_once_at_each_of_its_times() -> None:
+def test_two_hourly_cron_occurs_once_per_local_time_across_dst() -> None:
     assert comes(Recurrence("30 */2 * * *", tz=BERLIN), "2026-10-24T21:00Z", 3) == [
         "10-25T00:30 +02:00",
         "10-25T02:30 +02:00",
@@ -94,11 +94,11 @@ def test_an_interval_counts_from_its_anchor_or_its_start() -> None:
     assert list(later.after(noon - 86_400_000)) == [noon + 1000, noon + 91_000]
 
 
-def test_none_comes_after_the_end() -> None:
+def test_no_occurrence_follows_the_end_time() -> None:
     assert Recurrence("0 7 * * *", end=ms("2026-11-23T06:59Z")).first_after(ms("2026-11-22T07:00Z")) is None
 
 
-def test_the_newest_of_a_long_absence_are_found_at_once() -> None:
+def test_newest_missed_occurrences_are_found_after_a_long_outage() -> None:
     now = ms("2036-11-22T12:00:30Z")
     minutes = Recurrence("* * * * *").newest(0, now, 3)
     assert [now - at for at in minutes] == [150_000, 90_000, 30_000]
@@ -122,7 +122,7 @@ def test_the_newest_of_a_long_absence_are_found_at_once() -> None:
         (Recurrence(every=1000, start=2, end=1), "before"),
     ],
 )
-def test_what_cannot_work_is_said(rhythm: Recurrence, says: str) -> None:
+def test_invalid_recurrence_raises_invalid_schedule(rhythm: Recurrence, says: str) -> None:
     with pytest.raises(InvalidSchedule, match=says):
         rhythm.check()
 
@@ -143,7 +143,9 @@ FIELDS = st.tuples(
 )
 @settings(max_examples=200, deadline=None)
 @pytest.mark.full
-def test_laws(fields: tuple[str, ...], tz: str, since: datetime) -> None:
+def test_occurrences_are_increasing_repeatable_and_unique_in_local_time(
+    fields: tuple[str, ...], tz: str, since: datetime
+) -> None:
     """Strictly later each time; asked anew after any one, the next is the same; no local time comes twice unless
     hourly.
     """

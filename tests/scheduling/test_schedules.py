@@ -1,6 +1,4 @@
-"""A schedule starts a workflow or a task at set times: each occurrence once, whoever is alive,
-whatever the clocks do.
-"""
+"""A schedule starts a workflow or task once per occurrence, regardless of agent failures and clock changes."""
 
 from __future__ import annotations
 
@@ -50,7 +48,7 @@ async def test_a_workflow_is_started_at_set_times(mesh: Mesh, serve: Serve) -> N
     assert await schedule.remove()
 
 
-async def test_a_task_is_enqueued_and_knows_its_occurrence(mesh: Mesh, serve: Serve) -> None:
+async def test_scheduled_task_receives_its_occurrence(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.capability("report")
@@ -66,7 +64,7 @@ async def test_a_task_is_enqueued_and_knows_its_occurrence(mesh: Mesh, serve: Se
     assert id == "daily~" + occurrence.replace("-", "").replace(":", "")
 
 
-async def test_the_next_times_are_told_in_its_own_zone(mesh: Mesh) -> None:
+async def test_next_times_are_returned_in_the_schedule_time_zone(mesh: Mesh) -> None:
     schedule = await mesh.schedule("weekdays", workflow="digest", cron="0 7 * * mon-fri", tz="Europe/Berlin")
     times = await schedule.next(5)
     assert all((at.hour, at.minute) == (7, 0) and at.weekday() < 5 for at in times)
@@ -75,7 +73,7 @@ async def test_the_next_times_are_told_in_its_own_zone(mesh: Mesh) -> None:
     await schedule.remove()
 
 
-async def test_the_same_name_again_changes_it_and_says_so(mesh: Mesh) -> None:
+async def test_scheduling_an_existing_name_reports_changed_or_unchanged(mesh: Mesh) -> None:
     first = await mesh.schedule("nightly", workflow="digest", cron="0 3 * * *", input={"folder": "docs"})
     again = await mesh.schedule("nightly", workflow="digest", cron="0 3 * * *", input={"folder": "docs"})
     other = await mesh.schedule("nightly", workflow="digest", cron="0 4 * * *")
@@ -87,7 +85,7 @@ async def test_the_same_name_again_changes_it_and_says_so(mesh: Mesh) -> None:
     assert await mesh.schedules.all() == []
 
 
-async def test_unchanged_means_that_an_interval_goes_on_counting(mesh: Mesh) -> None:
+async def test_unchanged_schedule_keeps_its_next_time(mesh: Mesh) -> None:
     schedule = await mesh.schedule("hourly", workflow="digest", every=timedelta(hours=1))
     next_at = (await schedule.record()).next_at
     assert (await mesh.schedule("hourly", workflow="digest", every=3600)).verdict == "unchanged"
@@ -95,7 +93,7 @@ async def test_unchanged_means_that_an_interval_goes_on_counting(mesh: Mesh) -> 
     await schedule.remove()
 
 
-async def test_nothing_is_started_during_a_pause_nor_made_up_for(mesh: Mesh) -> None:
+async def test_paused_schedule_starts_nothing_and_does_not_catch_up(mesh: Mesh) -> None:
     schedule = await mesh.schedule("nightly", workflow="digest", every=1)
     assert await schedule.pause(by="ada") == "ok"
     assert await schedule.pause() == "unchanged paused"
@@ -113,7 +111,7 @@ async def test_nothing_is_started_during_a_pause_nor_made_up_for(mesh: Mesh) -> 
     await schedule.remove()
 
 
-async def test_one_can_be_started_by_hand_also_during_a_pause(mesh: Mesh, serve: Serve) -> None:
+async def test_run_now_works_while_the_schedule_is_paused(mesh: Mesh, serve: Serve) -> None:
     await serve(library())
     schedule = await mesh.schedule("doubling", task="double", every=3600, input={"n": 4})
     await schedule.pause()
@@ -123,7 +121,7 @@ async def test_one_can_be_started_by_hand_also_during_a_pause(mesh: Mesh, serve:
     await schedule.remove()
 
 
-async def test_a_schedule_that_is_not_there_is_said_to_be_so(mesh: Mesh) -> None:
+async def test_unknown_schedule_raises_schedule_not_found(mesh: Mesh) -> None:
     schedule = mesh.schedules.named("nowhere")
     for act in (schedule.pause, schedule.resume, schedule.run_now, schedule.record, schedule.next):
         with pytest.raises(ScheduleNotFound, match="nowhere"):
@@ -131,7 +129,7 @@ async def test_a_schedule_that_is_not_there_is_said_to_be_so(mesh: Mesh) -> None
     assert await schedule.remove() is False
 
 
-async def test_what_cannot_work_is_refused_before_it_is_written(mesh: Mesh) -> None:
+async def test_invalid_schedule_raises_and_is_not_stored(mesh: Mesh) -> None:
     for options, says in (
         ({"cron": "61 * * * *"}, "Bad minute"),
         ({"cron": "0 7 * * *", "tz": "Mars/Olympus"}, "not a known time zone"),
@@ -149,7 +147,7 @@ async def test_what_cannot_work_is_refused_before_it_is_written(mesh: Mesh) -> N
     assert await mesh.schedules.all() == []
 
 
-async def test_many_that_fire_at_once_start_one(mesh: Mesh) -> None:
+async def test_concurrent_fires_start_one_occurrence(mesh: Mesh) -> None:
     soon = datetime.now(UTC) + timedelta(seconds=1)
     schedule = await mesh.schedule("once", workflow="digest", every=60, start=soon, end=soon)
 
@@ -205,7 +203,7 @@ def changes(tz: str, after: datetime) -> list[datetime]:
 
 
 @pytest.mark.parametrize(("tz", "hour"), [("Europe/Berlin", 2), ("America/New_York", 1), ("America/New_York", 2)])
-async def test_it_comes_once_a_day_when_the_clocks_change(
+async def test_daily_schedule_occurs_once_a_day_across_dst_changes(
     mesh: Mesh, mesh_clock: MeshClock, serve: Serve, tz: str, hour: int
 ) -> None:
     agent, seen = calendar()
@@ -226,7 +224,7 @@ async def test_it_comes_once_a_day_when_the_clocks_change(
 @pytest.mark.parametrize(
     ("policy", "started", "missed"), [("latest", 2, 4), ("skip", 1, 5), ("all", 6, 0)], ids=["latest", "skip", "all"]
 )
-async def test_what_nobody_could_start_in_time(
+async def test_missed_occurrences_follow_the_missed_policy(
     mesh: Mesh, mesh_clock: MeshClock, serve: Serve, policy: Any, started: int, missed: int
 ) -> None:
     agent, seen = calendar()
@@ -251,7 +249,7 @@ async def test_what_nobody_could_start_in_time(
 @pytest.mark.parametrize(
     ("policy", "started", "skipped", "ended"), [("skip", 1, 2, 0), ("allow", 3, 0, 0), ("replace", 3, 0, 2)]
 )
-async def test_when_the_one_before_has_not_ended(
+async def test_overlapping_occurrences_follow_the_overlap_policy(
     mesh: Mesh, mesh_clock: MeshClock, serve: Serve, policy: Any, started: int, skipped: int, ended: int
 ) -> None:
     agent, seen = calendar()
@@ -265,9 +263,7 @@ async def test_when_the_one_before_has_not_ended(
     await clear(mesh, schedule, seen)
 
 
-async def test_each_may_start_a_little_later_the_same_for_everybody(
-    mesh: Mesh, mesh_clock: MeshClock, serve: Serve
-) -> None:
+async def test_jitter_delays_occurrences_within_its_bound(mesh: Mesh, mesh_clock: MeshClock, serve: Serve) -> None:
     agent, seen = calendar()
     await serve(agent)
     schedule = await mesh.schedule("spread", workflow="note", every=3600, jitter=600)
