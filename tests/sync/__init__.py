@@ -1,1 +1,1 @@
-"""The client for plain scripts."""
+"""Tests of the synchronous client."""

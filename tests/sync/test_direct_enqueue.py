@@ -1,4 +1,7 @@
-"""A sync `enqueue` without options is sent from the calling thread, and stays exact when that fails."""
+"""A sync `enqueue` without options is sent from the calling thread.
+
+If that fails, it still creates exactly one task.
+"""
 
 import asyncio
 import socket
@@ -58,14 +61,14 @@ async def test_the_task_is_stored_without_the_loop_thread(client, mesh, serve, m
     assert await asyncio.to_thread(by_function.result, 10) == (2, 2)
 
 
-async def test_options_are_not_taken_for_payload_fields(client, mesh):
+async def test_options_are_not_mistaken_for_payload_fields(client, mesh):
     task = await asyncio.to_thread(client.enqueue, "pair", n=1, delay=60, id="later")
     record = await mesh.task(task.id).record()
     assert (task.id, record.state, record.payload) == ("later", "delayed", {"n": 1})
 
 
 @pytest.mark.parametrize("lost", ["reply", "request"])
-async def test_a_broken_connection_creates_one_task(client, mesh, line, lost):
+async def test_enqueue_retried_after_a_broken_connection_creates_one_task(client, mesh, line, lost):
     (line.lose_reply_to if lost == "reply" else line.tear)(load_script("task_enqueue_many").digest)
     task = await asyncio.to_thread(client.enqueue, "pair", n=1)
     assert (line.cuts, task.created, await queued(mesh)) == (1, True, 1)

@@ -53,7 +53,7 @@ def test_the_client_works_after_an_interruption_at_any_line(script: Script, hand
     assert (code, out) == (0, "True\n"), err
 
 
-def test_a_patch_of_the_threads_after_the_import_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_patching_threads_after_import_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
     mesh, own = Mesh.connect("memory://"), _thread.get_ident
     monkeypatch.setattr(_thread, "get_ident", partial(own))
     with pytest.raises(ConfigError, match="gevent or eventlet patched"):
@@ -77,7 +77,7 @@ os.wait()
 """
 
 
-def test_a_fork_that_has_closed_all_files_keeps_those_that_it_opens(script: Script) -> None:
+def test_forked_child_that_closed_all_files_keeps_newly_opened_files(script: Script) -> None:
     code, out, err = ended(script(DAEMON))
     assert (code, out) == (0, "50\n"), err
 

@@ -1,4 +1,4 @@
-"""The client for plain scripts: the async one's surface, its results and its errors, from any thread."""
+"""The sync client has the same methods, results and errors as the async client, and works from any thread."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def _public(owner: type) -> dict[str, inspect.Signature]:
         (sync.Inbox, Inbox),
     ],
 )
-def test_it_has_the_methods_of_the_async_client_with_the_same_parameters(mirror: type, original: type) -> None:
+def test_sync_methods_match_the_async_client_signatures(mirror: type, original: type) -> None:
     mine, theirs = _public(mirror), _public(original)
     assert set(mine) - EXTRA == set(theirs)
     for name, signature in theirs.items():
@@ -66,7 +66,7 @@ def test_it_has_the_methods_of_the_async_client_with_the_same_parameters(mirror:
         assert returned == awaited.replace("AsyncIterator", "Iterator"), name
 
 
-def test_its_attributes_are_those_of_the_async_client() -> None:
+def test_sync_attributes_match_the_async_client() -> None:
     mirrored = {"id", "created"}
     for mirror in (sync.Task, sync.RunHandle):
         assert mirrored <= {name for name in vars(mirror) if not name.startswith("_")}
@@ -150,7 +150,7 @@ def test_errors_are_those_of_the_async_client(mesh: sync.Mesh) -> None:
         mesh.task("no-such-task").record()
 
 
-def test_many_at_once_and_a_verdict_for_each(mesh: sync.Mesh) -> None:
+def test_bulk_enqueue_returns_a_verdict_for_each_task(mesh: sync.Mesh) -> None:
     verdicts = mesh.enqueue_many("double", [{"n": 1}, {"n": 2}, {"n": 3}], ids=["a", "b", "a"])
     assert [type(one).__name__ for one in verdicts] == ["Task", "Task", "PayloadConflict"]
     assert [one.result(10) for one in verdicts if isinstance(one, sync.Task)] == [2, 4]
@@ -183,7 +183,7 @@ DRAWS: dict[str, Callable[[sync.Mesh, Iterator[dict[str, int]]], object]] = {
 
 
 @pytest.mark.parametrize("draws", DRAWS.values(), ids=DRAWS)
-def test_payloads_are_drawn_in_the_thread_that_gives_them(
+def test_payloads_are_iterated_in_the_calling_thread(
     mesh: sync.Mesh, draws: Callable[[sync.Mesh, Iterator[dict[str, int]]], object]
 ) -> None:
     """They may be slow, use the mesh, belong to that thread, or end it: nobody else feels it."""
@@ -201,17 +201,17 @@ def test_payloads_are_drawn_in_the_thread_that_gives_them(
     assert mesh.call("double", n=3, timeout=10) == 6
 
 
-def test_an_error_of_a_queue_that_feeds_a_call_is_its_own(mesh: sync.Mesh) -> None:
+def test_queue_empty_from_a_payload_iterator_reaches_the_caller(mesh: sync.Mesh) -> None:
     waiting: SimpleQueue[int] = SimpleQueue()
     with pytest.raises(Empty):
         mesh.enqueue_many("double", ({"n": waiting.get_nowait()} for _ in range(2)))
 
 
-def test_a_map_is_fed_by_a_map(mesh: sync.Mesh) -> None:
+def test_map_can_consume_another_map(mesh: sync.Mesh) -> None:
     assert list(mesh.map("double", ({"n": n} for n in mesh.map("double", [{"n": 1}, {"n": 2}])))) == [4, 8]
 
 
-def test_messages_and_requests(mesh: sync.Mesh) -> None:
+def test_sync_client_sends_messages_and_requests(mesh: sync.Mesh) -> None:
     assert mesh.request("ask", {"a": 1}, timeout=10) == {"heard": {"a": 1}}
     assert mesh.request("ask", 2, to="librarian", timeout=10) == {"heard": 2}
     assert mesh.send("librarian", "ask") != mesh.broadcast("ask")
@@ -219,7 +219,7 @@ def test_messages_and_requests(mesh: sync.Mesh) -> None:
         mesh.request("sing", to="librarian", timeout=10)
 
 
-def test_pause_resume_cancel_and_times(mesh: sync.Mesh) -> None:
+def test_sync_client_pauses_resumes_and_cancels(mesh: sync.Mesh) -> None:
     assert (mesh.pause("double"), mesh.pause("double")) == (True, False)
     task = mesh.enqueue("double", n=1, at=datetime.now(UTC) + timedelta(hours=1))
     assert (task.cancel(by="me"), task.cancel()) == ("ok", "closed cancelled")
@@ -270,7 +270,7 @@ def test_questions_are_listed_and_answered(mesh: sync.Mesh) -> None:
         mesh.inbox.answer(question.id, "no")
 
 
-def test_the_other_rooms_are_reached_through_wait(mesh: sync.Mesh) -> None:
+def test_wait_gives_access_to_async_only_apis(mesh: sync.Mesh) -> None:
     (agent,) = mesh.agents()
     assert {one.capability for one in mesh.wait(lambda m: m.status.capabilities())} >= {"double", "refuse"}
     assert mesh.wait(lambda m: m.registry.resolve("librarian")).id == agent.id
@@ -282,12 +282,12 @@ def test_many_threads_share_one_client(mesh: sync.Mesh) -> None:
     assert results == [2 * n for n in range(200)]
 
 
-def test_in_a_thread_handler_the_correlation_is_passed_on(mesh: sync.Mesh, url: str) -> None:
+def test_thread_handler_passes_on_the_correlation_id(mesh: sync.Mesh, url: str) -> None:
     parent = mesh.enqueue("enqueue-from-thread", url=url, namespace=mesh.namespace, id="parent")
     assert parent.result(10) == "parent"
 
 
-def test_memory_serves_a_script_too() -> None:
+def test_sync_client_works_with_the_in_memory_server() -> None:
     agent = _librarian()
     with sync.Mesh.connect("memory://sync-and-serve") as mesh:
         task = mesh.enqueue("double", n=2)
@@ -295,7 +295,7 @@ def test_memory_serves_a_script_too() -> None:
         assert task.result(5) == 4
 
 
-def test_a_mesh_that_is_closed_says_so() -> None:
+def test_closed_or_reopened_mesh_raises_config_error() -> None:
     mesh = sync.Mesh.connect("memory://unopened")
     with mesh:
         with pytest.raises(errors.ConfigError, match="already open"):
@@ -310,7 +310,7 @@ def test_a_mesh_that_is_closed_says_so() -> None:
         assert mesh.agents() == []
 
 
-def test_the_first_call_connects_once_from_whatever_thread(url: str, namespace: str) -> None:
+def test_concurrent_first_calls_connect_once(url: str, namespace: str) -> None:
     """As in a web application, whose threads begin together."""
     mesh = sync.Mesh.connect(url, namespace=namespace)
     before = threading.active_count()
@@ -336,7 +336,7 @@ def test_threads_that_wait_for_the_first_connection_share_its_error(namespace: s
     assert "streammesh" not in {thread.name for thread in {*threading.enumerate()} - before}
 
 
-def test_a_failed_opening_leaves_no_thread(namespace: str) -> None:
+def test_failed_connect_leaves_no_thread(namespace: str) -> None:
     before = {*threading.enumerate()}
     with pytest.raises(errors.StoreUnavailable):
         sync.Mesh.connect(f"redis://{CLOSED}", namespace=namespace, patience=0).open()
@@ -353,7 +353,7 @@ def test_closing_ends_calls_that_wait_in_other_threads() -> None:
             waiting.result(10)
 
 
-def test_an_interrupted_call_is_given_up_on_the_loop_as_well(url: str, namespace: str, tmp_path: Path) -> None:
+def test_ctrl_c_cancels_the_call_on_the_event_loop(url: str, namespace: str, tmp_path: Path) -> None:
     """Ctrl-C in a script that waits for ever: the script ends, and ends soon."""
     script = tmp_path / "waits.py"
     script.write_text(
@@ -407,7 +407,7 @@ def _replies(mesh: sync.Mesh) -> list[str]:
         "unopened.open()",
     ],
 )
-def test_an_object_that_uses_a_mesh_when_the_interpreter_ends_is_told_so(url: str, namespace: str, use: str) -> None:
+def test_call_during_interpreter_shutdown_raises_instead_of_hanging(url: str, namespace: str, use: str) -> None:
     """The loop's thread stands still by then: a call would wait for ever."""
     script = f"""
 from streammesh.sync import Mesh
@@ -429,7 +429,7 @@ late = Late()
     assert ended.stderr == ""
 
 
-def test_a_function_of_atexit_may_use_a_mesh_that_was_opened_after_it(url: str, namespace: str) -> None:
+def test_atexit_function_can_use_a_mesh_opened_after_its_registration(url: str, namespace: str) -> None:
     script = f"""
 import atexit
 from streammesh.sync import Mesh
@@ -447,7 +447,7 @@ def test_the_signals_of_a_start_are_drawn_in_the_thread_of_the_caller(url: str, 
         assert mesh.start("w", signals=signals).history()[1]["payload"] == threading.get_ident()
 
 
-def test_topics_are_read_in_a_plain_loop(url: str, namespace: str) -> None:
+def test_topics_can_be_read_with_a_plain_for_loop(url: str, namespace: str) -> None:
     heard: list[int] = []
     with sync.Mesh.connect(url, namespace=namespace) as mesh, mesh.subscribe("news", group="readers") as messages:
         for n in range(3):
@@ -459,7 +459,7 @@ def test_topics_are_read_in_a_plain_loop(url: str, namespace: str) -> None:
     assert heard == [0, 1, 2]
 
 
-def test_a_reader_whose_mesh_is_closed_does_not_blame_the_server(
+def test_closing_the_mesh_stops_a_topic_reader_without_warnings(
     url: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     heard = threading.Event()
@@ -481,14 +481,14 @@ def test_a_reader_whose_mesh_is_closed_does_not_blame_the_server(
     assert [one for one in caplog.records if one.levelname == "WARNING"] == []
 
 
-def test_a_message_that_has_failed_is_a_dead_letter(url: str, namespace: str) -> None:
+def test_failed_message_becomes_a_dead_letter(url: str, namespace: str) -> None:
     with sync.Mesh.connect(url, namespace=namespace) as mesh, mesh.subscribe("orders", group="packers") as messages:
         mesh.publish("orders", 17)
         next(messages).done(failed="a bad order")
         assert mesh.wait(lambda own: own.dead.counts()) == {"inbox": 1}
 
 
-def test_handles_of_another_mesh_and_copies_say_what_to_do() -> None:
+def test_foreign_handles_and_copying_raise_with_a_hint() -> None:
     with sync.Mesh.connect("memory://both") as keeper, sync.Mesh.connect("memory://both") as other:
         task = keeper.enqueue("x")
         with pytest.raises(errors.ConfigError, match=re.escape(f"use mesh.task('{task.id}')")):
@@ -518,7 +518,7 @@ print(len(mesh.tasks(capability="log")) > 0)
     assert out == "True\n"
 
 
-def test_a_log_handler_that_waits_for_a_server_is_not_waited_for(
+def test_log_handler_that_enqueues_during_an_outage_does_not_deadlock(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     program = script("""
@@ -547,7 +547,7 @@ logging.getLogger("shop").error("the payment service is down")
 @pytest.mark.parametrize(
     "module", ["anyio._backends._asyncio", "stringprep", "_itertools", "task_listing", "all_records"]
 )
-def test_a_fork_in_the_first_call_of_another_thread_works(
+def test_fork_works_during_the_first_call_of_another_thread(
     script: Callable[..., subprocess.Popen[str]], module: str
 ) -> None:
     code = """

@@ -1,4 +1,4 @@
-"""The client for scripts, called where it would deadlock."""
+"""The sync client raises instead of deadlocking."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from streammesh.testing import working
 
 
 @pytest.mark.anyio
-async def test_a_call_does_not_wait_for_ever_on_the_loop_of_an_agent(
+async def test_sync_call_on_an_agent_loop_raises_instead_of_hanging(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = Agent("web")
@@ -27,7 +27,7 @@ async def test_a_call_does_not_wait_for_ever_on_the_loop_of_an_agent(
             assert type(raised.value.__context__) is TimeoutError, "it has waited for the timeout of the call"
 
 
-def test_a_finalizer_does_not_wait_for_the_first_call(
+def test_call_from_a_finalizer_during_connect_raises_instead_of_deadlocking(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mesh, files, refused = sync.Mesh.connect(url, namespace=namespace), resources.files, list[object]()
