@@ -1,4 +1,4 @@
-"""A browser of few words: it calls the application in this process, keeps its cookie, and fills in forms."""
+"""A minimal browser that calls the application in this process, keeps its cookie and submits forms."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["Answer", "Browser"]
 
 @dataclass(frozen=True)
 class Answer:
-    """The answer to one request."""
+    """The response to one request."""
 
     status: int
     headers: Mapping[str, str]
@@ -25,20 +25,20 @@ class Answer:
 
     @property
     def words(self) -> str:
-        """The text that a person reads: no tags, and each space once."""
+        """The visible text, without tags and with whitespace collapsed."""
         main = re.sub(r"(?s).*<main", "<main", self.text)
         return " ".join(unescape(re.sub(r"(?s)<[^>]*>", " ", main)).split())
 
     @property
     def hidden(self) -> list[tuple[str, str]]:
-        """The hidden fields of its forms, but for the word of the session."""
+        """The hidden form fields, except the CSRF token (`word`)."""
         found = re.findall(r'type="hidden" name="([^"]*)" value="([^"]*)"', self.text)
         return [(unescape(name), unescape(text)) for name, text in found if name != "word"]
 
 
 @dataclass
 class Browser:
-    """Sends requests as a browser does whose user is on a page of the console."""
+    """Sends requests like a browser that is showing a console page."""
 
     app: ASGIApp
     cookie: str = ""
@@ -46,11 +46,11 @@ class Browser:
     root: str = ""
     #: Headers that a proxy adds to every request.
     added: Mapping[str, str] = field(default_factory=dict)
-    #: The last page: forms are sent from there.
+    #: The last page, from which forms are submitted.
     page: Answer = field(default_factory=lambda: Answer(0, {}, ""))
 
     async def request(self, method: str, url: str, body: bytes | str = b"", **headers: str) -> Answer:
-        """One request, with nothing that a browser adds by itself but host and cookie."""
+        """Send one request. Only the host and cookie headers are added automatically."""
         parts = urlsplit(url)
         named = {"host": self.host, "cookie": self.cookie, "accept": "text/html", **self.added} | {
             name.replace("_", "-"): value for name, value in headers.items()
@@ -77,7 +77,7 @@ class Browser:
 
         async def receive() -> Message:
             if not parts_left:
-                # The browser stays: it never says that it has gone.
+                # The browser never disconnects.
                 await asyncio.Event().wait()
             return parts_left.pop()
 
@@ -90,7 +90,7 @@ class Browser:
         return Answer(sent[0]["status"], fields, text)
 
     async def get(self, url: str, **headers: str) -> Answer:
-        """A page, after up to five redirects."""
+        """Load a page, following up to five redirects."""
         answer = await self.request("GET", url, **headers)
         for _ in range(5):
             self._keep(answer)
@@ -100,7 +100,7 @@ class Browser:
         return answer
 
     async def submit(self, url: str, *fields: tuple[str, str], **more: str) -> Answer:
-        """A form of the last page, with the hidden word that stands there; then the page that it leads to."""
+        """Submit a form of the last page with its CSRF token, and load the resulting page."""
         word = re.search(r'name="word" value="(\w+)"', self.page.text)
         said = [*fields, *more.items(), *([("word", word[1])] if word else [])]
         answer = await self.request("POST", url, urlencode(said).encode(), sec_fetch_site="same-origin")
@@ -113,5 +113,5 @@ class Browser:
 
 
 def query(url: str) -> dict[str, str]:
-    """The fields in a URL."""
+    """Return the query parameters of a URL."""
     return dict(parse_qsl(urlsplit(url).query))

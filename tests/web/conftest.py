@@ -1,4 +1,4 @@
-"""Shared by the tests of the console: a mesh on a real server, agents at work, and a browser with a session."""
+"""Fixtures for the console tests: a mesh on a real server, running agents and a logged-in browser."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def access() -> Access:
 
 @pytest.fixture
 async def browser(mesh: Mesh, access: Access) -> AsyncIterator[Browser]:
-    """It has used a one-time link, in the name of ada."""
+    """A browser that is logged in as ada through a one-time link."""
     console = Console(mesh, access)
     browser = Browser(application_of(console))
     await browser.get(f"/login?code={access.code('ada')}")

@@ -1,4 +1,4 @@
-"""Nobody uses the console but who may, and nobody else's page makes them do it: each rule is seen to refuse."""
+"""Console authentication, authorization and cross-site protection. The tests show each rule rejecting a request."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _filled(path: str) -> str:
     return re.sub(r"{\w+(:path)?}", "some", path)
 
 
-async def test_a_link_opens_one_session_and_the_token_any_number(stranger: Browser, access: Access) -> None:
+async def test_login_link_works_once_and_the_token_works_repeatedly(stranger: Browser, access: Access) -> None:
     link = f"/login?code={access.code('ada')}"
     welcome = await stranger.request("GET", link)
     assert {"HttpOnly", "SameSite=strict", "Path=/"} <= set(welcome.headers["set-cookie"].split("; "))
@@ -46,7 +46,7 @@ async def test_a_link_opens_one_session_and_the_token_any_number(stranger: Brows
     assert "Log in" in left.text
 
 
-async def test_a_session_is_signed_and_ends(
+async def test_session_cookie_is_signed_and_expires(
     stranger: Browser, access: Access, mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cookie = access.session("ada")
@@ -63,13 +63,13 @@ async def test_a_session_is_signed_and_ends(
     assert (await stranger.request("GET", "/")).status == 303
 
 
-async def test_tokens_cannot_be_guessed_in_a_row(stranger: Browser) -> None:
+async def test_repeated_login_failures_get_429(stranger: Browser) -> None:
     answers = [(await stranger.submit("/login", token=f"guess {n}")).status for n in range(MAX_LOGIN_FAILURES + 1)]
     assert answers == [403] * MAX_LOGIN_FAILURES + [429]
     assert (await stranger.submit("/login", token="a-token-of-the-tests")).status == 429
 
 
-async def test_without_a_session_no_page_tells_anything(stranger: Browser) -> None:
+async def test_pages_require_a_session(stranger: Browser) -> None:
     assert (await stranger.request("GET", "/healthz", host="10.1.2.3:8080")).text == "ok\n"
     for path, _, act in PAGES:
         if path == "/healthz":
@@ -87,7 +87,7 @@ async def test_without_a_session_no_page_tells_anything(stranger: Browser) -> No
     assert (await stranger.request("GET", "/metrics", **bearer)).status == 200
 
 
-async def test_a_page_of_somebody_else_changes_nothing(browser: Browser, mesh: Mesh) -> None:
+async def test_cross_site_requests_change_nothing(browser: Browser, mesh: Mesh) -> None:
     await mesh.enqueue("read", id="t-1")
     await browser.get("/tasks/t-1")
     word = re.findall(r'name="word" value="(\w+)"', browser.page.text)[0]
@@ -114,13 +114,13 @@ async def test_a_page_of_somebody_else_changes_nothing(browser: Browser, mesh: M
 @pytest.mark.parametrize(
     "host", ["evil.example", "127.0.0.1.evil.example:8080", "localhost.", "[::2]:8080", "x:127.0.0.1"]
 )
-async def test_the_console_answers_by_its_own_names_only(browser: Browser, host: str) -> None:
+async def test_unknown_host_header_gets_421(browser: Browser, host: str) -> None:
     browser.host = host
     assert (await browser.request("GET", "/")).status == 421
     assert (await browser.request("GET", "/static/console.css")).status == 421
 
 
-async def test_other_names_are_allowed_by_hand(mesh: Mesh) -> None:
+async def test_extra_host_names_can_be_allowed(mesh: Mesh) -> None:
     browser = Browser(application_of(Console(mesh, Access(hosts=["Mesh.example.com"]))), host="mesh.example.com")
     assert (await browser.request("GET", "/login")).status == 200
     for host in ("localhost:1", "127.0.0.1", "[::1]:8080"):
@@ -128,20 +128,20 @@ async def test_other_names_are_allowed_by_hand(mesh: Mesh) -> None:
         assert (await browser.request("GET", "/login")).status == 200
 
 
-async def test_every_answer_carries_the_rules_for_browsers(browser: Browser) -> None:
+async def test_every_response_has_the_security_headers(browser: Browser) -> None:
     for path in ("/", "/tasks/none", "/nowhere", "/login", "/metrics", "/static/console.css"):
         headers = (await browser.request("GET", path)).headers
         assert {name: headers[name] for name in HEADERS} == HEADERS, path
     assert "unsafe" not in HEADERS["content-security-policy"]
 
 
-async def test_a_login_leads_to_no_other_site(stranger: Browser) -> None:
+async def test_login_does_not_redirect_to_another_site(stranger: Browser) -> None:
     for to in ("//evil.example", "https://evil.example", "/\\evil.example", "javascript:alert(1)", "/\t/evil.example"):
         answer = await stranger.submit("/login", token="a-token-of-the-tests", to=to)
         assert 'url=/"' in answer.text, to
 
 
-def test_templates_escape_everything_and_need_nobody_else() -> None:
+def test_templates_escape_everything_and_load_no_external_resources() -> None:
     """Escaping cannot be turned off, no script or style stands in a page, and nothing is loaded from elsewhere."""
     for path in (WEB / "templates").iterdir():
         text = path.read_text()
@@ -154,7 +154,7 @@ def test_templates_escape_everything_and_need_nobody_else() -> None:
         assert not re.search(r"https?://(?!www\.w3\.org/2000/svg)", path.read_text()), path.name
 
 
-async def test_an_application_says_who_may_come_in(mesh: Mesh) -> None:
+async def test_application_callback_controls_access(mesh: Mesh) -> None:
     """Nothing but a name lets somebody in, whatever mistake the function has."""
 
     async def late(_: object) -> str | None:
@@ -198,7 +198,7 @@ async def test_viewers_see_everything_and_change_nothing(mesh: Mesh) -> None:
     assert (await mesh.queue.record("t-1")).state == "queued"
 
 
-def test_a_console_without_rules_is_refused() -> None:
+def test_console_without_valid_access_rules_raises_config_error() -> None:
     with pytest.raises(ConfigError, match="needs token="):
         create_app(Mesh("memory://x", "mesh", shards=None, patience=None, name="x", unsafe=False))
     with pytest.raises(ConfigError, match="5 characters"):

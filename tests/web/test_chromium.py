@@ -1,4 +1,4 @@
-"""The console in a real browser: pages keep themselves current, ask nobody else, fit a phone, and work by keyboard."""
+"""The console in a real browser: live updates, no external requests, phone layout and keyboard use."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def context(place: str, access: Access) -> AsyncIterator[BrowserContext]:
 
 @pytest.mark.timeout(180)
 @pytest.mark.full
-async def test_pages_are_current_and_fit_a_phone(mesh: Mesh, place: str, context: BrowserContext) -> None:
+async def test_pages_update_live_and_fit_a_phone_screen(mesh: Mesh, place: str, context: BrowserContext) -> None:
     await mesh.enqueue("read", text="x" * 300, id="t-" + "1" * 120)
     await mesh.schedule("morning", task="read", every=3600)
     page = context.pages[0]
@@ -83,7 +83,7 @@ async def test_pages_are_current_and_fit_a_phone(mesh: Mesh, place: str, context
 
 @pytest.mark.timeout(180)
 @pytest.mark.full
-async def test_a_link_in_a_mail_is_answered_on_another_machine(mesh: Mesh, serve: Serve, access: Access) -> None:
+async def test_emailed_answer_link_works_from_another_host(mesh: Mesh, serve: Serve, access: Access) -> None:
     """By a name of the console on plain http, where browsers say less about where a form comes from."""
     await serve(shop())
     await mesh.start("refund", order=7, id="r-1")

@@ -16,7 +16,7 @@ from tests.web.browser import Browser
 @pytest.mark.parametrize(
     ("options", "cause"), [({"concurrency": 1}, "concurrency"), ({"rate": (1, 3600), "burst": 1}, "rate")]
 )
-async def test_only_the_full_limit_is_marked(
+async def test_only_the_exhausted_limit_is_marked_as_blocking(
     mesh: Mesh, serve: Serve, browser: Browser, options: dict[str, Any], cause: str
 ) -> None:
     agent, release = Agent("shop"), asyncio.Event()

@@ -39,12 +39,12 @@ async def test_workflows_are_counted_by_version_and_failures_need_attention(
     assert ("/runs/old" in listed, "/runs/new" in listed) == (True, False)
 
 
-async def test_the_first_load_has_rates_and_ages(mesh: Mesh, browser: Browser) -> None:
+async def test_first_page_load_shows_rates_and_ages(mesh: Mesh, browser: Browser) -> None:
     await mesh.enqueue("read")
     assert re.search(r"read no agent 1 0 0 0 [\d.]+s 0.0 0.0 0", (await browser.get("/")).words)
 
 
-async def test_each_period_counts_what_agents_report(mesh: Mesh, serve: Serve, browser: Browser) -> None:
+async def test_each_chart_period_counts_reported_tasks(mesh: Mesh, serve: Serve, browser: Browser) -> None:
     agent = Agent("docs", lease=1)
 
     @agent.capability("read")

@@ -1,4 +1,4 @@
-"""The pages show what is in the mesh, and acts there are done: by a browser without JavaScript, on a real server."""
+"""Console pages and their actions, used without JavaScript against a real server."""
 
 from __future__ import annotations
 
@@ -82,7 +82,9 @@ async def parked(mesh: Mesh, id: str, at: str) -> None:
 
 
 @pytest.mark.full
-async def test_an_operators_morning(mesh: Mesh, serve: Serve, browser: Browser) -> None:
+async def test_operator_can_replay_answer_signal_change_limits_and_drain(
+    mesh: Mesh, serve: Serve, browser: Browser
+) -> None:
     """Find what died of one cause and run it again, answer questions, signal a run, change a limit, drain an agent."""
     agent = await serve(shop())
     tasks = [await mesh.enqueue("charge", order=101 + n, id=id) for n, id in enumerate(("a-1", "b-2", "c-3"))]
@@ -202,7 +204,7 @@ async def test_tasks_are_found_explained_cancelled_and_run_again(mesh: Mesh, bro
     assert (await browser.get("/tasks?state=open&capability=&limit=300")).text.count('<td class="id">') == 52
 
 
-async def test_capabilities_and_schedules_are_paused_and_go_on(mesh: Mesh, browser: Browser) -> None:
+async def test_capabilities_and_schedules_can_be_paused_and_resumed(mesh: Mesh, browser: Browser) -> None:
     await mesh.enqueue("read", id="t-1")
     await browser.get("/capabilities/read")
     task = await browser.submit("/capabilities/read", act="enqueue", payload='{"text": "by hand"}')
@@ -242,7 +244,7 @@ async def test_a_run_is_paused_resumed_and_ended(mesh: Mesh, browser: Browser) -
     assert "d-1 cancelled digest" in (await browser.get("/find?id=digest")).words
 
 
-async def test_everything_in_a_mesh_is_text(mesh: Mesh, redis: Redis, browser: Browser) -> None:
+async def test_stored_data_is_escaped_on_every_page(mesh: Mesh, redis: Redis, browser: Browser) -> None:
     """Markup, templates, escapes of terminals and marks of direction, wherever a stranger can write."""
     evil = "<img src=x onerror=alert(1)></script>{{7*7}}\x1b[31m\u202e'\"&"
     keys = mesh.keys
@@ -285,7 +287,7 @@ async def test_everything_in_a_mesh_is_text(mesh: Mesh, redis: Redis, browser: B
     )
 
 
-async def test_an_answer_needs_no_quotes(mesh: Mesh, serve: Serve, browser: Browser) -> None:
+async def test_answer_form_accepts_plain_text_without_json_quotes(mesh: Mesh, serve: Serve, browser: Browser) -> None:
     """Listed texts are chosen, and a text is typed as it is, whatever type of Python it stands for."""
     agent = Agent("album")
 
@@ -311,7 +313,7 @@ async def test_an_answer_needs_no_quotes(mesh: Mesh, serve: Serve, browser: Brow
 
 
 @pytest.mark.full
-async def test_a_server_that_is_away_is_named_and_comes_back(tmp_path: Path, access: Access) -> None:
+async def test_pages_get_503_during_a_redis_outage_and_then_recover(tmp_path: Path, access: Access) -> None:
     server = Server("valkey", tmp_path)
     server.start()
     try:
@@ -370,7 +372,7 @@ async def test_votes_and_auctions_are_shown_and_ended(mesh: Mesh, serve: Serve, 
 
 
 @pytest.mark.full
-async def test_a_limit_says_who_holds_it(mesh: Mesh, serve: Serve, browser: Browser) -> None:
+async def test_limit_page_shows_holders_and_can_skip_a_dead_task(mesh: Mesh, serve: Serve, browser: Browser) -> None:
     """On the page of the capability whose tasks wait. A dead task that holds up its key is skipped."""
     agent, over = Agent("ann"), asyncio.Event()
     agent.limit("ledger", concurrency=1)
@@ -411,9 +413,7 @@ async def test_a_limit_says_who_holds_it(mesh: Mesh, serve: Serve, browser: Brow
     over.set()
 
 
-async def test_a_failed_run_names_the_command_that_does_its_last_step_again(
-    mesh: Mesh, serve: Serve, browser: Browser
-) -> None:
+async def test_failed_run_page_offers_retry_and_the_fork_command(mesh: Mesh, serve: Serve, browser: Browser) -> None:
     await serve(shop())
     with pytest.raises(RunFailed):
         await (await mesh.start("refund", order=101, id="r-1")).result(20)
@@ -424,7 +424,7 @@ async def test_a_failed_run_names_the_command_that_does_its_last_step_again(
 
 
 @pytest.mark.full
-async def test_every_page_names_its_command_and_its_line(mesh: Mesh, serve: Serve, browser: Browser) -> None:
+async def test_every_page_shows_working_cli_and_redis_cli_commands(mesh: Mesh, serve: Serve, browser: Browser) -> None:
     """And that command is one, and that line works."""
     agent = await serve(shop())
     await mesh.enqueue("other", id="t-1")
@@ -452,7 +452,9 @@ async def test_every_page_names_its_command_and_its_line(mesh: Mesh, serve: Serv
 
 
 @pytest.mark.full
-async def test_a_console_that_only_shows(mesh: Mesh, serve: Serve, redis: Redis, access: Access) -> None:
+async def test_read_only_console_has_no_buttons_and_rejects_posts(
+    mesh: Mesh, serve: Serve, redis: Redis, access: Access
+) -> None:
     """It has no buttons, and whatever a form says, nothing is changed; its user in the server may only read."""
     agent = await serve(shop())
     await mesh.enqueue("other", id="t-1")

@@ -29,7 +29,9 @@ class RefundModel(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("schema", [Refund, RefundModel])
-async def test_defaults_and_decimals(mesh: Mesh, serve: Serve, browser: Browser, schema: Any) -> None:
+async def test_form_shows_defaults_and_keeps_decimals_exact(
+    mesh: Mesh, serve: Serve, browser: Browser, schema: Any
+) -> None:
     agent = Agent("shop")
 
     @agent.workflow("refund")

@@ -1,4 +1,4 @@
-"""A link lets somebody answer one question, once, who can do and see nothing else."""
+"""An answer link lets its holder answer one question once, and gives no other access."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def test_a_link_opens_one_question_and_takes_one_answer(mesh: Mesh, strang
 
 
 @pytest.mark.usefixtures("asked")
-async def test_a_link_ends_with_its_time_its_question_and_its_token(
+async def test_link_is_invalid_after_expiry_question_close_or_token_change(
     mesh: Mesh, stranger: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place = await link(mesh, tmp_path, "--for", "1h")

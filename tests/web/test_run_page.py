@@ -16,9 +16,7 @@ def call(path: str, began: float = 0, ended: float = 100, name: str = "read", st
     return Step("call", name, path, state, began=began, ended=ended)
 
 
-async def test_a_fan_out_is_one_row_below_the_input_headers_and_error(
-    mesh: Mesh, serve: Serve, browser: Browser
-) -> None:
+async def test_fan_out_is_folded_into_one_row_below_the_run_summary(mesh: Mesh, serve: Serve, browser: Browser) -> None:
     agent = Agent("docs", slots=1)
 
     @agent.capability("summarize")
@@ -64,7 +62,7 @@ def test_indexes_follow_the_items_even_if_steps_start_out_of_order() -> None:
     assert [row.step.path for row in fold.shown] == [f"{n}:read.0" for n in (0, 1, 2, 9, 10)]
 
 
-def test_a_long_wait_leaves_room_for_the_other_steps() -> None:
+def test_long_wait_is_compressed_on_the_time_axis() -> None:
     steps = [call("a.0", 0, 100, "a"), call("b.0", 100, 480_100, "b"), call("c.0", 480_100, 480_300, "c")]
     drawn = waterfall(steps, 0, 480_300)
     assert [(row.bar.x, row.bar.width) for row in drawn.rows if row.bar] == [(0, 30), (30, 10), (40, 60)]

@@ -31,7 +31,7 @@ def get(url: str, **headers: str) -> Answer:
         return Answer(answer.status, {n.lower(): v for n, v in answer.getheaders()}, answer.read().decode())
 
 
-def test_the_console_is_served_and_ends_in_order(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
+def test_console_is_served_and_exits_cleanly_on_sigterm(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
     cli.ok("enqueue", "greet", "--id", "t-1")
     (tmp_path / "token").write_text("a-token-of-the-tests\n")
     console = spawn("web", "--port", "0", "--token-file", str(tmp_path / "token"), "--base-path", "/mesh", "--json")
@@ -77,7 +77,7 @@ def test_a_proxy_may_strip_the_base_path(cli: Cli, spawn: Spawner, tmp_path: Pat
     assert console.ends() == 143
 
 
-def test_what_would_let_everybody_in_is_refused(cli: Cli, tmp_path: Path) -> None:
+def test_insecure_options_exit_2(cli: Cli, tmp_path: Path) -> None:
     empty, short = tmp_path / "empty", tmp_path / "short"
     empty.touch()
     short.write_text("12345")
@@ -92,7 +92,7 @@ def test_what_would_let_everybody_in_is_refused(cli: Cli, tmp_path: Path) -> Non
         assert (outcome.code, said in outcome.err) == (2, True), outcome
 
 
-def test_a_port_that_is_taken_is_named(cli: Cli) -> None:
+def test_port_in_use_exits_2_with_a_hint(cli: Cli) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         outcome = cli("web", "--port", str(taken.getsockname()[1]))
     assert outcome.code == 2
@@ -100,7 +100,7 @@ def test_a_port_that_is_taken_is_named(cli: Cli) -> None:
 
 
 @pytest.mark.full
-def test_without_the_extra_it_says_what_to_install() -> None:
+def test_missing_web_extra_prints_the_install_command() -> None:
     code = "import sys; sys.modules['jinja2'] = None; from streammesh.cli import run; sys.exit(run(['web']))"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (
@@ -109,7 +109,7 @@ def test_without_the_extra_it_says_what_to_install() -> None:
     )
 
 
-async def test_the_console_in_an_application_of_the_docs(
+async def test_console_works_mounted_in_the_documented_application(
     tmp_path: Path, url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save(Page(ROOT / "docs" / "operations" / "console.md").blocks, tmp_path)
@@ -128,6 +128,6 @@ async def test_the_console_in_an_application_of_the_docs(
         assert "cancelled by jane via web" in (await browser.submit("/mesh/tasks/t-1", act="cancel", sure="yes")).words
 
 
-def test_connections_do_not_delay_small_writes() -> None:
+def test_connections_set_tcp_nodelay() -> None:
     with listen("127.0.0.1", 0) as server, socket.create_connection(server.getsockname()), server.accept()[0] as one:
         assert one.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)

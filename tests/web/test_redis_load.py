@@ -1,4 +1,4 @@
-"""The console costs its server one call for a page, one a second for all that are open, none when nobody looks."""
+"""Redis load from the console: one call per page load, one per second for all open pages, and none when idle."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return one
 
 
-async def test_all_open_pages_cost_one_call_a_second(
+async def test_all_open_pages_share_one_redis_call_per_second(
     mesh: Mesh, browser: Browser, sent: list[str], clock: Clock
 ) -> None:
     await mesh.enqueue("read", id="t-1")
@@ -77,7 +77,7 @@ async def test_all_open_pages_cost_one_call_a_second(
     assert sent == ["EVALSHA_RO"], "what nobody looks at any more is not read again"
 
 
-async def test_a_page_is_one_call(mesh: Mesh, browser: Browser, sent: list[str], clock: Clock) -> None:
+async def test_page_load_makes_one_redis_call(mesh: Mesh, browser: Browser, sent: list[str], clock: Clock) -> None:
     await mesh.enqueue("read", id="t-1")
     await mesh.start("digest", id="r-1")
     await browser.get("/")

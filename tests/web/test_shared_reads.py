@@ -1,4 +1,4 @@
-"""Viewers who look at the same thing at the same time share one read of the mesh."""
+"""Concurrent viewers of the same data share one cached read."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Source:
         return self.reads
 
 
-async def test_many_viewers_are_one_read() -> None:
+async def test_concurrent_viewers_share_one_read() -> None:
     source, looks = Source(), SharedLooks()
     viewers = [asyncio.create_task(looks.get("a", source.read)) for _ in range(10)]
     await asyncio.sleep(0)
@@ -44,7 +44,7 @@ async def test_many_viewers_are_one_read() -> None:
     assert await looks.get("a", source.read) == 4
 
 
-async def test_a_page_waits_for_nothing_that_it_can_do_without(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_optional_data_is_loaded_without_blocking_the_page(monkeypatch: pytest.MonkeyPatch) -> None:
     source, looks = Source(), SharedLooks()
     assert await looks.soon("a", source.read, 0.0) is None
     source.open.set()
@@ -62,7 +62,7 @@ async def test_a_page_waits_for_nothing_that_it_can_do_without(monkeypatch: pyte
     assert await looks.soon("a", source.read, 60.0) is None
 
 
-async def test_what_is_kept_is_bounded_and_gets_old(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cache_is_bounded_and_entries_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     source, looks = Source(), SharedLooks()
     source.open.set()
     assert [await looks.get("a", source.read, 60.0) for _ in range(2)] == [1, 1]

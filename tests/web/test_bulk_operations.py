@@ -1,4 +1,4 @@
-"""Acting on all that match, from the console: counted first, then done once each, whatever becomes of the console."""
+"""Bulk operations from the console are counted first, then applied once per item, even if the console is killed."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def replay_all(link: str) -> str:
 
 
 @pytest.mark.full
-async def test_letters_are_replayed_once_each_though_the_console_is_killed(
+async def test_dead_letters_are_replayed_once_even_if_the_console_is_killed(
     mesh: Mesh, serve: Serve, redis: Redis, script: Callable[[str], subprocess.Popen[str]]
 ) -> None:
     ran: Counter[int] = Counter()
@@ -93,7 +93,7 @@ async def test_letters_are_replayed_once_each_though_the_console_is_killed(
     assert await mesh.dead.counts() == {"charge": 1}
 
 
-async def test_a_person_types_how_many_are_meant(mesh: Mesh, browser: Browser) -> None:
+async def test_bulk_operation_requires_typing_the_match_count(mesh: Mesh, browser: Browser) -> None:
     await mesh.enqueue_many("read", [{"n": n} for n in range(101)])
     await mesh.enqueue("write", id="t-1")
     assert (
