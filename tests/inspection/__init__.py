@@ -1,1 +1,1 @@
-"""Read-only looks."""
+"""Tests of read-only inspection: lists, metrics, `doctor` and ACL roles."""

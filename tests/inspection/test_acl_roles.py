@@ -1,4 +1,4 @@
-"""Each role has the rights that its work needs, on a real server, and no others."""
+"""On a real server, each ACL role has the permissions that its work needs, and no others."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def reached(script: str) -> str:
 
 
 @pytest.mark.parametrize("role", [name for name, one in ROLES.items() if one.scripts])
-def test_a_role_has_the_commands_and_keys_of_its_scripts(role: str) -> None:
+def test_role_allows_the_commands_and_keys_of_its_scripts(role: str) -> None:
     text = "".join(map(reached, ROLES[role].scripts))
     commands = {
         f"{name}|{second}".lower() if name in CONTAINERS else name.lower()
@@ -109,7 +109,7 @@ def crew() -> Agent:
     return agent
 
 
-async def test_every_role_is_refused_nothing_that_its_work_needs(users: Users, namespace: str) -> None:
+async def test_every_role_can_do_its_work_without_a_permission_error(users: Users, namespace: str) -> None:
     agent = crew()
     async with Mesh.connect(users.role("agent", namespace), namespace=namespace) as own, working(own, agent):
         async with Mesh.connect(users.role("producer", namespace), namespace=namespace) as mesh:
@@ -172,7 +172,7 @@ NOBODY = (
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_a_role_may_nothing_else(users: Users, namespace: str, role: str) -> None:
+def test_role_is_denied_everything_else(users: Users, namespace: str, role: str) -> None:
     with redis.Redis.from_url(users.role(role, namespace)) as client:
         for words in (*REFUSED[role], *NOBODY):
             command = words.replace("K2:", f"{{{namespace}2}}:").replace("K:", f"{{{namespace}}}:").split(" ")
@@ -183,7 +183,7 @@ def test_a_role_may_nothing_else(users: Users, namespace: str, role: str) -> Non
 # -- the command line
 
 
-def test_the_rule_is_printed_for_the_servers_version(users: Users, namespace: str) -> None:
+def test_acl_rule_matches_the_server_version(users: Users, namespace: str) -> None:
     cli = Cli(users.url, namespace)
     rule = cli.ok("acl", "--role", "producer").out.strip()
     old = users.client.info("server")["redis_version"].startswith("7.0")
@@ -193,7 +193,7 @@ def test_the_rule_is_printed_for_the_servers_version(users: Users, namespace: st
     assert cli("acl", "--role", "king").code == 2
 
 
-def test_doctor_says_for_which_roles_the_rights_are_enough(users: Users, namespace: str) -> None:
+def test_doctor_reports_which_roles_the_permissions_satisfy(users: Users, namespace: str) -> None:
     Cli(users.url, namespace).ok("enqueue", "x", "-q")
 
     def judged(url: str) -> dict[str, str]:

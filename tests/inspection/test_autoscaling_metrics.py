@@ -157,7 +157,9 @@ async def test_a_delay_does_not_count_toward_the_oldest_age(mesh: Mesh) -> None:
     assert found["streammesh_task_oldest_age_seconds", "report"] < 86_400
 
 
-async def test_delayed_tasks_are_counted_beyond_one_call(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_delayed_tasks_are_counted_across_several_script_calls(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(overview, "DELAYED_SEEN", 100)
     await mesh.enqueue_many("remind", [{}] * 900, delay=3600)
     await mesh.enqueue_many("renew", [{}] * 3, delay=86_400)
@@ -204,7 +206,7 @@ async def test_counters_never_decrease(mesh: Mesh) -> None:
     assert before["streammesh_entries_added_total", "report"] > 30
 
 
-async def test_folded_counters_do_not_depend_on_who_is_busy(mesh: Mesh) -> None:
+async def test_folded_counters_do_not_depend_on_which_capabilities_are_busy(mesh: Mesh) -> None:
     await mesh.enqueue("first")
     seen = await mesh.status.overview()
     names = [*(f"c{n:03}" for n in range(LISTED + 5)), "other"]

@@ -163,7 +163,7 @@ async def test_a_retried_run_is_listed_as_open_again(mesh: Mesh, serve: Serve) -
     assert await mesh.runlist.by_workflow() == [WorkflowCounts("order", 1, 1, 0, 0)]
 
 
-async def test_entries_are_removed_with_their_records(mesh: Mesh) -> None:
+async def test_index_entries_are_removed_with_their_records(mesh: Mesh) -> None:
     await (await mesh.start("order", id="brief", headers={"tenant": "x"}, retention=0.05)).terminate()
     await mesh.start("order", id="deleted", headers={"tenant": "x"})
     await mesh.enqueue("mail", id="task", headers={"tenant": "x"})
@@ -277,7 +277,7 @@ async def test_tasks_of_an_earlier_release_are_found_before_and_after_a_sweep(
         ({"until": datetime.fromisoformat("2026-01-01")}, "until=.* has no time zone"),
     ],
 )
-async def test_invalid_filters_are_named(mesh: Mesh, filters: dict[str, Any], message: str) -> None:
+async def test_invalid_filter_error_names_the_filter(mesh: Mesh, filters: dict[str, Any], message: str) -> None:
     for fetch in (mesh.runs, mesh.tasks):
         with pytest.raises(InvalidPayload, match=message):
             await fetch(**filters)

@@ -1,4 +1,4 @@
-"""`doctor`, of what was set aside: each kind within an hour in one line, with its number, the newest and a cure."""
+"""`doctor` reports each kind of incident in the last hour in one line, with a count, the newest example and a fix."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ async def told(mesh: Mesh, kind: str) -> list[str]:
     return [f"{one.text} -> {one.cure}" for one in await examine_mesh(mesh.store, mesh.keys) if one.subject == kind]
 
 
-def test_every_kind_that_says_so_is_told() -> None:
+def test_doctor_covers_every_incident_event_type() -> None:
     aside = {
         kind for kind in TOLD if re.search(r"set_aside|unusable|too_large|lost|recreated|poison|went_back|held", kind)
     }
     assert aside == set(_INCIDENTS)
 
 
-async def test_garbage_that_was_set_aside_is_told_with_its_cure(mesh: Mesh) -> None:
+async def test_doctor_reports_discarded_corrupt_data_with_a_fix(mesh: Mesh) -> None:
     agent = Agent("ann")
 
     @agent.capability("note")
@@ -57,7 +57,7 @@ async def test_garbage_that_was_set_aside_is_told_with_its_cure(mesh: Mesh) -> N
     assert "DEL it" in stream
 
 
-async def test_the_tail_is_read_bounded_and_not_beyond_an_hour(mesh: Mesh) -> None:
+async def test_doctor_reads_a_bounded_number_of_events_from_the_last_hour(mesh: Mesh) -> None:
     now = await mesh.status.now_ms()
     events = mesh.keys.events(1)
     add = ("XADD", events, f"{now - INCIDENT_WINDOW_MS - 5000}-0", "type", "clock.went_back", "ms", 7)
@@ -72,7 +72,7 @@ async def test_the_tail_is_read_bounded_and_not_beyond_an_hour(mesh: Mesh) -> No
     assert ": ms 11999 -> " in line
 
 
-async def test_what_will_never_be_due_is_no_late_work(mesh: Mesh) -> None:
+async def test_timer_that_is_never_due_is_not_reported_as_late(mesh: Mesh) -> None:
     for score, late in (("inf", 0), ("-inf", 0), ("1", 1)):
         await mesh.store.command("ZADD", mesh.keys.due(), score, "strange")
         assert len(await told(mesh, "delayed work")) == late

@@ -51,7 +51,7 @@ def hosted(tmp_path: Path):
         one.kill()
 
 
-async def test_what_the_server_does_not_report_is_unknown(server: Server) -> None:
+async def test_hidden_server_settings_are_reported_as_unknown(server: Server) -> None:
     hidden = ["maxmemory_policy", "maxmemory", "aof_enabled", "maxclients", "role"]
     with HostedProxy(server.port, missing=["CONFIG"], hidden=hidden) as proxy:
         found = await findings(proxy.url)
@@ -67,7 +67,7 @@ def test_a_hidden_fsync_policy_is_not_reported_as_good(hosted) -> None:
     assert "unknown" in durability["text"]
 
 
-async def test_a_replica_stands_in_for_the_append_only_file(hosted) -> None:
+async def test_replica_downgrades_a_missing_append_only_file_to_a_note(hosted) -> None:
     primary = hosted(appendonly="no", repl_diskless_sync_delay="0")
     alone = (await findings(primary.url))["durability"]
     assert (alone.verdict, "provider" in alone.cure) == ("fault", True)
@@ -80,7 +80,7 @@ async def test_a_replica_stands_in_for_the_append_only_file(hosted) -> None:
     assert (await findings(primary.url, brief=True))["durability"].verdict == "note"
 
 
-async def test_an_evicting_server_has_a_fix_without_config(hosted, monkeypatch) -> None:
+async def test_eviction_fix_does_not_suggest_config_if_config_is_unavailable(hosted, monkeypatch) -> None:
     url = hosted(maxmemory_policy="volatile-lru").url
     eviction = (await findings(url))["eviction"]
     assert (eviction.verdict, "parameter group" in eviction.cure, "CONFIG" in eviction.cure) == ("fault", True, False)

@@ -105,7 +105,7 @@ def host(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Server | Cl
             yield cluster
 
 
-async def test_lists_are_exact_and_a_page_costs_the_same(
+async def test_large_lists_are_exact_and_page_cost_stays_bounded(
     host: Server | Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Query, "batches", lambda *_: pytest.fail("the list scanned the records"))

@@ -1,4 +1,4 @@
-"""The numbers of a mesh: exact after retries and deaths, readable for Prometheus, and bounded."""
+"""Mesh metrics are exact after retries and agent deaths, valid for Prometheus, and bounded in size."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ async def test_counts_are_exact_after_retries_and_deaths(
         )
 
 
-async def test_a_heartbeat_grows_by_little(mesh: Mesh) -> None:
+async def test_statistics_add_at_most_1500_bytes_to_a_heartbeat(mesh: Mesh) -> None:
     """Its largest report, and all that is around it."""
     agent = Agent("many")
 
@@ -141,7 +141,7 @@ async def test_a_heartbeat_grows_by_little(mesh: Mesh) -> None:
     assert {one["succeeded"] for one in totals.values()} == {1}
 
 
-async def test_many_capabilities_are_one(mesh: Mesh) -> None:
+async def test_excess_capabilities_are_folded_into_other(mesh: Mesh) -> None:
     """A number for each would be more than Prometheus should keep."""
     await mesh.enqueue("busy")
     await mesh.enqueue("busy")
@@ -160,7 +160,7 @@ async def test_many_capabilities_are_one(mesh: Mesh) -> None:
     assert found["streammesh_task_oldest_age_seconds", "other"] < 1
 
 
-async def test_what_waits_for_a_limit_asks_for_no_agents(mesh: Mesh) -> None:
+async def test_tasks_blocked_by_a_limit_do_not_count_as_runnable(mesh: Mesh) -> None:
     agent, go_on = Agent("till", slots=9), asyncio.Event()
     agent.limit("till", concurrency=3)
     agent.limit("bank", rate=(2, 3600), burst=2)

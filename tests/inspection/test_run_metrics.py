@@ -57,7 +57,7 @@ async def test_runs_that_fail_in_a_local_step_are_counted_over_all_versions(mesh
     assert found["streammesh_run_duration_seconds_count", "ticket"] == 9
 
 
-async def test_a_retry_lowers_no_counter(mesh: Mesh, serve: Serve) -> None:
+async def test_retrying_a_run_decreases_no_counter(mesh: Mesh, serve: Serve) -> None:
     broken = {1}
     await serve(support(broken))
     run = await mesh.start("ticket", number=1)

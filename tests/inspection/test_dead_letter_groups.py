@@ -35,5 +35,5 @@ def test_http_statuses_form_separate_groups(template: str) -> None:
 
 
 @pytest.mark.parametrize("error", ["order 404 is too large", "status 50012", "waited 500 ms", "/v1/404 Not Found"])
-def test_other_numbers_are_ignored(error: str) -> None:
+def test_numbers_other_than_http_statuses_do_not_split_groups(error: str) -> None:
     assert not re.search(r"\d", cause_of(letter(error)))
