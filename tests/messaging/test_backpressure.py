@@ -1,4 +1,4 @@
-"""An agent that does not keep up with its mail: its senders are told, and others are asked."""
+"""When an agent's mailbox is full, senders get `Backpressure` and requests go to other agents."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def clerk(name: str, go: asyncio.Event) -> Agent:
     return agent
 
 
-async def test_a_sender_is_told_when_the_mail_of_an_agent_is_full(mesh: Mesh, serve: Serve) -> None:
+async def test_full_mailbox_raises_backpressure(mesh: Mesh, serve: Serve) -> None:
     go, free = asyncio.Event(), asyncio.Event()
     free.set()
     id = await serve(clerk("slow", go))

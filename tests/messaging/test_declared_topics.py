@@ -1,4 +1,4 @@
-"""`@agent.topic`: each message of a topic starts a task or run, once, whoever reads it."""
+"""`@agent.topic`: each topic message starts one task or run, whichever agent reads it."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def _groups(mesh: Mesh, count: int) -> bool:
         return False
 
 
-async def test_messages_wait_while_no_agent_is_there(mesh: Mesh) -> None:
+async def test_messages_wait_until_an_agent_starts(mesh: Mesh) -> None:
     done: list[str] = []
     async with working(mesh, shop("a", done)):
         await eventually(lambda: _groups(mesh, 2))
@@ -68,7 +68,7 @@ async def test_messages_wait_while_no_agent_is_there(mesh: Mesh) -> None:
 
 
 @pytest.mark.leaves_work
-async def test_a_message_that_no_task_can_have_is_a_dead_letter(mesh: Mesh) -> None:
+async def test_message_with_an_invalid_task_payload_is_dead_lettered(mesh: Mesh) -> None:
     done: list[str] = []
     async with working(mesh, shop("a", done)):
         await eventually(lambda: _groups(mesh, 2))
@@ -90,7 +90,7 @@ async def test_a_message_that_no_task_can_have_is_a_dead_letter(mesh: Mesh) -> N
 
 
 @pytest.mark.leaves_work
-async def test_a_message_that_may_start_nothing_more_holds_up_no_other_one(mesh: Mesh) -> None:
+async def test_message_at_its_flow_limit_does_not_block_other_messages(mesh: Mesh) -> None:
     done: list[str] = []
     async with working(mesh, shop("a", done)):
         await eventually(lambda: _groups(mesh, 2))
@@ -104,7 +104,7 @@ async def test_a_message_that_may_start_nothing_more_holds_up_no_other_one(mesh:
         assert {letter.id async for letter in mesh.dead.letters("inbox")} != set()
 
 
-def test_it_stands_above_the_function_that_it_starts() -> None:
+def test_topic_decorator_on_an_undeclared_function_raises_config_error() -> None:
     agent = Agent("a")
     with pytest.raises(ConfigError, match=r"@agent.topic was applied to a function that is not .* put it above"):
 
@@ -113,7 +113,7 @@ def test_it_stands_above_the_function_that_it_starts() -> None:
 
 
 @pytest.mark.leaves_work
-async def test_doctor_names_messages_that_nobody_reads(mesh: Mesh) -> None:
+async def test_doctor_reports_unread_topic_messages(mesh: Mesh) -> None:
     async def told() -> list[str]:
         return [one.text for one in await examine_mesh(mesh.store, mesh.keys) if one.subject == "topic"]
 
@@ -127,7 +127,7 @@ async def test_doctor_names_messages_that_nobody_reads(mesh: Mesh) -> None:
     assert await told() == [waiting.format("bill")]
 
 
-def test_topic_without_its_name_is_refused() -> None:
+def test_topic_decorator_without_a_name_raises_config_error() -> None:
     async def bill(order: str) -> None: ...
 
     with pytest.raises(ConfigError, match="topic"):

@@ -1,4 +1,4 @@
-"""Agents also talk: to one, to all, or with a question that somebody answers, or that fails as soon as nobody can."""
+"""Direct messages, broadcasts and requests, and the errors that a request can raise."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_a_message_goes_to_one_agent(mesh: Mesh, serve: Serve) -> None:
     assert heard[0].source.startswith("client-")
 
 
-async def test_a_broadcast_reaches_everybody_once(mesh: Mesh, serve: Serve) -> None:
+async def test_broadcast_reaches_every_agent_once(mesh: Mesh, serve: Serve) -> None:
     heard: list[list[Message]] = [[], [], []]
     for one in heard:
         await serve(gossip(one))
@@ -66,7 +66,7 @@ async def test_a_broadcast_reaches_everybody_once(mesh: Mesh, serve: Serve) -> N
     assert [[message.id for message in one] for one in heard] == [[sent]] * 3
 
 
-async def test_a_request_brings_an_answer(mesh: Mesh, serve: Serve) -> None:
+async def test_request_returns_the_reply(mesh: Mesh, serve: Serve) -> None:
     id = await serve(gossip([]))
     assert await mesh.request("ask", 42, timeout=5) == {"you asked": 42}
     assert await mesh.request("ask", 42, to=id, timeout=5) == {"you asked": 42}
@@ -74,7 +74,7 @@ async def test_a_request_brings_an_answer(mesh: Mesh, serve: Serve) -> None:
     assert await mesh.request("news", to="gossip", timeout=5) is None
 
 
-async def test_an_agent_with_nothing_but_work_answers_all_the_same(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_with_all_slots_busy_still_answers_requests(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("busy", slots=1)
     release = asyncio.Event()
 
@@ -107,7 +107,7 @@ async def test_an_agent_with_nothing_but_work_answers_all_the_same(mesh: Mesh, s
     assert [await task.result(timeout=5) for task in tasks] == ["done"] * 3
 
 
-async def test_nobody_understands_that_type(mesh: Mesh, serve: Serve) -> None:
+async def test_unhandled_message_type_raises_no_capable_agent(mesh: Mesh, serve: Serve) -> None:
     with pytest.raises(NoCapableAgent, match="'sing'"):
         await mesh.request("sing")
     await serve(gossip([]))
@@ -115,13 +115,13 @@ async def test_nobody_understands_that_type(mesh: Mesh, serve: Serve) -> None:
         await mesh.request("sing")
 
 
-async def test_that_agent_does_not_understand_it(mesh: Mesh, serve: Serve) -> None:
+async def test_request_to_an_agent_without_the_handler_raises_not_understood(mesh: Mesh, serve: Serve) -> None:
     id = await serve(gossip([]))
     with pytest.raises(NotUnderstood, match=r"'sing'.*ask"):
         await mesh.request("sing", to=id, timeout=5)
 
 
-async def test_there_is_no_such_agent(mesh: Mesh, serve: Serve) -> None:
+async def test_request_to_a_missing_agent_raises_unknown_agent(mesh: Mesh, serve: Serve) -> None:
     id = await serve(gossip([]))
     with pytest.raises(UnknownAgent, match=f"'nobody'; alive: {id}"):
         await mesh.send("nobody", "news")
@@ -129,13 +129,13 @@ async def test_there_is_no_such_agent(mesh: Mesh, serve: Serve) -> None:
         await mesh.request("ask", to="gossip.999")
 
 
-async def test_its_handler_raised(mesh: Mesh, serve: Serve) -> None:
+async def test_handler_exception_raises_remote_error(mesh: Mesh, serve: Serve) -> None:
     await serve(gossip([]))
     with pytest.raises(RemoteError, match="ValueError: ask what"):
         await mesh.request("ask", timeout=5)
 
 
-async def test_it_did_not_answer_in_time(mesh: Mesh, serve: Serve) -> None:
+async def test_slow_handler_raises_request_timeout(mesh: Mesh, serve: Serve) -> None:
     agent = gossip([])
     agent.grace = 0.05
     await serve(agent)
@@ -175,7 +175,7 @@ async def victim(mesh: Mesh) -> AsyncIterator[Process]:
     await process.stdout.read()
 
 
-async def test_it_died_with_the_request_open(mesh: Mesh, serve: Serve, victim: Process) -> None:
+async def test_agent_death_during_a_request_raises_agent_died(mesh: Mesh, serve: Serve, victim: Process) -> None:
     await serve(gossip([], lease=1))
 
     async def joined() -> bool:
@@ -191,7 +191,7 @@ async def test_it_died_with_the_request_open(mesh: Mesh, serve: Serve, victim: P
 
 
 @pytest.mark.parametrize("type", ["vote.open", "auction.award", "collect.ask", "gossip.x"])
-async def test_nobody_sends_or_hears_what_is_the_meshs_own(mesh: Mesh, type: str) -> None:
+async def test_reserved_message_types_raise_invalid_name(mesh: Mesh, type: str) -> None:
     agent = Agent("listener")
     for call in (mesh.messages.publish("agent x.1", type, None), mesh.broadcast(type), mesh.request(type)):
         with pytest.raises(InvalidName, match="is reserved"):

@@ -1,4 +1,4 @@
-"""Topics: published once, read by whoever subscribes; alone by a cursor, or in a group that shares the messages."""
+"""Topics: subscribers read independently with a cursor, or share the messages in a group."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def test_every_subscriber_gets_every_message_in_order(mesh: Mesh) -> None:
         assert {(message.type, message.source) for message in into} == {("news", mesh.messages.source)}
 
 
-async def test_a_reader_begins_at_the_head_or_where_it_was(mesh: Mesh) -> None:
+async def test_subscriber_starts_at_the_head_or_resumes_from_a_cursor(mesh: Mesh) -> None:
     sent = [await mesh.publish("news", n) for n in range(5)]
     async with mesh.subscribe("news", start="head") as messages:
         first = [await anext(messages) for _ in range(2)]
@@ -94,7 +94,7 @@ async def test_the_members_of_a_group_share_the_messages(mesh: Mesh) -> None:
     assert {message.delivery for message in found} == {1}
 
 
-async def test_another_group_sees_all_of_it_too(mesh: Mesh) -> None:
+async def test_each_group_receives_every_message(mesh: Mesh) -> None:
     sent = [await mesh.publish("news", n) for n in range(5)]
     for group in ("desk", "archive"):
         found: list[Message] = []
@@ -103,7 +103,7 @@ async def test_another_group_sees_all_of_it_too(mesh: Mesh) -> None:
         assert await pending(mesh, "news", group) == 0
 
 
-async def test_a_message_stays_pending_until_the_loop_goes_on(mesh: Mesh) -> None:
+async def test_message_stays_pending_until_the_next_iteration(mesh: Mesh) -> None:
     for n in range(2):
         await mesh.publish("news", n)
     async with mesh.subscribe("news", "desk", "head") as messages:
@@ -117,7 +117,7 @@ async def test_a_message_stays_pending_until_the_loop_goes_on(mesh: Mesh) -> Non
         assert await pending(mesh, "news", "desk") == 0
 
 
-async def test_a_body_that_raises_leaves_its_message_to_another_at_once(mesh: Mesh) -> None:
+async def test_exception_in_the_loop_body_releases_the_message_immediately(mesh: Mesh) -> None:
     sent = await mesh.publish("news", 1)
     with pytest.raises(RuntimeError, match="mine"):  # noqa: PT012
         async with mesh.subscribe("news", "desk", "head", lease=60) as messages:
@@ -131,7 +131,7 @@ async def test_a_body_that_raises_leaves_its_message_to_another_at_once(mesh: Me
     assert await members(mesh, "news", "desk") == set()
 
 
-async def test_what_was_taken_and_not_begun_goes_back(mesh: Mesh) -> None:
+async def test_prefetched_messages_are_released_on_exit(mesh: Mesh) -> None:
     sent = [await mesh.publish("news", n) for n in range(10)]
     async with mesh.subscribe("news", "desk", "head", prefetch=10, lease=60) as messages:
         assert (await anext(messages)).id == sent[0]
@@ -160,7 +160,7 @@ async def test_a_member_that_is_silent_for_a_lease_is_replaced(mesh: Mesh) -> No
     await silent.__aexit__(None, None, None)
 
 
-async def test_a_message_that_nobody_survives_is_a_dead_letter(mesh: Mesh) -> None:
+async def test_message_that_fails_three_members_is_dead_lettered(mesh: Mesh) -> None:
     poison, good = await mesh.publish("news", "poison"), await mesh.publish("news", "good")
     heard = []
     for _ in range(10):
@@ -180,7 +180,7 @@ async def test_a_message_that_nobody_survives_is_a_dead_letter(mesh: Mesh) -> No
     assert "3 members of group desk did not finish it" in error
 
 
-async def test_a_message_can_be_given_up_by_hand(mesh: Mesh) -> None:
+async def test_message_can_be_dead_lettered_explicitly(mesh: Mesh) -> None:
     id = await mesh.publish("news", 1)
     async with mesh.subscribe("news", "desk", "head") as messages:
         await (await anext(messages)).done(failed="it makes no sense")
@@ -188,7 +188,7 @@ async def test_a_message_can_be_given_up_by_hand(mesh: Mesh) -> None:
     assert await pending(mesh, "news", "desk") == 0
 
 
-async def test_a_reader_that_fell_behind_is_told_how_much_it_missed(
+async def test_lagging_subscriber_learns_how_many_messages_it_missed(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(topics, "TOPIC_LENGTH", 50)
@@ -223,9 +223,7 @@ async def test_a_reader_that_fell_behind_is_told_how_much_it_missed(
             await anext(messages)
 
 
-async def test_a_message_that_was_trimmed_while_somebody_held_it_is_told_of(
-    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_trimmed_pending_message_raises_broadcast_gap(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     await mesh.publish("news", "old")
     with pytest.raises(RuntimeError):  # noqa: PT012
         async with mesh.subscribe("news", "desk", "head") as messages:
@@ -240,7 +238,7 @@ async def test_a_message_that_was_trimmed_while_somebody_held_it_is_told_of(
         assert isinstance((await anext(messages)).payload, int)
 
 
-async def test_publishing_to_nobody_is_refused_where_somebody_is_required(mesh: Mesh) -> None:
+async def test_publish_raises_if_a_subscriber_is_required_and_none_exists(mesh: Mesh) -> None:
     with pytest.raises(NoCapableAgent, match="topic news has no subscribers") as refused:
         await mesh.publish("news", require_subscriber=True)
     assert refused.value.reason == "no_subscriber"
@@ -253,13 +251,13 @@ async def test_publishing_to_nobody_is_refused_where_somebody_is_required(mesh: 
     await mesh.publish("news", require_subscriber=True)
 
 
-async def test_the_same_id_is_the_same_message_for_a_minute(mesh: Mesh) -> None:
+async def test_message_id_is_deduplicated_for_a_minute(mesh: Mesh) -> None:
     assert {await mesh.publish("news", 1, id="order-17") for _ in range(3)} == {"order-17"}
     assert await mesh.store.command("XLEN", mesh.keys.topic("news")) == 1
     assert 0 < await mesh.store.command("PTTL", f"{mesh.keys.prefix()}sent:news/order-17") <= 60_000
 
 
-async def test_what_the_body_sends_belongs_to_the_flow(mesh: Mesh) -> None:
+async def test_messages_sent_from_the_loop_body_inherit_the_flow(mesh: Mesh) -> None:
     first = await mesh.publish("news", 0)
     heard: list[Message] = []
     with pytest.raises(HopLimit):  # noqa: PT012
@@ -276,7 +274,7 @@ async def test_what_the_body_sends_belongs_to_the_flow(mesh: Mesh) -> None:
         await mesh.publish("news")
 
 
-async def test_stopping_ends_the_loop_after_the_message_at_hand(mesh: Mesh) -> None:
+async def test_stop_ends_the_loop_after_the_current_message(mesh: Mesh) -> None:
     for n in range(3):
         await mesh.publish("news", n)
     found = []
@@ -292,7 +290,7 @@ async def test_stopping_ends_the_loop_after_the_message_at_hand(mesh: Mesh) -> N
                 raise AssertionError
 
 
-async def test_options_that_cannot_work_are_refused(mesh: Mesh) -> None:
+async def test_invalid_topic_options_raise(mesh: Mesh) -> None:
     for wrong in ({"start": "middle"}, {"lease": 0}, {"prefetch": 0}):
         with pytest.raises(ConfigError):
             mesh.subscribe("news", **wrong)
