@@ -1,1 +1,1 @@
-"""How votes are counted."""
+"""Tests of `streammesh.voting`."""

@@ -1,4 +1,7 @@
-"""The arithmetic of votes, without a server: votes by chance. `tests/lua/test_votes.py` holds the scripts to it."""
+"""Vote counting on random votes, without a server.
+
+`tests/lua/test_votes.py` compares the scripts with this counting.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +71,6 @@ def rest_changes_nothing(seed: int) -> None:
     raise AssertionError(f"seed {seed}: all have voted, and it goes on")
 
 
-def test_what_is_decided_early_no_later_ballot_would_have_changed() -> None:
+def test_later_ballots_cannot_change_an_early_decision() -> None:
     for seed in range(300):
         rest_changes_nothing(seed)
