@@ -1,4 +1,4 @@
-"""Auctions: work goes to the agent that bids best, and runs in a slot that it has reserved."""
+"""Auctions: a task goes to the best bidder and runs in a slot that the bidder has reserved."""
 
 from __future__ import annotations
 
@@ -43,20 +43,20 @@ async def test_the_best_bid_wins_and_its_agent_does_the_work(mesh: Mesh, serve: 
 
 
 @pytest.mark.parametrize("several", [list, iter])
-async def test_the_initiator_may_score_by_a_function_of_its_own(mesh: Mesh, serve: Serve, several: Any) -> None:
+async def test_initiator_can_supply_a_scoring_function(mesh: Mesh, serve: Serve, several: Any) -> None:
     await serve(summarizer("fast", eta=1, cost=9))
     await serve(summarizer("cheap", eta=9, cost=1))
     auction = await mesh.auction("summarize", text="a", score=lambda bids: several(-(one.cost or 0) for one in bids))
     assert await auction.result(timeout=10) == "cheap: a"
 
 
-async def test_a_scorer_that_fails_does_not_hold_the_auction_up(mesh: Mesh, serve: Serve) -> None:
+async def test_failing_scorer_does_not_block_the_auction(mesh: Mesh, serve: Serve) -> None:
     await serve(summarizer("only", eta=1))
     auction = await mesh.auction("summarize", text="hello", score=lambda bids: [1 / 0 for _ in bids], confirm=0.2)
     assert await auction.result(timeout=10) == "only: hello"
 
 
-async def test_an_agent_without_a_function_bids_by_its_free_slots(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_without_a_bid_function_bids_its_free_slots(mesh: Mesh, serve: Serve) -> None:
     for name, slots in (("small", 1), ("large", 8)):
         agent = Agent(name, slots=slots, lease=2.0)
         agent.capability("whoami")(answering(name))
@@ -71,7 +71,7 @@ def answering(name: str) -> Any:
     return whoami
 
 
-async def test_a_refusal_has_a_reason_and_closes_the_auction_at_once(mesh: Mesh, serve: Serve) -> None:
+async def test_declined_bid_has_a_reason_and_closes_the_auction_immediately(mesh: Mesh, serve: Serve) -> None:
     agent = summarizer("picky", eta=1)
     agent.bidders["summarize"] = lambda call: Refusal("too short")
     await serve(agent)
@@ -82,7 +82,7 @@ async def test_a_refusal_has_a_reason_and_closes_the_auction_at_once(mesh: Mesh,
     assert (answer.kind, answer.reason) == ("refusal", "too short")
 
 
-async def test_a_bid_that_is_none_counts_as_a_refusal(mesh: Mesh, serve: Serve) -> None:
+async def test_invalid_bid_counts_as_declining(mesh: Mesh, serve: Serve) -> None:
     agent = summarizer("odd", eta=1)
     agent.bidders["summarize"] = lambda call: Bid(eta=float("nan"))
     await serve(agent)
@@ -92,7 +92,7 @@ async def test_a_bid_that_is_none_counts_as_a_refusal(mesh: Mesh, serve: Serve) 
     assert "invalid" in [line["type"] for line in await auction.audit()]
 
 
-async def test_what_nobody_wants_waits_in_the_queue_unless_it_is_not_to(mesh: Mesh, serve: Serve) -> None:
+async def test_auction_without_bids_queues_the_task_unless_fallback_is_disabled(mesh: Mesh, serve: Serve) -> None:
     queued = await mesh.auction("summarize", text="later")
     nobody = await mesh.auction("summarize", text="never", fallback="none")
     with pytest.raises(errors.NoBids):
@@ -102,7 +102,7 @@ async def test_what_nobody_wants_waits_in_the_queue_unless_it_is_not_to(mesh: Me
     assert await queued.result(timeout=10) == "late: later"
 
 
-async def test_the_same_id_is_the_same_auction(mesh: Mesh, serve: Serve) -> None:
+async def test_same_auction_id_attaches_or_conflicts(mesh: Mesh, serve: Serve) -> None:
     await serve(summarizer("only", eta=1))
     first = await mesh.auction("summarize", text="x", id="doc-1")
     again = await mesh.auction("summarize", text="x", id="doc-1")
@@ -112,7 +112,7 @@ async def test_the_same_id_is_the_same_auction(mesh: Mesh, serve: Serve) -> None
         await mesh.auction("summarize", text="y", id="doc-1")
 
 
-async def test_only_those_who_are_named_are_asked(mesh: Mesh, serve: Serve) -> None:
+async def test_only_the_named_bidders_are_asked(mesh: Mesh, serve: Serve) -> None:
     await serve(summarizer("fast", eta=1))
     await serve(summarizer("slow", eta=9))
     auction = await mesh.auction("summarize", text="x", bidders=["slow"])
@@ -121,7 +121,7 @@ async def test_only_those_who_are_named_are_asked(mesh: Mesh, serve: Serve) -> N
         await mesh.auction("summarize", text="x", bidders=["nobody"])
 
 
-async def test_cancelling_before_and_after_the_confirmation(mesh: Mesh, serve: Serve) -> None:
+async def test_auction_can_be_cancelled_before_and_after_confirmation(mesh: Mesh, serve: Serve) -> None:
     begun, never = asyncio.Event(), asyncio.Event()
     agent = Agent("slow", slots=1, lease=2.0)
 
@@ -177,20 +177,20 @@ async def test_work_that_fails_ends_the_auction_with_its_error(mesh: Mesh, serve
     ],
     ids=str,
 )
-async def test_what_cannot_work_is_said_before_anything_is_sent(mesh: Mesh, options: dict[str, Any]) -> None:
+async def test_invalid_options_raise_before_anything_is_sent(mesh: Mesh, options: dict[str, Any]) -> None:
     with pytest.raises(errors.ConfigError, match=r"expected|known|allowed|the limit is"):
         await mesh.auction("summarize", {"text": "x"}, **options)
     assert await mesh.auctions.unfinished() == []
 
 
-async def test_an_auction_that_never_was(mesh: Mesh) -> None:
+async def test_unknown_auction_raises_auction_not_found(mesh: Mesh) -> None:
     with pytest.raises(errors.AuctionNotFound):
         await mesh.auctions.record("never")
     with pytest.raises(errors.AuctionNotFound):
         await mesh.auctions.result("never", timeout=5)
 
 
-def test_who_bids_must_offer_the_capability_and_bids_once() -> None:
+def test_duplicate_or_malformed_bid_function_raises_config_error() -> None:
     agent = Agent("odd")
     agent.bids("x")(lambda call: Bid())
     with pytest.raises(errors.ConfigError, match="already"):

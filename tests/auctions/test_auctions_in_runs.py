@@ -1,4 +1,4 @@
-"""Auctions that a run opens: journaled like any step, and taken back with it."""
+"""Auctions that a run opens are journaled like steps, and cancelled with the run."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def publisher() -> Agent:
     return agent
 
 
-async def test_the_outcome_comes_back_into_the_run(mesh: Mesh, serve: Serve) -> None:
+async def test_auction_result_is_returned_to_the_workflow(mesh: Mesh, serve: Serve) -> None:
     for agent in (editor("fast", 1), editor("slow", 9), publisher()):
         await serve(agent)
     run = await mesh.start("publish", text="x", id="p-1")
@@ -67,12 +67,12 @@ async def test_the_outcome_comes_back_into_the_run(mesh: Mesh, serve: Serve) -> 
     assert await mesh.auctions.unfinished() == []
 
 
-async def test_that_nobody_bids_is_an_error_with_a_type(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_can_catch_no_bids(mesh: Mesh, serve: Serve) -> None:
     await serve(publisher())
     assert await (await mesh.start("hope")).result(10) == "no agent took the work: no_bids"
 
 
-async def test_an_auction_that_is_given_up_is_taken_back(mesh: Mesh, serve: Serve) -> None:
+async def test_abandoned_auction_is_cancelled(mesh: Mesh, serve: Serve) -> None:
     await serve(publisher())
     run = await mesh.start("impatient", id="p-2")
     assert await run.result(10) == "gave up"
@@ -80,7 +80,7 @@ async def test_an_auction_that_is_given_up_is_taken_back(mesh: Mesh, serve: Serv
     assert await mesh.auctions.unfinished() == []
 
 
-async def test_a_run_that_is_cancelled_takes_its_auctions_along(mesh: Mesh, serve: Serve) -> None:
+async def test_cancelling_a_run_cancels_its_auctions(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("patient", lease=2.0)
 
     @agent.workflow("wait")
