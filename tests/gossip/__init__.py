@@ -1,1 +1,1 @@
-"""Gossip as a state machine, in a network that loses, delays, doubles and cuts, on a clock of its own."""
+"""Gossip as a state machine on a virtual clock, in a network that loses, delays, duplicates and partitions frames."""

@@ -1,8 +1,8 @@
-"""A network of gossiping participants on a virtual clock: everything that happens follows from the seed.
+"""A simulated gossip network on a virtual clock. The seed determines everything that happens.
 
-Each participant begins an exchange once in a round, at a moment of its own. Frames are serialised, take some time, may
-be lost, doubled, overtaken, or cut off; participants may freeze, and crash and come back with a new generation. At each
-delivery the invariants are checked for what was delivered.
+Each participant starts one exchange per round, at its own offset. Frames are serialized and delayed, and may be lost,
+duplicated, reordered or blocked by a partition. Participants may freeze, or crash and return with a new generation. The
+invariants are checked at each delivery.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ ROUND = 2.0
 
 
 class Network:
-    """``n`` participants called a.0 to a.<n-1>, who all know of each other."""
+    """``n`` participants named a.0 to a.<n-1>, which all know each other."""
 
     def __init__(
         self,
@@ -60,10 +60,10 @@ class Network:
             self.start(name)
             self._push(self._phase[name], name, b"")
 
-    # -- what may be done to it
+    # -- faults
 
     def start(self, name: str) -> Gossip:
-        """(Re)start a participant: a new generation, and nothing remembered."""
+        """Start or restart a participant with a new generation and no state."""
         self.generations[name] += 1
         node = Gossip(name, self.generations[name], frame=self.frame, grace=self.grace)
         node.see(self.names, self.now)
@@ -83,13 +83,13 @@ class Network:
             self._push(self.now, name, data)
 
     def cut(self, some: Iterable[str]) -> None:
-        """These hear nothing of the others, and the others nothing of them; with nobody given, it is healed."""
+        """Partition the given participants from the others. Without any participants, heal the partition."""
         self.side = dict.fromkeys(some, 1)
 
     # -- time
 
     def rounds(self, count: int, until: Callable[[], bool] | None = None) -> int:
-        """Let so many rounds pass, or fewer when ``until`` holds after one; returns how many."""
+        """Run the given number of rounds, or stop early when ``until`` is true. Return the number of rounds run."""
         for number in range(1, count + 1):
             end = self.now + ROUND
             while self._events and self._events[0][0] < end:
@@ -133,7 +133,7 @@ class Network:
         self._count += 1
         heapq.heappush(self._events, (at, self._count, name, data))
 
-    # -- what holds
+    # -- invariants
 
     def _check(self, node: Gossip, body: dict[str, Any]) -> None:
         assert node.counters.unreadable == 0
@@ -152,11 +152,14 @@ class Network:
         return sum(node.get(key, owner) == value for node in self.nodes.values())
 
     def converged(self) -> bool:
-        """Whether all know the same, by hash."""
+        """Return whether all participants have the same root hash."""
         return len({node.root for node in self.nodes.values()}) == 1
 
     def check_views(self) -> None:
-        """Everybody sees of everybody exactly what that one says: hashes may be equal, views must be."""
+        """Assert that every participant's view of each owner matches that owner's state.
+
+        Equal hashes are not enough.
+        """
         for node in self.nodes.values():
             for owner in self.nodes.values():
                 assert node.view(owner.me) == owner.view(owner.me), f"{node.me} on {owner.me}"
@@ -167,7 +170,7 @@ class Network:
 
 
 def settled(n: int, seed: int, *, loss: float = 0.0, **options: Any) -> Network:
-    """A network in which all know the card of everybody, and tell no more news."""
+    """Build a converged network in which every participant has every card."""
     network = Network(n, seed, **options)
     items = []
     for node in network.nodes.values():

@@ -1,6 +1,4 @@
-"""How many rounds and bytes it takes until everybody knows:
-within bounds that follow from the number of participants.
-"""
+"""The rounds and bytes needed to converge stay within bounds that depend on the number of participants."""
 
 from __future__ import annotations
 
@@ -37,7 +35,9 @@ def rounds_until_known(network: Network, limit: int) -> int:
     ],
 )
 @pytest.mark.full
-def test_one_change_reaches_everybody(n: int, seeds: int, loss: float, record_property: Figure) -> None:
+def test_change_reaches_every_node_within_the_round_bound(
+    n: int, seeds: int, loss: float, record_property: Figure
+) -> None:
     taken = []
     for seed in range(seeds):
         network = settled(n, seed, loss=loss, checked=False)
@@ -51,7 +51,7 @@ def test_one_change_reaches_everybody(n: int, seeds: int, loss: float, record_pr
     ("n", "seeds"),
     [(50, 1), pytest.param(50, 20, marks=SLOW), pytest.param(200, 10, marks=SLOW), pytest.param(500, 5, marks=SLOW)],
 )
-def test_two_halves_that_were_cut_off_agree_when_they_meet_again(n: int, seeds: int) -> None:
+def test_partitioned_halves_converge_after_healing(n: int, seeds: int) -> None:
     for seed in range(seeds):
         network = settled(n, seed, checked=False)
         network.cut(network.names[: n // 2])
@@ -66,7 +66,7 @@ def test_two_halves_that_were_cut_off_agree_when_they_meet_again(n: int, seeds: 
 
 
 @pytest.mark.parametrize("n", [50, pytest.param(200, marks=SLOW)])
-def test_what_it_costs(n: int, record_property: Figure) -> None:
+def test_gossip_traffic_stays_within_its_byte_budget(n: int, record_property: Figure) -> None:
     network = settled(n, 1, checked=False)
     network.rounds(10)
     begun = sum(node.counters.begun for node in network.nodes.values())
@@ -82,7 +82,7 @@ def test_what_it_costs(n: int, record_property: Figure) -> None:
 
 
 @pytest.mark.full
-def test_no_frame_is_above_the_cap_however_much_there_is_to_say() -> None:
+def test_frames_never_exceed_the_size_cap() -> None:
     network = Network(60, 3, frame=4096)
     for number, node in enumerate(network.nodes.values()):
         for key in range(10):

@@ -1,4 +1,4 @@
-"""Ten agents at work on a real server: they gossip without being told to, and come to know the same."""
+"""Ten running agents on a real server start gossiping automatically and converge."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""These laws hold whatever the network does: nobody goes back, nothing is made up, what is deleted stays deleted."""
+"""Invariants under any network fault: versions never decrease, no value is invented, and deleted keys stay deleted."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def storm(seed: int, n: int = 12, rounds: int = 60) -> tuple[Network, set[tuple[
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_after_a_storm_all_see_of_everybody_what_that_one_says(seed: int) -> None:
+def test_all_views_match_their_owners_after_random_faults(seed: int) -> None:
     network, deleted = storm(seed)
     assert deleted
     assert network.converged()
@@ -65,12 +65,12 @@ def test_after_a_storm_all_see_of_everybody_what_that_one_says(seed: int) -> Non
     assert sum(node.tombstones for node in network.nodes.values()) == 0
 
 
-def test_the_same_seed_is_the_same_history() -> None:
+def test_same_seed_gives_the_same_trace() -> None:
     assert storm(5, rounds=15)[0].trace() == storm(5, rounds=15)[0].trace()
     assert storm(5, rounds=15)[0].trace() != storm(6, rounds=15)[0].trace()
 
 
-def test_a_restart_takes_the_place_of_what_was() -> None:
+def test_restart_replaces_the_previous_state_of_a_node() -> None:
     network = Network(10, 1)
     network.nodes["a.3"].set("old", 1)
     network.rounds(10)
@@ -81,7 +81,7 @@ def test_a_restart_takes_the_place_of_what_was() -> None:
     assert all(node.view("a.3") == {"new": 2} for node in network.nodes.values())
 
 
-def test_who_slept_through_a_deletion_and_its_tombstone_forgets_the_key_as_well() -> None:
+def test_node_that_missed_a_deletion_and_its_tombstone_still_drops_the_key() -> None:
     network = Network(10, 1, grace=10.0)
     network.nodes["a.0"].set("kept", 1)
     network.nodes["a.0"].set("deleted", 1)
@@ -98,7 +98,7 @@ def test_who_slept_through_a_deletion_and_its_tombstone_forgets_the_key_as_well(
     assert network.nodes["a.9"].counters.resets == 1
 
 
-def test_an_owner_that_is_gone_is_forgotten_and_does_not_come_back_from_a_slower_one() -> None:
+def test_departed_owner_is_forgotten_and_not_restored_by_a_slower_node() -> None:
     quick, slow = Gossip("a.1", 1, owner_grace=10.0), Gossip("a.2", 1, owner_grace=1e9)
     gone = Gossip("a.3", 1)
     gone.set("card", 1)
@@ -121,7 +121,7 @@ def test_an_owner_that_is_gone_is_forgotten_and_does_not_come_back_from_a_slower
     assert slow.get("card", "a.3") == 1
 
 
-def test_what_does_not_fit_is_refused() -> None:
+def test_invalid_frames_are_rejected_and_counted() -> None:
     node = Gossip("a.1", 5)
     node.see(["a.2"], 0.0)
 
@@ -149,7 +149,7 @@ def test_what_does_not_fit_is_refused() -> None:
     assert node.counters.unreadable == 7
 
 
-def test_what_one_may_say_has_a_limit() -> None:
+def test_node_state_is_limited_in_size_and_validated() -> None:
     node = Gossip("a.1", 1, frame=4096)
     node.set("a", "x" * 1000)
     with pytest.raises(PayloadTooLarge, match="would exceed"):

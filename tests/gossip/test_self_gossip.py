@@ -1,4 +1,4 @@
-"""A naive gossip makes these mistakes, and this one does not."""
+"""Mistakes of a naive gossip implementation that this implementation avoids."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from random import Random
 from streammesh.gossip.protocol import Gossip
 
 
-def test_nobody_gossips_with_itself() -> None:
+def test_node_never_gossips_with_itself() -> None:
     node, rng = Gossip("a.0", 1), Random(1)
     node.see(["a.0"], 0.0)
     assert node.tick(0.0, rng) == []
