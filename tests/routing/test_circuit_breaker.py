@@ -1,4 +1,4 @@
-"""breaker: closed, open, half open."""
+"""The circuit breaker's closed, open and half-open states."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def broken(at: float = 0.0) -> Breaker:
     return breaker
 
 
-def test_it_opens_when_half_of_the_last_failed_and_enough_are_known() -> None:
+def test_breaker_opens_when_half_of_enough_recent_requests_failed() -> None:
     breaker = Breaker()
     for _ in range(3):
         breaker.failed(0)
@@ -29,7 +29,7 @@ def test_it_opens_when_half_of_the_last_failed_and_enough_are_known() -> None:
     assert mixed.state == "open"
 
 
-def test_one_probe_after_its_rest() -> None:
+def test_breaker_allows_one_probe_after_the_cooldown() -> None:
     breaker = broken()
     assert not breaker.allows(4.9)
     assert breaker.allows(5.0)
@@ -42,7 +42,7 @@ def test_one_probe_after_its_rest() -> None:
     assert breaker.state == "closed", "what was is forgotten"
 
 
-def test_each_probe_that_fails_doubles_the_rest() -> None:
+def test_each_failed_probe_doubles_the_cooldown() -> None:
     breaker, now = broken(), 0.0
     for rest in (5.0, 10.0, 20.0, 40.0, 60.0, 60.0):
         assert not breaker.allows(now + rest - 0.1)
@@ -52,14 +52,14 @@ def test_each_probe_that_fails_doubles_the_rest() -> None:
         breaker.failed(now)
 
 
-def test_a_probe_without_an_outcome_may_be_made_anew() -> None:
+def test_probe_without_an_outcome_can_be_repeated() -> None:
     breaker = broken()
     breaker.begin(5)
     breaker.forget()
     assert breaker.allows(5)
 
 
-def test_those_sent_before_it_opened_say_nothing_new() -> None:
+def test_late_failures_do_not_extend_the_cooldown() -> None:
     breaker = broken()
     breaker.failed(1)
     assert breaker.allows(5)

@@ -1,4 +1,4 @@
-"""To whom a request or a directed task goes: strategies, typed refusals, and what is tried after the first one."""
+"""Routing of requests and directed tasks: strategies, typed refusals and fallback to another agent."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def everybody_knows(mesh: Mesh, count: int) -> None:
     await eventually(ready)
 
 
-async def test_a_request_is_refused_by_one_and_answered_by_another(mesh: Mesh, serve: Serve) -> None:
+async def test_request_declined_by_one_agent_is_answered_by_another(mesh: Mesh, serve: Serve) -> None:
     asked: list[str] = []
     for name in ("a", "b"):
         await serve(oracle(name, asked, refuses=name == "a"))
@@ -59,7 +59,7 @@ async def test_a_request_is_refused_by_one_and_answered_by_another(mesh: Mesh, s
     assert any(isinstance(one, Refused) for one in said)
 
 
-async def test_an_error_of_the_handler_is_not_tried_elsewhere(mesh: Mesh, serve: Serve) -> None:
+async def test_handler_error_is_not_retried_on_another_agent(mesh: Mesh, serve: Serve) -> None:
     asked: list[str] = []
     for name in ("a", "b"):
         await serve(oracle(name, asked))
@@ -69,7 +69,7 @@ async def test_an_error_of_the_handler_is_not_tried_elsewhere(mesh: Mesh, serve:
     assert len(asked) == 1
 
 
-async def test_strategies(mesh: Mesh, serve: Serve) -> None:
+async def test_request_follows_the_routing_strategy(mesh: Mesh, serve: Serve) -> None:
     asked: list[str] = []
     for name in ("a", "b", "c"):
         await serve(oracle(name, asked))
@@ -94,7 +94,7 @@ async def test_a_directed_task_goes_to_one_agent(mesh: Mesh, serve: Serve) -> No
     assert {await mesh.call("tell", strategy="round-robin", timeout=10) for _ in range(4)} == {"a", "b"}
 
 
-async def test_nobody_to_ask_is_said_at_once_with_the_reason(mesh: Mesh, serve: Serve) -> None:
+async def test_no_capable_agent_is_raised_immediately_with_the_reason(mesh: Mesh, serve: Serve) -> None:
     for call in (mesh.request("ask"), mesh.enqueue("tell", strategy="two-choices"), mesh.find("tell")):
         with pytest.raises(NoCapableAgent) as error:
             await call

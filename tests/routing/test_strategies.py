@@ -1,4 +1,4 @@
-"""choice: two choices, affinity, and the herd that least-loaded makes of old counters (a seeded simulation)."""
+"""Routing strategies in a seeded simulation: two choices, affinity, and herding of least-loaded on stale counters."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class One:
     load: float = 0.0
 
 
-def test_two_choices_takes_the_less_loaded_of_two() -> None:
+def test_two_choices_picks_the_less_loaded_agent() -> None:
     some = [One(f"a.{n}", n / 10) for n in range(10)]
     rng = random.Random(1)
     drawn = Counter(two_choices(some, rng).id for _ in range(2000))
@@ -28,7 +28,7 @@ def test_two_choices_takes_the_less_loaded_of_two() -> None:
     assert two_choices(some[:1], rng) is some[0]
 
 
-def test_a_leaver_moves_only_its_own_keys() -> None:
+def test_affinity_moves_only_the_keys_of_a_departed_agent() -> None:
     some = [One(f"a.{n}") for n in range(8)]
     before = {key: affine(some, key).id for key in map(str, range(1000))}
     assert all(80 <= count <= 175 for count in Counter(before.values()).values()), "spread about evenly"
@@ -36,7 +36,7 @@ def test_a_leaver_moves_only_its_own_keys() -> None:
     assert {key for key in before if before[key] != after[key]} == {key for key in before if before[key] == "a.0"}
 
 
-def test_least_loaded_is_by_id_where_loads_are_equal() -> None:
+def test_least_loaded_breaks_ties_by_id() -> None:
     assert least_loaded([One("b.2"), One("a.1"), One("c.3", 0.5)]).id == "a.1"
 
 
@@ -99,13 +99,13 @@ def by_least_loaded(seen: Sequence[One], rng: random.Random) -> One:
     return rng.choice([one for one in seen if one.load == least])
 
 
-def test_pull_is_the_best_and_fair() -> None:
+def test_pull_has_low_mean_latency_and_is_fair() -> None:
     mean, fairness = pull()
     assert mean <= 1.3
     assert fairness >= 0.95
 
 
-def test_on_old_counters_least_loaded_herds_and_two_choices_does_not() -> None:
+def test_least_loaded_herds_on_stale_counters_and_two_choices_does_not() -> None:
     two, _ = simulate(by_two_choices, age=5.0)
     least, _ = simulate(by_least_loaded, age=5.0)
     assert two <= 3.6, f"two choices on counters up to 5 service times old: {two:.2f}"
@@ -115,5 +115,5 @@ def test_on_old_counters_least_loaded_herds_and_two_choices_does_not() -> None:
 
 
 @pytest.mark.full
-def test_on_live_counters_least_loaded_is_the_better_one() -> None:
+def test_least_loaded_beats_two_choices_on_live_counters() -> None:
     assert simulate(by_least_loaded, age=0.0)[0] < simulate(by_two_choices, age=0.0)[0]
