@@ -1,1 +1,1 @@
-"""Who is here, and whom to doubt."""
+"""Tests of the agent registry and failure detection."""

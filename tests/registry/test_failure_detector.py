@@ -1,4 +1,4 @@
-"""Suspicion and self-health, on a clock of the test's."""
+"""Peer suspicion and observer health, on a fake clock."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_late_peer_is_suspect_until_it_is_heard_again() -> None:
     assert suspicion.judge(2.7).cleared == ("p.0",)
 
 
-def test_who_is_often_late_is_given_more_time() -> None:
+def test_frequently_late_peer_gets_more_time() -> None:
     suspicion = FailureDetector(BEAT)
     rng, at = random.Random(3), 0.0
     for _ in range(100):
@@ -41,7 +41,7 @@ def test_who_is_often_late_is_given_more_time() -> None:
     assert suspicion.judge(at + 8 * BEAT).suspected == {"slow.1": "late"}
 
 
-def test_an_open_breaker_makes_suspect_and_a_closed_one_clears() -> None:
+def test_open_breaker_marks_a_peer_suspect_and_closing_clears_it() -> None:
     suspicion = punctual(3, 1.0)
     suspicion.broken("p.1", True)
     assert suspicion.judge(1.0).suspected == {"p.1": "breaker"}
@@ -50,7 +50,7 @@ def test_an_open_breaker_makes_suspect_and_a_closed_one_clears() -> None:
     assert suspicion.judge(1.0).cleared == ("p.1",)
 
 
-def test_two_peers_are_believed_and_one_is_not() -> None:
+def test_secondhand_suspicion_needs_two_peers() -> None:
     suspicion = punctual(4, 1.0)
     suspicion.reported("p.1", ["p.3"])
     suspicion.reported("p.3", ["p.3"])
@@ -62,7 +62,7 @@ def test_two_peers_are_believed_and_one_is_not() -> None:
     assert suspicion.judge(1.0).cleared == ("p.3",), "who has left reports no more"
 
 
-def test_when_most_look_late_nobody_is() -> None:
+def test_no_peer_is_suspected_as_late_if_most_look_late() -> None:
     suspicion = punctual(10, 2.0)
     suspicion.broken("p.9", True)
     said = suspicion.judge(30.0)
@@ -73,7 +73,7 @@ def test_when_most_look_late_nobody_is() -> None:
     assert set(suspicion.judge(30.2).suspected) == {"p.6", "p.7", "p.8"}
 
 
-def test_an_observer_that_stood_still_judges_only_after_three_ticks_in_time() -> None:
+def test_stalled_observer_needs_three_timely_ticks_to_be_healthy() -> None:
     health = SelfHealth(BEAT, BEAT)
     seen = []
     for at in (0.0, 0.2, 0.4, 10.0, 10.2, 10.4, 10.6):
@@ -84,7 +84,7 @@ def test_an_observer_that_stood_still_judges_only_after_three_ticks_in_time() ->
     assert not health.sound
 
 
-def test_an_unhealthy_observer_waits_longer() -> None:
+def test_unhealthy_observer_waits_longer_before_suspecting_a_peer() -> None:
     suspicion = punctual(3, 2.0)
     for peer in range(1, 3):
         suspicion.heard(f"p.{peer}", 2.9)

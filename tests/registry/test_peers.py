@@ -1,6 +1,4 @@
-"""Every agent knows who else is here, without asking the server: from memory,
-kept by the feed of who comes and goes.
-"""
+"""Every agent keeps its peers in memory and updates them from the membership feed."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ def reader(name: str = "reader", **options: float) -> Agent:
     return agent
 
 
-async def test_peers_are_known_without_a_read_and_anew_when_wanted(mesh: Mesh, serve: Serve) -> None:
+async def test_peers_are_cached_and_can_be_refreshed(mesh: Mesh, serve: Serve) -> None:
     assert await mesh.peers() == []
     id = await serve(reader())
     (peer,) = await mesh.peers("read", fresh=True)
@@ -35,7 +33,7 @@ async def test_peers_are_known_without_a_read_and_anew_when_wanted(mesh: Mesh, s
     assert [one.id for one in (await mesh.roster.page(0, 10))[0]] == [id]
 
 
-async def test_an_agent_follows_who_comes_and_goes(url: str, namespace: str) -> None:
+async def test_agent_receives_membership_events(url: str, namespace: str) -> None:
     heard: list[Membership] = []
     observer, other = reader("observer"), reader("other")
     observer.on_join(lambda one: heard.append(one))
@@ -74,7 +72,7 @@ async def test_an_agent_follows_who_comes_and_goes(url: str, namespace: str) -> 
         await first
 
 
-async def test_looking_at_the_peers_costs_no_read(mesh: Mesh, serve: Serve) -> None:
+async def test_cached_peers_need_no_redis_read(mesh: Mesh, serve: Serve) -> None:
     for _ in range(3):
         await serve(reader())
     await mesh.peers(fresh=True)
