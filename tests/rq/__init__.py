@@ -1,1 +1,1 @@
-"""The bridge to RQ, with real workers of RQ."""
+"""Tests of the RQ bridge, with real RQ workers."""

@@ -1,4 +1,4 @@
-"""A cron file as RQ's users write it."""
+"""A typical RQ cron configuration file."""
 
 from rq import cron
 

@@ -1,4 +1,4 @@
-"""An RQ user has functions in a module. The workers of these tests import it."""
+"""Job functions that the RQ workers of these tests import."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def build(title: str, pages: int = 1) -> dict[str, Any]:
 
 
 def note(path: str, word: str) -> str:
-    """Leaves a line for each time it runs."""
+    """Append a line to a file on each run."""
     with Path(path).open("a") as file:
         file.write(word + "\n")
     return word
@@ -36,7 +36,7 @@ def broken(reason: str) -> None:
 
 
 def murdered(path: str) -> None:
-    """Dies as by the kernel's out-of-memory killer: no callback, no exception."""
+    """Die as if killed by the OOM killer, without a callback or an exception."""
     note(path, "began")
     os.kill(os.getpid(), signal.SIGKILL)
 
@@ -60,7 +60,7 @@ def refused() -> None:
 
 
 def away(path: str) -> str:
-    """Asks for another attempt, once."""
+    """Request one retry."""
     if not Path(path).exists():
         note(path, "away")
         raise Retry(after=0.01, reason="the printer is away")

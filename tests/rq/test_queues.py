@@ -1,4 +1,4 @@
-"""`streammesh rq`: both worlds side by side, jobs that move over, cron files that become schedules."""
+"""`streammesh rq`: showing RQ and mesh queues together, moving jobs, and importing cron files as schedules."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def ids_in(client: Redis, queue: Queue) -> list[str]:
     return [bytes(id).decode() for id in client.lrange(queue.key, 0, -1)]  # type: ignore[arg-type]
 
 
-def test_info_shows_both(cli: Cli, queue: Queue) -> None:
+def test_info_shows_rq_and_mesh_queues(cli: Cli, queue: Queue) -> None:
     queue.enqueue("tests.rq.reports.build", title="a")
     cli.ok("enqueue", "summarize", "text=hi")
     said = cli.ok("rq", "info", "--json").json
@@ -50,7 +50,7 @@ def test_info_shows_both(cli: Cli, queue: Queue) -> None:
     assert "RQ QUEUE" in cli.ok("rq", "info").out
 
 
-def test_a_job_that_the_mesh_refuses_stays_in_its_queue_alone(cli: Cli, queue: Queue, client: Redis) -> None:
+def test_job_that_the_mesh_rejects_stays_in_its_rq_queue(cli: Cli, queue: Queue, client: Redis) -> None:
     build = "tests.rq.reports.build"
     parent, known = queue.enqueue(build, title="parent"), queue.enqueue(build, title="known")
     queue.enqueue(build, title="child", depends_on=parent)
@@ -65,7 +65,7 @@ def test_a_job_that_the_mesh_refuses_stays_in_its_queue_alone(cli: Cli, queue: Q
     assert not client.exists(LEAVING + queue.name)
 
 
-def test_drain_moves_jobs_in_order_and_leaves_what_it_cannot_read(cli: Cli, queue: Queue, client: Redis) -> None:
+def test_drain_moves_jobs_in_order_and_leaves_unreadable_jobs(cli: Cli, queue: Queue, client: Redis) -> None:
     ids = [queue.enqueue("tests.rq.reports.build", title=str(n)).id for n in range(3)]
     named = queue.enqueue("tests.rq.reports.build", "by place", 4).id
     opaque = queue.enqueue("nowhere.at_all", "by place").id
@@ -95,7 +95,7 @@ def test_drain_moves_jobs_in_order_and_leaves_what_it_cannot_read(cli: Cli, queu
     assert cli.ok("task", "show", pickled, "--json").json["payload"] == {"title": "x"}
 
 
-def test_a_job_that_was_on_its_way_when_we_died_arrives_once(cli: Cli, queue: Queue, client: Redis) -> None:
+def test_job_in_transit_during_a_crash_is_moved_once(cli: Cli, queue: Queue, client: Redis) -> None:
     first, second = (queue.enqueue("tests.rq.reports.build", title=title).id for title in ("a", "b"))
 
     def dies(found: WaitingJob) -> None:
@@ -165,7 +165,7 @@ def test_the_bridge_serves_functions_of_rq(cli: Cli, url: str, namespace: str, t
         worker.wait()
 
 
-def test_a_word_that_is_no_function_is_said(cli: Cli) -> None:
+def test_invalid_function_name_exits_with_a_hint(cli: Cli) -> None:
     said = cli("rq", "bridge", "build")
     assert said.code != 0
     assert "dotted name such as reports.build" in said.err

@@ -1,5 +1,6 @@
-"""Functions of RQ as capabilities: dispatched once, settled by callback or by looking, cancelled and stopped with the
-task.
+"""RQ functions as capabilities.
+
+A job is dispatched once, settled by callback or polling, and cancelled with its task.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ def bridge(queue: str, *functions: str, retries: int = 0, timeout: float = 30.0,
 
 
 @pytest.mark.full
-async def test_a_task_is_done_by_a_worker_of_rq(mesh: Mesh, namespace: str, workers: Workers) -> None:
+async def test_rq_worker_runs_the_task(mesh: Mesh, namespace: str, workers: Workers) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "build")):
         result = await mesh.call("build", {"title": "Q3", "pages": 2}, timeout=20)
@@ -83,14 +84,14 @@ async def test_a_task_is_done_by_a_worker_of_rq(mesh: Mesh, namespace: str, work
 
 
 @pytest.mark.full
-async def test_workers_without_streammesh_are_looked_after(mesh: Mesh, namespace: str, workers: Workers) -> None:
+async def test_result_is_polled_from_workers_without_streammesh(mesh: Mesh, namespace: str, workers: Workers) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "build", callbacks=False)):
         assert (await mesh.call("build", {"title": "Q4"}, timeout=20))["title"] == "Q4"
 
 
 @pytest.mark.full
-async def test_its_exception_is_the_reason(mesh: Mesh, namespace: str, workers: Workers) -> None:
+async def test_job_exception_becomes_the_task_error(mesh: Mesh, namespace: str, workers: Workers) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "broken", "unsendable", "ended")):
         with pytest.raises(TaskDead, match="SystemExit: 3"):
@@ -107,7 +108,7 @@ async def test_its_exception_is_the_reason(mesh: Mesh, namespace: str, workers: 
 
 
 @pytest.mark.full
-async def test_it_may_reject_its_task_and_ask_for_another_attempt(
+async def test_job_can_reject_its_task_or_request_a_retry(
     mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
 ) -> None:
     workers(namespace)
@@ -119,7 +120,7 @@ async def test_it_may_reject_its_task_and_ask_for_another_attempt(
 
 
 @pytest.mark.full
-async def test_a_policy_sees_the_class_of_its_exception(mesh: Mesh, namespace: str, workers: Workers) -> None:
+async def test_retry_policy_sees_the_job_exception_class(mesh: Mesh, namespace: str, workers: Workers) -> None:
     workers(namespace)
     policy = tenacity.Retrying(
         retry=tenacity.retry_if_exception_type(ValueError),
@@ -135,9 +136,7 @@ async def test_a_policy_sees_the_class_of_its_exception(mesh: Mesh, namespace: s
 
 
 @pytest.mark.full
-async def test_each_retry_of_the_mesh_is_a_job_of_its_own(
-    mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
-) -> None:
+async def test_each_retry_creates_a_separate_job(mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "murdered", retries=1)):
         with pytest.raises(TaskDead, match="failed"):
@@ -146,7 +145,7 @@ async def test_each_retry_of_the_mesh_is_a_job_of_its_own(
 
 
 @pytest.mark.full
-async def test_a_killed_work_horse_is_found_by_looking(
+async def test_killed_work_horse_is_detected_by_polling(
     mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
 ) -> None:
     workers(namespace)
@@ -156,7 +155,7 @@ async def test_a_killed_work_horse_is_found_by_looking(
 
 
 @pytest.mark.full
-async def test_its_timeout_is_rqs(mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path) -> None:
+async def test_rq_enforces_the_job_timeout(mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "endless", timeout=1.0)):
         with pytest.raises(TaskDead, match="JobTimeoutException"):
@@ -196,7 +195,7 @@ async def test_a_job_that_begins_while_it_is_cancelled_is_stopped(
         assert await mesh.call("note", {"path": str(log), "word": "next"}, timeout=20) == "next"
 
 
-async def test_cancelling_before_a_worker_comes_takes_the_job_away(
+async def test_cancelling_before_a_worker_starts_removes_the_job(
     mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
 ) -> None:
     async with serving_agent(mesh, bridge(namespace, "note")):
@@ -271,7 +270,7 @@ async def test_a_drain_leaves_the_job_to_the_next_agent(
     assert (tmp_path / "log").read_text().split() == ["once", "twice"]
 
 
-async def test_a_job_that_somebody_deletes_is_told(mesh: Mesh, namespace: str) -> None:
+async def test_deleted_job_fails_the_task(mesh: Mesh, namespace: str) -> None:
     async with serving_agent(mesh, bridge(namespace, "note")):
         task = await mesh.enqueue("note", path="/nowhere", word="x")
         key = f"rq:job:{job_id(task.id, 0)}"
@@ -282,7 +281,7 @@ async def test_a_job_that_somebody_deletes_is_told(mesh: Mesh, namespace: str) -
 
 
 @pytest.mark.full
-async def test_handlers_in_work_horses(mesh: Mesh, tmp_path: Path) -> None:
+async def test_handlers_run_in_separate_work_horse_processes(mesh: Mesh, tmp_path: Path) -> None:
     async with serving_agent(mesh, heavy):
         done = [await mesh.call("square", {"n": n}, timeout=20) for n in (3, 4)]
         assert [one["squared"] for one in done] == [9, 16]
@@ -294,7 +293,7 @@ async def test_handlers_in_work_horses(mesh: Mesh, tmp_path: Path) -> None:
         assert (await mesh.call("square", {"n": 5}, timeout=20))["squared"] == 25
 
 
-def test_what_cannot_be_meant_is_said() -> None:
+def test_invalid_declaration_raises_config_error() -> None:
     agent = Agent("bridge")
     with pytest.raises(ConfigError, match="dotted name such as reports"):
         agent.rq("build")
@@ -306,14 +305,16 @@ def test_what_cannot_be_meant_is_said() -> None:
         def inner() -> None: ...
 
 
-def test_ids_of_jobs_are_rqs_letters_and_differ() -> None:
+def test_job_ids_are_valid_for_rq_and_distinct() -> None:
     assert job_id("doc-17", 0) == "doc-17"
     assert job_id("doc-17", 2) == "doc-17-r2"
     assert job_id("a:b", 0) != job_id("a.b", 0)
 
 
 @pytest.mark.full
-async def test_no_job_answers_for_other_work(mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path) -> None:
+async def test_reused_task_id_never_gets_the_result_of_another_job(
+    mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
+) -> None:
     workers(namespace)
     log, id = tmp_path / "log", f"doc-{namespace}"
     with Redis.from_url(mesh.url) as client:
@@ -335,13 +336,13 @@ async def test_no_job_answers_for_other_work(mesh: Mesh, namespace: str, workers
     assert log.read_text().split() == ["first", "first", "again", "other"]
 
 
-async def test_a_queue_without_a_worker_is_named(mesh: Mesh, namespace: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_queue_without_a_worker_is_logged(mesh: Mesh, namespace: str, caplog: pytest.LogCaptureFixture) -> None:
     async with serving_agent(mesh, bridge(namespace, "build")):
         await mesh.enqueue("build", title="Q3")
         await eventually(lambda: f"RQ's queue {namespace!r} has no worker" in caplog.text)
 
 
-async def test_a_task_waits_for_the_server_of_rq_that_is_away(
+async def test_task_waits_while_the_rq_server_is_unavailable(
     mesh: Mesh, workers: Workers, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     server, agent = Server("valkey", tmp_path), Agent("bridge", slots=1)
