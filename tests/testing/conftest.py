@@ -1,4 +1,4 @@
-"""Here `mesh` is the fixture of the plugin, not the one that all other tests share."""
+"""In this folder, `mesh` is the plugin's fixture instead of the fixture that the other tests share."""
 
 from streammesh.testing.plugin import mesh
 

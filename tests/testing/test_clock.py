@@ -1,4 +1,4 @@
-"""The clock of a mesh under test: what waits for a long time is there in a moment, and no agent is harmed by it."""
+"""The test clock skips long waits without making agents look dead."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def sleeper() -> Agent:
     return agent
 
 
-async def test_a_sleep_of_thirty_days_takes_a_moment(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
+async def test_clock_skips_a_thirty_day_sleep(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     await serve(sleeper())
     once, thrice = await mesh.start("hibernate"), await mesh.start("hibernate", naps=3)
     await mesh_clock.advance(days=31)
@@ -60,7 +60,7 @@ async def test_a_sleep_of_thirty_days_takes_a_moment(mesh: Mesh, mesh_clock: Mes
     assert 90 <= await thrice.result(5) < 90.1
 
 
-async def test_delayed_tasks_retries_and_deadlines_move(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
+async def test_clock_advances_delays_retries_and_deadlines(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     delayed = await mesh.enqueue("echo", {"word": "hello"}, delay=86_400)
     late = await mesh.enqueue("echo", {"word": "late"}, deadline=3600)
     await mesh_clock.jump(hours=2)
@@ -73,7 +73,7 @@ async def test_delayed_tasks_retries_and_deadlines_move(mesh: Mesh, mesh_clock: 
     assert await again.result(5) == 2
 
 
-async def test_agents_live_through_a_jump_and_notice_it(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
+async def test_agents_survive_a_clock_jump_and_see_the_new_time(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     id = await serve(sleeper())
     run = await mesh.start("hibernate")
 
@@ -92,7 +92,7 @@ async def test_agents_live_through_a_jump_and_notice_it(mesh: Mesh, mesh_clock: 
     assert "died" not in str(members)
 
 
-async def test_a_run_that_goes_on_as_new_sleeps_again(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
+async def test_run_sleeps_again_after_continue_as_new(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     agent = Agent("watch")
 
     @agent.workflow("daily")
@@ -116,7 +116,7 @@ async def test_a_run_that_goes_on_as_new_sleeps_again(mesh: Mesh, mesh_clock: Me
     assert (await run.history())[0]["input"] == {"day": 1}
 
 
-async def test_for_agents_and_the_sweep_no_time_has_passed(mesh: Mesh, mesh_clock: MeshClock) -> None:
+async def test_clock_jump_does_not_age_agents_or_trigger_the_sweep_grace(mesh: Mesh, mesh_clock: MeshClock) -> None:
     sweep = Sweep(mesh.store, mesh.keys, mesh.registry, 30.0)
     # Of an agent that does not beat meanwhile: what is looked at is what the move itself does.
     id, _ = await mesh.registry.join(Card("still", "boot", 30.0, (), {"state": "ready"}))
@@ -131,12 +131,12 @@ async def test_for_agents_and_the_sweep_no_time_has_passed(mesh: Mesh, mesh_cloc
     assert (await mesh.registry.expire()).dead == ()
 
 
-async def test_it_goes_forward_only(mesh_clock: MeshClock) -> None:
+async def test_clock_cannot_move_backward(mesh_clock: MeshClock) -> None:
     with pytest.raises(ValueError, match="forward only"):
         await mesh_clock.advance(days=-1)
 
 
-async def test_who_opens_the_mesh_later_has_the_same_time(mesh: Mesh, mesh_clock: MeshClock) -> None:
+async def test_client_that_connects_later_sees_the_moved_clock(mesh: Mesh, mesh_clock: MeshClock) -> None:
     await mesh_clock.jump(days=365)
     async with Mesh.connect(mesh.url, namespace=mesh.namespace) as other:
         assert other.store.movable
@@ -146,7 +146,7 @@ async def test_who_opens_the_mesh_later_has_the_same_time(mesh: Mesh, mesh_clock
         await task.cancel()
 
 
-def test_the_sync_client_can_move_it_too(namespace: str, url: str) -> None:
+def test_sync_client_can_move_the_clock(namespace: str, url: str) -> None:
     with SyncMesh.connect(url, namespace=namespace) as mesh:
         clock = mesh.wait(MeshClock.take)
         task = mesh.enqueue("echo", {"word": "x"}, delay=86_400)
@@ -155,7 +155,7 @@ def test_the_sync_client_can_move_it_too(namespace: str, url: str) -> None:
         task.cancel()
 
 
-async def test_a_mesh_whose_clock_was_not_taken_never_looks_at_it(url: str, namespace: str) -> None:
+async def test_mesh_without_a_test_clock_never_reads_the_clock_key(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         assert not mesh.store.movable
         await mesh.store.command("SET", mesh.keys.clock(), 10**12)
@@ -165,7 +165,7 @@ async def test_a_mesh_whose_clock_was_not_taken_never_looks_at_it(url: str, name
     assert "TAG .. 'clock'" not in load_script("due_fire").text
 
 
-async def test_a_handler_that_waits_does_not_stop_time(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
+async def test_waiting_handler_does_not_block_advance(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     agent, go = sleeper(), asyncio.Event()
 
     @agent.capability("stubborn")
@@ -180,7 +180,7 @@ async def test_a_handler_that_waits_does_not_stop_time(mesh: Mesh, mesh_clock: M
     await task.result(5)
 
 
-async def test_the_deadline_of_a_vote_moves(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
+async def test_clock_advances_a_vote_deadline(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     agent, go = Agent("sleepy", grace=0.1), asyncio.Event()
 
     @agent.votes()
@@ -209,7 +209,7 @@ def test_servers_can_load_every_script(each_server: Server, movable: bool) -> No
             client.script_load(load_script(path.stem, movable=movable).text)
 
 
-async def test_a_schedule_of_every_second_is_named_before_a_test_takes_hours(
+async def test_advance_raises_if_a_schedule_fires_too_often(
     mesh: Mesh,
     mesh_clock: MeshClock,
     serve,
@@ -223,7 +223,7 @@ async def test_a_schedule_of_every_second_is_named_before_a_test_takes_hours(
     await mesh_clock.advance(seconds=2)
 
 
-async def test_what_a_schedule_makes_up_for_knows_its_day(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
+async def test_caught_up_occurrences_see_their_own_date(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     agent = Agent("accounts")
 
     @agent.workflow("nightly")

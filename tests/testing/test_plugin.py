@@ -1,4 +1,4 @@
-"""The pytest plugin, used as its reader would use it: in a test session of its own."""
+"""The pytest plugin, used in a separate pytest session as a user would use it."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_the_example_passes_on_a_real_server_and_leaves_nothing_there(session: p
     assert asyncio.run(left()) == []
 
 
-def test_a_test_that_leaves_work_behind_fails(session: pytest.Pytester) -> None:
+def test_test_that_leaks_keys_fails(session: pytest.Pytester) -> None:
     session.makepyfile(
         """
         import pytest
@@ -98,7 +98,7 @@ def test_a_test_that_leaves_work_behind_fails(session: pytest.Pytester) -> None:
     )
 
 
-def test_anyio_alone_runs_it(session: pytest.Pytester) -> None:
+def test_plugin_needs_only_anyio(session: pytest.Pytester) -> None:
     """No other async plugin is asked for, and none is needed."""
     session.makepyfile(
         """
@@ -165,7 +165,7 @@ def test_the_application_under_test_reaches_the_mesh_of_the_test(
     session.runpytest_subprocess("-q").assert_outcomes(passed=3)
 
 
-def test_pytest_asyncio_in_its_strict_mode_is_a_word_with_the_cure(session: pytest.Pytester) -> None:
+def test_pytest_asyncio_strict_mode_errors_with_a_fix(session: pytest.Pytester) -> None:
     session.makeconftest(STRICT)
     session.makepyfile(test_it="import pytest\n@pytest.mark.asyncio\nasync def test_agent(mesh): ...")
     outcome = session.runpytest_inprocess("-p", "no:asyncio", "-p", "no:pytest_asyncio")
@@ -173,7 +173,7 @@ def test_pytest_asyncio_in_its_strict_mode_is_a_word_with_the_cure(session: pyte
     outcome.stdout.fnmatch_lines(["*set asyncio_mode = *auto*"])
 
 
-def test_a_fixture_of_the_project_that_is_called_mesh_is_left_alone(session: pytest.Pytester) -> None:
+def test_project_fixture_named_mesh_is_not_overridden(session: pytest.Pytester) -> None:
     session.makeconftest(STRICT)
     session.makepyfile(
         """
@@ -195,7 +195,7 @@ def test_a_fixture_of_the_project_that_is_called_mesh_is_left_alone(session: pyt
     session.runpytest_inprocess("-p", "no:asyncio", "-p", "no:pytest_asyncio").assert_outcomes(passed=2)
 
 
-def test_the_plugin_costs_little_where_it_is_not_used() -> None:
+def test_unused_plugin_does_not_import_heavy_modules() -> None:
     program = "import sys, streammesh.testing.plugin; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
     assert not {"redis", "tenacity", "streammesh.client.mesh"} & set(loaded)
@@ -204,7 +204,7 @@ def test_the_plugin_costs_little_where_it_is_not_used() -> None:
 # -- run_until_idle
 
 
-async def test_it_reports_what_became_of_everything(mesh: Mesh) -> None:
+async def test_run_until_idle_reports_every_outcome(mesh: Mesh) -> None:
     agent = Agent("all-sorts", slots=4)
 
     @agent.capability("work", retries=1)
@@ -228,7 +228,7 @@ async def test_it_reports_what_became_of_everything(mesh: Mesh) -> None:
     )
 
 
-async def test_no_deadline_comes_before_the_work_that_it_ends(mesh: Mesh) -> None:
+async def test_run_until_idle_runs_work_before_firing_its_deadline(mesh: Mesh) -> None:
     agent = Agent("library")
 
     @agent.capability("remind")
@@ -246,7 +246,7 @@ async def test_no_deadline_comes_before_the_work_that_it_ends(mesh: Mesh) -> Non
     assert (await task.result(), await run.result(1)) == ("told", "told")
 
 
-async def test_agents_run_side_by_side_and_call_each_other(mesh: Mesh) -> None:
+async def test_run_until_idle_runs_agents_that_call_each_other(mesh: Mesh) -> None:
     front, back = Agent("front"), Agent("back")
 
     @front.capability("ask")
@@ -262,7 +262,7 @@ async def test_agents_run_side_by_side_and_call_each_other(mesh: Mesh) -> None:
     assert (await task.result(1), report.succeeded) == (3, 2)
 
 
-async def test_it_says_what_is_left_when_it_never_ends(mesh: Mesh) -> None:
+async def test_run_until_idle_timeout_names_the_remaining_work(mesh: Mesh) -> None:
     agent = Agent("sisyphus")
 
     @agent.capability("roll")
@@ -274,12 +274,12 @@ async def test_it_says_what_is_left_when_it_never_ends(mesh: Mesh) -> None:
         await run_until_idle(mesh, agent, timeout=0.3)
 
 
-async def test_it_raises_what_keeps_an_agent_from_starting(mesh: Mesh) -> None:
+async def test_run_until_idle_raises_agent_startup_errors(mesh: Mesh) -> None:
     with pytest.raises(ConfigError, match="no handler"):
         await run_until_idle(mesh, Agent("idle"))
 
 
-async def test_paused_work_is_left_alone(mesh: Mesh) -> None:
+async def test_run_until_idle_skips_paused_work(mesh: Mesh) -> None:
     agent = Agent("patient")
     agent.capability("rest")(lambda: None)
     await mesh.pause("rest")
@@ -294,7 +294,7 @@ async def test_paused_work_is_left_alone(mesh: Mesh) -> None:
     assert await leaked_keys(mesh) == []
 
 
-async def test_the_inbox_of_a_dead_agent_is_no_leak_and_that_of_a_live_one_is(mesh: Mesh) -> None:
+async def test_inbox_counts_as_a_leak_only_while_its_agent_is_alive(mesh: Mesh) -> None:
     inbox = mesh.keys.inbox("ann.1")
     await mesh.store.command("XADD", inbox, "*", "payload", "{}")
     assert await leaked_keys(mesh) == [f"{inbox} has no TTL"]
@@ -303,7 +303,7 @@ async def test_the_inbox_of_a_dead_agent_is_no_leak_and_that_of_a_live_one_is(me
     assert await leaked_keys(mesh) == []
 
 
-async def test_runs_are_listed_in_memory(mesh: Mesh) -> None:
+async def test_runs_can_be_listed_on_the_in_memory_server(mesh: Mesh) -> None:
     run = await mesh.start("nobody-has-it")
     assert [one.id for one in await mesh.runs()] == [run.id]
     assert [one.id for one in await mesh.runs(workflow="other")] == []
@@ -319,7 +319,7 @@ def _mailer() -> Agent:
     return agent
 
 
-def test_plain_code_is_tested_with_an_agent_at_work(sync_mesh: sync.Mesh) -> None:
+def test_sync_code_can_be_tested_with_a_running_agent(sync_mesh: sync.Mesh) -> None:
     """As Flask and Django call their applications."""
 
     def application(

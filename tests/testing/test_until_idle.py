@@ -1,4 +1,4 @@
-"""`run_until_idle`: the time of a run passes when nothing else is at work."""
+"""`run_until_idle` advances time only when no other work is in progress."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from streammesh.testing import run_until_idle, until_idle
 pytestmark = pytest.mark.anyio
 
 
-async def test_a_minute_does_not_pass_while_a_call_takes_a_moment(mesh: Mesh) -> None:
+async def test_timer_does_not_fire_while_a_short_call_is_running(mesh: Mesh) -> None:
     agent = Agent("library")
 
     @agent.capability("print")
@@ -34,7 +34,7 @@ async def test_a_minute_does_not_pass_while_a_call_takes_a_moment(mesh: Mesh) ->
     assert await run.result(1) == "printed"
 
 
-async def test_it_passes_for_a_handler_that_waits_for_it(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_time_advances_for_a_handler_that_waits_on_a_timer(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(until_idle, "STALL_TIMEOUT_S", 0.1)
     agent = Agent("library")
 
@@ -54,7 +54,7 @@ async def test_it_passes_for_a_handler_that_waits_for_it(mesh: Mesh, monkeypatch
     assert await task.result(1) == "morning"
 
 
-async def test_a_test_that_takes_the_agents_sleep_away_is_told(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_patched_asyncio_sleep_raises_config_error(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else they would spin for ever, and no timeout could come."""
     agent = Agent("library")
     agent.capability("print")(lambda: 1)
