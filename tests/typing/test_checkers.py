@@ -1,5 +1,6 @@
-"""Both type checkers find every planted mistake in `uses.py`, and in a caller with the stubs of an agent; and nothing
-else, also not in `workers/` and in the programs of the how-tos.
+"""Both type checkers find exactly the planted mistakes in `uses.py` and in a caller that uses generated stubs.
+
+They find no errors in `workers/` or in the how-to programs.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from tests.support.node import node
 
 USES = Path(__file__).with_name("uses.py")
 ROOT = USES.parents[2]
-#: A caller with the types of `shop.py`, and without its code.
+#: A caller with the types of `stub_agent.py`, and without its code.
 CALLER = """
 from typing import Any, assert_type
 from shop_stubs import Address, Box, Colour, Line, echo, order_v2, pack_lines, print
@@ -52,11 +53,11 @@ def wrong(text: str) -> set[int]:
     ],
 )
 @pytest.mark.full
-def test_a_checker_finds_the_mistakes_and_nothing_else(
+def test_type_checker_finds_exactly_the_planted_mistakes(
     checker: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """One process for all files: most of its time goes into the package."""
-    assert run(["stubs", "--app", "tests.typing.shop:agent"]) == 0
+    assert run(["stubs", "--app", "tests.typing.stub_agent:agent"]) == 0
     (tmp_path / "shop_stubs.py").write_text(capsys.readouterr().out)
     (tmp_path / "caller.py").write_text(CALLER)
     for page in HOWTOS:

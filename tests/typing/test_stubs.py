@@ -1,4 +1,4 @@
-"""Callers with the stubs of an agent have its types without its code; `test_checkers.py` shows them to checkers."""
+"""Generated stubs give callers an agent's types without its code. `test_checkers.py` type-checks the stubs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import pydantic
 from streammesh import Agent, Mesh
 from streammesh.cli.views.stubs import Offered, module_text
 from streammesh.testing import working
-from tests.typing.shop import agent
+from tests.typing.stub_agent import agent
 
 ROOT = Path(__file__).resolve().parents[2]
 T = TypeVar("T")
@@ -41,9 +41,11 @@ def _module(text: str, path: Path) -> ModuleType:
     return module
 
 
-async def test_calls_by_stubs_reach_the_agent_and_build_its_results(url: str, namespace: str, tmp_path: Path) -> None:
+async def test_stub_calls_reach_the_agent_and_return_typed_results(url: str, namespace: str, tmp_path: Path) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, working(mesh, agent):
-        typed = _module(await asyncio.to_thread(_stubs, "--app", "tests.typing.shop:agent"), tmp_path / "typed.py")
+        typed = _module(
+            await asyncio.to_thread(_stubs, "--app", "tests.typing.stub_agent:agent"), tmp_path / "typed.py"
+        )
         lines = [typed.Line("lamp", 2, colour=typed.Colour.BLUE), typed.Line("vase")]
         box = await mesh.call(typed.pack_lines, lines=lines, way="air")
         assert (type(box), box.size, box.label) == (typed.Box, (2, 3), "air blue")
@@ -83,7 +85,7 @@ class Basket:
         self.total = self.price * len(self.ids.root)
 
 
-async def test_a_stub_gives_root_models_and_leaves_computed_fields_to_the_agent(mesh: Mesh, tmp_path: Path) -> None:
+async def test_stubs_support_root_models_and_omit_computed_fields(mesh: Mesh, tmp_path: Path) -> None:
     baskets = Agent("baskets")
 
     @baskets.capability("total")
@@ -111,7 +113,7 @@ async def test_stubs_keep_the_kinds_of_enums_and_read_generic_models(mesh: Mesh,
     assert rights == stubs.Right.READ | stubs.Right.WRITE
 
 
-def test_lines_that_the_app_prints_are_no_part_of_the_module(tmp_path: Path) -> None:
+def test_app_output_is_not_written_into_the_stub_module(tmp_path: Path) -> None:
     (tmp_path / "loud.py").write_text(
         "import streammesh\nprint('settings are read')\nagent = streammesh.Agent('loud')\n"
         "agent.capability('ping')(lambda: 1)\n"

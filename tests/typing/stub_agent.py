@@ -1,4 +1,4 @@
-"""An agent whose callers have stubs of it: each kind of type that JSON carries."""
+"""An agent to generate stubs from. It uses every kind of type that JSON can carry."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Address(TypedDict):
 
 
 class Pool:
-    """Stands for what a lifespan opens."""
+    """A placeholder for a resource that a lifespan opens."""
 
 
 @agent.lifespan
