@@ -1,8 +1,8 @@
-"""Breadth-first search over all states, and what must be true in each of them.
+"""Breadth-first search over all states, with the invariants that each state must satisfy.
 
-The first trace to a flaw is a shortest one, and it reads as a story. Flaws are of two weights. **Harm** is what no user
-may ever see: a task lost, an outcome that changes, an agent told something untrue. **Untidy** is what the other guards
-still make good: an entry that outlives its task for a moment, a handler run again for no reason, a chase without end.
+The first trace to a flaw is a shortest trace. Flaws have two severities. **Harm** must never reach a user: a lost task,
+a changed outcome or a false reply to an agent. **Untidy** flaws are contained by other guards: an entry that briefly
+outlives its task, a needless rerun of a handler, or a livelock.
 """
 
 import gc
@@ -34,7 +34,7 @@ UNTIDY = {
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The findings of the search: size, and for each kind of flaw the shortest way to it."""
+    """The search result: the number of states, and the shortest trace to each kind of flaw."""
 
     states: int
     moves: int
@@ -44,7 +44,7 @@ class Report:
 
     @property
     def verdict(self) -> frozenset[str]:
-        """The harm done, or else what is untidy, or nothing."""
+        """The harmful flaws if there are any, otherwise the untidy flaws. Empty if there are no flaws."""
         harm = self.flaws.keys() & HARM.keys()
         return frozenset(harm or self.flaws)
 
@@ -54,13 +54,13 @@ class Report:
 
 
 def explore(moves: Moves, first: State, *, rounds: int = 8) -> Report:
-    """Search everything that can be reached from `first`; stop at the first harm.
+    """Search all states reachable from `first`, and stop at the first harm.
 
-    A task with more than `rounds` attempts or entries is not followed: a correct protocol never gets there, and a
-    mutant that chases its own tail would have no end.
+    States in which a task has more than `rounds` attempts or entries are not expanded. A correct protocol never reaches
+    them, and the search of a livelocked mutant would not end.
     """
     started = time.perf_counter()
-    gc.disable()  # states hold no circles, and looking for some in a million tuples takes longer than the search
+    gc.disable()  # states have no reference cycles, and collecting a million tuples takes longer than the search
     try:
         return search(moves, first, rounds, started)
     finally:
@@ -70,7 +70,7 @@ def explore(moves: Moves, first: State, *, rounds: int = 8) -> Report:
 def search(moves: Moves, first: State, rounds: int, started: float) -> Report:
     number = {first: 0}
     came_from: list[tuple[int, Move | None]] = [(0, None)]
-    progress: list[list[int]] = []  # state number -> the numbers progress leads to
+    progress: list[list[int]] = []  # state number -> the states that progress moves lead to
     flaws: dict[str, tuple[str, ...]] = {}
     queue = deque([first])
     total = 0
@@ -127,7 +127,7 @@ def standing(state: State, first: State) -> Iterator[str]:
     """The rules that must hold in every state."""
     spent = sum(first.faults) - sum(state.faults)
     deaths = lives_lost(first) - lives_lost(state)
-    regrouped = first.faults.regroups > state.faults.regroups  # then an entry may be with somebody else for a while
+    regrouped = first.faults.regroups > state.faults.regroups  # another agent may then hold an entry briefly
     holders = {entry.id: entry.holder for entry in state.entries}
     for task, record in enumerate(state.records):
         if record.state == QUEUED and record.entry not in holders:
@@ -148,7 +148,7 @@ def standing(state: State, first: State) -> Iterator[str]:
 
 
 def lives_lost(state: State) -> int:
-    """A claim that reaches Redis when its sender is dead already counts as a death of the task, too."""
+    """A claim that reaches Redis after its sender died also counts as a death for the task."""
     return state.faults.crashes + state.faults.stalls + state.faults.losses
 
 
@@ -161,7 +161,7 @@ def resting(state: State) -> Iterator[str]:
 
 
 def circle(progress: list[list[int]]) -> int | None:
-    """A state to which progress alone can come back, or None: depth first, looking for a way back to where we are."""
+    """Return a state on a cycle of progress moves, or None. Uses depth-first search."""
     new, on_the_way, through = 0, 1, 2
     seen = bytearray(len(progress))
     for first in range(len(progress)):
@@ -182,7 +182,7 @@ def circle(progress: list[list[int]]) -> int | None:
 
 
 def story(came_from: list[tuple[int, Move | None]], at: int, last: Move | None) -> list[str]:
-    """The moves from the first state to state number `at`, and `last` behind them."""
+    """Format the moves from the first state to state number `at`, followed by `last`."""
     steps = [last] if last else []
     while at:
         at, move = came_from[at]

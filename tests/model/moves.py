@@ -1,13 +1,13 @@
-"""Who may do what next: every agent, the client, the wire and bad luck, one atomic step at a time.
+"""The atomic moves that agents, the client, the network and faults can make.
 
-Moves come in three kinds. `PROGRESS` is what a healthy mesh does by itself sooner or later; it must be enough to bring
-every task home. `CHOICE` may be taken or not (a handler fails, an operator cancels, an agent drains), so nothing may
-depend on it. `FAULT` is bad luck, each piece paid from `State.faults`.
+There are three kinds of move. A healthy mesh eventually makes every `PROGRESS` move, and those moves must be enough to
+finish every task. A `CHOICE` is optional, so nothing may depend on it: a handler fails, an operator cancels or an agent
+drains. Each `FAULT` is deducted from the budget in `State.faults`.
 
-A request and its execution are one step where nothing can come between that matters: what a request says (owner,
-attempt, outcome) is fixed when the execution starts, not when it is sent. A lost request, a lost reply and a request
-that reaches Redis long after its sender gave up are all the same move here: a copy stays on the wire, where it may be
-executed at any later time, or never, and its sender goes on without an answer.
+A request and its execution are one step if nothing relevant can happen between them. The request's owner, attempt and
+outcome are fixed when the execution starts, not when the request is sent. A lost request, a lost reply and a very late
+request are all the same move. A copy stays on the wire and may be executed at any later time, or never. Its sender
+continues without a reply.
 """
 
 from collections.abc import Iterator
@@ -34,7 +34,7 @@ PROGRESS, CHOICE, FAULT = "progress", "choice", "fault"
 
 
 class Move(NamedTuple):
-    """One step. `wrong`: what somebody was told that is not true, or empty."""
+    """One step. `wrong` describes a false reply that the step gave, or is empty."""
 
     kind: str
     what: tuple[object, ...]
@@ -45,8 +45,8 @@ class Move(NamedTuple):
 class Moves:
     """All moves of a mesh that follows `protocol`."""
 
-    size = 2  # processes at one time
-    slots = 2  # of each, so that a process can meet its own earlier attempt
+    size = 2  # concurrent processes
+    slots = 2  # per process, so that a process can meet its own earlier attempt
 
     def __init__(self, protocol: Protocol) -> None:
         self.protocol = protocol
@@ -83,7 +83,7 @@ class Moves:
         for task in state.due:
             yield Move(PROGRESS, ("anybody", "due_fire", task), self.protocol.due_fire(state, task))
 
-    # -- bad luck ----------------------------------------------------------------------------------------------------
+    # -- faults ------------------------------------------------------------------------------------------------------
 
     def bad_luck(self, state: State) -> Iterator[Move]:
         if state.faults.crashes:
@@ -98,7 +98,7 @@ class Moves:
                 yield Move(FAULT, ("wire", "executes", *copy), after)
 
     def late(self, state: State, copy: Copy) -> Iterator[State]:
-        """A request without anybody who waits for its answer; its sender may be dead by now."""
+        """Execute a request whose sender no longer waits for the reply and may be dead."""
         match copy:
             case ("enqueue", int(task)):
                 yield self.protocol.enqueue(state, task)
@@ -138,7 +138,7 @@ class Moves:
                 (me, "claims what it read", process.read),
                 self.hold(state, after, forgotten, process.read),
             )
-            if state.faults.losses:  # it may ask once more with the same entry, or forget about it
+            if state.faults.losses:  # the agent may retry with the same entry, or forget the entry
                 unanswered = sent(state, ("claim", me, process.read))
                 yield Move(FAULT, (me, "claim unanswered, asks again", process.read), unanswered)
                 yield Move(FAULT, (me, "claim unanswered", process.read), with_process(unanswered, forgotten))
@@ -152,7 +152,7 @@ class Moves:
             yield Move(FAULT, (me, "claim unanswered"), sent(state, ("claim", me, 0)))
 
     def claims(self, state: State, me: str) -> Iterator[tuple[str, int, State]]:
-        """The entries that one call of the claim script may take: the oldest new one, or one of someone who is gone."""
+        """The entries that one claim may take: the oldest new entry, or an entry of a dead agent."""
         for entry in waiting(state):
             yield PROGRESS, entry.id, self.protocol.claim(give_entry(state, entry.id, me), me, entry.id)
         for entry in state.entries:
@@ -166,11 +166,11 @@ class Moves:
                     yield FAULT, entry.id, pay(after, "stalls")
 
     def gone(self, state: State, name: str) -> bool:
-        """The answer of the registry, when it is right."""
+        """Whether an agent is gone, as a correct registry would report it."""
         return not alive(state, name)
 
     def hold(self, before: State, after: State, process: Process, entry_id: int) -> State:
-        """`after`, with what its reply tells the agent to run."""
+        """Return `after`, with the execution that the claim's reply tells the agent to start."""
         for task, record in enumerate(after.records):
             if record.attempt > before.records[task].attempt and record.agent == process.name:
                 process = process._replace(holds=(*process.holds, Hold(task, entry_id, record.attempt)))
@@ -190,7 +190,7 @@ class Moves:
                     yield Move(FAULT, (process.name, outcome, "unanswered", *hold[:3]), after)
 
     def outcomes(self, state: State, hold: Hold) -> Iterator[tuple[str, str]]:
-        if hold.decided:  # it only repeats
+        if hold.decided:  # the agent only repeats its outcome
             yield PROGRESS, hold.decided
             return
         record = state.records[hold.task]
@@ -202,7 +202,7 @@ class Moves:
             yield CHOICE, "release"
 
     def answered(self, state: State, me: str, kind: str, hold: Hold, outcome: str) -> Move:
-        """A settle with its answer, and whether that answer is true."""
+        """Settle with a reply, and check that the reply is true."""
         after, answer = self.protocol.settle(state, me, hold.task, hold.entry, hold.attempt, outcome)
         record = after.records[hold.task]
         recorded = record.state in FINAL and record.result == (me, hold.attempt)
@@ -220,7 +220,7 @@ class Moves:
                 yield Move(PROGRESS, (process.name, "renews", hold.entry), after)
 
     def hand_back(self, state: State, process: Process) -> Iterator[Move]:
-        """Strays. One that is known here after all (reply on its way, request delayed) is a fault: its idle lied."""
+        """Requeue strays. Requeuing an entry that the agent does know (reply in flight, request delayed) is a fault."""
         known = {process.read, *(hold.entry for hold in process.holds)}
         for entry in state.entries:
             if entry.holder == process.name:
@@ -233,14 +233,14 @@ class Moves:
                     yield Move(FAULT, (process.name, "hands back too early", entry.id), pay(after, "early"))
 
     def forsaken(self, state: State, entry: Entry) -> bool:
-        """Whether nobody renews the task of this entry."""
+        """Return whether no agent renews this entry's task."""
         record = state.records[entry.task]
         owner = [process for process in state.processes if process.name == record.agent]
         return not any(hold.attempt == record.attempt for process in owner for hold in process.holds)
 
 
 def waiting(state: State) -> Iterator[Entry]:
-    """The oldest entry that nobody got yet, if there is one."""
+    """Return the oldest undelivered entry, if any."""
     for entry in state.entries:
         if entry.holder == NOBODY:
             yield entry
@@ -254,6 +254,6 @@ def pay(state: State, fault: str) -> State:
 
 
 def sent(state: State, copy: Copy) -> State:
-    """The sender heard nothing; the request is on the wire."""
+    """The sender got no reply, and the request stays on the wire."""
     wire = tuple(sorted((*state.wire, copy), key=repr))
     return pay(state, "losses")._replace(wire=wire)

@@ -1,7 +1,7 @@
-"""The same protocol with one mistake each.
+"""Variants of the protocol with one bug each.
 
-This tests the test: a model that finds no flaw in a wrong protocol proves nothing about the right one. It also says
-what each guard is good for. `verdicts.py` says what becomes of each.
+The mutants test the model: a model that finds no flaw in a wrong protocol proves nothing about the right protocol. They
+also show the purpose of each guard. `verdicts.py` lists the expected verdict for each mutant.
 """
 
 from collections.abc import Iterator
@@ -33,36 +33,38 @@ from tests.model.state import (
 
 
 class NoOwnerCheck(Protocol):
-    """The fence asks for the attempt alone. Attempts are unique per task, so this holds; it needs no luck but a fence
-    that never goes back, and that is what a restored backup or a failover takes away."""
+    """The fence checks only the attempt.
+
+    Attempts are unique per task, so this is safe unless the attempt number goes back, as after a restore or a failover.
+    """
 
     def owns(self, record: Record, me: str, attempt: int) -> bool:
         return record.state == RUNNING and record.attempt == attempt
 
 
 class NoAttemptCheck(Protocol):
-    """The fence asks for the owner alone: it cannot tell two attempts of one agent apart."""
+    """The fence checks only the owner, so it cannot distinguish two attempts of one agent."""
 
     def owns(self, record: Record, me: str, attempt: int) -> bool:
         return record.state == RUNNING and record.agent == me
 
 
 class NoFence(Protocol):
-    """Any agent that comes may settle a running task."""
+    """Any agent may settle a running task."""
 
     def owns(self, record: Record, me: str, attempt: int) -> bool:
         return record.state == RUNNING
 
 
 class NoStateCheck(Protocol):
-    """Owner and attempt are asked for, but not whether the task is running still."""
+    """The fence checks the owner and the attempt, but not whether the task is still running."""
 
     def owns(self, record: Record, me: str, attempt: int) -> bool:
         return record.agent == me and record.attempt == attempt
 
 
 class ReleaseWithoutFence(Protocol):
-    """Handing back is harmless, is it not?"""
+    """A release skips the fence."""
 
     def settle(self, state: State, me: str, task: int, entry: int, attempt: int, outcome: str) -> tuple[State, str]:
         if outcome == "release":
@@ -71,22 +73,24 @@ class ReleaseWithoutFence(Protocol):
 
 
 class NoRepeat(Protocol):
-    """A settle whose reply was lost cannot be asked again."""
+    """A settle whose reply was lost cannot be repeated."""
 
     def said_before(self, record: Record, me: str, attempt: int, outcome: str) -> bool:
         return False
 
 
 class RepeatByState(Protocol):
-    """A settle counts as said before when the record looks as it would have left it, whoever did that."""
+    """A settle counts as a repeat if the record has the matching state, whichever agent wrote that state."""
 
     def said_before(self, record: Record, me: str, attempt: int, outcome: str) -> bool:
         return super().said_before(record, record.agent, record.attempt, outcome)
 
 
 class PoisonKeepsOwner(Protocol):
-    """A dead letter for poison leaves the name and the attempt of the last owner in the record: should it live after
-    all and give up by itself, it is told that its own last word was recorded."""
+    """A poison dead letter keeps the last owner and attempt in the record.
+
+    If that owner is alive and gives up too, it is wrongly told that its own outcome was recorded.
+    """
 
     def claim_orphan(self, state: State, me: str, entry: Entry) -> State:
         owner = state.records[entry.task].agent
@@ -96,7 +100,7 @@ class PoisonKeepsOwner(Protocol):
 
 
 class AttemptHandedBack(Protocol):
-    """A release does not burn an attempt, so it takes it back. Retries have a counter of their own: `failures`."""
+    """A release decrements the attempt number, on the grounds that `failures` counts the retries separately."""
 
     def write_outcome(self, state: State, me: str, task: int, attempt: int, outcome: str) -> State:
         state = super().write_outcome(state, me, task, attempt, outcome)
@@ -110,15 +114,17 @@ class AttemptHandedBack(Protocol):
 
 
 class DropsWhatItCannotStart(Protocol):
-    """An entry that is not to be started is taken away. But a claim that is asked again, since its reply was lost,
-    finds the task running, by itself: it takes away the only entry of a task that nobody runs."""
+    """A claim deletes every entry that it cannot start.
+
+    A claim that is repeated after a lost reply finds the task running, and deletes the only entry of that task.
+    """
 
     def leftover(self, record: Record, entry: Entry) -> bool:
         return True
 
 
 class ClaimsWithoutPending(Protocol):
-    """A task that a blocking read brought is started without a look at the pending list: the record says it all."""
+    """A claim starts an entry from a blocking read without checking the pending list."""
 
     def claim(self, state: State, me: str, entry_id: int) -> State:
         entry = entry_of(state, entry_id)
@@ -131,28 +137,28 @@ class ClaimsWithoutPending(Protocol):
 
 
 class DropsWhatOthersRun(ClaimsWithoutPending):
-    """Both mistakes: an agent that stalled between its read and its claim takes away what another one runs by now."""
+    """Both bugs together: an agent that stalled between read and claim deletes an entry that another agent now runs."""
 
     def leftover(self, record: Record, entry: Entry) -> bool:
         return True
 
 
 class DeathsNotCounted(Protocol):
-    """Poison: a task that kills whoever runs it."""
+    """Deaths are not counted, so a poison task is never detected."""
 
     def count_death(self, record: Record) -> Record:
         return record
 
 
 class ClaimsFromTheLiving(Moves):
-    """Whatever is pending with somebody else may be taken, by idle time alone, with no look at the registry."""
+    """A claim takes over any pending entry by idle time alone, without checking the registry."""
 
     def gone(self, state: State, name: str) -> bool:
         return True
 
 
 class HandsBackWhatItRuns(Moves):
-    """Every entry that is pending with me is a stray, whether I know it or not."""
+    """An agent treats all its pending entries as strays, including the entries that it is running."""
 
     def hand_back(self, state: State, process: Process) -> Iterator[Move]:
         for entry in state.entries:
@@ -162,7 +168,7 @@ class HandsBackWhatItRuns(Moves):
 
 
 class SweepsItself(Moves):
-    """An agent that was taken for dead comes back, sweeps first, and finds an orphan: its own running task."""
+    """An agent that was presumed dead returns, sweeps first, and treats its own running task as an orphan."""
 
     def claims(self, state: State, me: str) -> Iterator[tuple[str, int, State]]:
         yield from super().claims(state, me)
@@ -173,7 +179,7 @@ class SweepsItself(Moves):
 
 
 class BlindRenew(Protocol):
-    """Renewal is a plain XCLAIM, whoever runs the task by now: two that hold it take it from each other for ever."""
+    """Renewal is a plain XCLAIM without an owner check, so two holders take the entry from each other forever."""
 
     def renew(self, state: State, me: str, task: int, entry_id: int, attempt: int) -> State:
         entry = entry_of(state, entry_id)
@@ -181,7 +187,7 @@ class BlindRenew(Protocol):
 
 
 class DropsStraysOfOthers(Protocol):
-    """A stray whose task another one runs is none of my business: away with it."""
+    """A stray is deleted if another agent runs its task."""
 
     def hand_back(self, state: State, me: str, entry: Entry, forsaken: bool) -> State:
         after = super().hand_back(state, me, entry, forsaken=False)
@@ -189,23 +195,21 @@ class DropsStraysOfOthers(Protocol):
 
 
 class KeepsStraysOfOthers(Protocol):
-    """The owner's next renewal takes it, says everybody; but the owner may be dead."""
+    """A stray is left for its owner's next renewal, even though the owner may be dead."""
 
     def hand_back(self, state: State, me: str, entry: Entry, forsaken: bool) -> State:
         return super().hand_back(state, me, entry, forsaken=False)
 
 
 class HandsBackStraysOfOthers(Protocol):
-    """It is handed back at once, though its owner lives and is at it: the task runs twice,
-    and one run is for nothing.
-    """
+    """A stray is requeued immediately although its owner is running the task, so the task needlessly runs twice."""
 
     def hand_back(self, state: State, me: str, entry: Entry, forsaken: bool) -> State:
         return super().hand_back(state, me, entry, forsaken=True)
 
 
 class DeletesConsumers(Moves):
-    """XGROUP DELCONSUMER of a dead agent with entries pending: they stay in the stream, and nobody ever gets them."""
+    """XGROUP DELCONSUMER deletes a dead agent with pending entries, which are then never delivered again."""
 
     def timers(self, state: State) -> Iterator[Move]:
         yield from super().timers(state)
@@ -227,7 +231,7 @@ class DeletesConsumers(Moves):
 
 
 class NoDedupe(Protocol):
-    """The id is a name, not a key: every request makes the task anew."""
+    """IDs are not deduplicated, so every request creates the task again."""
 
     def enqueue(self, state: State, task: int) -> State:
         state = add_entry(state, task)
@@ -235,7 +239,7 @@ class NoDedupe(Protocol):
 
 
 class EntryForEveryRequest(Protocol):
-    """The record knows the id, the stream does not: each request adds an entry, as a bare XADD with a known id does."""
+    """The record is deduplicated, but each request adds an entry, like a raw XADD with an existing ID."""
 
     def enqueue(self, state: State, task: int) -> State:
         known = state.records[task].state != ABSENT
@@ -243,14 +247,14 @@ class EntryForEveryRequest(Protocol):
 
 
 class NoEntryCheck(EntryForEveryRequest):
-    """And any entry of a queued task will do: the task runs by one entry while its record names another one."""
+    """In addition, any entry starts a queued task, even if the record names a different entry."""
 
     def startable(self, record: Record, entry: Entry) -> bool:
         return record.state == QUEUED
 
 
 class OrphanWhoeverRunsIt(EntryForEveryRequest):
-    """And an entry of somebody who is gone is taken over, whoever runs its task by now."""
+    """In addition, a dead agent's entry is taken over even if another agent now runs its task."""
 
     def orphaned(self, record: Record, entry: Entry) -> bool:
         return record.state in (QUEUED, RUNNING)
@@ -264,7 +268,7 @@ class SettleWithoutAck(Protocol):
 
 
 class CancelLeavesEntry(Protocol):
-    """A queued task is cancelled by its record alone."""
+    """Cancelling a queued task changes its record but leaves its entry."""
 
     def cancel(self, state: State, task: int) -> State:
         record = state.records[task]
@@ -273,14 +277,14 @@ class CancelLeavesEntry(Protocol):
 
 
 class CancelledStarts(CancelLeavesEntry):
-    """The same, and the claim asks only whether this is the task's entry."""
+    """In addition, the claim checks only that the entry belongs to the task."""
 
     def startable(self, record: Record, entry: Entry) -> bool:
         return record.state != RUNNING and entry.id >= record.entry
 
 
 class StraysFromAList(Moves):
-    """Strays are listed in one call and handed back in another one, which trusts the list."""
+    """One call lists the strays, and a second call requeues them without checking again."""
 
     def hand_back(self, state: State, process: Process) -> Iterator[Move]:
         known = {process.read, *(hold.entry for hold in process.holds)}
@@ -299,7 +303,7 @@ class StraysFromAList(Moves):
 
 
 class Halves(Moves):
-    """A script cut in two: its sender may die between the halves."""
+    """A script is split into two calls, and its sender may die between them."""
 
     def bad_luck(self, state: State) -> Iterator[Move]:
         yield from super().bad_luck(state)
@@ -314,7 +318,7 @@ class Halves(Moves):
 
 
 class AckFirst(Halves):
-    """Ack, then result."""
+    """The entry is acknowledged before the result is written."""
 
     def first_half(self, state: State, process: Process) -> Iterator[tuple[str, State]]:
         for hold in process.holds:
@@ -322,7 +326,7 @@ class AckFirst(Halves):
 
 
 class ResultFirst(Halves):
-    """Result, then ack: an entry too much is swept away sooner or later."""
+    """The result is written before the entry is acknowledged. A leftover entry is eventually swept."""
 
     def first_half(self, state: State, process: Process) -> Iterator[tuple[str, State]]:
         for hold in process.holds:
@@ -332,7 +336,7 @@ class ResultFirst(Halves):
 
 
 class TimerFirst(Halves):
-    """due_fire: out of the set, then into the stream."""
+    """due_fire removes the timer before it adds the stream entry."""
 
     def first_half(self, state: State, process: Process) -> Iterator[tuple[str, State]]:
         for task in state.due:
@@ -340,7 +344,7 @@ class TimerFirst(Halves):
 
 
 class MarkFirst(Moves):
-    """Enqueue: the id is marked as known, then the entry is added. The client dies between, and asks again."""
+    """Enqueue marks the ID as known before it adds the entry. The client dies in between and retries."""
 
     def client(self, state: State) -> Iterator[Move]:
         yield from super().client(state)

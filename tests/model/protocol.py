@@ -1,8 +1,7 @@
-"""The protocol as it should be: every method is one Lua script, that is, one atomic change of what Redis holds.
+"""The correct protocol. Each method is one Lua script, and so one atomic change to Redis.
 
-This is the shortest complete statement of how a task moves; `streammesh/lua` says the same with batches, lanes, texts
-and times. Each guard is a method of its own, so that `mutants.py` can take one away and `test_model.py` can show what
-that guard was good for.
+This is the shortest complete description of a task's lifecycle. `streammesh/lua` adds batches, priorities, strings and
+times. Each guard is a separate method, so that `mutants.py` can remove it and `test_model.py` can show its purpose.
 """
 
 from tests.model.state import (
@@ -37,25 +36,27 @@ class Protocol:
     # -- guards ------------------------------------------------------------------------------------------------------
 
     def owns(self, record: Record, me: str, attempt: int) -> bool:
-        """The fence: this execution, and no other one, may change the task."""
+        """The fence: only this execution may change the task."""
         return record.state == RUNNING and record.agent == me and record.attempt == attempt
 
     def said_before(self, record: Record, me: str, attempt: int, outcome: str) -> bool:
-        """The repeat of a settle whose reply was lost."""
+        """Return whether this settle repeats an earlier settle whose reply was lost."""
         return record.agent == me and record.attempt == attempt and record.state == LEAVES[outcome]
 
     def startable(self, record: Record, entry: Entry) -> bool:
         return record.state == QUEUED and record.entry == entry.id
 
     def orphaned(self, record: Record, entry: Entry) -> bool:
-        """Asked only when the holder of the entry is gone: the one who runs it has to be that same holder."""
+        """Called only if the entry's holder is gone. That holder must also be the task's owner."""
         return self.startable(record, entry) or (
             record.state == RUNNING and record.entry == entry.id and record.agent == entry.holder
         )
 
     def leftover(self, record: Record, entry: Entry) -> bool:
-        """No task will ever need this entry. The entry of a running task is never one: a claim that is asked again,
-        since its reply was lost, meets the task that it has just started itself."""
+        """Return whether no task will ever need this entry.
+
+        A running task's entry is never a leftover. A claim repeated after a lost reply finds the task that it started.
+        """
         return record.entry != entry.id
 
     # -- scripts -----------------------------------------------------------------------------------------------------
@@ -68,7 +69,7 @@ class Protocol:
         return with_record(state, task, Record(QUEUED, state.last_entry))
 
     def claim(self, state: State, me: str, entry_id: int) -> State:
-        """task_claim, an entry that is in my pending list: read in this script, or earlier by my blocking read."""
+        """task_claim for an entry in the caller's pending list, read by this script or by an earlier blocking read."""
         entry = entry_of(state, entry_id)
         if entry is None or entry.holder != me:
             return state
@@ -78,13 +79,13 @@ class Protocol:
         return drop_entry(state, entry_id) if self.leftover(record, entry) else state
 
     def claim_orphan(self, state: State, me: str, entry: Entry) -> State:
-        """task_claim, an entry pending with somebody who is gone. A death counts only when the task was running."""
+        """task_claim for an entry that is pending with a dead agent. A death counts only if the task was running."""
         record = state.records[entry.task]
         if not self.orphaned(record, entry):
             return drop_entry(state, entry.id) if self.leftover(record, entry) else give_entry(state, entry.id, me)
         if record.state == RUNNING:
             record = self.count_death(record)
-            # the owner's name goes with it: it may live after all, and its late settle must not read this as its own
+            # Clear the owner. It may still be alive, and its late settle must not mistake this outcome for its own.
             if record.cancel:
                 record = record._replace(state=CANCELLED, entry=0, agent="", result=("client", 0))
             elif record.deaths >= self.deaths:
@@ -102,7 +103,7 @@ class Protocol:
         return record._replace(deaths=record.deaths + 1)
 
     def settle(self, state: State, me: str, task: int, entry: int, attempt: int, outcome: str) -> tuple[State, str]:
-        """task_settle: result, ack, delete and what comes next, all in one."""
+        """task_settle: write the result, acknowledge and delete the entry, and make the next transition, atomically."""
         record = state.records[task]
         if not self.owns(record, me, attempt):
             return state, "ok" if self.said_before(record, me, attempt, outcome) else "stale"
@@ -126,17 +127,20 @@ class Protocol:
         return with_record(state, task, state.records[task]._replace(state=QUEUED, entry=state.last_entry))
 
     def renew(self, state: State, me: str, task: int, entry_id: int, attempt: int) -> State:
-        """task_renew, what I hold: mine still, then it is pending with me, whoever it was delivered to meanwhile."""
+        """task_renew for a held task.
+
+        If the caller still owns the task, the entry moves back to the caller's pending list.
+        """
         entry = entry_of(state, entry_id)
         if entry is None or entry.holder in (NOBODY, me) or not self.owns(state.records[task], me, attempt):
             return state
         return give_entry(state, entry_id, me)
 
     def hand_back(self, state: State, me: str, entry: Entry, forsaken: bool) -> State:
-        """task_renew, strays: pending with me, but I do not know it, since the reply that told me was lost.
+        """task_renew for strays: entries that the caller does not know are pending with it, because a reply was lost.
 
-        A stray that another one runs (the group was made anew) stays here for the owner's next renewal. It is handed
-        back when that has not come for many leases: then it is `forsaken`.
+        If the group was recreated, another agent may be running a stray's task. That stray waits for the owner's next
+        renewal. After many leases without a renewal, the stray is `forsaken` and is requeued.
         """
         record = state.records[entry.task]
         mine = record.state == RUNNING and record.agent == me and record.entry == entry.id

@@ -1,10 +1,11 @@
-"""The state of the small exhaustive model: what Redis holds, what the agents remember, what is still on the wire.
+"""The state of the exhaustive model: the data in Redis, the agents' memory and the requests on the wire.
 
-Everything is an immutable tuple, so that a state is its own key in the search. One process start is one name, A, B, C
-and so on, given when it first does something: fresh processes are all alike, and an idle one that nothing remembers is
-as good as fresh. Only what decides the fate of a task is here; payloads, texts and clocks are not. **There is no clock
-at all**: a timer is a move that may happen at any time. Where a timer would have to be wrong for it to happen now, the
-move is a fault and has to be paid for (`Faults`); so whatever holds here, holds with every clock wrong.
+Everything is an immutable tuple, so a state is its own key in the search. Each process gets a name (A, B, C and so on)
+when it first acts. Fresh processes are interchangeable, and an idle process that nothing refers to counts as fresh.
+Payloads, strings and clocks are omitted, because they do not decide a task's outcome.
+
+**There is no clock.** A timer is a move that may happen at any time. If the timer would have to be wrong to fire now,
+the move is deducted from the fault budget (`Faults`). The results therefore hold even if every clock is wrong.
 """
 
 from typing import NamedTuple
@@ -14,7 +15,7 @@ SUCCEEDED, CANCELLED, DEAD = "succeeded", "cancelled", "dead"
 FINAL = frozenset({SUCCEEDED, CANCELLED, DEAD})  # `failed` and `expired` take the paths of `succeeded` and `cancelled`
 
 NOBODY = ""  # holder of an entry that was not delivered yet
-LIMBO = "limbo"  # delivered, but in nobody's pending list: no command ever brings it back (mutants only)
+LIMBO = "limbo"  # delivered, but in no pending list, so never delivered again (mutants only)
 
 Execution = tuple[str, int]  # (process, attempt): one start of the handler
 Copy = tuple[object, ...]  # a request whose sender gave up on it: it may reach Redis now, later or never
@@ -42,7 +43,7 @@ class Entry(NamedTuple):
 
 
 class Hold(NamedTuple):
-    """One execution inside a process. `decided`: the outcome that it is trying to deliver, once it tried."""
+    """One execution inside a process. `decided` is the outcome that it has started to deliver, if any."""
 
     task: int
     entry: int
@@ -51,34 +52,34 @@ class Hold(NamedTuple):
 
 
 class Process(NamedTuple):
-    """One agent process. `read`: the entry its blocking read brought, not yet passed to the claim script."""
+    """One agent process. `read` is the entry from its blocking read that it has not yet claimed."""
 
     name: str
     read: int = 0
     holds: tuple[Hold, ...] = ()
-    memory: tuple[object, ...] = ()  # what it has in mind between the two halves of a change (mutants only)
+    memory: tuple[object, ...] = ()  # kept between the two halves of a split script (mutants only)
 
 
 class Faults(NamedTuple):
-    """The faults that may still happen, or be asked for, on the way from here."""
+    """The remaining budget of faults."""
 
     crashes: int = 0  # SIGKILL
     losses: int = 0  # a request whose sender hears nothing: request lost, reply lost, or executed much later
-    stalls: int = 0  # a living agent is taken for dead: expired by mistake, paused, cut off
+    stalls: int = 0  # a live agent is presumed dead: expired by mistake, paused or partitioned
     early: int = 0  # hand-back of an entry whose reply is still on its way, or that is running
     releases: int = 0  # an agent hands a task back unfinished
     cancels: int = 0
-    regroups: int = 0  # the consumer group is lost and made anew: everything is delivered again
+    regroups: int = 0  # the consumer group is lost and recreated, so everything is delivered again
 
 
 class State(NamedTuple):
-    """All of it."""
+    """The complete state of the model."""
 
     records: tuple[Record, ...]
     entries: tuple[Entry, ...]
     due: tuple[int, ...]
-    processes: tuple[Process, ...]  # those alive that did something; the others have no name yet
-    unsure: tuple[int, ...]  # tasks whose client has not been told `ok` yet and asks again
+    processes: tuple[Process, ...]  # live processes that have acted; the others have no name yet
+    unsure: tuple[int, ...]  # tasks whose client has not received `ok` and will retry
     wire: tuple[Copy, ...]
     faults: Faults
     last_entry: int
@@ -112,12 +113,12 @@ def remembered(state: State, name: str) -> bool:
 
 
 def fresh_process(state: State) -> Process:
-    """One that just started."""
+    """Return a newly started process."""
     return Process(next(name for name in "ABCDEFGH" if not alive(state, name) and not remembered(state, name)))
 
 
 def forget_idle(state: State) -> State:
-    """Without the processes that cannot be told from fresh ones."""
+    """Drop the processes that are indistinguishable from fresh processes."""
     for process in state.processes:
         if not any(process[1:]) and not remembered(state, process.name):
             return forget_idle(without_process(state, process.name))
@@ -145,7 +146,7 @@ def add_entry(state: State, task: int) -> State:
 
 
 def drop_entry(state: State, entry_id: int) -> State:
-    """XACK and XDEL: neither asks who does it, or whether the entry is there."""
+    """XACK and XDEL. Neither command checks the caller, or whether the entry exists."""
     return state._replace(entries=tuple(entry for entry in state.entries if entry.id != entry_id))
 
 

@@ -1,8 +1,8 @@
-"""The protocol against every interleaving of few agents, one or two tasks and a little bad luck; and the mutants.
+"""Checks the protocol and its mutants against every interleaving of a few agents, one or two tasks and a few faults.
 
-The tests show: within these bounds no order of steps, no lost request or reply, no request executed late, no crash, no
-living agent taken for dead and no wrong clock loses a task, settles it twice, or leaves anything behind. They do not
-show that the Lua scripts do what the model says. The state machine on a real server and the chaos run are for that.
+Within these bounds, no task is lost or settled twice, and no data is left over. The faults are lost requests and
+replies, late requests, crashes, live agents presumed dead, and wrong clocks. These tests do not show that the Lua
+scripts match the model. The state machine test on a real server and the chaos tests do that.
 """
 
 import pytest
@@ -51,30 +51,30 @@ def holds(tasks: int, faults: Faults, deaths: int = 2) -> None:
 
 @pytest.mark.parametrize("faults", ONE_TASK, ids=luck)
 @pytest.mark.full
-def test_one_task_is_settled_once_whatever_happens(faults: Faults) -> None:
+def test_one_task_is_settled_once_in_every_interleaving(faults: Faults) -> None:
     holds(1, faults)
 
 
 @pytest.mark.parametrize("faults", TWO_TASKS, ids=luck)
 @pytest.mark.full
-def test_two_tasks_do_not_get_in_each_others_way(faults: Faults) -> None:
+def test_two_tasks_are_settled_once_in_every_interleaving(faults: Faults) -> None:
     holds(2, faults)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("tasks", "faults"), LONG, ids=luck)
-def test_more_bad_luck(tasks: int, faults: Faults) -> None:
+def test_invariants_hold_with_larger_fault_budgets(tasks: int, faults: Faults) -> None:
     holds(tasks, faults)
 
 
-def test_a_deadly_task_ends_as_a_dead_letter() -> None:
+def test_poison_task_ends_as_a_dead_letter() -> None:
     report = explore(Deadly(Protocol(deaths=3)), first_state(1, Faults(crashes=5, losses=1)), rounds=5)
     assert not report.flaws, str(report)
     assert report.complete
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.mistake.__name__)
-def test_a_mistake_shows(mutant: Mutant) -> None:
+def test_mutant_gets_its_expected_verdict(mutant: Mutant) -> None:
     report = explore(mutant.moves(), first_state(1, mutant.faults), rounds=5)
     assert report.verdict == mutant.verdict, str(report)
     # to be called safe, a mutant has to be searched to the end
@@ -87,7 +87,7 @@ def test_every_flaw_is_shown_by_some_mutant() -> None:
     assert shown | {"REMAINS"} >= UNTIDY.keys()  # what remains at rest is always the trace of a greater harm
 
 
-def test_a_trace_reads_as_a_story() -> None:
+def test_trace_is_formatted_as_numbered_steps() -> None:
     drops = next(mutant for mutant in MUTANTS if mutant.mistake.__name__ == "DropsWhatOthersRun")
     report = explore(drops.moves(), first_state(1, drops.faults))
     story = "\n".join(report.flaws["LOST"])
@@ -96,6 +96,6 @@ def test_a_trace_reads_as_a_story() -> None:
         assert step in story
 
 
-def test_a_circle_is_found() -> None:
+def test_cycle_detection_finds_a_cycle_only_if_one_exists() -> None:
     assert circle([[1], [2], [1, 3], []]) == 1
     assert circle([[1, 2], [2], []]) is None

@@ -1,8 +1,8 @@
-"""The search must reach these verdicts on the mutants.
+"""The expected verdict for each mutant.
 
-Three kinds of verdict: **harm** (lost, changed, settled twice, told something untrue), **untidy** (safe, since other
-guards make it good, but something runs again, stays behind for a while, or never ends) and **nothing** (this guard is a
-second lock on a door that has one; kept, since the first one may be wrong one day).
+There are three kinds of verdict. **Harm** is a lost task, a changed outcome, a double settlement or a false reply.
+**Untidy** is safe because of other guards, but something reruns, lingers or never ends. **Nothing** means that the
+guard is redundant. Such a guard is kept in case the other guard breaks.
 """
 
 from collections.abc import Iterator
@@ -49,7 +49,7 @@ from tests.model.state import Faults, Process, State, without_process
 
 
 class Deadly(Moves):
-    """No mistake: a task that kills whoever runs it. It has to end as a dead letter, and soon."""
+    """Not a bug: a poison task that kills every agent that runs it. The task must soon become a dead letter."""
 
     def settle(self, state: State, process: Process) -> Iterator[Move]:
         if process.holds:
@@ -58,7 +58,7 @@ class Deadly(Moves):
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A mistake, the bad luck in which it shows, and the verdict that the search must reach."""
+    """A bug, the faults that expose it, and the verdict that the search must reach."""
 
     mistake: type[Protocol] | type[Moves]
     verdict: frozenset[str]
