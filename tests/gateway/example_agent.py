@@ -1,4 +1,4 @@
-"""The agent behind the gateways of these tests. Handlers that hold wait for the file of `Gateways.release`."""
+"""The agent behind the test gateways. Blocking handlers wait for the file that `Gateways.release` creates."""
 
 import asyncio
 import os

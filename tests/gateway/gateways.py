@@ -43,7 +43,7 @@ class GatewayProcess:
 
 
 class Gateways:
-    """Everything that it starts ends with the test."""
+    """Starts gateways and agents, and stops them when the test ends."""
 
     last: Gateway
 

@@ -123,7 +123,7 @@ async def test_bad_requests_get_protocol_errors_and_enqueue_nothing(gateways: Ga
     assert (await rpc(http, "ListTasks"))["tasks"] == []
 
 
-async def test_a_stranger_and_an_unknown_id_get_equal_replies(gateways: Gateways) -> None:
+async def test_call_of_another_caller_looks_like_an_unknown_id(gateways: Gateways) -> None:
     await gateways.agent()
     async with Receiver() as receiver:
         url = await gateways.serve(protocols=["a2a"], push_to=receiver.targets())
@@ -174,7 +174,7 @@ class Order:
     quantity: int
 
 
-async def test_text_holds_json_parameters_and_is_never_silently_ignored(gateways: Gateways) -> None:
+async def test_text_part_is_parsed_as_json_parameters_and_never_ignored(gateways: Gateways) -> None:
     agent = Agent("text")
 
     @agent.capability("search")

@@ -30,7 +30,7 @@ async def start(http, name, wait=30, **payload):
 
 
 @on_both
-async def test_results_and_public_errors(http):
+async def test_api_returns_results_and_only_public_error_messages(http):
     assert (await start(http, "add", a=1, b=2))["result"] == 3
     assert (await start(http, "reject"))["error"] == "out of stock"
     assert (await start(http, "crash"))["error"] == "failed"
@@ -59,7 +59,7 @@ async def test_bad_requests_enqueue_nothing(http, mesh):
 
 
 @on_both
-async def test_a_stranger_gets_the_reply_for_an_unknown_id(http, gateways):
+async def test_call_of_another_caller_looks_like_an_unknown_id(http, gateways):
     call, bob = await start(http, "approve", amount=5), gateways.client(str(http.base_url), BOB)
     answer = f"/answers/{call['questions'][0]['key']}"
     for path in ("", "?wait=1", "/stream", "/cancel", answer, f"{answer}/decline", "/signals/go"):
@@ -74,7 +74,7 @@ async def test_a_stranger_gets_the_reply_for_an_unknown_id(http, gateways):
 
 
 @on_both
-async def test_questions_to_others_stay_inside(http, mesh):
+async def test_questions_addressed_to_others_are_hidden_from_the_caller(http, mesh):
     id = (await start(http, "escalate", wait=0))["id"]
     (question,) = await eventually(mesh.inbox.questions)
     call = (await http.get(f"/v1/calls/{id}")).json()
@@ -127,7 +127,7 @@ async def test_a_webhook_needs_its_signature_and_runs_once(http, gateways, mesh)
 
 @pytest.mark.full
 @on_both
-async def test_calls_and_streams_survive_their_gateway(gateways, mesh):
+async def test_calls_and_streams_survive_the_loss_of_their_gateway(gateways, mesh):
     await gateways.agent_process()
     first, second = await gateways.process(), await gateways.process()
     a, b = gateways.client(first.url), gateways.client(second.url)

@@ -30,7 +30,7 @@ async def test_a_pattern_that_matches_nothing_is_logged(gateways, caplog):
     assert [record.args for record in caplog.records if "nothing matches" in record.msg] == [("ecko",)]
 
 
-async def test_the_role_caller_is_enough(gateways, mesh, redis, caplog):
+async def test_caller_acl_role_is_enough_for_the_gateway(gateways, mesh, redis, caplog):
     await gateways.agent()
     await redis.execute_command("ACL", "SETUSER", "gate", "on", ">pw", *acl_rule("caller", mesh.namespace).split())
     try:

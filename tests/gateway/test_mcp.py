@@ -194,7 +194,7 @@ async def test_one_idempotency_key_on_two_gateways_starts_one_call(shop, gateway
     assert len(await gateways.last.calls.list(server.Caller("ada"))) == 1
 
 
-async def test_a_stranger_cannot_tell_a_call_from_an_unknown_id(shop, gateways):
+async def test_call_of_another_caller_looks_like_an_unknown_id(shop, gateways):
     id = (await call(shop.http, "order", TASKS))["taskId"]
     await task_in(shop.http, id, "input_required")
     bob = gateways.client(shop.url, BOB)
@@ -214,7 +214,7 @@ async def test_a_stranger_cannot_tell_a_call_from_an_unknown_id(shop, gateways):
     assert (await rpc(shop.http, "tasks/get", TASKS, taskId=id))["status"] == "input_required"
 
 
-async def test_exceptions_and_questions_to_others_stay_inside(shop, mesh):
+async def test_exceptions_and_questions_to_others_are_hidden_from_the_caller(shop, mesh):
     crashed = await call(shop.http, "crash")
     id = (await call(shop.http, "review", TASKS))["taskId"]
     await eventually(mesh.inbox.count)

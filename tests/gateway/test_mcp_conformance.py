@@ -66,13 +66,13 @@ async def check_score(url, revision, folder):
 @pytest.mark.full
 @pytest.mark.every_case
 @pytest.mark.parametrize("revision", SCORES)
-async def test_score(gateways, tmp_path, revision):
+async def test_conformance_suite_gets_the_expected_score(gateways, tmp_path, revision):
     url = await gateways.serve(protocols=["mcp"], expose=EXPOSED, identify=anyone)
     await check_score(url, revision, tmp_path)
 
 
 @pytest.mark.slow
-async def test_score_through_a_proxy_that_alternates_between_two_gateways(gateways, tmp_path):
+async def test_conformance_score_holds_through_a_proxy_over_two_gateways(gateways, tmp_path):
     urls = cycle([await gateways.serve(protocols=["mcp"], expose=EXPOSED, identify=anyone) for _ in range(2)])
 
     async def proxy(scope, receive, send):

@@ -66,7 +66,7 @@ async def serving(app):
 
 
 @both_protocols
-async def test_results_and_failures_arrive(gateways, mesh, protocol):
+async def test_remote_results_and_failures_reach_the_workflow(gateways, mesh, protocol):
     await connect(gateways, protocol, "add", "echo", "reject", "hidden")
     result = await (await relay(mesh, "add", a=3, b=4)).result(30)
     assert (result, type(result)) == (7, int)
@@ -77,7 +77,7 @@ async def test_results_and_failures_arrive(gateways, mesh, protocol):
 
 
 @pytest.mark.parametrize(("protocol", "mode"), [("mcp", "task"), ("mcp", "inline"), ("a2a", "task")])
-async def test_a_question_is_asked_here_and_no_secret_is_stored(gateways, mesh, caplog, protocol, mode):
+async def test_remote_question_is_asked_locally_and_no_secret_is_stored(gateways, mesh, caplog, protocol, mode):
     caplog.set_level(logging.DEBUG)
     url = await connect(gateways, protocol, "approve", mode=mode)
     run = await relay(mesh, "approve", amount=5)
@@ -160,7 +160,7 @@ class Address:
 
 @both_protocols
 @pytest.mark.full
-async def test_a_form_with_several_fields(gateways, mesh, protocol):
+async def test_remote_form_with_several_fields_is_validated_and_answered(gateways, mesh, protocol):
     remote = Agent("remote")
 
     @remote.workflow("ship")
@@ -184,7 +184,7 @@ async def test_a_form_with_several_fields(gateways, mesh, protocol):
 
 
 @pytest.mark.full
-async def test_polling_continues_as_new(gateways, mesh, monkeypatch):
+async def test_long_polling_workflow_continues_as_new(gateways, mesh, monkeypatch):
     monkeypatch.setattr(workflows, "POLLS_PER_JOURNAL", 2)
     await connect(gateways, "a2a", "slow")
     run = await relay(mesh, "slow")
@@ -247,7 +247,7 @@ async def test_sigkill_before_the_first_reply_starts_no_second_task(gateways, me
     assert len(await remote_states(gateways)) == 1
 
 
-async def test_a_plain_mcp_server_with_an_outage(gateways, mesh):
+async def test_call_to_a_plain_mcp_server_survives_an_outage(gateways, mesh):
     server, outage, lookups = MCPServer("plain"), [503, 503, 503], []
 
     @server.tool()
@@ -285,7 +285,7 @@ async def test_errors_name_the_cause_but_no_secret(gateways, mesh, caplog, proto
         assert secret not in f"{failed.value} {failed.value.detail} {caplog.text}"
 
 
-async def test_a_card_cannot_redirect_the_credentials(gateways, mesh):
+async def test_agent_card_cannot_redirect_credentials_to_another_origin(gateways, mesh):
     await gateways.agent()
     other = await gateways.serve(protocols=["a2a"])
     await gateways.agent(calling_agent("a2a", await gateways.serve(protocols=["a2a"], url=other), "add"))
@@ -328,7 +328,7 @@ class Greeter(AgentExecutor):
         raise NotImplementedError
 
 
-async def test_another_a2a_server_through_the_declared_function(gateways, mesh):
+async def test_declared_function_calls_a_third_party_a2a_server(gateways, mesh):
     app, agent = Starlette(), Agent("calling")
     async with serving(app) as url:
         interface = a2a.AgentInterface(url=url, protocol_binding="JSONRPC", protocol_version="1.0")

@@ -41,7 +41,7 @@ async def test_urls_outside_the_list_are_rejected_before_resolution(receiver: Re
     assert receiver.resolved == receiver.addressed == []
 
 
-async def test_one_address_that_is_not_public_rejects_the_host(receiver: Receiver) -> None:
+async def test_host_is_rejected_if_any_of_its_addresses_is_not_public(receiver: Receiver) -> None:
     for address in (
         *("127.0.0.1", "10.1.2.3", "192.168.0.1", "169.254.7.7", "100.64.0.1", "0.0.0.0", "224.0.0.1", "192.0.0.99"),
         *("::1", "::", "fe80::1", "fd00::1", "ff0e::1", "2001::1", "64:ff9b:1::1"),
@@ -60,7 +60,7 @@ async def test_a_public_address_inside_ipv6_is_allowed(receiver: Receiver) -> No
     assert len(await receiver.targets().check(URL)) == 3
 
 
-async def test_the_name_is_checked_again_at_each_delivery(receiver: Receiver) -> None:
+async def test_host_name_is_checked_again_at_each_delivery(receiver: Receiver) -> None:
     targets = receiver.targets()
     await targets.check(URL)
     receiver.names["hooks.example.test"] = ["10.1.2.3"]

@@ -175,7 +175,9 @@ async def test_a_result_is_kept_for_the_calls_retention(mesh: Mesh, serve: Serve
 
 
 @pytest.mark.parametrize(("how", "shown"), [("reject", 'no "stock"'), ("crash", None)])
-async def test_only_the_text_of_a_reject_is_shown(mesh: Mesh, serve: Serve, how: str, shown: str | None) -> None:
+async def test_caller_sees_only_reject_messages_and_no_other_errors(
+    mesh: Mesh, serve: Serve, how: str, shown: str | None
+) -> None:
     await serve(shop())
     ids = [await submit(mesh, "task", "fail", {"how": how})]
     for where in ("workflow", "task", "step", "child", "group"):
@@ -254,7 +256,7 @@ async def test_a_watcher_sees_progress_and_the_chunks_so_far(mesh: Mesh, serve: 
         await until(changes, lambda call: call.state == "succeeded")
 
 
-async def test_a_question_key_never_comes_back_and_a_question_can_be_declined(mesh: Mesh, serve: Serve) -> None:
+async def test_question_key_is_never_reused_and_a_question_can_be_declined(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     id = await submit(mesh, "run", "confirm", {"times": 2})
     await mesh.inbox.answer((await reached(mesh, id, lambda call: call.questions)).questions["sure"], "yes")
