@@ -1,4 +1,4 @@
-"""`streammesh migrate`. That main finishes the migrated work is tested in tests/releases."""
+"""`streammesh migrate`. tests/releases checks that the current code finishes the migrated work."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def ask(url: str) -> Iterator[Any]:
         yield client.execute_command
 
 
-def test_a_dry_run_counts_and_changes_nothing(cli: Cli) -> None:
+def test_dry_run_reports_counts_and_changes_nothing(cli: Cli) -> None:
     before = dump(cli.url)
     plan = cli.ok("migrate", "--dry-run", "--json").json
     assert plan == plan | {"outcome": "planned", "shards": 3, "keys": len(before), "schedules": 2, "topics": 1}
@@ -47,7 +47,7 @@ def test_a_dry_run_counts_and_changes_nothing(cli: Cli) -> None:
     assert dump(cli.url) == before
 
 
-def test_without_a_terminal_it_needs_yes(cli: Cli) -> None:
+def test_migrate_without_a_terminal_requires_yes(cli: Cli) -> None:
     before = dump(cli.url)
     refused = cli("migrate")
     assert (refused.code, "pass --yes" in refused.err) == (2, True)
@@ -66,7 +66,7 @@ def test_migrated_runs_are_listed_and_no_old_key_is_left(cli: Cli) -> None:
     )
 
 
-def test_it_refuses_while_an_agent_holds_a_lease(cli: Cli, ask: Any) -> None:
+def test_migrate_exits_6_while_an_agent_holds_a_lease(cli: Cli, ask: Any) -> None:
     ask("HSET", "{shop}:agent:old-a.1", "name", "old-a")
     ask("ZADD", "{shop}:agents", 1, "old-a.1")
     before = dump(cli.url)
@@ -86,7 +86,7 @@ def test_a_current_or_missing_mesh_is_left_alone(url: str) -> None:
     assert dump(url) == before
 
 
-def test_an_unknown_layout_is_refused(cli: Cli, ask: Any) -> None:
+def test_unknown_layout_exits_2(cli: Cli, ask: Any) -> None:
     ask("HSET", "{shop}:meta", "layout", 3)
     refused = cli("migrate", "--yes")
     assert (refused.code, "upgrade streammesh" in refused.err) == (2, True)
@@ -113,7 +113,9 @@ def _comparable(keys: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.full
-async def test_it_can_be_interrupted_after_any_batch(url: str, ask: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_migration_resumes_after_an_interruption_at_any_batch(
+    url: str, ask: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(migration, "BATCH", 20)
 
     async def migrate(batches: int | None = None) -> int:
@@ -147,7 +149,7 @@ async def test_it_can_be_interrupted_after_any_batch(url: str, ask: Any, monkeyp
     assert _comparable(dump(url)) == expected
 
 
-async def test_two_commands_at_once_convert_everything_once(
+async def test_concurrent_migrations_convert_everything_once(
     url: str, ask: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(migration, "BATCH", 20)
@@ -165,7 +167,7 @@ async def test_two_commands_at_once_convert_everything_once(
     assert await migrated(2) == await migrated(1)
 
 
-def test_records_named_like_the_parts_of_others_keep_their_ids(url: str, ask: Any) -> None:
+def test_ids_that_look_like_key_suffixes_are_preserved(url: str, ask: Any) -> None:
     ask("HSET", "{shop}:meta", "layout", 1, "shards", 1)
     for id in ("order:journal", "order:large"):
         ask("HSET", f"{{shop}}:run:{id}", "state", "parked", "capability", "order", "version", 1)
@@ -198,7 +200,7 @@ def test_other_meshes_are_not_touched(cli: Cli, ask: Any) -> None:
     assert ask("EXISTS", *others) == len(others)
 
 
-def test_a_mesh_that_shares_keys_with_a_shard_is_refused(cli: Cli, ask: Any) -> None:
+def test_mesh_that_shares_keys_with_a_shard_is_not_migrated(cli: Cli, ask: Any) -> None:
     ask("HSET", "{shop.2}:meta", "layout", 1, "shards", 1)
     before = dump(cli.url)
     assert "shares the keys {shop.2}:*" in cli("migrate", "--yes").err
@@ -240,7 +242,7 @@ def test_no_second_server_starts_in_a_folder_that_the_old_release_has_open(tmp_p
     assert not folder.exists()
 
 
-def test_it_works_on_redis(redis_server: Server) -> None:
+def test_migration_works_on_a_redis_server(redis_server: Server) -> None:
     restore("02012eb2-3", redis_server.scratch)
     try:
         cli = Cli(redis_server.scratch, NAMESPACE)
