@@ -28,7 +28,7 @@ import pytest
 from ops import ci
 from streammesh.cli.main import root
 from streammesh.wire import keys
-from tests.house.rules import GROUPS
+from tests.conventions.rules import GROUPS
 from tests.ops.test_compose import compose
 from tests.support import markdown_session as markdown
 from tests.support.markdown_session import Block, Line, Shell, Terminal

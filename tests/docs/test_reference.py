@@ -10,7 +10,7 @@ import pytest
 
 from ops import api_reference
 from ops.reference import PAGES, REFERENCE, renewed
-from tests.house.rules import PUBLIC_MODULES
+from tests.conventions.rules import PUBLIC_MODULES
 
 
 @pytest.mark.parametrize("page", PAGES)

@@ -1,4 +1,4 @@
-"""The declarations agree with the facts: dependencies, version, files of the wheel, commands that can be run."""
+"""The package metadata matches the code: dependencies, version, wheel contents and executable scripts."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 
 import streammesh
-from tests.house import rules as architecture
+from tests.conventions import rules as architecture
 
 ROOT = Path(__file__).resolve().parents[2]
-# cronsim: every agent fires schedules, so every agent reckons when; it is small and drags nothing in.
+# cronsim is a core dependency because every agent fires schedules. It is small and has no dependencies.
 CORE = {"redis", "hiredis", "orjson", "tenacity", "click", "anyio", "cronsim", "tzdata"}
 #: These extras are not part of `all`.
 ADAPTER_EXTRAS = {name.replace("_", "-") for name in architecture.ADAPTERS}
 NOT_IMPORTED = {
-    "tzdata": "zones for zoneinfo, where the system has none",
-    "dbos": "only ops/bench measures beside it",
+    "tzdata": "time zones for zoneinfo on systems that have none",
+    "dbos": "only used for a comparison in ops/bench",
 }
 
 
@@ -38,7 +38,7 @@ def test_the_core_install_stays_small(project: dict[str, Any]) -> None:
     assert names(project["dependencies"]) == CORE
 
 
-def test_every_distribution_that_is_imported_is_declared_and_the_other_way_round(project: dict[str, Any]) -> None:
+def test_declared_dependencies_match_the_imported_packages(project: dict[str, Any]) -> None:
     extras = {
         extra: wanted
         for extra, wanted in project["optional-dependencies"].items()
@@ -52,12 +52,12 @@ def test_every_distribution_that_is_imported_is_declared_and_the_other_way_round
         "mcp-types": "mcp_types",
     }
     declared = {imported_as.get(name, name) for name in declared}
-    doors = set(architecture.DOORS) - {"pytest"}  # the plugin runs inside pytest
-    assert doors <= declared
-    assert declared - doors == {"streammesh", *NOT_IMPORTED}
+    imported = set(architecture.ALLOWED_IMPORTERS) - {"pytest"}  # the plugin runs inside pytest
+    assert imported <= declared
+    assert declared - imported == {"streammesh", *NOT_IMPORTED}
 
 
-def test_all_and_dev_leave_nothing_out(project: dict[str, Any]) -> None:
+def test_all_and_dev_extras_include_the_other_extras(project: dict[str, Any]) -> None:
     extras = project["optional-dependencies"]
     [everything] = extras["all"]
     assert set(re.findall(r"[\w-]+", everything)) == {"streammesh", *extras} - {"all", "dev", "bench"} - ADAPTER_EXTRAS
@@ -76,7 +76,7 @@ def test_no_install_hint_asks_pip_for_the_bare_name() -> None:
     assert [str(file) for file in files if bare.search(file.read_text(encoding="utf-8"))] == []
 
 
-def test_the_version_is_one_and_the_same(project: dict[str, Any]) -> None:
+def test_package_version_matches_pyproject(project: dict[str, Any]) -> None:
     assert streammesh.__version__ == project["version"]
 
 
@@ -86,7 +86,7 @@ def test_the_changelog_starts_with_the_current_version() -> None:
     assert len(set(versions)) == len(versions)
 
 
-def test_the_package_says_that_it_is_typed_and_carries_its_scripts() -> None:
+def test_package_includes_py_typed_and_the_lua_scripts() -> None:
     package = Path(streammesh.__file__).parent
     assert (package / "py.typed").exists()
     assert list((package / "lua").glob("task_*.lua"))
@@ -95,12 +95,12 @@ def test_the_package_says_that_it_is_typed_and_carries_its_scripts() -> None:
 @pytest.mark.parametrize(
     "command", ["ops/bootstrap", "ops/test", "ops/release", "ops/demo", "ops/site", ".ci/install", ".ci/run"]
 )
-def test_commands_can_be_run(command: str) -> None:
+def test_project_scripts_are_executable(command: str) -> None:
     assert os.access(ROOT / command, os.X_OK)
 
 
-def test_every_public_name_is_there_when_it_is_asked_for() -> None:
-    """The names are loaded on first use, so that a misspelt one would be noticed by its first user."""
+def test_every_public_name_can_be_loaded() -> None:
+    """Names are loaded lazily, so without this test a user would be the first to find a misspelled name."""
     assert all(getattr(streammesh, name) is not None for name in streammesh.__all__)
     assert sorted(streammesh.__all__) == streammesh.__all__
     with pytest.raises(AttributeError, match="nothing"):

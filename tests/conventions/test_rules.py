@@ -1,4 +1,4 @@
-"""The tree has the shape that it says, and each rule notices when it has not."""
+"""The source tree satisfies every rule, and every rule detects a violation."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.house import rules
-from tests.house.rules import RULES
+from tests.conventions import rules
+from tests.conventions.rules import RULES
 
 ROOT = Path(__file__).resolve().parents[2]
 Rule = Callable[[Path], list[str]]
 
 SCRIPT = "streammesh/lua/task_claim.lua"
-SOUND = {
+VALID_TREE = {
     "streammesh/__init__.py": 'from streammesh.errors import MeshError\n\n__all__ = ["MeshError"]\n',
     "streammesh/errors.py": 'class MeshError(Exception):\n    """Any."""\n\n    def why(self): "Why."\n',
     "streammesh/wire/__init__.py": "",
@@ -46,9 +46,9 @@ SOUND = {
     "ops/demo.py": "import streammesh.store.store\n",
 }
 
-#: rule -> what breaks it: (file, text in it or "" for its end, what is put there instead)
-BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
-    rules.imports_go_down_only: [
+#: For each rule, edits that violate it: (file, text to replace or "" to append, new text).
+VIOLATIONS: dict[Rule, list[tuple[str, str, str]]] = {
+    rules.imports_follow_the_layer_order: [
         ("streammesh/errors.py", "", "from streammesh.store.store import Store\n"),
         ("streammesh/errors.py", "", "def late():\n    import streammesh.tasks.queue\n"),
         ("streammesh/errors.py", "", "if TYPE_CHECKING:\n    from streammesh import cli\n"),
@@ -59,14 +59,14 @@ BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
         ("streammesh/agent/claiming/claimer.py", "", "from streammesh.agent.liveness import sweep\n"),
         ("streammesh/agent/liveness/sweep.py", "", "from streammesh.agent import lifecycle\n"),
     ],
-    rules.files_import_each_other_in_no_circle: [
+    rules.modules_have_no_import_cycles: [
         ("streammesh/tasks/record.py", "", "from streammesh.tasks import queue\n"),
     ],
-    rules.pure_parts_know_no_server: [
+    rules.pure_modules_import_only_pure_modules: [
         ("streammesh/wire/keys.py", "", "from streammesh.store.store import Store\n"),
         ("streammesh/gossip/state.py", "", "from streammesh.store import store\n"),
     ],
-    rules.other_distributions_come_in_by_their_door: [
+    rules.third_party_imports_are_in_allowed_modules: [
         ("streammesh/tasks/queue.py", "", "import redis.asyncio\n"),
         ("streammesh/tasks/queue.py", "", "from click import echo\n"),
         ("streammesh/store/store.py", "", "import requests\n"),
@@ -81,27 +81,27 @@ BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
         ("streammesh/integrations/django.py", "", "from streammesh.store.store import Store\n"),
         ("streammesh/integrations/django.py", "", "run._commands.path('step')\n"),
     ],
-    rules.interpreter_internals_are_fenced: [
+    rules.only_allowed_modules_use_interpreter_internals: [
         ("streammesh/tasks/queue.py", "", "import ctypes\n"),
         ("streammesh/tasks/queue.py", "", "gc.get_objects()\n"),
         ("streammesh/tasks/queue.py", "", "asyncio.tasks._all_tasks\n"),
     ],
     rules.class_names_are_unique: [("streammesh/wire/keys.py", "", "class Tasks: ...\n")],
-    rules.files_are_named_for_what_they_hold: [
+    rules.file_names_are_not_generic: [
         ("streammesh/tasks/utils.py", "", ""),
         ("tests/helpers/words.py", "", ""),
     ],
-    rules.nothing_on_the_wire_is_executed: [
+    rules.pickle_and_eval_are_not_used: [
         ("streammesh/tasks/queue.py", "", "import pickle\n"),
         ("workers/echo.py", "", "from marshal import loads\n"),
         ("ops/demo.py", "", "eval('1')\n"),
     ],
-    rules.the_environment_is_read_in_two_places: [
+    rules.only_allowed_modules_read_the_environment: [
         ("streammesh/tasks/queue.py", "", "import os\nos.environ['A']\n"),
         ("streammesh/tasks/queue.py", "", "from os import getenv\n"),
         ("streammesh/client/settings.py", "", "URL = os.environ['A']\n"),
     ],
-    rules.scripts_say_what_they_take_and_who_calls_them: [
+    rules.scripts_document_their_arguments_and_callers: [
         (SCRIPT, "#!lua", "-- lua"),
         (SCRIPT, "-- KEYS", "-- keys"),
         (SCRIPT, "-- ARGV", "-- argv"),
@@ -111,13 +111,13 @@ BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
         (SCRIPT, "by tasks.queue", "by tasks.gone"),
         ("streammesh/tasks/queue.py", '"task_claim"', '"task_settle"'),
     ],
-    rules.all_says_what_is_exported: [
+    rules.dunder_all_matches_the_defined_names: [
         ("streammesh/__init__.py", '"MeshError"', '"MeshError", "Mesh"'),
         ("streammesh/__init__.py", '"MeshError"', ""),
         ("streammesh/__init__.py", "__all__", "_all"),
         ("streammesh/tasks/queue.py", '["Tasks"]', '["Tasks", "Store"]'),
     ],
-    rules.scripts_name_the_files_whose_functions_they_call: [
+    rules.scripts_declare_the_libraries_they_use: [
         (SCRIPT, "-- Uses streams", "--"),
         (SCRIPT, "ack()", ""),
         ("streammesh/lua/lib/core.lua", "end", "ack() end"),
@@ -130,9 +130,9 @@ BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
         ("ops/demo.py", "", "# What it does.\n"),
         (SCRIPT, "-- Claims.", "-- Claims. Whoever asks gets it."),
     ],
-    rules.lines_are_narrow: [("ops/demo.py", "", f"#{'x' * 120}\n"), (SCRIPT, "", f"--{'x' * 119}\n")],
-    rules.only_tables_are_set_by_hand: [("ops/demo.py", "", "f(1,  2)  # fmt: skip\n")],
-    rules.public_names_say_what_they_are: [
+    rules.lines_fit_the_width_limit: [("ops/demo.py", "", f"#{'x' * 120}\n"), (SCRIPT, "", f"--{'x' * 119}\n")],
+    rules.fmt_skip_is_used_only_for_tables: [("ops/demo.py", "", "f(1,  2)  # fmt: skip\n")],
+    rules.public_names_have_docstrings: [
         ("streammesh/errors.py", '"""Any."""', "pass"),
         ("streammesh/errors.py", '"Why."', "..."),
     ],
@@ -142,28 +142,28 @@ BREAKS: dict[Rule, list[tuple[str, str, str]]] = {
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
 @pytest.mark.every_case
-def test_the_tree_keeps_the_rule(rule: Rule) -> None:
+def test_source_tree_satisfies_the_rule(rule: Rule) -> None:
     assert rule(ROOT) == []
 
 
-def test_every_level_and_every_door_is_used() -> None:
-    """A name that is left over from an earlier shape would let a later module slip in unseen."""
+def test_layers_and_allowed_importers_have_no_stale_entries() -> None:
+    """A stale entry would let a future module pass unnoticed."""
     found = {module for module, _, _ in rules.modules(ROOT)}
-    assert set().union(*rules.LEVELS) == {module.partition(".")[0] for module in found}
+    assert set().union(*rules.LAYERS) == {module.partition(".")[0] for module in found}
     imported = {
         (target.partition(".")[0], module)
         for module, _, tree in rules.modules(ROOT)
         for _, target in rules.imports(tree)
     }
-    for package, doors in rules.DOORS.items():
+    for package, importers in rules.ALLOWED_IMPORTERS.items():
         # Adapters have their own list, ADAPTERS.
         used = {module for name, module in imported if name == package and not module.startswith("integrations.")}
-        assert {rules.within(module, doors) for module in used} == doors, package
+        assert {rules.within(module, importers) for module in used} == importers, package
 
 
 @pytest.fixture
-def sound(tmp_path: Path) -> Path:
-    for name, text in SOUND.items():
+def valid_tree(tmp_path: Path) -> Path:
+    for name, text in VALID_TREE.items():
         path = tmp_path / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
@@ -171,23 +171,23 @@ def sound(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
-def test_a_sound_tree_breaks_no_rule(rule: Rule, sound: Path) -> None:
-    assert rule(sound) == []
+def test_rule_accepts_a_valid_tree(rule: Rule, valid_tree: Path) -> None:
+    assert rule(valid_tree) == []
 
 
 @pytest.mark.parametrize(
     ("rule", "name", "old", "new"),
-    [(rule, *one) for rule, several in BREAKS.items() for one in several],
-    ids=[f"{rule.__name__}-{n}" for rule, several in BREAKS.items() for n in range(len(several))],
+    [(rule, *one) for rule, several in VIOLATIONS.items() for one in several],
+    ids=[f"{rule.__name__}-{n}" for rule, several in VIOLATIONS.items() for n in range(len(several))],
 )
-def test_a_rule_notices_when_it_is_broken(rule: Rule, name: str, old: str, new: str, sound: Path) -> None:
-    path = sound / name
+def test_rule_detects_a_violation(rule: Rule, name: str, old: str, new: str, valid_tree: Path) -> None:
+    path = valid_tree / name
     before = path.read_text() if path.exists() else ""
     assert old in before
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(before.replace(old, new, 1) if old else before + new)
-    assert len(rule(sound)) >= 1
+    assert len(rule(valid_tree)) >= 1
 
 
-def test_every_rule_has_been_seen_to_break() -> None:
-    assert set(BREAKS) == set(RULES)
+def test_every_rule_has_a_violation_case() -> None:
+    assert set(VIOLATIONS) == set(RULES)

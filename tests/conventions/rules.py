@@ -1,7 +1,7 @@
-"""The shape of the tree, as rules over its source: each takes a checkout and returns what breaks it, in words.
+"""Static rules for the source tree. Each rule takes the checkout's root and returns a message per violation.
 
-Nothing is imported, so a rule holds for code that does not run yet, for imports inside functions and for those under
-TYPE_CHECKING: a cycle that is hidden is a cycle.
+The rules parse the source instead of importing it. They therefore also cover imports inside functions and under
+TYPE_CHECKING, which could otherwise hide an import cycle.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ GROUPS = {
     # Only these packages may import from the top-level `streammesh`, which is `__init__`.
     "Entry points": ("__init__", "web integrations", "gateway", "testing cli", "__main__"),
 }
-LEVELS = tuple(frozenset(layer.split()) for layers in GROUPS.values() for layer in layers)
-#: The same inside the agent: files that stand in no folder of it are above them all.
-AGENT = ("claiming", "tasks", "runs", "messages", "liveness", "collaboration")
+LAYERS = tuple(frozenset(layer.split()) for layers in GROUPS.values() for layer in layers)
+#: The layers within the agent package, lowest first. Modules outside these subpackages are above all of them.
+AGENT_LAYERS = ("claiming", "tasks", "runs", "messages", "liveness", "collaboration")
 
 #: Modules that only forward to their new location. Running agents start the first two by name.
 FORMER_LOCATIONS = {"handlers.worker_process", "handlers.orphan_killer", "wire.printable"}
 
-#: Parts that need no server: they import neither the store nor anything that does.
+#: Pure modules need no Redis. They import neither the store nor any module that imports it.
 PURE = re.compile(
     r"text|wire|serialization|runtime|declarations|gossip|runs\.(engine|step_arguments|child_ids)"
     r"|voting\.(motion|ballot|decision|tally)"
     r"|routing\.(strategies|circuit_breaker|peer_stats)|registry\.peer_suspicion|scheduling\.recurrence"
 )
 
-#: The modules through which another distribution enters. One that is not listed may not be imported at all.
-DOORS: dict[str, frozenset[str]] = {
+#: For each third-party package, the modules that may import it. An unlisted package may not be imported at all.
+ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
     name: frozenset(modules.split())
     for name, modules in {
         "redis": "store.sync_redis_client store.confirmations store.connections store.link store.server_errors "
@@ -81,19 +81,20 @@ ADAPTERS = {
     "django": {"django", "django_tasks", "asgiref"},
 }
 
-#: Modules of the standard library of newer Pythons only.
-NEWER = {"annotationlib"}
-# Module: the only function that may read it, None for any. A worker process only puts it back between tasks.
+#: Standard library modules that exist only in newer Python versions.
+NEWER_STDLIB = {"annotationlib"}
+# The modules that may read the environment, each with the only function that may do so (None allows any). A worker
+# process only restores the environment between tasks.
 ENVIRONMENT = {"cli": None, "client.settings": "from_env", "isolation.leaked_state": None}
 READS_ENVIRONMENT = {"environ", "environb", "getenv", "getenvb"}
-NEVER_IMPORTED = {"pickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle", "imp"}
-NEVER_CALLED = {"eval", "exec", "compile", "__import__"}
-NEVER_A_NAME = {"utils", "util", "helpers", "helper", "common", "base", "manager", "types", "misc"}
+BANNED_IMPORTS = {"pickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle", "imp"}
+BANNED_CALLS = {"eval", "exec", "compile", "__import__"}
+GENERIC_NAMES = {"utils", "util", "helpers", "helper", "common", "base", "manager", "types", "misc"}
 SOURCE_FOLDERS = ("streammesh", "workers", "ops", "tests")
 
 
 def sources(root: Path, *folders: str, suffix: str = ".py") -> Iterator[tuple[Path, str]]:
-    """Every source file under these folders with its path inside the checkout."""
+    """Yield (path, path relative to the checkout) for every source file in these folders."""
     for folder in folders:
         for path in sorted((root / folder).rglob(f"*{suffix}")):
             if "node_modules" not in path.parts:
@@ -101,32 +102,30 @@ def sources(root: Path, *folders: str, suffix: str = ".py") -> Iterator[tuple[Pa
 
 
 def module_of(name: str) -> str:
-    """The dotted name inside streammesh of a file of the package; a folder's own file has the folder's name, its top
-    ``__init__``.
-    """
+    """The module name of a file, relative to streammesh. The top-level package is named ``__init__``."""
     return name.removeprefix("streammesh/").removesuffix(".py").replace("/", ".").removesuffix(".__init__")
 
 
 @cache
 def parsed(text: str) -> ast.Module:
-    """The syntax tree of a source; each is made once for all rules."""
+    """Parse a source file. The result is cached for all rules."""
     return ast.parse(text)
 
 
 @cache
 def nodes(tree: ast.AST) -> tuple[ast.AST, ...]:
-    """All nodes of a syntax tree, found once for all rules."""
+    """All nodes of a syntax tree. The result is cached for all rules."""
     return tuple(ast.walk(tree))
 
 
 def modules(root: Path) -> Iterator[tuple[str, str, ast.Module]]:
-    """(module, path inside the checkout, its syntax tree) of every Python file of the package."""
+    """Yield (module, relative path, syntax tree) for every Python file in the package."""
     for path, name in sources(root, "streammesh"):
         yield module_of(name), name, parsed(path.read_text())
 
 
 def within(module: str, places: Collection[str]) -> str:
-    """The one of ``places`` that is ``module``, or a folder around it; '' when there is none."""
+    """Return the entry of ``places`` that is ``module`` or a package that contains it, or '' if there is none."""
     return next((place for place in places if module == place or module.startswith(f"{place}.")), "")
 
 
@@ -141,48 +140,48 @@ def imports(tree: ast.AST) -> Iterator[tuple[int, str]]:
 
 
 def own_imports(tree: ast.AST, known: Collection[str]) -> Iterator[tuple[int, str]]:
-    """(line, module) of what is imported from the package itself."""
+    """Yield (line, module) for each import from streammesh itself."""
     for line, target in imports(tree):
         package, _, rest = target.partition(".")
         if package == "streammesh":
             yield line, rest if rest in known else rest.rpartition(".")[0] or "__init__"
 
 
-def imports_go_down_only(root: Path) -> list[str]:
-    level = {name: number for number, names in enumerate(LEVELS) for name in names}
+def imports_follow_the_layer_order(root: Path) -> list[str]:
+    layer = {name: number for number, names in enumerate(LAYERS) for name in names}
     found = {module for module, _, _ in modules(root)}
-    wings = {module.partition(".")[0] for module in found}
-    broken = [f"streammesh/{wing} is on no level" for wing in sorted(wings - set(level))]
+    packages = {module.partition(".")[0] for module in found}
+    violations = [f"streammesh/{package} is not in any layer" for package in sorted(packages - set(layer))]
     for module, name, tree in modules(root):
-        wing, _, inside = module.partition(".")
+        package, _, inside = module.partition(".")
         for line, other in own_imports(tree, found):
-            target, _, there = other.partition(".")
-            if target != wing:
-                upwards = level.get(target, len(LEVELS)) >= level.get(wing, len(LEVELS))
+            target, _, target_inside = other.partition(".")
+            if target != package:
+                upwards = layer.get(target, len(LAYERS)) >= layer.get(package, len(LAYERS))
             else:
-                upwards = wing == "agent" and floor(there) > floor(inside)
+                upwards = package == "agent" and agent_layer(target_inside) > agent_layer(inside)
             if upwards and module not in FORMER_LOCATIONS:
-                broken.append(f"{name}:{line}: {module} imports {other}, which is not below it")
-    return broken
+                violations.append(f"{name}:{line}: {module} imports {other}, which is not below it")
+    return violations
 
 
-def floor(module: str) -> int:
-    """On which floor of the agent a module of it is."""
+def agent_layer(module: str) -> int:
+    """The layer of a module within the agent package."""
     folder, _, inside = module.partition(".")
-    return AGENT.index(folder) if inside and folder in AGENT else len(AGENT)
+    return AGENT_LAYERS.index(folder) if inside and folder in AGENT_LAYERS else len(AGENT_LAYERS)
 
 
-def files_import_each_other_in_no_circle(root: Path) -> list[str]:
+def modules_have_no_import_cycles(root: Path) -> list[str]:
     found = {module for module, _, _ in modules(root)}
     graph = {module: {other for _, other in own_imports(tree, found)} - {module} for module, _, tree in modules(root)}
     try:
         tuple(TopologicalSorter(graph).static_order())
     except CycleError as error:
-        return [f"in a circle: {' -> '.join(error.args[1])}"]
+        return [f"import cycle: {' -> '.join(error.args[1])}"]
     return []
 
 
-def pure_parts_know_no_server(root: Path) -> list[str]:
+def pure_modules_import_only_pure_modules(root: Path) -> list[str]:
     found = {module for module, _, _ in modules(root)}
     return [
         f"{name}:{line}: {module} imports {other}, which is not pure"
@@ -193,23 +192,23 @@ def pure_parts_know_no_server(root: Path) -> list[str]:
     ]
 
 
-def other_distributions_come_in_by_their_door(root: Path) -> list[str]:
-    broken = []
+def third_party_imports_are_in_allowed_modules(root: Path) -> list[str]:
+    violations = []
     for module, name, tree in modules(root):
         for line, target in imports(tree):
             package = target.partition(".")[0]
-            if package in sys.stdlib_module_names | NEWER or package == "streammesh":
+            if package in sys.stdlib_module_names | NEWER_STDLIB or package == "streammesh":
                 continue
             if module.startswith("integrations.") and package in ADAPTERS.get(module.split(".")[1], ()):
                 continue
-            if not within(module, DOORS.get(package, ())):
-                broken.append(f"{name}:{line}: {package} is not imported in {module}")
-    return broken
+            if not within(module, ALLOWED_IMPORTERS.get(package, ())):
+                violations.append(f"{name}:{line}: {module} may not import {package}")
+    return violations
 
 
 def workers_use_the_public_interface_only(root: Path) -> list[str]:
     public = {f"streammesh.{name}" for name in exported(root)} | {"streammesh.sync.Mesh"}
-    broken = []
+    violations = []
     for path, name in sources(root, "workers"):
         for line, target in imports(parsed(path.read_text())):
             package = target.partition(".")[0]
@@ -217,51 +216,53 @@ def workers_use_the_public_interface_only(root: Path) -> list[str]:
                 continue
             if package == "pydantic_ai" or target.startswith("streammesh.integrations.pydantic_ai."):
                 continue  # the panel example
-            broken.append(f"{name}:{line}: {target} is not public")
-    return broken
+            violations.append(f"{name}:{line}: {target} is not public")
+    return violations
 
 
 def adapters_use_only_public_names(root: Path) -> list[str]:
     """Adapters import only public names of streammesh, and read no private attributes of other objects."""
     public = {f"streammesh.{name}" for name in exported(root)}
-    broken = []
+    violations = []
     for path, name in sources(root, "streammesh/integrations"):
         tree = parsed(path.read_text())
         for line, target in imports(tree):
             ours = target.partition(".")[0] == "streammesh"
             in_public_module = target.rpartition(".")[0] in ("streammesh.errors", "streammesh.sync")
             if ours and not (target in public or in_public_module or target.startswith("streammesh.integrations.")):
-                broken.append(f"{name}:{line}: {target} is not public")
-        broken += [
+                violations.append(f"{name}:{line}: {target} is not public")
+        violations += [
             f"{name}:{node.lineno}: {node.attr} is private"
             for node in nodes(tree)
             if isinstance(node, ast.Attribute)
             and re.match(r"_[^_]", node.attr)
             and ast.unparse(node.value) not in ("self", "cls", "super()")
         ]
-    return broken
+    return violations
 
 
-def files_are_named_for_what_they_hold(root: Path) -> list[str]:
+def file_names_are_not_generic(root: Path) -> list[str]:
     names = [name for _, name in sources(root, *SOURCE_FOLDERS)]
-    return [f"{name}: says nothing" for name in names if NEVER_A_NAME & set(name.removesuffix(".py").split("/"))]
+    return [
+        f"{name}: the name is too generic" for name in names if GENERIC_NAMES & set(name.removesuffix(".py").split("/"))
+    ]
 
 
-def nothing_on_the_wire_is_executed(root: Path) -> list[str]:
-    broken = []
+def pickle_and_eval_are_not_used(root: Path) -> list[str]:
+    violations = []
     for path, name in sources(root, "streammesh", "workers", "ops"):
         tree = parsed(path.read_text())
-        broken += [
-            f"{name}:{line}: {target}" for line, target in imports(tree) if NEVER_IMPORTED & {*target.split(".")}
+        violations += [
+            f"{name}:{line}: {target}" for line, target in imports(tree) if BANNED_IMPORTS & {*target.split(".")}
         ]
         for node in nodes(tree):
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in NEVER_CALLED:
-                broken.append(f"{name}:{node.lineno}: {node.func.id}()")
-    return broken
+            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in BANNED_CALLS:
+                violations.append(f"{name}:{node.lineno}: {node.func.id}()")
+    return violations
 
 
-def the_environment_is_read_in_two_places(root: Path) -> list[str]:
-    broken = []
+def only_allowed_modules_read_the_environment(root: Path) -> list[str]:
+    violations = []
     for module, name, tree in modules(root):
         only = ENVIRONMENT.get(within(module, ENVIRONMENT), "")
         if only is None:
@@ -272,7 +273,7 @@ def the_environment_is_read_in_two_places(root: Path) -> list[str]:
             if isinstance(node, ast.FunctionDef) and node.name == only
             for inner in ast.walk(node)
         }
-        # A variable that is set there is for child programs.
+        # Setting a variable for a subprocess is allowed.
         allowed |= {
             id(node.value)
             for node in nodes(tree)
@@ -286,59 +287,59 @@ def the_environment_is_read_in_two_places(root: Path) -> list[str]:
             else:
                 continue
             if reads and id(node) not in allowed:
-                broken.append(f"{name}:{node.lineno}: reads the environment")
-    return broken
+                violations.append(f"{name}:{node.lineno}: reads the environment")
+    return violations
 
 
-def scripts_say_what_they_take_and_who_calls_them(root: Path) -> list[str]:
-    """A header of comments under `#!lua`: KEYS, ARGV, Returns, and `Called by module.Class.method`, which names it."""
-    broken = []
+def scripts_document_their_arguments_and_callers(root: Path) -> list[str]:
+    """The header under `#!lua` has KEYS, ARGV, Returns and `Called by module.Class.method`, and that caller exists."""
+    violations = []
     trees = {module: tree for module, _, tree in modules(root)}
     for path, name in scripts(root):
         lines = path.read_text().splitlines()
         if not lines or not re.fullmatch(r"#!lua( flags=[a-z,-]+)?", lines[0]):
-            broken.append(f"{name}: does not start with #!lua")
+            violations.append(f"{name}: does not start with #!lua")
         header = lines[1 : next_code(lines)]
         for word in ("KEYS", "ARGV", "Returns", "Called by"):
             if not any(line.startswith(f"-- {word} ") for line in header):
-                broken.append(f"{name}: its header has no line for {word}")
+                violations.append(f"{name}: its header has no line for {word}")
         called_by = [line.removeprefix("-- Called by ") for line in header if line.startswith("-- Called by ")]
         for caller in re.split(r", | and ", " and ".join(called_by)):
             module = within(caller, sorted(trees, key=len, reverse=True))
             if not module or not defines(trees[module], caller.removeprefix(f"{module}.").split(".")):
-                broken.append(f"{name}: there is no {caller}")
+                violations.append(f"{name}: there is no {caller}")
             elif path.stem not in strings(trees[module]):
-                broken.append(f"{name}: {module} does not call it")
-    return broken
+                violations.append(f"{name}: {module} does not call it")
+    return violations
 
 
 def scripts(root: Path, folder: str = "") -> Iterator[tuple[Path, str]]:
-    """Every script; with ``lib`` the files that they share."""
+    """Yield every Lua script, or every shared library file if ``folder`` is ``lib``."""
     where = root / "streammesh" / "lua" / folder
     yield from ((path, path.relative_to(root).as_posix()) for path in sorted(where.glob("*.lua")))
 
 
-def scripts_name_the_files_whose_functions_they_call(root: Path) -> list[str]:
-    """Under ``-- Uses``, in the scripts and in lib/ itself. ``core`` is there for all."""
+def scripts_declare_the_libraries_they_use(root: Path) -> list[str]:
+    """Scripts and library files list the libraries that they call under ``-- Uses``. ``core`` is always included."""
     shared = {path.stem: path.read_text() for path, _ in scripts(root, "lib") if path.stem != "test_clock"}
-    home = {
+    library_of = {
         name: stem for stem, text in shared.items() for name in re.findall(r"^local (?:function )?(\w+)", text, re.M)
     }
-    broken = []
+    violations = []
     for path, name in [*scripts(root), *scripts(root, "lib")]:
         text = path.read_text()
         code = re.sub(r"'[^'\n]*'", "", re.sub(r"--.*", "", text))
         own = set(re.findall(r"local function (\w+)", code))
         called = {
-            home[word]
+            library_of[word]
             for word in re.findall(r"(?<![\w.:])(\w+)(?=\()|\b([A-Z_]{4,})\b", code)
             for word in word
-            if word in home and word not in own
+            if word in library_of and word not in own
         } - {"core", path.stem if path.parent.name == "lib" else ""}
         named = {one for line in re.findall(r"^-- Uses (.+)$", text, re.MULTILINE) for one in line.split(", ")}
-        broken += [f"{name}: calls functions of lib/{one} and does not name it" for one in sorted(called - named)]
-        broken += [f"{name}: names lib/{one} and calls nothing of it" for one in sorted(named - called)]
-    return broken
+        violations += [f"{name}: calls lib/{one} but does not list it under Uses" for one in sorted(called - named)]
+        violations += [f"{name}: lists lib/{one} under Uses but does not call it" for one in sorted(named - called)]
+    return violations
 
 
 def next_code(lines: list[str]) -> int:
@@ -347,7 +348,7 @@ def next_code(lines: list[str]) -> int:
 
 
 def defines(tree: ast.AST, path: list[str]) -> bool:
-    """Whether there is such a function, or such a method of such a class."""
+    """Whether the tree defines the function or method at ``path``."""
     for name in path:
         inside = [node for node in ast.iter_child_nodes(tree) if getattr(node, "name", None) == name]
         if not inside:
@@ -374,27 +375,25 @@ def declared(tree: ast.Module) -> list[str] | None:
     return None
 
 
-def all_says_what_is_exported(root: Path) -> list[str]:
-    """In the package: what is loaded there, and nothing else. In a module that has one: only what it defines."""
-    broken = []
+def dunder_all_matches_the_defined_names(root: Path) -> list[str]:
+    """The top-level `__all__` lists exactly the public names. Any other `__all__` lists only defined names."""
+    violations = []
     for module, name, tree in modules(root):
         names = declared(tree)
         if names is None:
             if module == "__init__":
-                broken.append(f"{name}: has no __all__")
+                violations.append(f"{name}: has no __all__")
             continue
         bound = set(top_level_names(tree, with_imports=name.endswith("/__init__.py") or module in FORMER_LOCATIONS))
-        broken += [f"{name}: __all__ names {word}, which is not there" for word in sorted(set(names) - bound)]
+        violations += [f"{name}: __all__ names {word}, which is not defined" for word in sorted(set(names) - bound)]
         if module == "__init__":
             hidden = {word for word in bound if not word.startswith("_")} - set(names)
-            broken += [f"{name}: {word} is not in __all__" for word in sorted(hidden)]
-    return broken
+            violations += [f"{name}: {word} is not in __all__" for word in sorted(hidden)]
+    return violations
 
 
 def top_level_names(tree: ast.Module, *, with_imports: bool) -> Iterator[str]:
-    """Names that the module binds; what stands under TYPE_CHECKING counts,
-    because it says what is loaded on first use.
-    """
+    """The names that a module binds. Names under TYPE_CHECKING count, because they are loaded lazily."""
     for node in chain(tree.body, *(node.body for node in tree.body if isinstance(node, ast.If))):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             yield node.name
@@ -409,11 +408,11 @@ def top_level_names(tree: ast.Module, *, with_imports: bool) -> Iterator[str]:
             yield from (alias.asname or alias.name for alias in node.names)
 
 
-#: Lines of a function, with its signature and docstring; parameters that can be given by place; characters of a line.
+#: The limits for lines per function (with signature and docstring), positional parameters and line width.
 MAX_FUNCTION, MAX_PARAMETERS, MAX_WIDTH = 60, 10, 120
-#: The part of a line that does not count in its width: words to the checkers.
+#: Linter and type checker pragmas do not count toward the line width.
 PRAGMA = re.compile(r"  # (type: ignore|noqa).*")
-#: The names that users may import, and where: everything else may change.
+#: The modules that users may import from. All other modules may change.
 PUBLIC_MODULES = (
     *("streammesh.gateway", "streammesh.gateway.push"),
     *("streammesh", "streammesh.errors", "streammesh.sync", "streammesh.testing", "streammesh.web"),
@@ -435,7 +434,7 @@ def functions_are_short(root: Path) -> list[str]:
 
 
 def functions_take_few_parameters(root: Path) -> list[str]:
-    """Options that are given by name only are not counted, nor are those of a command, which click gives by name."""
+    """Keyword-only parameters do not count. CLI commands are exempt, because click passes their options by name."""
     return [
         f"{name}:{one.lineno}: {one.name} takes {count} parameters, {MAX_PARAMETERS} at most"
         for module, name, tree in modules(root)
@@ -446,7 +445,7 @@ def functions_take_few_parameters(root: Path) -> list[str]:
     ]
 
 
-def lines_are_narrow(root: Path) -> list[str]:
+def lines_fit_the_width_limit(root: Path) -> list[str]:
     both = chain(sources(root, *SOURCE_FOLDERS), sources(root, *SOURCE_FOLDERS, suffix=".lua"))
     return [
         f"{name}:{number}: {len(line)} characters, {MAX_WIDTH} at most"
@@ -460,36 +459,36 @@ def sentences_begin_with_their_subject(root: Path) -> list[str]:
     """No comment and no docstring has a sentence that begins with "What" or "Whoever"."""
     both = chain(sources(root, *SOURCE_FOLDERS), sources(root, *SOURCE_FOLDERS, suffix=".lua"))
     return [
-        f"{name}:{number}: say it with a subject: {line.strip()[:60]}"
+        f"{name}:{number}: start the sentence with its subject: {line.strip()[:60]}"
         for path, name in both
-        if name != "tests/house/test_rules.py"  # which breaks this rule
+        if name != "tests/conventions/test_rules.py"  # which breaks this rule
         for number, line in enumerate(path.read_text().splitlines(), 1)
         if re.search(r"(^|\"\"\"|#:? |-- |[.!?] )(What|Whoever) ", line)
     ]
 
 
-def only_tables_are_set_by_hand(root: Path) -> list[str]:
-    """``fmt: skip`` stands behind a constant that is a table of literals, and nowhere else."""
-    broken = []
+def fmt_skip_is_used_only_for_tables(root: Path) -> list[str]:
+    """``fmt: skip`` may only follow a module-level constant that is a table of literals."""
+    violations = []
     for path, name in sources(root, *SOURCE_FOLDERS):
         text = path.read_text()
         if "# fmt: skip" not in text:
             continue
         tables = {node.end_lineno for node in parsed(text).body if isinstance(node, ast.Assign | ast.AnnAssign)}
-        broken += [
+        violations += [
             f"{name}:{number}: fmt: skip is for tables"
             for number, line in enumerate(text.splitlines(), 1)
             if line.endswith("# fmt: skip") and number not in tables
         ]
-    return broken
+    return violations
 
 
-def public_names_say_what_they_are(root: Path) -> list[str]:
+def public_names_have_docstrings(root: Path) -> list[str]:
     """Every public class and function has a docstring, and every public method and property of a public class."""
     public = {target for _, target in imports(parsed((root / "streammesh" / "__init__.py").read_text()))}
     for name in ("errors", "sync.handles", "sync.mesh"):
         public |= {f"streammesh.{name}.{word}" for word in listed(root, name)}
-    broken = []
+    violations = []
     for module, name, tree in modules(root):
         for one in tree.body:
             if not isinstance(one, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
@@ -499,77 +498,77 @@ def public_names_say_what_they_are(root: Path) -> list[str]:
             inside = one.body if isinstance(one, ast.ClassDef) else []
             for each in [one, *(node for node in inside if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))]:
                 if not each.name.startswith("_") and not ast.get_docstring(each) and not is_overload(each):
-                    broken.append(f"{name}:{each.lineno}: {each.name} has no docstring")
-    return broken
+                    violations.append(f"{name}:{each.lineno}: {each.name} has no docstring")
+    return violations
 
 
 def is_overload(one: ast.AST) -> bool:
-    """Whether it only tells a type checker one way to call the function below it."""
+    """Whether the function is a `typing.overload` signature."""
     return any(getattr(decorator, "id", "") == "overload" for decorator in getattr(one, "decorator_list", ()))
 
 
 def listed(root: Path, name: str) -> list[str]:
-    """The names in `__all__` of a module of the package, where it is there."""
+    """The names in a module's `__all__`, or an empty list if the module does not exist."""
     path = root / "streammesh" / f"{name.replace('.', '/')}.py"
     return (declared(parsed(path.read_text())) or []) if path.exists() else []
 
 
 def documents_use_the_public_interface_only(root: Path) -> list[str]:
     """The examples in README and docs/ import from the public modules."""
-    broken = []
+    violations = []
     for path in [*root.glob("*.md"), *sorted((root / "docs").rglob("*.md"))]:
         for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
             found = re.match(r"\s*(?:>>> )?(?:from (streammesh[\w.]*) import|import (streammesh[\w.]*))", line)
             if found and (found[1] or found[2]) not in PUBLIC_MODULES:
-                broken.append(f"{path.relative_to(root).as_posix()}:{number}: {found[1] or found[2]} is not public")
-    return broken
+                violations.append(f"{path.relative_to(root).as_posix()}:{number}: {found[1] or found[2]} is not public")
+    return violations
 
 
 #: The only packages that may depend on interpreter internals.
-FENCED = ("runtime", "isolation", "runs.step_arguments", "runs.engine.cpython")
+MAY_USE_INTERNALS = ("runtime", "isolation", "runs.step_arguments", "runs.engine.cpython")
 INTERNALS = re.compile(r"ctypes\b|gc\.get_(referents|referrers|objects)\b|_asyncio\b|asyncio(\.\w+)*\._[a-zA-Z]")
 
 
-def interpreter_internals_are_fenced(root: Path) -> list[str]:
-    """Only the fenced packages use ctypes, heap walks or private names of asyncio."""
-    broken = []
+def only_allowed_modules_use_interpreter_internals(root: Path) -> list[str]:
+    """Only the packages in MAY_USE_INTERNALS use ctypes, heap walks or private asyncio names."""
+    violations = []
     for module, name, tree in modules(root):
-        if not within(module, FENCED):
+        if not within(module, MAY_USE_INTERNALS):
             used = [(node.lineno, ast.unparse(node)) for node in nodes(tree) if isinstance(node, ast.Attribute)]
-            broken += [f"{name}:{line}: {text}" for line, text in [*imports(tree), *used] if INTERNALS.match(text)]
-    return broken
+            violations += [f"{name}:{line}: {text}" for line, text in [*imports(tree), *used] if INTERNALS.match(text)]
+    return violations
 
 
 def class_names_are_unique(root: Path) -> list[str]:
     """The synchronous client is exempt: its classes are named after their async twins."""
-    homes: dict[str, list[str]] = {}
+    files_by_class: dict[str, list[str]] = {}
     for module, name, tree in modules(root):
         for node in tree.body:
             if isinstance(node, ast.ClassDef) and module not in ("sync.mesh", "sync.handles"):
-                homes.setdefault(node.name, []).append(name)
-    return [f"{cls} is defined in {' and '.join(files)}" for cls, files in homes.items() if len(files) > 1]
+                files_by_class.setdefault(node.name, []).append(name)
+    return [f"{cls} is defined in {' and '.join(files)}" for cls, files in files_by_class.items() if len(files) > 1]
 
 
 RULES = (
-    interpreter_internals_are_fenced,
+    only_allowed_modules_use_interpreter_internals,
     class_names_are_unique,
-    imports_go_down_only,
-    files_import_each_other_in_no_circle,
-    pure_parts_know_no_server,
-    other_distributions_come_in_by_their_door,
+    imports_follow_the_layer_order,
+    modules_have_no_import_cycles,
+    pure_modules_import_only_pure_modules,
+    third_party_imports_are_in_allowed_modules,
     workers_use_the_public_interface_only,
     adapters_use_only_public_names,
-    files_are_named_for_what_they_hold,
-    nothing_on_the_wire_is_executed,
-    the_environment_is_read_in_two_places,
-    scripts_say_what_they_take_and_who_calls_them,
-    all_says_what_is_exported,
-    scripts_name_the_files_whose_functions_they_call,
+    file_names_are_not_generic,
+    pickle_and_eval_are_not_used,
+    only_allowed_modules_read_the_environment,
+    scripts_document_their_arguments_and_callers,
+    dunder_all_matches_the_defined_names,
+    scripts_declare_the_libraries_they_use,
     functions_are_short,
     functions_take_few_parameters,
-    lines_are_narrow,
+    lines_fit_the_width_limit,
     sentences_begin_with_their_subject,
-    only_tables_are_set_by_hand,
-    public_names_say_what_they_are,
+    fmt_skip_is_used_only_for_tables,
+    public_names_have_docstrings,
     documents_use_the_public_interface_only,
 )
