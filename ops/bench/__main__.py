@@ -106,7 +106,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if unknown := [group for group in chosen.groups if group not in GROUPS]:
         parser.error(f"there is no group {unknown[0]!r}; there are: {', '.join(GROUPS)}")
     if chosen.rounds is not None and chosen.rounds < 1:
-        parser.error(f"--rounds {chosen.rounds} is not usable; expected 1 or more")
+        parser.error(f"invalid --rounds {chosen.rounds}: expected 1 or more")
     size = TINY if chosen.tiny else FULL
     if chosen.rounds is not None:
         size = dataclasses.replace(size, rounds=chosen.rounds, everyday_rounds=chosen.rounds)

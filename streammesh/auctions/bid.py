@@ -11,6 +11,7 @@ from streammesh.errors import ConfigError
 from streammesh.serialization import codec
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import number, one_of, seconds
+from streammesh.wire.rewording import error_message
 
 #: The default weight of each scoring term.
 WEIGHTS: Mapping[str, float] = {"eta": 1.0, "cost": 1.0, "quality": 1.0, "history": 1.0}
@@ -96,7 +97,7 @@ def terms_of(
 ) -> dict[str, Any]:
     """Validate the options and return the arguments of `auction_open`, with durations in milliseconds.
 
-    Raises `ConfigError` or `InvalidPayload`. Workflows can catch these errors, so rewording them can break replay.
+    Raises `ConfigError` or `InvalidPayload`. Workflows can catch these errors, so reword them only with `error_message`.
     """
     capability = check_name(capability, "capability")
     window, confirm = (
@@ -108,15 +109,25 @@ def terms_of(
         min_score = number(min_score, "min_score", least=-1e15, most=1e15)
     if score is not None and not callable(score) and not isinstance(score, Mapping):
         raise ConfigError(
-            f"score={score!r:.80} is not usable: expected weights, such as {{'eta': 2, 'cost': 1}}, or a function of "
-            "the bids that gives a number for each"
+            error_message(
+                "score-type",
+                "invalid score={score!r:.80}: expected weights, such as {{'eta': 2, 'cost': 1}}, or a function that "
+                "returns a number for each bid",
+                score=score,
+            )
         )
     weights = dict(score) if isinstance(score, Mapping) else dict(WEIGHTS)
     for term, weight in weights.items():
         number(weight, f"score[{term!r:.40}]", least=0, most=10**6)
         if term not in TERMS:
             raise ConfigError(
-                f"score={{{term!r}: {weight!r}}} is not usable: expected weights from 0 for {', '.join(sorted(TERMS))}"
+                error_message(
+                    "score-term",
+                    "invalid score={{{term!r}: {weight!r}}}: the keys must be among {terms}",
+                    term=term,
+                    weight=weight,
+                    terms=", ".join(sorted(TERMS)),
+                )
             )
     terms: dict[str, Any] = {
         "capability": capability,

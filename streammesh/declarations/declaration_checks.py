@@ -14,6 +14,7 @@ from typing import Any, get_origin
 from streammesh.errors import ConfigError
 from streammesh.serialization.annotations import resolved
 from streammesh.serialization.pydantic_models import fields_of
+from streammesh.wire.rewording import error_message
 
 
 def check_decorator(decorator: str, name: object) -> None:
@@ -32,22 +33,39 @@ def check_function(where: str, function: Any, *, yields: bool | None = False) ->
     if isinstance(function, staticmethod | classmethod):
         raise ConfigError(f"{where}: put @{type(function).__name__} above the decorator of the agent, not below it")
     if isinstance(function, type):
-        raise ConfigError(f"{where}: {name} is a class; declare a def that makes what it needs of it")
+        raise ConfigError(
+            error_message(
+                "handler-class",
+                "{where}: {name} is a class; declare a function that creates and uses an instance",
+                where=where,
+                name=name,
+            )
+        )
     if not callable(function):
         raise ConfigError(f"{where}: expected a function, got {function!r}")
     inner = _inner(function)
     if yields:
         if not inspect.isasyncgenfunction(inner):
-            raise ConfigError(f"{where}: {name} needs one yield, where the work is done, in an async def")
+            raise ConfigError(f"{where}: {name} must be an async def with one yield")
     elif yields is False and is_generator(function):
         raise ConfigError(
-            f"{where}: {name} has a yield, and would give back a generator; return one value, such as a list"
+            error_message(
+                "handler-generator",
+                "{where}: {name} is a generator, which is not supported here; return a single value, such as a list",
+                where=where,
+                name=name,
+            )
         )
     if _is_unbound_method(function):
         raise ConfigError(
-            f"{where}: {getattr(inner, '__qualname__', name)} is a method without its object, so nothing would be "
-            "its self; declare the method of an object "
-            f"(agent.capability(…)(shop.{getattr(inner, '__name__', 'method')})), or a def outside of the class"
+            error_message(
+                "handler-unbound",
+                "{where}: {name} is an unbound method; declare a bound method, as in "
+                "agent.capability(…)(shop.{method}), or a function outside the class",
+                where=where,
+                name=getattr(inner, "__qualname__", name),
+                method=getattr(inner, "__name__", "method"),
+            )
         )
 
 
@@ -60,7 +78,7 @@ def check_takes(
         signature = signature_of(function)
         given = signature.bind(*range(count)).arguments
     except TypeError:
-        raise ConfigError(f"{where}: expected a function of {takes}") from None
+        raise ConfigError(f"{where}: expected a function that takes {takes}") from None
     except ValueError:
         # C functions may have no signature.
         return
@@ -68,8 +86,8 @@ def check_takes(
     for name in given if count == 1 and not hasattr(_inner(function), "__wrapped__") else ():
         if _is_payload(function, signature.parameters[name].annotation):
             raise ConfigError(
-                f"{where}: the parameter {name!r} is annotated as a payload, and nothing is built for it; expected a "
-                f"function of {takes}"
+                f"{where}: the parameter {name!r} is annotated as a payload, but no payload is passed; expected a "
+                f"function that takes {takes}"
             )
 
 
@@ -93,12 +111,22 @@ def check_uncalled(method: str, function: Any) -> None:
         function.close()
         name = function.__name__
         raise ConfigError(
-            f"{method} takes a function, and its arguments after it; you called it: write {method}({name}, …), not "
-            f"{method}({name}(…))"
+            error_message(
+                "step-called",
+                "{method} takes a function followed by its arguments, but the function was already called; write "
+                "{method}({name}, …), not {method}({name}(…))",
+                method=method,
+                name=name,
+            )
         )
     raise ConfigError(
-        f"{method} takes a function, and its arguments after it, as in {method}(charge, 5); it got a "
-        f"{type(function).__name__} (was the function called?)"
+        error_message(
+            "step-not-callable",
+            "{method} takes a function followed by its arguments, as in {method}(charge, 5), but got a {kind}; pass "
+            "the function without calling it",
+            method=method,
+            kind=type(function).__name__,
+        )
     )
 
 
@@ -147,13 +175,13 @@ def forgotten(result: object) -> str:
     """Return an error message if a result is a generator or coroutine, and '' otherwise. Closes a coroutine."""
     if inspect.isasyncgen(result):
         return (
-            f"the result is an async generator ({result.__qualname__}), as where a decorator hides that a handler "
-            "yields; declare an async def that yields its items: async for item in …: yield item"
+            f"the result is an async generator ({result.__qualname__}); if a decorator hides that the handler "
+            "yields, declare an async def that yields the items: async for item in …: yield item"
         )
     if inspect.isgenerator(result):
         return (
-            f"the result is not JSON: it is a generator ({result.__qualname__}), as where a decorator hides that a "
-            "handler yields; return a list, or declare a def that yields its items: yield from …"
+            f"the result is not JSON: it is a generator ({result.__qualname__}); return a list, or if a decorator "
+            "hides that the handler yields, declare a def that yields the items: yield from …"
         )
     if not inspect.iscoroutine(result):
         return ""

@@ -31,6 +31,7 @@ from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import Close, OnConflict, Priority, known_only, several, whole
+from streammesh.wire.rewording import error_message
 
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -118,7 +119,15 @@ class Declaration:
             names = [*signature_of(self.function).parameters][self.skipped :]
             names = [name for name in names if name != self.takes.context]
             if len(args) > len(names):
-                raise InvalidPayload(f"{self.name} takes {self.takes.usage()}; {len(args)} positional values are given")
+                raise InvalidPayload(
+                    error_message(
+                        "too-many-arguments",
+                        "{name} takes {usage}, but got {count} positional arguments",
+                        name=self.name,
+                        usage=self.takes.usage(),
+                        count=len(args),
+                    )
+                )
             for name, value in zip(names, args, strict=False):
                 if name in fields:
                     raise InvalidPayload(f"the parameter {name!r} of {self.name} is given twice")
@@ -131,8 +140,13 @@ class Declaration:
                 raise
             function = getattr(self.function, "__name__", self.name)
             raise InvalidPayload(
-                f"{self.name} has no parameter {options[0]}; give the option apart: "
-                f"{function}.with_options({options[0]}=…)"
+                error_message(
+                    "option-as-argument",
+                    "{name} has no parameter {option}; to set the option, use {function}.with_options({option}=…)",
+                    name=self.name,
+                    option=options[0],
+                    function=function,
+                )
             ) from None
         self.takes.check_classes(fields, self.name)
         return fields
@@ -188,8 +202,13 @@ class Given:
             return self.shape.build(result)
         except ValueMismatch as error:
             raise InvalidPayload(
-                f"the result of {self.name} is not what its function says that it returns: {error}; its record has it "
-                "as it is"
+                error_message(
+                    "result-type",
+                    "the result of {name} does not match its return annotation: {error}; the record still has the "
+                    "raw result",
+                    name=self.name,
+                    error=error,
+                )
             ) from None
 
 
@@ -207,8 +226,12 @@ def _with_options(function: Any, **options: Any) -> WithOptions:
     unknown = options.keys() - Options.__annotations__.keys()
     if unknown:
         raise ConfigError(
-            f"with_options has no {sorted(unknown)[0]!r}; it takes {', '.join(Options.__annotations__)}; fields of the "
-            "payload are given in the call"
+            error_message(
+                "unknown-option",
+                "with_options has no option {option!r}; it takes {known}. Pass payload fields in the call itself",
+                option=sorted(unknown)[0],
+                known=", ".join(Options.__annotations__),
+            )
         )
     return WithOptions(function.__streammesh__, options)
 
@@ -224,8 +247,8 @@ def options_or_fields(options: Mapping[str, Any], payload: object) -> Iterator[N
             raise
         listed = ", ".join(f"{name}=" for name in names)
         raise type(error)(
-            f"{error}; {listed} {'is an option' if len(names) == 1 else 'are options'} of the call: a field of the "
-            "payload with such a name is given in a dict, as in call(…, {…})"
+            f"{error}; {listed} {'is an option' if len(names) == 1 else 'are options'} of the call, so put a payload "
+            "field with such a name in a dict, as in call(…, {…})"
         ) from None
 
 
@@ -326,15 +349,31 @@ def _declared(kind: str, callee: Any) -> Declaration:
             check_name(callee, kind)
         if inspect.ismethod(callee):
             raise ConfigError(
-                f"the method {callee.__qualname__} is called by a name: that under which it was declared as a {kind}"
+                error_message(
+                    "callee-method",
+                    "cannot call the bound method {method} directly; pass the name of the {kind} that it was "
+                    "declared as",
+                    method=callee.__qualname__,
+                    kind=kind,
+                )
             )
         raise ConfigError(
-            f"{getattr(callee, '__qualname__', callee)!r:.80} is neither the name of a {kind} nor a function that was "
-            f"declared as one; declare it with @agent.{kind}(…), or give the name"
+            error_message(
+                "callee-undeclared",
+                "{callee!r:.80} is not a declared {kind}; declare it with @agent.{kind}(…), or pass the {kind}'s name",
+                callee=getattr(callee, "__qualname__", callee),
+                kind=kind,
+            )
         )
     if len({declaration.name for declaration in found}) > 1:
         names = " and ".join(sorted({declaration.name for declaration in found}))
-        raise ConfigError(f"the function was declared as {names}; give the name that is meant")
+        raise ConfigError(
+            error_message(
+                "callee-ambiguous",
+                "the function was declared as {names}; pass one of these names instead of the function",
+                names=names,
+            )
+        )
     return cast(Declaration, found[-1])
 
 

@@ -29,8 +29,9 @@ from streammesh.serialization.pydantic_models import as_shown, describe_mismatch
 from streammesh.serialization.scalar_builders import KINDS
 from streammesh.serialization.unions import find_ambiguous_union
 from streammesh.serialization.value_builders import Shape, shape_of
-from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch, describe_fields
 from streammesh.text.printable import logger
+from streammesh.wire.rewording import error_message
 
 #: Maximum entries in each cache of this module.
 _CACHE_SIZE = 1000
@@ -109,8 +110,13 @@ class Arguments:
                 continue
             if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
                 raise ConfigError(
-                    f"{where}: the parameter {name!r} is positional; a payload is an object, so every parameter needs "
-                    "a name"
+                    error_message(
+                        "parameter-positional",
+                        "{where}: the parameter {name!r} is positional-only or *args; payload fields are passed by "
+                        "keyword, so use named parameters",
+                        where=where,
+                        name=name,
+                    )
                 )
             annotation, unresolved = _annotation(function, parameter.annotation)
             if context is not None and _refers_to(annotation, unresolved, context):
@@ -145,8 +151,7 @@ class Arguments:
         if not self.required <= names or not (self.anything or names <= self.allowed):
             missing = ", ".join(sorted(self.required - names))
             unknown = ", ".join(sorted(map(str, names - self.allowed))) if not self.anything else ""
-            parts = ([f"misses {missing}"] if missing else []) + ([f"has the unknown {unknown}"] if unknown else [])
-            raise InvalidPayload(f"the {what} {' and '.join(parts)}; {who} takes {self.usage()}")
+            raise InvalidPayload(f"the {what} {describe_fields(missing, unknown)}; {who} takes {self.usage()}")
 
     def check_classes(self, fields: Mapping[str, Any], who: str) -> None:
         """Raise InvalidPayload if a field would be deserialized as a different class."""
@@ -176,14 +181,22 @@ class Arguments:
             try:
                 given |= self.rest({name: value for name, value in given.items() if name not in self.allowed})
             except ValueMismatch as error:
-                raise InvalidPayload(f"the {what} does not fit: {error}") from error.raised
+                raise InvalidPayload(
+                    error_message("invalid-fields", "the {what} is invalid: {error}", what=what, error=error)
+                ) from error.raised
         for name, shape in self.shapes:
             if name in given and type(value := given[name]) is not shape.right:
                 try:
                     given[name] = shape.build(value)
                 except ValueMismatch as error:
                     raise InvalidPayload(
-                        f"the field {name!r} of the {what} does not fit: {error.within(name) if error.place else error}"
+                        error_message(
+                            "invalid-field",
+                            "the field {name!r} of the {what} is invalid: {error}",
+                            name=name,
+                            what=what,
+                            error=error.within(name) if error.place else error,
+                        )
                     ) from error.raised
         return given
 
@@ -209,9 +222,15 @@ def _shape(where: str, name: str, annotation: Any) -> Shape | None:
         shape = None if annotation is inspect.Parameter.empty else shape_of(annotation)
     except Unbuildable as error:
         raise ConfigError(
-            f"{where}: the parameter {name!r} is annotated {name_of(annotation)}, which cannot be built: "
-            f"{error}. Annotate it with what JSON has, a dataclass, a pydantic model or a type of the standard "
-            "library that is listed in docs/tasks/serialization.md, or with Any"
+            error_message(
+                "parameter-type",
+                "{where}: the parameter {name!r} has the unsupported type {annotation}: {error}. Use a JSON type, a "
+                "dataclass, a Pydantic model, Any, or another type listed in docs/tasks/serialization.md",
+                where=where,
+                name=name,
+                annotation=name_of(annotation),
+                error=error,
+            )
         ) from None
     for inner in shape.unresolved if shape is not None else ():
         _warn_unresolved(where, name, inner)
@@ -227,7 +246,7 @@ def check_unions(where: str, function: Callable[..., Any], takes: Arguments) -> 
     named = {f"the parameter {name!r}": signature.parameters[name].annotation for name, _ in takes.shapes}
     for what, written in (named | {"its result": signature.return_annotation}).items():
         if problem := find_ambiguous_union(annotation_of(function, written)):
-            raise ConfigError(f"{where}: {what} cannot be built: {problem}")
+            raise ConfigError(f"{where}: {what} cannot be deserialized: {problem}")
 
 
 def asked_shape(annotation: Any, what: str) -> Shape | None:
@@ -235,7 +254,9 @@ def asked_shape(annotation: Any, what: str) -> Shape | None:
     try:
         shape = shape_of(annotation)
     except Unbuildable as error:
-        raise ConfigError(f"{what} cannot be built: {error}") from None
+        raise ConfigError(
+            error_message("asked-type", "{what} has an unsupported type: {error}", what=what, error=error)
+        ) from None
     for inner in shape.unresolved if shape is not None else ():
         _warn_unresolved(what, name_of(annotation), inner)
     # Only a warning, because open runs may already use this type.

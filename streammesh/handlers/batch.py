@@ -378,7 +378,7 @@ class _Call:
                 payloads.append(batch.build(item.fields))
                 fit.append(item)
             except ValueMismatch as error:
-                self.unfit.append((item, Unfit(f"the payload does not fit: {error}", "invalid_payload")))
+                self.unfit.append((item, Unfit(f"the payload is invalid: {error}", "invalid_payload")))
             except BaseException as error:
                 self.unfit.append((item, error))
         self.items, self._in_order = fit, [*payloads]

@@ -21,6 +21,7 @@ from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.text.printable import logger
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import check_text, truncated
 
 #: Includes the options or schema. An open question is stored in the run's record.
@@ -109,9 +110,15 @@ def _check_wording(commands: Commands, path: str, name: str, digest: str | None)
 
 def _checked(question: Any, options: Sequence[str] | None, schema: Any, to: str) -> tuple[dict[str, Any], Shape | None]:
     """Validate a question, and return its stored form and the answer's decoder."""
-    # Workflows can catch these errors in a replay, so their texts must not change.
+    # Workflows can catch these errors in a replay, so reword them only with `error_message`.
     if not isinstance(question, str) or not question.strip():
-        raise InvalidPayload(f"question {question!r:.80} is not usable: expected a text, such as 'Refund 480 EUR?'")
+        raise InvalidPayload(
+            error_message(
+                "question",
+                "invalid question {question!r:.80}: expected a non-empty string, such as 'Refund 480 EUR?'",
+                question=question,
+            )
+        )
     body: dict[str, Any] = {"question": question, "to": check_text(to, "to")}
     if options is not None:
         if schema is not None:
@@ -120,7 +127,13 @@ def _checked(question: Any, options: Sequence[str] | None, schema: Any, to: str)
             check_text(item, "option") for item in option_checks.several(options, "options", error=InvalidPayload)
         ]
         if not listed or len(set(listed)) < len(listed) or "" in listed:
-            raise InvalidPayload(f"options={listed!r:.80} are not usable: expected different texts, one at least")
+            raise InvalidPayload(
+                error_message(
+                    "question-options",
+                    "invalid options={listed!r:.80}: expected one or more non-empty strings, without duplicates",
+                    listed=listed,
+                )
+            )
         return {**body, "options": listed}, None
     if schema is None:
         return body, None

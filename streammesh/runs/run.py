@@ -9,7 +9,8 @@
 Plain asyncio works in a workflow: gather, wait, timeout, TaskGroup, sleep, Event, Queue, Lock and cancellation behave
 the same in a replay. All I/O happens in steps. `call` and `map` run on any agent, and `step` runs in this process.
 
-Workflows pass error texts on to steps, whose arguments are compared in a replay. Do not reword the errors raised here.
+Workflows pass error texts on to steps, whose arguments are compared in a replay. To reword an error that is
+raised here, use `wire.rewording.error_message`.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.limit_options import TaskKey, gate_pairs
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.option_checks import Close, Priority
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import check_text, truncated
 from streammesh.wire.times import moment, scheduled_time
 
@@ -222,9 +224,13 @@ class Run:
         payloads = list(as_drawn(items))
         if len(payloads) > MAX_COMMANDS:
             raise HistoryFull(
-                f"run.map over {len(payloads)} items is too long for one journal, which holds {MAX_COMMANDS} steps; "
-                "share them out among children (run.child) of some 1,000 items each, or do some of them and go on with "
-                "the others by run.continue_as_new(…)"
+                error_message(
+                    "map-size",
+                    "run.map got {count} items, but a journal holds at most {limit} steps; split them among child "
+                    "runs of about 1,000 items each, or process a part and pass the rest to run.continue_as_new(…)",
+                    count=len(payloads),
+                    limit=MAX_COMMANDS,
+                )
             )
         # As in `Mesh.map`, these two options would merge all items into one task.
         option_names = cast(Any, TaskCalls.checked).__kwdefaults__.keys() - {"unique", "debounce"}
@@ -270,7 +276,11 @@ class Run:
         """
         if callable(score):
             raise ConfigError(
-                "score= is a function: in a workflow give weights, such as {'eta': 1}; any agent must be able to decide"
+                error_message(
+                    "auction-score",
+                    "score= cannot be a function in a workflow, because any agent may decide the auction; pass "
+                    "weights, such as {{'eta': 1}}",
+                )
             )
         callee, capability = capability, check_name(capability, "capability")
         body = auctioned_payload(callee, payload, fields, {*OPTIONS} - {"id"})
@@ -357,8 +367,13 @@ class Run:
             shape = returned_by_call(function, args, kwargs)
         except Unbuildable as error:
             raise ConfigError(
-                f"the step {name!r} cannot give back what its annotation says, in a replay its result comes from JSON: "
-                f"{error}. Annotate what it returns with something that JSON can stand for, or with Any"
+                error_message(
+                    "step-annotation",
+                    "step {name!r} has an unsupported return annotation: {error}. Its result is stored as JSON, so "
+                    "use a serializable type or Any",
+                    name=name,
+                    error=error,
+                )
             ) from None
         commands = self._commands
         path = commands.path(name)
@@ -366,7 +381,12 @@ class Run:
         result = await commands.outcome(path)
 
         def invalid_result(error: ValueMismatch) -> StepFailed:
-            message = f"what the step {name!r} returned is not what its annotation says: {error}"
+            message = error_message(
+                "step-result",
+                "the result of step {name!r} does not match its return annotation: {error}",
+                name=name,
+                error=error,
+            )
             return StepFailed(message, path=path)
 
         return result if shape is None else fitted(commands, shape.build, result, invalid_result)
@@ -447,8 +467,12 @@ class Run:
         self._commands.check_inside()
         if getattr(when, "tzinfo", None) is None:
             raise InvalidPayload(
-                f"{when!r} is not usable: expected a datetime with a time zone, such as datetime.now(UTC) or "
-                ".astimezone() of another one"
+                error_message(
+                    "sleep-until",
+                    "run.sleep_until needs a datetime with a time zone, got {when!r}; use run.now(), or add a time "
+                    "zone with .astimezone()",
+                    when=when,
+                )
             )
         loop = self._commands.loop
         left = option_checks.seconds(max(0.0, when.timestamp() - loop.now), "seconds", error=InvalidPayload)
@@ -512,7 +536,7 @@ class Run:
                     if not commands.cursor.start.typed:
                         # The first release raised the error, and the workflow may have handled it.
                         raise
-                    message = f"a signal {name!r} is left out, its payload does not fit: {error}"
+                    message = f"skipped a signal {name!r} with an invalid payload: {error}"
                     commands.loop.call_exception_handler({"message": message})
 
     async def ask(
@@ -885,10 +909,19 @@ class TaskCalls(NamedTuple):
     def _deduplication_option(self, once: Deduplication, emit_to: str | None) -> tuple[str, ...]:
         """Return the option of a unique or debounced task, which other callers may share."""
         if emit_to is not None:
-            raise InvalidPayload("emit_to= is for a task of this run alone; with unique= or debounce= others share it")
+            raise InvalidPayload(
+                error_message(
+                    "emit-to-shared",
+                    "emit_to= cannot be combined with unique= or debounce=, because other callers may share the task",
+                )
+            )
         if self.keys.shard_of(once.key) != self.keys.shard_of(self.run):
             raise InvalidPayload(
-                f"the unique key {once.key!r} is in another shard of this mesh than this run, whose tasks live with "
-                "it; wait for the task in a step: run.step(f), where f calls mesh.call(…, unique=…)"
+                error_message(
+                    "unique-shard",
+                    "the unique key {key!r} belongs to a different shard than this run; call mesh.call(…, unique=…) "
+                    "in a run.step instead",
+                    key=once.key,
+                )
             )
         return once.pair

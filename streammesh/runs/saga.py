@@ -34,6 +34,7 @@ from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable
 from streammesh.wire.error_text import error_text
 from streammesh.wire.names import check_name
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import truncated
 
 _COMPENSATION_FAILED = "what was done could not be undone as a whole"
@@ -112,7 +113,11 @@ class Saga:
         """
         if self.over and not self.undone:
             raise ConfigError(
-                "this saga has ended well, and undoes nothing any more: a task goes on after its block; await it inside"
+                error_message(
+                    "saga-finished",
+                    "saga.undo(…) was called after the saga had succeeded; await all tasks that use the saga inside "
+                    "its block",
+                )
             )
         if isinstance(step, str):
             step = check_name(step, "capability")
@@ -135,8 +140,12 @@ class Saga:
             function.close()  # Avoids a "never awaited" warning in addition to the error below.
         if not callable(function):
             raise ConfigError(
-                "saga.undo(…) takes the name of a capability, or a function and its arguments, and calls it later; it "
-                f'got a {type(function).__name__}. Write saga.undo("refund", payment=p), or saga.undo(give_back, 5)'
+                error_message(
+                    "saga-not-callable",
+                    "saga.undo(…) takes a capability name, or a function followed by its arguments, but got a "
+                    '{kind}; write saga.undo("refund", payment=p) or saga.undo(release_seat, 5)',
+                    kind=type(function).__name__,
+                )
             )
         clients = _clients_of(function, (*args, *kwargs.values()))
         lifetime = (

@@ -19,6 +19,7 @@ from streammesh.runs.engine.cpython.asyncio_tasks import cancel_again, take_canc
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
+from streammesh.wire.rewording import error_message
 
 #: Commands that write only the key in their first argument, and whose reply can be stored as JSON.
 _NAMES = """
@@ -70,36 +71,78 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
     flat = [str(len(writes))]
     for write in writes:
         if isinstance(write, str | bytes) or len(write) < 2:
-            raise InvalidPayload(f"{write!r} is no write; expected a tuple such as ('SET', run.key('stock'), 5)")
+            raise InvalidPayload(
+                error_message(
+                    "redis-write",
+                    "invalid write {write!r}: expected a tuple such as ('SET', run.key('stock'), 5)",
+                    write=write,
+                )
+            )
         name, key = _argument(write[0]).upper(), write[1]
         if name not in COMMANDS:
-            raise InvalidPayload(f"run.redis cannot do {name}; it can do {' '.join(sorted(COMMANDS))}")
+            raise InvalidPayload(
+                error_message(
+                    "redis-command",
+                    "run.redis does not support {name}; use one of {commands}",
+                    name=name,
+                    commands=" ".join(sorted(COMMANDS)),
+                )
+            )
         if not isinstance(key, str) or not key.startswith(prefix) or key == prefix:
             raise InvalidPayload(
-                f"the key {key!r} is not one that lives with the run; use run.key('…'), which begins with {prefix}"
+                error_message(
+                    "redis-key",
+                    "run.redis cannot write the key {key!r}; use run.key('…'), which returns a key that starts with "
+                    "{prefix}",
+                    key=key,
+                    prefix=prefix,
+                )
             )
         if name == "DEL" and len(write) > 2:
             raise InvalidPayload("run.redis deletes one key with each DEL")
         words = [name, key, *(_argument(value) for value in write[2:])]
         if len(words) > MAX_ARGUMENTS:
-            raise InvalidPayload(f"{name} has {len(words)} words, {MAX_ARGUMENTS} are allowed; use several")
+            raise InvalidPayload(
+                error_message(
+                    "redis-arguments",
+                    "the {name} command has {count} words, but the limit is {limit}; split it into several writes",
+                    name=name,
+                    count=len(words),
+                    limit=MAX_ARGUMENTS,
+                )
+            )
         flat += (str(len(words)), *words)
     size = sum(len(word.encode()) for word in flat)
     if size > MAX_BYTES:
-        raise InvalidPayload(f"the writes have {size} bytes, {MAX_BYTES} are allowed; store large values in a step")
+        raise InvalidPayload(
+            error_message(
+                "redis-size",
+                "the writes have {size} bytes, but the limit is {limit}; store large values in a step",
+                size=size,
+                limit=MAX_BYTES,
+            )
+        )
     return flat
 
 
 def _argument(value: Any) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise InvalidPayload(f"{value!r} is neither text nor a number; encode it, for example as JSON")
+        raise InvalidPayload(
+            error_message(
+                "redis-value",
+                "run.redis takes strings and numbers, got {value!r}; encode the value, for example as JSON",
+                value=value,
+            )
+        )
     if value != value:
-        raise InvalidPayload("NaN is no number that run.redis can write; use text, or delete the key")
+        raise InvalidPayload(error_message("redis-nan", "run.redis cannot write NaN; use a string, or delete the key"))
     text = str(value.value if isinstance(value, Enum) else value)
     try:
         text.encode()
     except UnicodeEncodeError:
         raise InvalidPayload(
-            f"{text[:80]!r} cannot be sent: UTF-8 cannot carry it; encode it, for example as JSON"
+            error_message(
+                "redis-encoding", "{text!r} is not valid UTF-8; encode it, for example as JSON", text=text[:80]
+            )
         ) from None
     return text

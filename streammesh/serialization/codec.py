@@ -31,6 +31,7 @@ from streammesh.errors import InvalidPayload, PayloadTooLarge
 from streammesh.serialization.plain_models import is_plain
 from streammesh.serialization.pydantic_models import ARRAYS, check_secret, has_non_finite, round_trip_options
 from streammesh.wire.error_text import message_of
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import is_text
 
 #: Maximum size of a message, and of a value that is stored inside its record.
@@ -85,7 +86,11 @@ def encode(
             plain = _to_json_types(value, what, "")
             text = orjson.dumps(plain, option=orjson.OPT_SORT_KEYS if sort else 0)
         except (orjson.JSONEncodeError, RecursionError):
-            raise InvalidPayload(f"the {what} is not JSON: it is nested too deep, or holds itself") from None
+            raise InvalidPayload(
+                error_message(
+                    "json-nesting", "the {what} is not JSON: it is nested too deeply, or contains itself", what=what
+                )
+            ) from None
     if len(text) > limit:
         raise _too_large(what, str(len(text)), limit)
     # Each level has two brackets.
@@ -128,7 +133,15 @@ def fitting(body: bytes, what: str) -> bytes:
 
 
 def _too_large(what: str, size: str, limit: int) -> PayloadTooLarge:
-    return PayloadTooLarge(f"the {what} has {size} bytes, {limit} are allowed; store it elsewhere and pass a reference")
+    return PayloadTooLarge(
+        error_message(
+            "too-large",
+            "the {what} has {size} bytes, but the limit is {limit}; store it elsewhere and pass a reference",
+            what=what,
+            size=size,
+            limit=limit,
+        )
+    )
 
 
 # -- conversion of non-JSON types
@@ -174,16 +187,23 @@ def _convert(value: Any) -> Any:
     match value:
         case datetime() | time() if value.fold and value.utcoffset() is None:
             raise TypeError(
-                "it has fold=1 and no offset, so its text would mean the hour before; give it a time zone, as in "
-                ".astimezone()"
+                error_message(
+                    "json-fold",
+                    "it has fold=1 but no time zone, so it would be read as the hour before; add a time zone with "
+                    ".astimezone()",
+                )
             )
         case time() if value.tzinfo is not None and value.utcoffset() is None:
-            raise TypeError("its zone has an offset only on a given day, so its text would lose it; use a datetime")
+            raise TypeError(
+                error_message("json-time-zone", "the UTC offset of its time zone depends on the date; use a datetime")
+            )
         case datetime() | date() | time():
             return _isoformat(value)
         case Decimal():
             if not value.is_finite():
-                raise TypeError(f"{value} has no JSON; use null or a string")
+                raise TypeError(
+                    error_message("json-decimal", "JSON cannot represent {value}; use None or a string", value=value)
+                )
             return str(value)
         case tuple():
             return list(value)
@@ -203,7 +223,9 @@ def _convert(value: Any) -> Any:
         case float():
             return float(value)
         case bytes() | bytearray() | memoryview():
-            raise TypeError("use text, such as base64.b64encode(…).decode()")
+            raise TypeError(
+                error_message("json-bytes", "convert it to a string, for example with base64.b64encode(…).decode()")
+            )
     if isinstance(value, Integral):
         # For example, NumPy integers.
         return operator.index(value)
@@ -213,7 +235,11 @@ def _convert(value: Any) -> Any:
         raise TypeError("convert it to Python values, as with value.tolist()")
     if hasattr(kind, "__await__"):
         raise TypeError("it was not awaited")
-    raise TypeError("use str, int, float, bool, None, list, dict, or a dataclass of such")
+    raise TypeError(
+        error_message(
+            "json-type", "use str, int, float, bool, None, list, dict, or a dataclass with fields of these types"
+        )
+    )
 
 
 def _dataclass_to_dict(value: Any, names: tuple[str, ...]) -> dict[str, Any]:
@@ -303,8 +329,14 @@ def _check_rebuilds_unchanged(value: Any) -> None:
     for name in changed:
         if type(getattr(rebuilt, name)).__eq__ is not by_identity:
             raise TypeError(
-                f"its {code} changes {name!r} once more where {type(value).__name__} is built again; compute that "
-                "in a property, or in a field with init=False"
+                error_message(
+                    "json-constructor",
+                    "its {code} would change {name!r} again when {kind} is deserialized; compute the value in a "
+                    "property, or in a field with init=False",
+                    code=code,
+                    name=name,
+                    kind=type(value).__name__,
+                )
             )
 
 
@@ -373,7 +405,10 @@ def _to_json_types(value: Any, what: str, place: str) -> Any:
     if isinstance(value, str):
         if not is_text(value):
             raise _not_json_error(
-                what, place, value, "UTF-8 cannot carry it; use value.encode('utf-8', 'replace').decode()"
+                what,
+                place,
+                value,
+                error_message("json-encoding", "it is not valid UTF-8; use value.encode('utf-8', 'replace').decode()"),
             )
         return value
     if isinstance(value, int):
@@ -389,9 +424,23 @@ def _to_json_types(value: Any, what: str, place: str) -> Any:
         for key, item in value.items():
             name = key_of(key)
             if name is None or not is_text(name):
-                raise _not_json_error(what, place, value, f"its key {key!r:.80} is no text; use strings as keys")
+                raise _not_json_error(
+                    what,
+                    place,
+                    value,
+                    error_message("json-key", "its key {key!r:.80} is not a string; use strings as keys", key=key),
+                )
             if name in plain:
-                raise _not_json_error(what, place, value, f"two of its keys are {name[:80]!r} in JSON")
+                raise _not_json_error(
+                    what,
+                    place,
+                    value,
+                    error_message(
+                        "json-duplicate-key",
+                        "two of its keys become {name!r} in JSON; use distinct strings as keys",
+                        name=name[:80],
+                    ),
+                )
             plain[name] = _to_json_types(item, what, f"{place}.{name[:40]}" if place else name[:40])
         return plain
     if type(value) is list:
@@ -412,7 +461,14 @@ def _to_json_types(value: Any, what: str, place: str) -> Any:
 
 def _nan_error(what: str, place: str) -> InvalidPayload:
     at = f" at {place}" if place else ""
-    return InvalidPayload(f"the {what} holds NaN or an infinity, which JSON has not{at}; use null or a string")
+    return InvalidPayload(
+        error_message(
+            "json-nan",
+            "the {what} contains NaN or an infinity{at}, which JSON cannot represent; use None or a string",
+            what=what,
+            at=at,
+        )
+    )
 
 
 def _not_json_error(what: str, place: str, value: Any, reason: str) -> InvalidPayload:
@@ -468,7 +524,7 @@ def decode(text: str | bytes, *, limit: int = MAX_BYTES, depth: int = MAX_DEPTH,
         except UnicodeEncodeError:
             raise InvalidPayload(f"the {what} is not UTF-8 text; expected JSON") from None
     if len(text) > limit:
-        raise PayloadTooLarge(f"the {what} has {len(text)} bytes, {limit} are allowed")
+        raise PayloadTooLarge(f"the {what} has {len(text)} bytes, but the limit is {limit}")
     if len(text) > 2 * depth:
         _check_depth(text, what, depth)
     try:
@@ -545,10 +601,10 @@ def _check_strictly(text: bytes, what: str) -> None:
 
     def integer(digits: str) -> None:
         if len(digits) > 20 or not -(2**63) <= int(digits) < 2**64:
-            raise InvalidPayload(f"the {what} holds an integer beyond 64 bits; pass it as a string")
+            raise InvalidPayload(f"the {what} contains an integer beyond 64 bits; pass it as a string")
 
     def constant(name: str) -> NoReturn:
-        raise InvalidPayload(f"the {what} holds {name}, which JSON has not")
+        raise InvalidPayload(f"the {what} contains {name}, which is not valid JSON")
 
     json.loads(text, object_pairs_hook=pairs, parse_int=integer, parse_constant=constant)
 
@@ -579,7 +635,11 @@ def either(payload: Mapping[str, Any] | None, fields: Mapping[str, Any]) -> Mapp
         return fields
     if fields:
         raise InvalidPayload(
-            f"a payload and the field {next(iter(fields))!r} are both given; put the field into the payload, or give "
-            "fields alone"
+            error_message(
+                "payload-and-fields",
+                "got both a payload and the keyword field {field!r}; put the field in the payload, or pass only "
+                "keyword fields",
+                field=next(iter(fields)),
+            )
         )
     return payload

@@ -13,6 +13,7 @@ from typing import Any
 from uuid import UUID
 
 from streammesh.serialization.value_errors import ValueMismatch
+from streammesh.wire.rewording import error_message
 
 _EXACT_SECONDS = re.compile(r"-?[0-9]{1,14}\.[0-9]{6}")
 KINDS = {
@@ -46,7 +47,7 @@ def of_text(kind: str, parse: Callable[[str], Any], value: Any) -> Any:
     try:
         return parse(value)
     except (ValueError, TypeError):
-        raise ValueMismatch(f"the string is no {kind}") from None
+        raise ValueMismatch(error_message("scalar-format", "the string is not a valid {kind}", kind=kind)) from None
 
 
 def _decimal(value: Any) -> Decimal:

@@ -48,8 +48,9 @@ from streammesh.serialization.pydantic_builder import by_pydantic, is_bare_model
 from streammesh.serialization.pydantic_models import fields_of
 from streammesh.serialization.scalar_builders import KINDS, SIMPLE, exactly, expected, member_key, of_text, whole_key
 from streammesh.serialization.unions import memoized, typed_dicts_by_keys, unless_changed
-from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch, describe_fields
 from streammesh.wire.error_text import error_text
+from streammesh.wire.rewording import error_message
 
 Build = Callable[[Any], Any]
 
@@ -229,7 +230,11 @@ class _ShapeCompiler:
 
     @staticmethod
     def _unsupported(annotation: Any) -> Unbuildable:
-        return Unbuildable(f"nothing in JSON stands for {name_of(annotation)}")
+        return Unbuildable(
+            error_message(
+                "unsupported-type", "{annotation} cannot be deserialized from JSON", annotation=name_of(annotation)
+            )
+        )
 
     def _once(self, key: Any, make: Callable[[], Build]) -> Shape:
         """Compile a class once. Recursive references call the builder through a cell that is filled afterwards."""
@@ -477,8 +482,7 @@ def _object_error(
     names = value.keys()
     missing = ", ".join(sorted(required - names))
     unknown = ", ".join(sorted(names - known))[:200] if known is not None and not names <= known else ""
-    parts = ([f"misses {missing}"] if missing else []) + ([f"has the unknown {unknown}"] if unknown else [])
-    return ValueMismatch(f"the object for {kind.__name__} {' and '.join(parts)}; it takes {accepted}")
+    return ValueMismatch(f"the object for {kind.__name__} {describe_fields(missing, unknown)}; it takes {accepted}")
 
 
 def _construct(make: Callable[..., Any], *args: Any, **fields: Any) -> Any:
@@ -509,7 +513,13 @@ def _key(annotation: Any) -> Callable[[str], Any] | None:
     if not isinstance(annotation, type) and not lacks_a_name(annotation) and hasattr(annotation, "__value__"):
         # A `type X = ...` alias (Python 3.12).
         return _key(annotation.__value__)
-    raise Unbuildable(f"no key of a JSON object stands for {name_of(annotation)}")
+    raise Unbuildable(
+        error_message(
+            "unsupported-key-type",
+            "{annotation} cannot be used as the key of a JSON object",
+            annotation=name_of(annotation),
+        )
+    )
 
 
 def _keys_and_values(kind: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:

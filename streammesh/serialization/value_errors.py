@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from streammesh.wire.rewording import error_message
+
 
 class ValueMismatch(Exception):
     """A value does not match its annotation.
@@ -31,3 +33,13 @@ class ValueMismatch(Exception):
 
 class Unbuildable(Exception):
     """An annotation names a type that cannot be deserialized from JSON."""
+
+
+def describe_fields(missing: str, unknown: str) -> str:
+    """Return the part of an error message that lists an object's missing and unknown fields."""
+    parts = []
+    if missing:
+        parts.append(error_message("fields-missing", "is missing {missing}", missing=missing))
+    if unknown:
+        parts.append(error_message("fields-unknown", "has unknown fields: {unknown}", unknown=unknown))
+    return " and ".join(parts)

@@ -1,6 +1,6 @@
 """Validation of a vote's question, options and rules, without I/O.
 
-Workflows can catch the errors raised here and pass their text to a step. Rewording them can break replay.
+Workflows can catch the errors raised here and pass their text to a step. Reword them only with `error_message`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from streammesh.errors import InvalidVote
 from streammesh.serialization import codec
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import known_only, number, one_of, seconds, several, switch, whole
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import check_text, is_text, plain
 
 #: The threshold of each method, as (numerator, denominator, whether it must be exceeded).
@@ -125,7 +126,12 @@ class Motion:
         quorum = len(electorate) // 2 + 1 if self.quorum is None else self.quorum
         if not 1 <= quorum <= len(electorate):
             raise InvalidVote(
-                f"quorum={quorum} is not usable: there are {len(electorate)} voters; expected 1 to {len(electorate)}"
+                error_message(
+                    "vote-quorum",
+                    "invalid quorum={quorum}: expected 1 to {voters}, the number of voters",
+                    quorum=quorum,
+                    voters=len(electorate),
+                )
             )
         numbers = range(1, len(self.options) + 1)
         lots = sorted(numbers, key=lambda n: sha256(f"{id}\0{self.options[n - 1]}".encode()).digest())
@@ -191,12 +197,27 @@ def _options(question: str, options: Iterable[str]) -> tuple[str, ...]:
     """Validate the question and its options, and return the options."""
     listed = () if isinstance(options, str) else tuple(several(options, "options", error=InvalidVote))
     if not is_text(question) or not question.strip():
-        raise InvalidVote(f"question={question!r:.80} is not usable: expected a text")
+        raise InvalidVote(
+            error_message(
+                "vote-question", "invalid question={question!r:.80}: expected a non-empty string", question=question
+            )
+        )
     if not 2 <= len(listed) <= MAX_OPTIONS or not all(is_text(option) and option for option in listed):
-        raise InvalidVote(f"options={options!r:.120} are not usable: expected a list of 2 to {MAX_OPTIONS} texts")
+        raise InvalidVote(
+            error_message(
+                "vote-options",
+                "invalid options={options!r:.120}: expected a list of 2 to {limit} non-empty strings",
+                options=options,
+                limit=MAX_OPTIONS,
+            )
+        )
     duplicates = sorted({option for option in listed if listed.count(option) > 1})
     if duplicates:
-        raise InvalidVote(f"the option {duplicates[0]!r:.80} is there twice; each ballot could mean either")
+        raise InvalidVote(
+            error_message(
+                "vote-duplicate", "the option {option!r:.80} appears twice; list each option once", option=duplicates[0]
+            )
+        )
     return listed
 
 
@@ -205,9 +226,21 @@ def _threshold(method: str, threshold: float | None) -> tuple[int, int, bool]:
     if threshold is None:
         return METHODS[method]
     if method != "supermajority":
-        raise InvalidVote(f"threshold= is for method='supermajority'; {method} has its own")
+        raise InvalidVote(
+            error_message(
+                "vote-threshold-method",
+                "threshold= needs method='supermajority', but the method is {method!r}",
+                method=method,
+            )
+        )
     if not number(threshold, "threshold", least=0.5, most=1, error=InvalidVote) > 0.5:
-        raise InvalidVote(f"threshold={threshold} is not usable: expected more than 0.5, and at most 1")
+        raise InvalidVote(
+            error_message(
+                "vote-threshold",
+                "invalid threshold={threshold}: expected more than 0.5 and at most 1",
+                threshold=threshold,
+            )
+        )
     exact = Fraction(threshold).limit_denominator(1000)
     return exact.numerator, exact.denominator, METHODS[method][2]
 
@@ -216,7 +249,9 @@ def _tie(tie: str, options: Sequence[str]) -> tuple[str, str]:
     """Split a tie rule into its kind and the option or agent that it names."""
     kind, _, about = check_text(tie, "tie").partition(":")
     if kind not in {rule.partition(":")[0] for rule in TIES} or (kind in ("status_quo", "chair")) != bool(about):
-        raise InvalidVote(f"tie={tie!r} is not known; expected one of {', '.join(TIES)}")
+        raise InvalidVote(
+            error_message("vote-tie", "invalid tie={tie!r}: expected one of {rules}", tie=tie, rules=", ".join(TIES))
+        )
     if kind == "status_quo" and about not in options:
         raise InvalidVote(f"tie={tie!r:.80}: the status quo must be one of the options")
     return kind, about
@@ -226,12 +261,22 @@ def _barred(barred: Mapping[str, Sequence[str]] | None, listed: Sequence[str]) -
     """Validate the options that each agent may not choose."""
     if barred is not None and not isinstance(barred, Mapping):
         raise InvalidVote(
-            f"barred={barred!r:.80} is not usable: expected {{agent id: [options that it may not choose]}}"
+            error_message(
+                "vote-barred-type",
+                "invalid barred={barred!r:.80}: expected a dict from agent IDs to the options that each agent may "
+                "not choose",
+                barred=barred,
+            )
         )
     for agent, options in (barred or {}).items():
         if not set(several(options, f"barred[{agent!r:.40}]", error=InvalidVote)) <= set(listed):
             raise InvalidVote(
-                f"barred={{{agent!r}: {options!r:.80}}} is not usable: expected a list of options of this vote"
+                error_message(
+                    "vote-barred-options",
+                    "invalid barred={{{agent!r}: {options!r:.80}}}: expected a list of this vote's options",
+                    agent=agent,
+                    options=options,
+                )
             )
     return {plain(agent): options for agent, options in (barred or {}).items()}
 
@@ -248,13 +293,13 @@ def roll(electorate: Mapping[str, int]) -> str:
 def weighed(electorate: Mapping[str, int]) -> dict[str, int]:
     """Check that the weights are non-negative integers and not all zero. Raises `InvalidVote`."""
     if not 1 <= len(electorate) <= MAX_VOTERS:
-        raise InvalidVote(f"{len(electorate)} voters are not usable: expected 1 to {MAX_VOTERS}")
+        raise InvalidVote(f"a vote needs 1 to {MAX_VOTERS} voters, got {len(electorate)}")
     for agent, weight in electorate.items():
         if type(weight) is not int or not 0 <= weight <= MAX_WEIGHT:
             raise InvalidVote(
-                f"the weight {weight!r} of {agent} is not usable: expected a whole number from 0 (3 and 2 rather than "
-                "1.5 and 1)"
+                f"invalid weight {weight!r} for {agent}: expected a non-negative integer; for example, use 3 and 2 "
+                "instead of 1.5 and 1"
             )
     if not any(electorate.values()):
-        raise InvalidVote("all weights are 0: nobody could decide anything")
+        raise InvalidVote("all weights are 0; give at least one voter a positive weight")
     return dict(electorate)

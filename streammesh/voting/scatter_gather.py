@@ -1,6 +1,6 @@
 """Scatter-gather requests, which ask many agents and wait for enough answers.
 
-Workflows can catch the errors raised here and pass their text to a step. Rewording them can break replay.
+Workflows can catch the errors raised here and pass their text to a step. Reword them only with `error_message`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from streammesh.serialization import codec
 from streammesh.voting.motion import _seconds, roll
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import known_only, whole
+from streammesh.wire.rewording import error_message
 
 
 class CollectOptions(TypedDict, total=False):
@@ -58,14 +59,28 @@ class Collection:
         expected = None if expected is None else whole(expected, "expected", error=InvalidVote)
         if at_least < 0 or (expected is not None and expected < max(1, at_least)):
             raise InvalidVote(
-                f"at_least={at_least} and expected={expected} do not fit: expected 0 <= at_least <= expected"
+                error_message(
+                    "collect-counts",
+                    "invalid at_least={at_least} and expected={expected}: expected= must be at least 1, and not less "
+                    "than at_least=",
+                    at_least=at_least,
+                    expected=expected,
+                )
             )
         return Collection(check_id(type, "message type"), payload, expected, at_least, float(timeout), stall)
 
     def fields(self, asked: Mapping[str, int]) -> dict[str, str | bytes | int]:
         """Return the hash fields for `vote_open`. Raises `InvalidVote` if ``at_least`` exceeds the agents asked."""
         if not self.at_least <= len(asked):
-            raise InvalidVote(f"at_least={self.at_least} answers are needed, and {len(asked)} agents are there to ask")
+            raise InvalidVote(
+                error_message(
+                    "collect-agents",
+                    "at_least={at_least} exceeds the number of agents to ask, which is {agents}; lower it or start "
+                    "more agents",
+                    at_least=self.at_least,
+                    agents=len(asked),
+                )
+            )
         return {
             "question": self.type,
             "topic": self.type,

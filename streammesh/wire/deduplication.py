@@ -10,6 +10,7 @@ from typing import Any
 from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.wire.limit_options import TaskKey, check_key
 from streammesh.wire.option_checks import one_of, seconds, switch
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import shown
 
 
@@ -93,9 +94,15 @@ def deduplication(
     ``placed`` is true if the call sets the task's ID or start time.
     """
     if unique is not None and debounce is not None:
-        raise ConfigError("unique= and debounce= are both given; give one: a debounced task is one at a time, too")
+        raise ConfigError(
+            error_message(
+                "unique-and-debounce", "pass unique= or debounce=, not both; a debounced task is already unique"
+            )
+        )
     if debounce is not None and placed:
-        raise ConfigError("debounce= says when the task begins, and of which call: leave id=, delay= and at= out")
+        raise ConfigError(
+            "debounce= cannot be combined with id=, delay= or at=, because it decides which call runs and when"
+        )
     option: Unique | Debounce
     if debounce is not None:
         kind, option = "debounce", debounce if isinstance(debounce, Debounce) else Debounce(debounce)
@@ -105,8 +112,12 @@ def deduplication(
         kind, option = "unique", Unique(unique) if isinstance(unique, str) else unique
     else:
         raise ConfigError(
-            f"unique={shown(unique)} is not usable: expected a key, such as 'q3', or Unique(…); put a field of the "
-            "payload that is called so into a dict"
+            error_message(
+                "unique-type",
+                "invalid unique={value}: expected a string or Unique(…); unique= is an option, so put a payload "
+                "field with that name in a dict",
+                value=shown(unique),
+            )
         )
     key = option.key if option.key is not None else key
     return Deduplication(kind, option.words(), capability if key is None else check_key(key))
@@ -118,6 +129,9 @@ def _check_list(payload: Mapping[str, Any]) -> None:
         if isinstance(value, list | tuple) and str(name).isascii() and str(name).isidentifier():
             return
     raise InvalidPayload(
-        "collect=True joins the lists of many calls: give the payload one field, a list, such as docs=[…]; got "
-        f"{shown(dict(payload))}"
+        error_message(
+            "collect-payload",
+            "collect=True needs a payload with exactly one field, a list such as docs=[…], got {payload}",
+            payload=shown(dict(payload)),
+        )
     )

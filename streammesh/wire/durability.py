@@ -29,8 +29,7 @@ class Durability:
         )
         if found is None:
             raise ConfigError(
-                f"durability={name!r:.80} is not usable: expected 'primary', 'replica', 'replicas:N', 'disk' or "
-                "'disk:N'"
+                f"invalid durability={name!r:.80}: expected 'primary', 'replica', 'replicas:N', 'disk' or 'disk:N'"
             )
         count = int(found[1] or 0) or int(found[0] == "replica")
         return cls(found[0], count, found[0].startswith("disk"))

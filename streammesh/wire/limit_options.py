@@ -7,6 +7,7 @@ from uuid import UUID
 
 from streammesh.errors import InvalidName
 from streammesh.wire.option_checks import number
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import plain, shown
 
 #: A task's key as callers may give it. It is stored as a string.
@@ -25,8 +26,12 @@ def check_key(key: object) -> str:
     if isinstance(key, str) and _KEY.match(key):
         return plain(key)
     raise InvalidName(
-        f"key={shown(key)} is not usable: expected 1 to 128 printable ASCII characters without spaces and braces, such "
-        "as a customer's id; put a field of the payload that is called like an option into a dict"
+        error_message(
+            "key",
+            "invalid key={value}: expected 1 to 128 printable ASCII characters without spaces or braces, such as a "
+            "customer ID; key= is an option, so put a payload field with that name in a dict",
+            value=shown(key),
+        )
     )
 
 

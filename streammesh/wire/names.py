@@ -8,6 +8,7 @@ import time
 from hashlib import sha1
 
 from streammesh.errors import InvalidName
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import plain, shown
 
 #: Maximum characters of a run ID before its first colon.
@@ -27,11 +28,22 @@ def check_name(name: object, what: str = "name") -> str:
         if declaration.kind == what:
             if not callable(name):
                 # This is the result of `with_options`, whose options would be ignored here.
-                raise InvalidName(f"{what} {declaration.name}: it takes no options here; give the function itself")
+                raise InvalidName(
+                    error_message(
+                        "name-with-options",
+                        "{what} {name} cannot have options here; pass the function without with_options(…)",
+                        what=what,
+                        name=declaration.name,
+                    )
+                )
             return str(declaration.name)
     raise InvalidName(
-        f"{what} {shown(name)} is not usable: expected 1 to 64 characters of a-z 0-9 . _ - beginning with a letter or "
-        "digit"
+        error_message(
+            "name",
+            "invalid {what} {name}: expected 1 to 64 characters of a-z 0-9 . _ -, starting with a letter or digit",
+            what=what,
+            name=shown(name),
+        )
     )
 
 
@@ -41,15 +53,32 @@ def check_id(id: object, what: str = "id") -> str:
         return plain(id)
     hint = ""
     if isinstance(id, str) and _KNOWN_ID.match(id):
-        hint = "; ~ and / are only in ids that the mesh has made: derive yours by re.sub('[~/]', '.', id)"
-    raise InvalidName(f"{what} {shown(id)} is not usable: expected 1 to 128 characters of A-Z a-z 0-9 _ . : -{hint}")
+        hint = error_message(
+            "id-hint", "; ~ and / are reserved for generated IDs, so replace them: re.sub('[~/]', '.', id)"
+        )
+    raise InvalidName(
+        error_message(
+            "id",
+            "invalid {what} {id}: expected 1 to 128 characters of A-Z a-z 0-9 _ . : -{hint}",
+            what=what,
+            id=shown(id),
+            hint=hint,
+        )
+    )
 
 
 def known_id(id: object, what: str = "id") -> str:
     """Return ``id`` if it is a valid caller-supplied or generated ID. Raises InvalidName."""
     if isinstance(id, str) and _KNOWN_ID.match(id):
         return plain(id)
-    raise InvalidName(f"{what} {shown(id)} is not usable: expected 1 to 128 characters of A-Z a-z 0-9 _ . : - ~ /")
+    raise InvalidName(
+        error_message(
+            "known-id",
+            "invalid {what} {id}: expected 1 to 128 characters of A-Z a-z 0-9 _ . : - ~ /",
+            what=what,
+            id=shown(id),
+        )
+    )
 
 
 def check_run_id(id: object) -> str:
@@ -61,8 +90,8 @@ def check_run_id(id: object) -> str:
     text = check_id(id, "run id")
     if len(text.partition(":")[0]) > LONGEST_RUN:
         raise InvalidName(
-            f"run id {shown(id)} is not usable: its part before the first colon has more than {LONGEST_RUN} "
-            "characters, and the ids of its steps begin with it"
+            f"invalid run id {shown(id)}: the part before the first colon can have at most {LONGEST_RUN} characters, "
+            "because step IDs start with it"
         )
     return text
 

@@ -13,6 +13,7 @@ from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshErro
 from streammesh.wire.keys import LANES
 from streammesh.wire.names import check_id
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import is_text, plain, shown
 
 #: Option values for type checkers. They are also validated at run time.
@@ -30,9 +31,12 @@ def addressee(to: object) -> str:
         return check_id(to, "to")
     except InvalidName as error:
         raise InvalidName(
-            f"{error}; to= is an option, which says which agent: put fields of the payload that are called like an "
-            "option into a dict, "
-            'as in call("send", {"to": …})'
+            error_message(
+                "to-option",
+                "{error}; to= is an option that selects an agent. To send a payload field called to, pass a dict, as "
+                'in call("send", {{"to": …}})',
+                error=error,
+            )
         ) from None
 
 
@@ -57,11 +61,26 @@ def seconds(
             span = math.inf
     else:
         raise error(
-            f"{what}={shown(value)} is not usable: expected seconds, such as 300 or 0.5, or a timedelta(minutes=5); "
-            f"got {kind(value)}"
+            error_message(
+                "seconds-type",
+                "invalid {what}={value}: expected seconds or a timedelta, such as 300 or timedelta(minutes=5), got "
+                "{kind}",
+                what=what,
+                value=shown(value),
+                kind=kind(value),
+            )
         )
     if not least <= span <= most:
-        raise error(f"{what}={shown(value)} is not usable: expected {figure(least)} to {figure(most)} seconds")
+        raise error(
+            error_message(
+                "seconds-range",
+                "invalid {what}={value}: expected {least} to {most} seconds",
+                what=what,
+                value=shown(value),
+                least=figure(least),
+                most=figure(most),
+            )
+        )
     return span
 
 
@@ -74,7 +93,16 @@ def number(value: object, what: str, *, least: float, most: float, error: type[M
     """Return a finite number within the bounds as a float. Raises ``error`` for anything else, including bools."""
     if type(value) is not bool and isinstance(value, Real) and least <= float(value) <= most:
         return float(value)
-    raise error(f"{what}={shown(value)} is not usable: expected a number from {figure(least)} to {figure(most)}")
+    raise error(
+        error_message(
+            "number-range",
+            "invalid {what}={value}: expected a number from {least} to {most}",
+            what=what,
+            value=shown(value),
+            least=figure(least),
+            most=figure(most),
+        )
+    )
 
 
 def whole(
@@ -83,11 +111,26 @@ def whole(
     """Return an integer within the bounds. Raises ``error`` for anything else, including floats and bools."""
     if not isinstance(value, int) or isinstance(value, bool):
         raise error(
-            f"{what}={shown(value)} is not usable: expected a whole number, such as {max(1, least)}; got {kind(value)}"
+            error_message(
+                "integer-type",
+                "invalid {what}={value}: expected an integer, such as {example}, got {kind}",
+                what=what,
+                value=shown(value),
+                example=max(1, least),
+                kind=kind(value),
+            )
         )
     if value < least or (most is not None and value > most):
         bounds = f"{least} to {most}" if most is not None else f"{least} or more"
-        raise error(f"{what}={shown(value)} is not usable: expected a whole number, {bounds}")
+        raise error(
+            error_message(
+                "integer-range",
+                "invalid {what}={value}: expected an integer, {bounds}",
+                what=what,
+                value=shown(value),
+                bounds=bounds,
+            )
+        )
     return int(value)
 
 
@@ -95,14 +138,30 @@ def switch(value: object, what: str, *, error: type[MeshError] = ConfigError) ->
     """Return a bool. Raises ``error`` for anything else, including 1 and 'yes'."""
     if isinstance(value, bool):
         return value
-    raise error(f"{what}={shown(value)} is not usable: expected True or False; got {kind(value)}")
+    raise error(
+        error_message(
+            "bool-type",
+            "invalid {what}={value}: expected True or False, got {kind}",
+            what=what,
+            value=shown(value),
+            kind=kind(value),
+        )
+    )
 
 
 def several(values: object, what: str, *, error: type[MeshError] = ConfigError) -> Iterable[Any]:
     """Return an iterable. Raises ``error`` for anything else, and for a string, which would yield its characters."""
     if isinstance(values, Iterable) and not isinstance(values, str | bytes | bytearray):
         return values
-    raise error(f"{what}={shown(values)} is not usable: expected a list, such as [{shown(values)}]; got {kind(values)}")
+    raise error(
+        error_message(
+            "list-type",
+            "invalid {what}={value}: expected a list, such as [{value}], got {kind}",
+            what=what,
+            value=shown(values),
+            kind=kind(values),
+        )
+    )
 
 
 def ids_in_order(ids: object) -> Iterable[str]:
@@ -137,7 +196,15 @@ def one_of(value: object, what: str, known: Iterable[str], *, error: type[MeshEr
     choices = tuple(known)
     if isinstance(value, str) and value in choices:
         return plain(value)
-    raise error(f"{what}={shown(value)} is not known; expected one of {', '.join(choices)}")
+    raise error(
+        error_message(
+            "choice",
+            "invalid {what}={value}: expected one of {choices}",
+            what=what,
+            value=shown(value),
+            choices=", ".join(choices),
+        )
+    )
 
 
 def priority_of(value: object) -> str:
@@ -152,26 +219,47 @@ def sent_headers(headers: object) -> tuple[str, ...]:
         return ()
     if not isinstance(headers, Mapping):
         raise InvalidPayload(
-            f"headers={shown(headers)} are not usable: expected a dict of texts, such as {{'user': 'ada'}}; got "
-            f"{kind(headers)}"
+            error_message(
+                "headers-type",
+                "invalid headers={value}: expected a dict of strings, such as {{'user': 'ada'}}, got {kind}",
+                value=shown(headers),
+                kind=kind(headers),
+            )
         )
     sent: list[str] = []
     size = 0
     for name, value in headers.items():
         if name in HEADERS_TAKEN:
             raise InvalidPayload(
-                f"header {shown(name)} has a name that entries use themselves ({', '.join(sorted(HEADERS_TAKEN))}); "
-                "choose another one"
+                error_message(
+                    "header-reserved",
+                    "the header name {name} is reserved; use a name other than {reserved}",
+                    name=shown(name),
+                    reserved=", ".join(sorted(HEADERS_TAKEN)),
+                )
             )
         if not is_text(value):
             raise InvalidPayload(
-                f"header {shown(name)} cannot be {shown(value)}: expected a text that UTF-8 can carry; write "
-                "str(value), or leave it out"
+                error_message(
+                    "header-value",
+                    "invalid value {value} for header {name}: expected a valid UTF-8 string; convert it with "
+                    "str(value), or omit it",
+                    name=shown(name),
+                    value=shown(value),
+                )
             )
         size += len(value)
         sent += (f"header.{check_id(name, 'header name')}", plain(value))
     if len(sent) > 128 or size > 65536:
-        raise InvalidPayload("too many headers: 64 of together 65536 characters are allowed")
+        raise InvalidPayload(
+            error_message(
+                "headers-size",
+                "too many headers: got {count} with {size} characters, but the limit is 64 headers with 65536 "
+                "characters in total",
+                count=len(sent) // 2,
+                size=size,
+            )
+        )
     return tuple(sent)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from streammesh.errors import InvalidPayload
+from streammesh.wire.rewording import error_message
 
 #: Maximum characters of a stored error message.
 LONGEST_ERROR = 4096
@@ -28,14 +29,36 @@ def plain(text: str) -> str:
 def check_text(value: object, what: str) -> str:
     """Return ``value`` if it is a short, encodable string. Raises InvalidPayload, naming it ``what``."""
     if not isinstance(value, str):
-        raise InvalidPayload(f"{what} {repr(value)[:80]} is not usable: expected a text, got {type(value).__name__}")
+        raise InvalidPayload(
+            error_message(
+                "string-type",
+                "{what} must be a string, got {value} of type {kind}",
+                what=what,
+                value=repr(value)[:80],
+                kind=type(value).__name__,
+            )
+        )
     if not is_text(value):
         raise InvalidPayload(
-            f"{what} {value[:80]!r} is not usable: UTF-8 cannot carry it (a file name of os.fsdecode, or half an "
-            "emoji?); use value.encode('utf-8', 'replace').decode()"
+            error_message(
+                "string-encoding",
+                "{what} {value!r} is not valid UTF-8, because it has a lone surrogate; use value.encode('utf-8', "
+                "'replace').decode()",
+                what=what,
+                value=value[:80],
+            )
         )
     if len(value) > LONGEST_TEXT:
-        raise InvalidPayload(f"{what} {value[:40]!r}… has {len(value)} characters; {LONGEST_TEXT} are allowed")
+        raise InvalidPayload(
+            error_message(
+                "string-length",
+                "{what} {value!r}… has {length} characters, but the limit is {limit}",
+                what=what,
+                value=value[:40],
+                length=len(value),
+                limit=LONGEST_TEXT,
+            )
+        )
     return plain(value)
 
 
@@ -44,8 +67,8 @@ def check_sendable(args: Iterable[object]) -> None:
     for arg in args:
         if isinstance(arg, str) and not arg.isascii() and not is_text(arg):
             raise InvalidPayload(
-                f"{arg[:80]!r} cannot be sent: UTF-8 cannot carry it (a file name of os.fsdecode, or half an emoji?); "
-                "use value.encode('utf-8', 'replace').decode()"
+                f"{arg[:80]!r} is not valid UTF-8, because it has a lone surrogate; use value.encode('utf-8', "
+                "'replace').decode()"
             )
 
 

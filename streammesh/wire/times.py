@@ -17,10 +17,10 @@ _OCCURRENCE = re.compile(r"~(\d{8}T\d{6}Z)(\.\w+)?(~\w+)?$")
 def when(delay: float | timedelta | None, at: datetime | None) -> str:
     """Encode a task's start time for the scripts. '' means immediately. Raises InvalidPayload."""
     if delay is not None and at is not None:
-        raise InvalidPayload("delay= and at= are both given; give one")
+        raise InvalidPayload("pass delay= or at=, not both")
     if at is not None:
         if not isinstance(at, datetime):
-            raise InvalidPayload(f"at={at!r} is not usable: expected a datetime with a time zone")
+            raise InvalidPayload(f"invalid at={at!r}: expected a datetime with a time zone")
         return moment(at, "at")
     if delay is None or delay == 0:
         return ""
@@ -95,5 +95,5 @@ def milliseconds(text: str) -> float:
     except ValueError:
         value = -1
     if value < 0:
-        raise InvalidPayload(f"the entry's deadline {text[:40]!r} is not usable; expected ms since 1970")
+        raise InvalidPayload(f"the entry's deadline {text[:40]!r} is invalid: expected Unix time in milliseconds")
     return float(value)

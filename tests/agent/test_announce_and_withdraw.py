@@ -204,8 +204,8 @@ async def test_a_version_that_is_announced_is_seen_by_those_who_follow_the_feed(
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"version": 0}, "version=0 is not usable"),
-        ({"version": True}, "version=True is not usable"),
+        ({"version": 0}, "version=0: expected"),
+        ({"version": True}, "version=True: expected"),
         ({"metadata": {"lang": 3}}, "strings"),
         ({"metadata": {"about": "x" * 2000}}, "1024 characters"),
     ],

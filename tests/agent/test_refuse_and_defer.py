@@ -113,7 +113,7 @@ async def test_while_a_release_is_rolled_out_each_task_finds_code_that_takes_it(
     options: dict[str, Any] = {"isolation": isolation} if isolation == "process" else {}
     old.capability("greet", **options)(greet)
     await serve(old)
-    with pytest.raises(TaskDead, match="has the unknown language"):
+    with pytest.raises(TaskDead, match="has unknown fields: language"):
         await mesh.call("greet", name="ada", language="fr", timeout=30)
     new.capability("greet", **options)(greet_in)
     # One of the old release that offers something else as well is no help.
@@ -126,7 +126,7 @@ async def test_while_a_release_is_rolled_out_each_task_finds_code_that_takes_it(
     tasks = await mesh.enqueue_many("greet", [{"name": "ada", "language": "fr"}] * 10)
     assert await mesh.results(tasks, timeout=30) == ["fr ada"] * 10
     assert set(await mesh.results(await mesh.enqueue_many("greet", [{"name": "ada"}] * 10))) <= {"ada", "en ada"}
-    with pytest.raises(TaskDead, match="has the unknown nobody"):
+    with pytest.raises(TaskDead, match="has unknown fields: nobody"):
         await mesh.call("greet", name="ada", nobody="takes", timeout=30)
 
 

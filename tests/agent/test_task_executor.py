@@ -54,7 +54,7 @@ WAYS: dict[str, tuple[Callable[[], Any], str]] = {
     "its error is no text": (fail_with(ValueError("\ud800 and \udcff")), r"ValueError: \\ud800 and \\udcff"),
     "its error is endless": (fail_with(ValueError("x" * 10_000_000)), "ValueError: xxx"),
     "its error holds odd characters": (fail_with(ValueError("\x00\r\n\x1b[31m")), "ValueError: \x00\r\n\x1b"),
-    "it comes again at the end of time": (lambda: Retry(float("inf")), "after=inf is not usable"),
+    "it comes again at the end of time": (lambda: Retry(float("inf")), "invalid after=inf"),
     "it is careless": (fail_with(Careless("oops")), "Careless: oops"),
 }
 

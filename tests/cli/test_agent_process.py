@@ -93,8 +93,8 @@ def test_options_take_the_place_of_the_agent_s_own(cli: Cli, spawn: Spawner) -> 
     assert (item["name"], item["slots"], item["lease"]) == ("clerk", 7, 1.0)
     bad = cli("agent", "--app", APP, "--lease", "0.01")
     assert bad.code == 2
-    assert "lease=0.01 is not usable: expected 0.2 to 3600 seconds" in bad.err
-    assert "agent name 'No!' is not usable" in cli("agent", "--app", APP, "--name", "No!").err
+    assert "invalid lease=0.01: expected 0.2 to 3600 seconds" in bad.err
+    assert "invalid agent name 'No!'" in cli("agent", "--app", APP, "--name", "No!").err
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])

@@ -59,7 +59,7 @@ def test_one_task_for_many_calls(cli: Cli) -> None:
         (["--in", "5m", "--at", "2100-01-01"], "--in cannot be combined with --at"),
         (["--in", "soon"], "is not a duration"),
         (["--priority", "urgent"], "'urgent' is not one of"),
-        (["--id", "no spaces"], "task id 'no spaces' is not usable"),
+        (["--id", "no spaces"], "invalid task id 'no spaces'"),
         (["-p", "[1]"], "the payload is a JSON array; expected an object"),
         (["-p", '{"a": NaN}'], "the payload is not JSON"),
         (["-p", "@nowhere.json"], "cannot be read from nowhere.json"),
@@ -69,7 +69,7 @@ def test_one_task_for_many_calls(cli: Cli) -> None:
         (["--within", "5m"], "require --unique KEY"),
         (["--collect"], "require --debounce DURATION"),
         (["--lines", "--unique", "a"], "cannot be combined with --unique"),
-        (["--unique", "a", "--debounce", "5s"], "give one"),
+        (["--unique", "a", "--debounce", "5s"], "not both"),
     ],
 )
 def test_bad_input_is_exit_2_and_says_what_would_be_right(cli: Cli, arguments: list[str], says: str) -> None:
@@ -131,7 +131,7 @@ def test_a_line_with_a_known_id_and_another_payload_is_exit_6(cli: Cli) -> None:
 def test_a_line_without_a_usable_id(cli: Cli, line: str) -> None:
     outcome = cli("enqueue", "greet", "--lines", "--id-from", "id", stdin=line)
     assert (outcome.code, outcome.out) == (2, "")
-    assert "line 1: field 'id' as an id" in outcome.err
+    assert "line 1: invalid id (field 'id')" in outcome.err
 
 
 def test_call_prints_the_result(shop: Cli) -> None:

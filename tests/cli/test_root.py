@@ -181,7 +181,7 @@ def test_a_url_with_a_typo_is_exit_2(cli: Cli, url: str, says: str) -> None:
 def test_a_name_outside_its_alphabet_is_exit_2(cli: Cli, arguments: list[str]) -> None:
     outcome = cli(*arguments)
     assert outcome.code == 2
-    assert "is not usable: expected 1 to " in outcome.err
+    assert ": expected 1 to " in outcome.err
 
 
 def test_a_server_that_evicts_may_be_looked_at_but_not_worked_with(cli: Cli, redis_server_that_evicts: str) -> None:

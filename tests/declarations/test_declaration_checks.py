@@ -58,12 +58,12 @@ async def async_generator(x: int) -> AsyncIterator[int]:
 # -- functions
 
 WRONG: dict[str, tuple[Any, str]] = {
-    "a generator": (generator, "has a yield"),
-    "an async generator": (async_generator, "has a yield"),
-    "a partial of a generator": (functools.partial(generator), "has a yield"),
+    "a generator": (generator, "is a generator"),
+    "an async generator": (async_generator, "is a generator"),
+    "a partial of a generator": (functools.partial(generator), "is a generator"),
     "a class": (Shop, "is a class"),
-    "a method of no object": (Shop.method, "without its object"),
-    "a plain method of no object": (Shop.plain, "without its object"),
+    "a method of no object": (Shop.method, "is an unbound method"),
+    "a plain method of no object": (Shop.plain, "is an unbound method"),
     "a staticmethod": (Shop.__dict__["static"], "above the decorator"),
     "a text": ("double", "expected a function"),
     "nothing": (None, "expected a function"),
@@ -85,7 +85,7 @@ DECORATORS: dict[str, Callable[[Agent], Any]] = {
 @pytest.mark.parametrize("decorator", DECORATORS)
 def test_what_cannot_be_called_as_it_is_is_refused(decorator: str, wrong: str) -> None:
     function, said = WRONG[wrong]
-    if said == "has a yield" and decorator == "capability":
+    if said == "is a generator" and decorator == "capability":
         # It gives out what it yields.
         DECORATORS[decorator](Agent("confused"))(function)
         return
@@ -121,7 +121,7 @@ def test_a_decorator_without_its_name_is_refused(decorator: str) -> None:
 
 @pytest.mark.parametrize("decorator", ["on", "votes", "bids", "can_handle", "on_join", "on_leave"])
 def test_what_takes_something_else_is_refused(decorator: str) -> None:
-    with pytest.raises(ConfigError, match=r"expected a function of (one|two) parameter"):
+    with pytest.raises(ConfigError, match=r"expected a function that takes (one|two) parameter"):
         DECORATORS[decorator](Agent("confused"))(lambda: None)
 
 
@@ -153,9 +153,9 @@ def test_a_workflow_takes_the_run_first() -> None:
 def test_a_version_is_a_whole_number(version: Any) -> None:
     async def flow(run: Run) -> None: ...
 
-    with pytest.raises(ConfigError, match="expected a whole number"):
+    with pytest.raises(ConfigError, match="expected an integer"):
         Agent("confused").workflow("x", version=version)(flow)
-    with pytest.raises(ConfigError, match="expected a whole number"):
+    with pytest.raises(ConfigError, match="expected an integer"):
         Agent("confused").capability("x", version=version)(double)
 
 
@@ -165,7 +165,7 @@ NO_SECONDS = [-1, float("nan"), float("inf"), "5m", "5", True, [1], timedelta(se
 WRONG_OPTIONS: list[tuple[str, Any, str]] = [
     *[("timeout", value, "expected") for value in (0, timedelta(0), *NO_SECONDS)],
     *[("retention", value, "expected") for value in NO_SECONDS],
-    *[("retries", value, "expected a whole number") for value in ("3", -1, 1.5, True, None, timedelta(1))],
+    *[("retries", value, "expected an integer") for value in ("3", -1, 1.5, True, None, timedelta(1))],
     ("retry", 3, "did you mean retries=3"),
     ("retry", "3", "is not a retry policy"),
     ("retry", tenacity.Retrying(stop=cast(Any, 3)), "has stop=3; expected a value such as"),
@@ -384,7 +384,7 @@ async def test_an_async_generator_behind_a_wrapper_is_told(mesh: Mesh) -> None:
     agent.capability("hidden")(lambda: words())
     task = await mesh.enqueue("hidden")
     await run_until_idle(mesh, agent)
-    with pytest.raises(TaskDead, match=r"the result is an async generator .*a decorator hides that a handler yields"):
+    with pytest.raises(TaskDead, match=r"the result is an async generator .*a decorator hides that the handler yields"):
         await task.result()
 
 
@@ -447,7 +447,7 @@ def test_a_parameter_that_gets_no_payload_is_not_annotated_as_one(decorator: str
 
     getattr(Agent("shop"), decorator)("order")(hear)
     hear.__annotations__["it"] = annotation
-    with pytest.raises(ConfigError, match="'it' is annotated as a payload, and nothing is built for it; expected"):
+    with pytest.raises(ConfigError, match="'it' is annotated as a payload, but no payload is passed; expected"):
         getattr(Agent("shop"), decorator)("order")(hear)
 
     @functools.wraps(hear)

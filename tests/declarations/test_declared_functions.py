@@ -74,13 +74,13 @@ async def test_options_are_given_apart_from_the_payload(mesh: Mesh) -> None:
         await mesh.enqueue(issue.with_options(id="r-1"), to="bob")
     keyed = await mesh.enqueue(issue.with_options(key="acme", cost=2), to="ann")
     assert (await keyed.record()).fields["key"] == "acme"
-    with pytest.raises(ConfigError, match="with_options has no 'too'; it takes id, delay"):
+    with pytest.raises(ConfigError, match="with_options has no option 'too'; it takes id, delay"):
         issue.with_options(too="ann")  # type: ignore[call-arg]
     with pytest.raises(
-        InvalidPayload, match=r"has no parameter delay; give the option apart: issue.with_options\(delay=…"
+        InvalidPayload, match=r"has no parameter delay; to set the option, use issue.with_options\(delay=…"
     ):
         await mesh.enqueue(issue, to="ann", delay=5)  # type: ignore[call-overload]
-    with pytest.raises(InvalidName, match=r"~ and / are only in ids that the mesh has made: derive yours by"):
+    with pytest.raises(InvalidName, match=r"~ and / are reserved for generated IDs, so replace them"):
         await mesh.enqueue(issue.with_options(id="sweep~20261220.0"), to="ann")
 
 
@@ -93,7 +93,7 @@ async def test_questions_about_a_capability_take_its_function_too(mesh: Mesh) ->
     assert [one.name for one in await mesh.find(issue)] == [one.name for one in await mesh.peers(issue)] == ["clerk"]
     assert await mesh.pause(issue)
     assert await mesh.resume(issue)
-    with pytest.raises(ConfigError, match="neither the name of a workflow nor a function that was declared as one"):
+    with pytest.raises(ConfigError, match="is not a declared workflow"):
         await mesh.runs(workflow=issue)
 
 
@@ -125,13 +125,13 @@ async def test_the_blocking_client_takes_functions_too(url: str, namespace: str,
 
 
 async def test_what_does_not_fit_the_function_is_refused_at_once(mesh: Mesh) -> None:
-    with pytest.raises(InvalidPayload, match="misses to and has the unknown too; issue takes to, cents"):
+    with pytest.raises(InvalidPayload, match="is missing to and has unknown fields: too; issue takes to, cents"):
         await mesh.enqueue(issue, too="ann")  # type: ignore[call-overload]
     with pytest.raises(InvalidPayload, match="'to' of issue is given twice"):
         await mesh.call(issue, "ann", to="bob")  # type: ignore[misc]
-    with pytest.raises(InvalidPayload, match="3 positional values"):
+    with pytest.raises(InvalidPayload, match="3 positional arguments"):
         await mesh.call(issue, "ann", 1, 2)  # type: ignore[call-overload]
-    with pytest.raises(InvalidPayload, match="the result of lies is not what its function says"):
+    with pytest.raises(InvalidPayload, match="the result of lies does not match its return annotation"):
         await mesh.call(lies)
 
 
@@ -139,18 +139,20 @@ async def test_only_declared_functions_are_taken(mesh: Mesh) -> None:
     async def stranger() -> None: ...
 
     for call in (mesh.call, mesh.enqueue):
-        with pytest.raises(ConfigError, match=r"stranger' is neither .* declare it with @agent.capability"):
+        with pytest.raises(
+            ConfigError, match=r"stranger' is not a declared capability; declare it with @agent.capability"
+        ):
             await call(stranger)  # type: ignore[call-overload]
-    with pytest.raises(ConfigError, match="neither the name of a workflow"):
+    with pytest.raises(ConfigError, match="is not a declared workflow"):
         await mesh.start(issue, to="ann")
 
 
 async def test_an_option_that_is_meant_as_a_field_says_so(mesh: Mesh) -> None:
-    with pytest.raises(InvalidName, match=r"to= is an option, which says which agent: put fields"):
+    with pytest.raises(InvalidName, match=r"to= is an option that selects an agent. To send a payload field"):
         await mesh.call("issue", to="bob@example.org")
     with pytest.raises(InvalidName, match="id= is an option of the call"):
         await mesh.call("issue", id=17)
-    with pytest.raises(TaskDead, match="has the unknown region"):
+    with pytest.raises(TaskDead, match="has unknown fields: region"):
         await mesh.call("issue", {"to": "ann", "region": "eu"}, timeout=10)
 
 

@@ -96,7 +96,7 @@ async def test_methods_and_partials_are_handlers(mesh: Mesh) -> None:
         assert await mesh.call("plus", others=[{"cents": 2}], line={"item": "pen"}, timeout=10) == "pen: 3"
         assert await mesh.call("pack", order=17, timeout=10) == "17 by primary"
         assert await (await mesh.start("read")).result(10) == 5
-    with pytest.raises(ConfigError, match=r"the method Money\.plus is called by a name"):
+    with pytest.raises(ConfigError, match=r"cannot call the bound method Money\.plus directly"):
         await mesh.call(plus, others=[])
 
 

@@ -37,7 +37,10 @@ class Refund:
     amount: int
 
 
-BAD: dict[str, dict[str, Any]] = {"a Refund would arrive as Charge": {"op": Refund(5)}, "the unknown opp": {"opp": 1}}
+BAD: dict[str, dict[str, Any]] = {
+    "a Refund would arrive as Charge": {"op": Refund(5)},
+    "unknown fields: opp": {"opp": 1},
+}
 
 
 @pytest.mark.parametrize("said", BAD)
@@ -279,13 +282,13 @@ async def test_a_text_is_no_switch_and_an_ended_run_keeps_its_id(mesh: Mesh, ser
         run.saga(stuck=no)
 
     await serve(agent)
-    with pytest.raises(RunFailed, match="stuck='no' is not usable"):
+    with pytest.raises(RunFailed, match="invalid stuck='no'"):
         await (await mesh.start("undoes", id="one")).result(10)
     with pytest.raises(PayloadConflict):
         await mesh.start("other", id="one", on_conflict="again")
-    with pytest.raises(ConfigError, match="idempotent='no' is not usable"):
+    with pytest.raises(ConfigError, match="invalid idempotent='no'"):
         await mesh.request("ping", idempotent=no)
-    with pytest.raises(ConfigError, match="tracing='no' is not usable"):
+    with pytest.raises(ConfigError, match="invalid tracing='no'"):
         Mesh.connect(mesh.url, tracing=no)
 
 

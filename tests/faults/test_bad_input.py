@@ -70,8 +70,8 @@ BOMBS: dict[str, tuple[bytes, str]] = {
     "a string": (b'"n"', "JSON string; expected an object"),
     "a number": (b"17", "JSON number; expected an object"),
     "null": (b"null", "JSON null; expected an object"),
-    "blank": (b" \n", "misses n"),
-    "another field": (b'{"m": 1}', "misses n and has the unknown m; take takes n"),
+    "blank": (b" \n", "is missing n"),
+    "another field": (b'{"m": 1}', "is missing n and has unknown fields: m; take takes n"),
     "NaN": (b'{"n": NaN}', "not JSON"),
     "infinity": (b'{"n": -Infinity}', "not JSON"),
     "a float beyond 64 bits": (b'{"n": 1e999}', "beyond 64 bits|not JSON|Infinity"),
@@ -85,7 +85,7 @@ BOMBS: dict[str, tuple[bytes, str]] = {
     "65 levels": (b'{"n":' + b"[" * 64 + b"]" * 64 + b"}", "deeper than 64"),
     "100,000 levels": (b'{"n":' + b"[" * 100_000 + b"]" * 100_000 + b"}", "deeper than 64"),
     "100,000 levels without an end": (b'{"n":' + b'{"n":' * 100_000, "deeper than 64"),
-    "over a MiB": (b'{"n": "' + b"x" * MIB + b'"}', "1048585 bytes, 1048576 are allowed"),
+    "over a MiB": (b'{"n": "' + b"x" * MIB + b'"}', "1048585 bytes, but the limit is 1048576"),
 }
 
 
@@ -128,16 +128,16 @@ async def test_what_only_looks_bad_is_done(mesh: Mesh, redis: Redis, text: bytes
 
 
 FLAWS: dict[str, tuple[dict[str, bytes], str, str]] = {
-    "an id with braces": ({"id": b"{oops}"}, "invalid_payload", "id '{oops}' is not usable"),
-    "an empty id": ({"id": b""}, "invalid_payload", "id '' is not usable"),
-    "an endless id": ({"id": b"x" * 5000}, "invalid_payload", "is not usable; expected 1 to 128"),
+    "an id with braces": ({"id": b"{oops}"}, "invalid_payload", "id '{oops}' is invalid"),
+    "an empty id": ({"id": b""}, "invalid_payload", "id '' is invalid"),
+    "an endless id": ({"id": b"x" * 5000}, "invalid_payload", "is invalid: expected 1 to 128"),
     "an id that is not UTF-8": ({"id": b"\xff"}, "invalid_payload", "is not UTF-8"),
-    "a deadline in words": ({"deadline": b"tomorrow"}, "invalid_payload", "deadline 'tomorrow' is not usable"),
-    "a deadline that is NaN": ({"deadline": b"nan"}, "invalid_payload", "deadline 'nan' is not usable"),
-    "a deadline without end": ({"deadline": b"inf"}, "invalid_payload", "deadline 'inf' is not usable"),
-    "a deadline with a fraction": ({"deadline": b"99999999999999.5"}, "invalid_payload", "is not usable"),
-    "a deadline in hex": ({"deadline": b"0xffffffffffff"}, "invalid_payload", "is not usable"),
-    "an endless deadline": ({"deadline": b"9" * 400}, "invalid_payload", "is not usable"),
+    "a deadline in words": ({"deadline": b"tomorrow"}, "invalid_payload", "deadline 'tomorrow' is invalid"),
+    "a deadline that is NaN": ({"deadline": b"nan"}, "invalid_payload", "deadline 'nan' is invalid"),
+    "a deadline without end": ({"deadline": b"inf"}, "invalid_payload", "deadline 'inf' is invalid"),
+    "a deadline with a fraction": ({"deadline": b"99999999999999.5"}, "invalid_payload", "is invalid"),
+    "a deadline in hex": ({"deadline": b"0xffffffffffff"}, "invalid_payload", "is invalid"),
+    "an endless deadline": ({"deadline": b"9" * 400}, "invalid_payload", "is invalid"),
 }
 
 
@@ -205,15 +205,15 @@ ENDLESS: list[Any] = []
 ENDLESS.append(ENDLESS)
 
 REFUSED: dict[str, tuple[dict[str, Any], type[Exception], str]] = {
-    "a name with a blank": ({"capability": "Take It"}, InvalidName, "capability 'Take It' is not usable: expected"),
-    "a name with braces": ({"capability": "{x}"}, InvalidName, "not usable"),
-    "an empty name": ({"capability": ""}, InvalidName, "not usable"),
+    "a name with a blank": ({"capability": "Take It"}, InvalidName, "invalid capability 'Take It': expected"),
+    "a name with braces": ({"capability": "{x}"}, InvalidName, "invalid capability"),
+    "an empty name": ({"capability": ""}, InvalidName, "invalid capability"),
     "an endless name": ({"capability": "x" * 65}, InvalidName, "1 to 64 characters"),
-    "no name": ({"capability": None}, InvalidName, "None is not usable"),
+    "no name": ({"capability": None}, InvalidName, "invalid capability None"),
     "an id with a newline": ({"id": "a\n"}, InvalidName, "task id"),
-    "an empty id": ({"id": ""}, InvalidName, "task id '' is not usable"),
+    "an empty id": ({"id": ""}, InvalidName, "invalid task id ''"),
     "an endless id": ({"id": "x" * 129}, InvalidName, "1 to 128"),
-    "a number as id": ({"id": 17}, InvalidName, "task id 17 is not usable"),
+    "a number as id": ({"id": 17}, InvalidName, "invalid task id 17"),
     "a list": ({"payload": [1]}, InvalidPayload, "the payload is a list; expected a mapping"),
     "a string": ({"payload": "n"}, InvalidPayload, "the payload is a str"),
     "NaN": ({"payload": {"n": float("nan")}}, InvalidPayload, "NaN or an infinity"),
@@ -222,7 +222,7 @@ REFUSED: dict[str, tuple[dict[str, Any], type[Exception], str]] = {
     "bytes in a set": ({"payload": {"n": {b"x"}}}, InvalidPayload, "not JSON: n is of type bytes"),
     "an object": ({"payload": {"n": object()}}, InvalidPayload, "not JSON"),
     "a pair as key": ({"payload": {"n": {(1, 2): 3}}}, InvalidPayload, "not JSON: n is of type dict: its key"),
-    "two keys that are one": ({"payload": {"n": {1: 2, "1": 3}}}, InvalidPayload, "two of its keys are '1'"),
+    "two keys that are one": ({"payload": {"n": {1: 2, "1": 3}}}, InvalidPayload, "two of its keys become '1'"),
     "an integer beyond 64 bits": ({"payload": {"n": 2**64}}, InvalidPayload, "not JSON"),
     "a lone surrogate": ({"payload": {"n": "\ud800"}}, InvalidPayload, "not JSON"),
     "a lone surrogate as key": ({"payload": {"\ud800": 1}}, InvalidPayload, "not JSON"),
@@ -230,17 +230,17 @@ REFUSED: dict[str, tuple[dict[str, Any], type[Exception], str]] = {
     "endless levels": ({"payload": {"n": ENDLESS}}, InvalidPayload, "not JSON|deeper"),
     "over 64 MiB": ({"payload": {"n": ["x" * MIB] * 64}}, PayloadTooLarge, "store it elsewhere and pass a reference"),
     "an unknown priority": ({"priority": "urgent"}, InvalidPayload, "expected one of high, normal, low"),
-    "a negative delay": ({"delay": -1}, InvalidPayload, "delay=-1 is not usable"),
-    "a delay that is NaN": ({"delay": float("nan")}, InvalidPayload, "delay=nan is not usable"),
-    "a delay without end": ({"delay": float("inf")}, InvalidPayload, "delay=inf is not usable"),
-    "a delay in words": ({"delay": "5"}, InvalidPayload, "delay='5' is not usable"),
-    "delay and at": ({"delay": 1, "at": datetime.now(UTC)}, InvalidPayload, "both given"),
+    "a negative delay": ({"delay": -1}, InvalidPayload, "invalid delay=-1"),
+    "a delay that is NaN": ({"delay": float("nan")}, InvalidPayload, "invalid delay=nan"),
+    "a delay without end": ({"delay": float("inf")}, InvalidPayload, "invalid delay=inf"),
+    "a delay in words": ({"delay": "5"}, InvalidPayload, "invalid delay='5'"),
+    "delay and at": ({"delay": 1, "at": datetime.now(UTC)}, InvalidPayload, "not both"),
     "at without a zone": ({"at": datetime(2030, 1, 1)}, InvalidPayload, "no time zone"),  # noqa: DTZ001
-    "at in words": ({"at": "2030-01-01"}, InvalidPayload, "at='2030-01-01' is not usable"),
-    "a header of the wire": ({"headers": {"payload": "x"}}, InvalidPayload, "header 'payload' has a name that"),
-    "a header's odd name": ({"headers": {"a b": "x"}}, InvalidName, "header name 'a b' is not usable"),
-    "a header that is no text": ({"headers": {"a": None}}, InvalidPayload, "header 'a' cannot be"),
-    "a header that is not UTF-8": ({"headers": {"a": "\ud800"}}, InvalidPayload, "header 'a' cannot be"),
+    "at in words": ({"at": "2030-01-01"}, InvalidPayload, "invalid at='2030-01-01'"),
+    "a header of the wire": ({"headers": {"payload": "x"}}, InvalidPayload, "the header name 'payload' is reserved"),
+    "a header's odd name": ({"headers": {"a b": "x"}}, InvalidName, "invalid header name 'a b'"),
+    "a header that is no text": ({"headers": {"a": None}}, InvalidPayload, "invalid value .* for header 'a'"),
+    "a header that is not UTF-8": ({"headers": {"a": "\ud800"}}, InvalidPayload, "invalid value .* for header 'a'"),
     "an endless header": ({"headers": {"a": "x" * MIB}}, InvalidPayload, "headers"),
     "endless headers": ({"headers": {f"h{n}": "x" for n in range(5000)}}, InvalidPayload, "headers"),
     "no such agent": ({"to": "nobody"}, UnknownAgent, "'nobody'; alive: none"),
@@ -264,7 +264,7 @@ async def test_the_client_refuses_before_anything_is_sent(url: str, namespace: s
 
 
 async def test_a_payload_and_fields_at_once_is_a_slip(mesh: Mesh) -> None:
-    with pytest.raises(InvalidPayload, match="a payload and the field 'dealy' are both given"):
+    with pytest.raises(InvalidPayload, match="got both a payload and the keyword field 'dealy'"):
         await mesh.enqueue("take", {"n": 1}, dealy=5)
     with pytest.raises(InvalidPayload, match=r"1 IDs for 2 payloads.*Nothing was enqueued"):
         await mesh.enqueue_many("take", [{"n": 1}, {"n": 2}], ids=["one"])
@@ -310,10 +310,10 @@ async def test_a_mesh_that_is_not_open_says_what_to_do(namespace: str) -> None:
 RESULTS: dict[str, tuple[Any, str]] = {
     "bytes": (b"x", "the result is not JSON"),
     "an object": (object(), "the result is not JSON"),
-    "NaN": ({"a": [float("nan")]}, "the result holds NaN"),
+    "NaN": ({"a": [float("nan")]}, "the result contains NaN"),
     "a lone surrogate": ("\udcff", "the result is not JSON"),
     "70 levels": (DEEP, "the result is nested deeper than 64 levels"),
-    "over 64 MiB": (["x" * MIB] * 64, "67108864 are allowed"),
+    "over 64 MiB": (["x" * MIB] * 64, "the limit is 67108864"),
 }
 
 

@@ -165,7 +165,7 @@ async def test_dead_letters_that_cannot_be_kept_hold_up_nothing_else(mesh: Mesh,
         await redis.xadd(mesh.keys.tasks("sound"), {"payload": "no json"})
         for n in range(5):
             assert await mesh.call("sound", {"n": n}, timeout=3) == n
-        with pytest.raises(TaskDead, match="misses n"):
+        with pytest.raises(TaskDead, match="is missing n"):
             await bad.result(5)
     assert await unusable(mesh) == [key, key]
 

@@ -50,7 +50,7 @@ async def test_many_tasks_are_one_call_with_a_result_for_each(mesh: Mesh, serve:
     assert await mesh.call("embed", text="one") == "one en"
     with pytest.raises(TaskFailed, match="no text"):
         await mesh.call(embed, Text(""))
-    with pytest.raises(TaskDead, match="misses text and has the unknown txt; embed takes text, lang"):
+    with pytest.raises(TaskDead, match="is missing text and has unknown fields: txt; embed takes text, lang"):
         await mesh.call("embed", txt="one")
 
 
@@ -317,7 +317,7 @@ def test_mistakes_are_named_with_their_cure() -> None:
 
     with pytest.raises(ConfigError, match="unexpected parameter 'other'"):
         agent.batch("a")(pair)
-    with pytest.raises(ConfigError, match="size=0 is not usable"):
+    with pytest.raises(ConfigError, match="size=0: expected an integer"):
         agent.batch("a", size=0)(words)
 
 

@@ -103,7 +103,7 @@ def takes_an_order(order: Order) -> str:
     return f"{type(order).__name__} {line.item if isinstance(line, Line) else line['item']}"
 
 
-@deed(dead("misses order"), payload={"odrer": 1})
+@deed(dead("is missing order"), payload={"odrer": 1})
 def takes_another_order(order: Order) -> None: ...
 
 
@@ -117,7 +117,7 @@ def returns_a_lock() -> Any:
     return threading.Lock()
 
 
-@deed(dead(r"the result holds NaN"))
+@deed(dead(r"the result contains NaN"))
 def returns_nan() -> float:
     return float("nan")
 

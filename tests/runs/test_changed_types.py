@@ -113,7 +113,7 @@ async def test_what_no_longer_fits_leaves_the_run_to_others_and_then_to_an_opera
             if state == "stuck":
                 for run in runs:
                     why = (await run.head()).fields["error"]
-                    assert "misses country" in why
+                    assert "is missing country" in why
                     assert "give new fields and parameters a default" in why
             agent.stop()
             await working

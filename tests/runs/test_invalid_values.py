@@ -124,7 +124,7 @@ async def test_a_run_that_meets_one_in_a_drain_goes_on_elsewhere(
     await eventually(draining)
     await run.signal("first")
     await run.signal("stop", {"who": "x"})
-    await eventually(lambda: asyncio.sleep(0, "is left out" in caplog.text))
+    await eventually(lambda: asyncio.sleep(0, "skipped a signal" in caplog.text))
     go.set()
     await serve(new)
     await run.signal("stop", {"by": "ada"})

@@ -96,7 +96,7 @@ async def test_there_is_an_end_to_it(mesh: Mesh) -> None:
 
     run = await mesh.start("huge")
     await run_until_idle(mesh, agent)
-    assert "67108864 are allowed; store it elsewhere and pass a reference" in await run.result(timeout=10)
+    assert "the limit is 67108864; store it elsewhere and pass a reference" in await run.result(timeout=10)
     with pytest.raises(PayloadTooLarge):
         await mesh.start("press", manuscript="x" * 70_000_000)
 

@@ -258,15 +258,15 @@ async def test_a_late_answer_never_meets_the_question_of_a_later_life(mesh: Mesh
 @pytest.mark.parametrize(
     ("asking", "error", "why"),
     [
-        ({"question": " "}, InvalidPayload, "expected a text"),
+        ({"question": " "}, InvalidPayload, "expected a non-empty string"),
         ({"question": "A?", "options": "yes"}, InvalidPayload, "expected a list"),
-        ({"question": "A?", "options": []}, InvalidPayload, "different texts, one at least"),
-        ({"question": "A?", "options": ["a", "a"]}, InvalidPayload, "different texts"),
+        ({"question": "A?", "options": []}, InvalidPayload, "one or more non-empty strings"),
+        ({"question": "A?", "options": ["a", "a"]}, InvalidPayload, "without duplicates"),
         ({"question": "A?", "options": ["a"], "schema": bool}, ConfigError, "not both"),
-        ({"question": "A?", "schema": bytes}, ConfigError, "nothing in JSON stands for bytes"),
-        ({"question": "A?", "to": 5}, InvalidPayload, "to 5 is not usable"),
+        ({"question": "A?", "schema": bytes}, ConfigError, "bytes cannot be deserialized"),
+        ({"question": "A?", "to": 5}, InvalidPayload, "to must be a string, got 5"),
         ({"question": "A?", "timeout": "soon"}, InvalidPayload, "timeout='soon'"),
-        ({"question": "A" * 20_000}, InvalidPayload.__base__, "16384 are allowed"),
+        ({"question": "A" * 20_000}, InvalidPayload.__base__, "the limit is 16384"),
     ],
 )
 async def test_a_question_that_cannot_be_put_is_refused_at_once(

@@ -76,7 +76,7 @@ def basket(name: str, count: bool) -> Callable[..., Any]:
 
 @pytest.mark.parametrize(
     ("name", "count", "why"),
-    [("put", False, "the code has no handler for it; keep @run.update('add')"), ("add", True, "misses count")],
+    [("put", False, "the code has no handler for it; keep @run.update('add')"), ("add", True, "is missing count")],
     ids=["renamed", "new parameter"],
 )
 @pytest.mark.leaves_work
@@ -99,7 +99,7 @@ async def test_an_update_that_was_answered_is_never_gone_without_a_word(
 async def test_an_update_that_was_refused_stays_refused_in_a_replay(mesh: Mesh) -> None:
     async with release(mesh, basket("add", count=False)):
         run = await mesh.start("order")
-        with pytest.raises(UpdateFailed, match="misses item"):
+        with pytest.raises(UpdateFailed, match="is missing item"):
             await run.update("add", number=1, timeout=20)
         await reaches(run, "parked")
         await run.signal("paid")

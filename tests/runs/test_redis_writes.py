@@ -68,7 +68,7 @@ async def test_a_journal_with_a_key_of_its_own_fits_elsewhere(mesh: Mesh, serve:
 
 
 def test_nan_is_not_written() -> None:
-    with pytest.raises(InvalidPayload, match="NaN is no number"):
+    with pytest.raises(InvalidPayload, match="cannot write NaN"):
         checked([("SET", "own:stock", float("nan"))], "own:")
 
 

@@ -52,5 +52,5 @@ async def test_a_run_is_kept_as_its_start_says_else_as_its_workflow_does(mesh: M
 
 
 async def test_a_retention_that_cannot_be_meant_is_refused(mesh: Mesh) -> None:
-    with pytest.raises(ConfigError, match="retention='1h' is not usable"):
+    with pytest.raises(ConfigError, match="invalid retention='1h'"):
         await mesh.start("usual", retention="1h")  # type: ignore[call-overload]

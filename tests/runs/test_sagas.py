@@ -90,7 +90,7 @@ async def test_a_declared_function_is_undone_by_a_task(mesh: Mesh, serve: Serve)
         return "not reached"
 
     await serve(agent)
-    with pytest.raises(RunFailed, match="refused: the payload misses payment and has the unknown paymnt"):
+    with pytest.raises(RunFailed, match="refused: the payload is missing payment and has unknown fields: paymnt"):
         await (await mesh.start("order")).result(10)
     assert where == [("refund", 2), ("refund", 1)]
 

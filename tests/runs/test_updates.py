@@ -84,7 +84,7 @@ async def test_an_error_is_the_answer_and_the_run_goes_on(mesh: Mesh, serve: Ser
     with pytest.raises(UpdateFailed, match="the cart is full") as refused:
         await cart.update("add", item="lamp", timeout=30)
     assert refused.value.id == cart.id
-    with pytest.raises(UpdateFailed, match="the update misses item and has the unknown itme; add takes item"):
+    with pytest.raises(UpdateFailed, match="the update is missing item and has unknown fields: itme; add takes item"):
         await cart.update("add", itme="lamp", timeout=30)
     assert await cart.update("pay", timeout=30) == ["mat"]
 

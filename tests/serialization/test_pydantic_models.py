@@ -147,8 +147,8 @@ SECRET = Login(user="ada", password=pydantic.SecretStr("hunter2"))
         (Cage(holds=Lion(name="leo", mane=3)), "holds would arrive as Animal; annotate its field with Lion"),
         (Cage(holds=Animal(name="a"), others=[Bird(name="b")]), r"others\[0\] would arrive as Animal"),
         (Zoo(first=Bird(name="b")), "first would arrive as Animal; annotate its field with Bird"),
-        (Rounded(price=math.nan), "holds NaN or an infinity, which JSON has not at .*price"),
-        (Metrics.model_validate({"loss": [math.inf]}), "holds NaN or an infinity"),
+        (Rounded(price=math.nan), "contains NaN or an infinity at .*price"),
+        (Metrics.model_validate({"loss": [math.inf]}), "contains NaN or an infinity"),
         (Dated(on=date(2026, 1, 2)), r"could not be read again \(on: "),
         (Rounded(price=0.55), "price would arrive changed"),
     ],
@@ -261,7 +261,7 @@ class Cents:
 def test_the_check_of_a_value_does_not_depend_on_its_own_methods() -> None:
     with pytest.raises(InvalidPayload, match="balance has exclude=True"):
         codec.encode(Entity(id=1, balance=5))
-    with pytest.raises(InvalidPayload, match="its constructor changes 'amount' once more"):
+    with pytest.raises(InvalidPayload, match="its constructor would change 'amount' again"):
         codec.encode(Cents(1))
     node = Node()
     node._parent = node
@@ -355,7 +355,7 @@ def test_a_dataclass_whose_descriptor_converts_a_field_is_refused() -> None:
     class Price:
         amount: Cents = Cents()  # noqa: RUF009
 
-    with pytest.raises(InvalidPayload, match="changes 'amount' once more"):
+    with pytest.raises(InvalidPayload, match="would change 'amount' again"):
         codec.encode(Price(3))
 
 

@@ -329,9 +329,7 @@ def test_what_cannot_be_built_is_refused_when_it_is_declared(annotation: str) ->
     async def flow(run: Run, it: Any) -> None: ...
 
     for declare, function in ((agent.capability("take"), take), (agent.workflow("flow"), flow)):
-        with pytest.raises(
-            ConfigError, match=r"the parameter 'it' is annotated .*, which cannot be built: .* Annotate it with"
-        ):
+        with pytest.raises(ConfigError, match=r"the parameter 'it' has the unsupported type .* Use a JSON type"):
             declare(typed(function, annotation, "it"))
 
 
@@ -360,7 +358,7 @@ async def test_a_step_that_cannot_give_back_what_it_says_is_refused_before_it_ru
 
     first, second = await mesh.start("opaque"), await mesh.start("lying")
     await run_until_idle(mesh, agent)
-    with pytest.raises(RunFailed, match=r"ConfigError: the step 'connect' .* nothing in JSON stands for Opaque"):
+    with pytest.raises(RunFailed, match=r"ConfigError: step 'connect' .* Opaque cannot be deserialized from JSON"):
         await first.result(5)
     assert done == []
     assert (
@@ -374,19 +372,19 @@ async def test_a_step_that_cannot_give_back_what_it_says_is_refused_before_it_ru
     [
         (
             {"order": {"id": "x", "lines": []}, "n": 1},
-            ("the field 'order' of the payload does not fit: order.id: the string is no UUID"),
+            ("the field 'order' of the payload is invalid: order.id: the string is not a valid UUID"),
         ),
         (
             {"order": {"id": str(UUID(int=1)), "lines": [{"sku": "a", "price": []}]}, "n": 1},
-            ("does not fit: order.lines[0].price: expected a number"),
+            ("is invalid: order.lines[0].price: expected a number"),
         ),
         (
             {"order": None, "n": 1},
-            ("the field 'order' of the payload does not fit: expected an object for Order, got null"),
+            ("the field 'order' of the payload is invalid: expected an object for Order, got null"),
         ),
         (
             {"order": {"id": str(UUID(int=1)), "lines": []}, "n": "one"},
-            ("the field 'n' of the payload does not fit: expected a whole number, got a string"),
+            ("the field 'n' of the payload is invalid: expected a whole number, got a string"),
         ),
     ],
 )
@@ -421,9 +419,9 @@ async def test_a_signal_that_does_not_fit_ends_no_run(mesh: Mesh, caplog: pytest
     run = await mesh.start("reads", signals=[("it", 1), ("it", "a")])
     await run_until_idle(mesh, agent)
     assert await run.result(5) == "a"
-    said = [one.getMessage() for one in caplog.records if "is left out" in one.getMessage()]
+    said = [one.getMessage() for one in caplog.records if "skipped a signal" in one.getMessage()]
     assert len(said) == 1
-    assert "a signal 'it' is left out, its payload does not fit: expected" in said[0]
+    assert "skipped a signal 'it' with an invalid payload: expected" in said[0]
 
 
 async def test_what_a_step_keeps_does_not_change_under_the_run(mesh: Mesh) -> None:
@@ -499,7 +497,7 @@ def test_a_dataclass_that_would_arrive_changed_is_refused() -> None:
             self.mail = self.mail.strip().lower()
 
     assert codec.encode(Address(" Ann@Example.org")) == b'{"mail":"ann@example.org"}'
-    with pytest.raises(InvalidPayload, match="its __post_init__ changes 'net' once more"):
+    with pytest.raises(InvalidPayload, match="its __post_init__ would change 'net' again"):
         codec.encode({"price": Price(100.0)})
 
     @dataclass
@@ -512,7 +510,7 @@ def test_a_dataclass_that_would_arrive_changed_is_refused() -> None:
         def begin(self) -> None:
             self.stops.insert(0, "home")
 
-    with pytest.raises(InvalidPayload, match="its __post_init__ changes 'stops' once more"):
+    with pytest.raises(InvalidPayload, match="its __post_init__ would change 'stops' again"):
         codec.encode(Route(["shop"]))
 
 
@@ -567,7 +565,7 @@ class Extras(TypedDict):
     [
         ({"n": 1, "a": [1, 2]}, ["Point"]),
         ({"n": 1}, []),
-        ({"n": 1, "a": "x"}, r"the payload does not fit: a: expected an array of x, y"),
+        ({"n": 1, "a": "x"}, r"the payload is invalid: a: expected an array of x, y"),
     ],
 )
 async def test_fields_without_a_parameter_are_built_too(mesh: Mesh, payload: dict[str, Any], found: Any) -> None:
@@ -596,5 +594,5 @@ async def test_the_fields_of_unpacked_options_are_built_and_checked(mesh: Mesh) 
     good, bad = await mesh.enqueue("take", {"n": 1, "at": [1, 2]}), await mesh.enqueue("take", n=1)
     await run_until_idle(mesh, agent)
     assert await good.result() == "Point"
-    with pytest.raises(TaskDead, match="the object for Extras misses at"):
+    with pytest.raises(TaskDead, match="the object for Extras is missing at"):
         await bad.result()

@@ -297,10 +297,10 @@ MISFITS: list[tuple[Any, Any, str]] = [
     (float, "1", "expected a number"),
     (bool, 0, "expected true or false"),
     (list[int], [1, "x"], "[1]: expected a whole number"),
-    (dict[str, list[UUID]], {"a": ["x"]}, "a[0]: the string is no UUID"),
+    (dict[str, list[UUID]], {"a": ["x"]}, "a[0]: the string is not a valid UUID"),
     (dict[int, str], {"x": "y"}, "x: expected a whole number as key"),
     (dict[Lane, str], {"x": "y"}, "x: expected one of high, low as key for Lane"),
-    (date, "yesterday", "the string is no date"),
+    (date, "yesterday", "the string is not a valid date"),
     (timedelta, "PT5S", "expected seconds for timedelta"),
     (timedelta, 1e300, "expected seconds for timedelta"),
     (Decimal, "NaN", "expected a number, as a string, for Decimal"),
@@ -314,11 +314,11 @@ MISFITS: list[tuple[Any, Any, str]] = [
         {"id": "0" * 32, "lines": [{"sku": "a", "price": "1"}, {"sku": 1, "price": "1"}]},
         ("lines[1].sku: expected a string"),
     ),
-    (Line, {"price": 1}, "the object for Line misses sku; it takes sku, price, count?, _hidden?"),
-    (Line, {"sku": "a", "price": 1, "colour": 1}, "has the unknown colour"),
-    (Options, {}, "the object for Options misses lane"),
-    (UUID | int, "x", "it is no UUID (the string is no UUID), no int (expected a whole number, got a string)"),
-    (UUID | None, "x", "the string is no UUID"),
+    (Line, {"price": 1}, "the object for Line is missing sku; it takes sku, price, count?, _hidden?"),
+    (Line, {"sku": "a", "price": 1, "colour": 1}, "has unknown fields: colour"),
+    (Options, {}, "the object for Options is missing lane"),
+    (UUID | int, "x", "it is no UUID (the string is not a valid UUID), no int (expected a whole number, got a string)"),
+    (UUID | None, "x", "the string is not a valid UUID"),
     (Circle | Square, {"kind": "square", "radius": 1}, 'no Circle (kind: expected one of "circle"'),
     (Person, {"name": 1}, "name: Input should be a valid string"),
     (Person, {"name": "a", "home": {"from": "b"}}, "home.since: Field required"),
@@ -455,7 +455,7 @@ HIDDEN: dict[str, Any] = {
 def test_nan_is_refused_wherever_it_hides(number: Any, where: str) -> None:
     if isinstance(number, Decimal) and "a model" in where:
         pytest.skip("not applicable: Pydantic can serialize this type")
-    with pytest.raises(InvalidPayload, match=r"NaN or an infinity|(NaN|Infinity) has no JSON"):
+    with pytest.raises(InvalidPayload, match=r"NaN or an infinity|JSON cannot represent (NaN|Infinity)"):
         codec.encode(HIDDEN[where](number))
 
 
@@ -480,7 +480,8 @@ def test_a_null_is_no_nan(value: Any, where: str) -> None:
 
 def test_an_error_names_the_place() -> None:
     with pytest.raises(
-        InvalidPayload, match=re.escape("the result is not JSON: lines[3].price is of type bytes: use text")
+        InvalidPayload,
+        match=re.escape("the result is not JSON: lines[3].price is of type bytes: convert it to a string"),
     ):
         codec.encode({"lines": [1, 2, 3, Price({"price": b""}).value]}, what="result")
 
@@ -499,7 +500,7 @@ def test_keys_are_written_as_their_values_are() -> None:
     for odd in (None, True, 1.5, (1, 2), Opaque):
         with pytest.raises(InvalidPayload, match="its key"):
             codec.encode({"a": {odd: 1}})
-    with pytest.raises(InvalidPayload, match="two of its keys are '1'"):
+    with pytest.raises(InvalidPayload, match="two of its keys become '1'"):
         codec.encode({1: 1, "1": 2})
 
 

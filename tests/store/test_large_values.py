@@ -204,7 +204,7 @@ async def test_batches_and_the_sync_client(mesh: Mesh, serve: Serve) -> None:
 
 
 async def test_the_limit_is_named(mesh: Mesh) -> None:
-    with pytest.raises(PayloadTooLarge, match="67108864 are allowed"):
+    with pytest.raises(PayloadTooLarge, match="the limit is 67108864"):
         await mesh.enqueue("measure", text="x" * codec.MAX_VALUE_BYTES)
     assert await remaining(mesh) == []
 

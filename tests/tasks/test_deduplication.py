@@ -152,13 +152,13 @@ async def test_a_schedule_gives_its_tasks_a_key_and_makes_them_unique(mesh: Mesh
 @pytest.mark.leaves_work
 @pytest.mark.everywhere
 async def test_mistakes_are_named_with_their_cure(mesh: Mesh, serve: Serve) -> None:
-    with pytest.raises(ConfigError, match="give one"):
+    with pytest.raises(ConfigError, match="not both"):
         await mesh.enqueue("report", unique="a", debounce=5)
-    with pytest.raises(ConfigError, match="leave id=, delay= and at= out"):
+    with pytest.raises(ConfigError, match="cannot be combined with id=, delay= or at="):
         await mesh.enqueue("report", id="a", debounce=5)
     with pytest.raises(InvalidName, match="without spaces"):
         await mesh.enqueue("report", unique="two words")
-    with pytest.raises(ConfigError, match="expected a key, such as 'q3'"):
+    with pytest.raises(ConfigError, match="expected a string or Unique"):
         await mesh.enqueue("report", unique=True)  # type: ignore[call-overload]
     with pytest.raises(ConfigError, match="finished, started"):
         await mesh.enqueue("report", unique=Unique("a", until="dead"))
@@ -171,7 +171,7 @@ async def test_mistakes_are_named_with_their_cure(mesh: Mesh, serve: Serve) -> N
 
 
 async def _other_shards(mesh: Mesh, serve: Serve) -> None:
-    """A task, a schedule or a run on another shard than its key is refused."""
+    """A task, a schedule or a run on different shard than its key is refused."""
     far = next(f"k{n}" for n in range(100) if mesh.keys.shard_of(f"k{n}") != mesh.keys.shard_of("a"))
     with pytest.raises(InvalidName, match=f"such as {far}:a"):
         await mesh.enqueue("report", id="a", unique=far)
@@ -181,7 +181,7 @@ async def _other_shards(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     desk.go_on.set()
     await serve(desk.agent)
-    with pytest.raises(RunFailed, match="another shard"):
+    with pytest.raises(RunFailed, match="different shard"):
         await (await mesh.start("year", id="a", unique=far)).result()
 
 

@@ -54,7 +54,7 @@ async def test_options_of_the_function_count_for_each(mesh: Mesh, serve: Serve) 
     assert await (await mesh.start(all_keys)).result(20) == [(1, "eve"), (2, "eve")]
     with pytest.raises(ConfigError, match="id"):
         await mesh.enqueue_many(whose.with_options(id="one"), payloads)
-    with pytest.raises(InvalidName, match="whose: it takes no options here"):
+    with pytest.raises(InvalidName, match="whose cannot have options here"):
         await mesh.schedule("hourly", task=hers, every=3600)  # type: ignore[arg-type]
 
 

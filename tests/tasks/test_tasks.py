@@ -51,7 +51,7 @@ async def test_a_payload_that_does_not_fit_becomes_a_dead_letter_at_once(mesh: M
 
     task = await mesh.enqueue("repeat", words="ha")
     assert (await run_until_idle(mesh, agent)).attempts == 1
-    with pytest.raises(TaskDead, match=r"misses text and has the unknown words; repeat takes text, times\?"):
+    with pytest.raises(TaskDead, match=r"is missing text and has unknown fields: words; repeat takes text, times\?"):
         await task.result()
 
 

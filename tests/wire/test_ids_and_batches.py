@@ -220,7 +220,7 @@ async def test_a_bad_payload_among_many_fails_alone(mesh: Mesh, bad: Any) -> Non
 
 @pytest.mark.anyio
 async def test_enqueue_many_says_which_id_is_bad_or_missing(mesh: Mesh) -> None:
-    with pytest.raises(errors.InvalidName, match=r"payload at index 1: task id 'a b' "):
+    with pytest.raises(errors.InvalidName, match=r"payload at index 1: invalid task id 'a b'"):
         await mesh.enqueue_many("y", [{}, {}], ids=["a", "a b"])
     with pytest.raises(InvalidPayload, match=r"fewer IDs than payloads.* 1000 tasks were enqueued"):
         await mesh.enqueue_many("x", [{}] * 1002, ids=(f"t{n}" for n in range(1001)))
@@ -262,7 +262,7 @@ async def test_a_map_beyond_the_journal_is_refused_at_once(mesh: Mesh) -> None:
         return await run.map("x", [{}] * 20_001)
 
     async with working(mesh, agent):
-        with pytest.raises(RunFailed, match=r"share them out among children"):
+        with pytest.raises(RunFailed, match=r"split them among child runs"):
             await (await mesh.start("much")).result(30)
 
 
@@ -367,10 +367,10 @@ async def test_a_payload_that_the_function_does_not_take_fails_alone(mesh: Mesh)
     @Agent("loader").capability("load")
     async def load(n: int) -> None: ...
 
-    with pytest.raises(InvalidPayload, match=r"index 1:.* misses n and has the unknown m.* the other 2 were"):
+    with pytest.raises(InvalidPayload, match=r"index 1:.* is missing n and has unknown fields: m.* the other 2 were"):
         await mesh.enqueue_many(load, [{"n": 0}, {"m": 1}, {"n": 2}])
     rows: Any = [{"n": 0}, {"n": 1, None: ["a column too many"]}]
-    with pytest.raises(InvalidPayload, match=r"index 1:.* its key None is no text.* the other 1 were"):
+    with pytest.raises(InvalidPayload, match=r"index 1:.* its key None is not a string.* the other 1 were"):
         await mesh.enqueue_many(load, rows)
     with pytest.raises(InvalidPayload, match=r"3 IDs for 2 payloads.*Nothing was enqueued"):
         await mesh.enqueue_many(load, UserList(rows), ids=["a", "b", "c"])

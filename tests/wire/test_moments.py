@@ -28,7 +28,7 @@ def test_times_keep_the_seconds_of_their_offset() -> None:
 
 def test_a_time_of_a_zone_is_refused() -> None:
     """It has no offset without a day, so its text would be that of a time without a zone."""
-    with pytest.raises(InvalidPayload, match="its text would lose it; use a datetime"):
+    with pytest.raises(InvalidPayload, match="depends on the date; use a datetime"):
         codec.encode({"at": time(7, tzinfo=ZoneInfo("Europe/Berlin"))})
 
 
@@ -43,7 +43,7 @@ def test_a_moment_or_span_comes_back_exactly_or_is_refused(value: Any) -> None:
     assert shape is not None
     for within in (lambda one: one, lambda one: {"a": [Price(one)]}):
         if getattr(value, "fold", 0):
-            with pytest.raises(InvalidPayload, match="it has fold=1 and no offset"):
+            with pytest.raises(InvalidPayload, match="it has fold=1 but no time zone"):
                 codec.encode(within(value))
             continue
         plain = codec.decode(codec.encode(within(value)))

@@ -345,7 +345,7 @@ async def test_a_run_refuses_the_same_inside_the_workflow_and_can_catch_it(mesh:
     async with working(mesh, agent):
         assert await (await mesh.start("refused")).result(30) == []
         run = await mesh.start("poisoned")
-        with pytest.raises(RunFailed, match="header 'user' cannot be None"):
+        with pytest.raises(RunFailed, match="invalid value None for header 'user'"):
             await run.result(30)
 
 

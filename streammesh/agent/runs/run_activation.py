@@ -52,7 +52,8 @@ from streammesh.serialization.large_reference import MARK, LargeValue
 from streammesh.store.reply_listener import Answer
 from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text, exc_info
-from streammesh.wire.text_checks import is_text
+from streammesh.wire.rewording import current_wording
+from streammesh.wire.text_checks import is_text, truncated
 from streammesh.wire.times import iso
 
 #: New records of up to this size are read without a memory reservation.
@@ -206,7 +207,7 @@ class RunActivation:
             # The middleware failed, so the run is retried.
             raise
         except NonDeterminism as error:
-            return await self._mismatched(str(error), isinstance(error, UnreadInvalidValue))
+            return await self._mismatched(current_wording(str(error)), isinstance(error, UnreadInvalidValue))
         except (HistoryFull, PayloadError, WorkflowRunaway) as error:
             await self._mark_stuck(str(error))
         except MeshError:

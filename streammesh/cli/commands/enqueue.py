@@ -201,7 +201,7 @@ def _payloads(
             if id_from is not None:
                 id = payload.get(id_from)
                 id = check_id(
-                    str(id) if isinstance(id, int) and not isinstance(id, bool) else id, f"field {id_from!r} as an id"
+                    str(id) if isinstance(id, int) and not isinstance(id, bool) else id, f"id (field {id_from!r})"
                 )
         except MeshError as error:
             reject(unit, number, str(error))

@@ -1,0 +1,199 @@
+"""The texts that reworded errors had in release 0.3, by the ID that `rewording.error_message` is called with.
+
+This table is stored data: journals hold digests of these texts. Never edit or remove an entry.
+"""
+
+RELEASED_TEXTS = {
+    # wire/option_checks.py
+    "to-option": (
+        "{error}; to= is an option, which says which agent: put fields of the payload that are called like an option "
+        'into a dict, as in call("send", {{"to": …}})'
+    ),
+    "seconds-type": (
+        "{what}={value} is not usable: expected seconds, such as 300 or 0.5, or a timedelta(minutes=5); got {kind}"
+    ),
+    "seconds-range": "{what}={value} is not usable: expected {least} to {most} seconds",
+    "number-range": "{what}={value} is not usable: expected a number from {least} to {most}",
+    "integer-type": "{what}={value} is not usable: expected a whole number, such as {example}; got {kind}",
+    "integer-range": "{what}={value} is not usable: expected a whole number, {bounds}",
+    "bool-type": "{what}={value} is not usable: expected True or False; got {kind}",
+    "list-type": "{what}={value} is not usable: expected a list, such as [{value}]; got {kind}",
+    "choice": "{what}={value} is not known; expected one of {choices}",
+    "headers-type": "headers={value} are not usable: expected a dict of texts, such as {{'user': 'ada'}}; got {kind}",
+    "header-reserved": "header {name} has a name that entries use themselves ({reserved}); choose another one",
+    "header-value": (
+        "header {name} cannot be {value}: expected a text that UTF-8 can carry; write str(value), or leave it out"
+    ),
+    "headers-size": "too many headers: 64 of together 65536 characters are allowed",
+    # wire/names.py
+    "name-with-options": "{what} {name}: it takes no options here; give the function itself",
+    "name": (
+        "{what} {name} is not usable: expected 1 to 64 characters of a-z 0-9 . _ - beginning with a letter or digit"
+    ),
+    "id-hint": "; ~ and / are only in ids that the mesh has made: derive yours by re.sub('[~/]', '.', id)",
+    "id": "{what} {id} is not usable: expected 1 to 128 characters of A-Z a-z 0-9 _ . : -{hint}",
+    "known-id": "{what} {id} is not usable: expected 1 to 128 characters of A-Z a-z 0-9 _ . : - ~ /",
+    # wire/text_checks.py
+    "string-type": "{what} {value} is not usable: expected a text, got {kind}",
+    "string-encoding": (
+        "{what} {value!r} is not usable: UTF-8 cannot carry it (a file name of os.fsdecode, or half an emoji?); use "
+        "value.encode('utf-8', 'replace').decode()"
+    ),
+    "string-length": "{what} {value!r}… has {length} characters; {limit} are allowed",
+    # wire/deduplication.py
+    "unique-and-debounce": "unique= and debounce= are both given; give one: a debounced task is one at a time, too",
+    "unique-type": (
+        "unique={value} is not usable: expected a key, such as 'q3', or Unique(…); put a field of the payload that "
+        "is called so into a dict"
+    ),
+    "collect-payload": (
+        "collect=True joins the lists of many calls: give the payload one field, a list, such as docs=[…]; got "
+        "{payload}"
+    ),
+    # wire/limit_options.py
+    "key": (
+        "key={value} is not usable: expected 1 to 128 printable ASCII characters without spaces and braces, such as "
+        "a customer's id; put a field of the payload that is called like an option into a dict"
+    ),
+    # serialization/codec.py
+    "json-nesting": "the {what} is not JSON: it is nested too deep, or holds itself",
+    "too-large": "the {what} has {size} bytes, {limit} are allowed; store it elsewhere and pass a reference",
+    "json-fold": (
+        "it has fold=1 and no offset, so its text would mean the hour before; give it a time zone, as in .astimezone()"
+    ),
+    "json-time-zone": "its zone has an offset only on a given day, so its text would lose it; use a datetime",
+    "json-decimal": "{value} has no JSON; use null or a string",
+    "json-bytes": "use text, such as base64.b64encode(…).decode()",
+    "json-type": "use str, int, float, bool, None, list, dict, or a dataclass of such",
+    "json-constructor": (
+        "its {code} changes {name!r} once more where {kind} is built again; compute that in a property, or in a "
+        "field with init=False"
+    ),
+    "json-encoding": "UTF-8 cannot carry it; use value.encode('utf-8', 'replace').decode()",
+    "json-key": "its key {key!r:.80} is no text; use strings as keys",
+    "json-duplicate-key": "two of its keys are {name!r} in JSON",
+    "json-nan": "the {what} holds NaN or an infinity, which JSON has not{at}; use null or a string",
+    "payload-and-fields": (
+        "a payload and the field {field!r} are both given; put the field into the payload, or give fields alone"
+    ),
+    # serialization/scalar_builders.py
+    "scalar-format": "the string is no {kind}",
+    # serialization/value_builders.py
+    "unsupported-type": "nothing in JSON stands for {annotation}",
+    "unsupported-key-type": "no key of a JSON object stands for {annotation}",
+    "fields-missing": "misses {missing}",
+    "fields-unknown": "has the unknown {unknown}",
+    # declarations/declaration_checks.py
+    "handler-class": "{where}: {name} is a class; declare a def that makes what it needs of it",
+    "handler-generator": (
+        "{where}: {name} has a yield, and would give back a generator; return one value, such as a list"
+    ),
+    "handler-unbound": (
+        "{where}: {name} is a method without its object, so nothing would be its self; declare the method of an "
+        "object (agent.capability(…)(shop.{method})), or a def outside of the class"
+    ),
+    "step-called": (
+        "{method} takes a function, and its arguments after it; you called it: write {method}({name}, …), not "
+        "{method}({name}(…))"
+    ),
+    "step-not-callable": (
+        "{method} takes a function, and its arguments after it, as in {method}(charge, 5); it got a {kind} (was the "
+        "function called?)"
+    ),
+    # declarations/declared.py
+    "too-many-arguments": "{name} takes {usage}; {count} positional values are given",
+    "option-as-argument": (
+        "{name} has no parameter {option}; give the option apart: {function}.with_options({option}=…)"
+    ),
+    "result-type": (
+        "the result of {name} is not what its function says that it returns: {error}; its record has it as it is"
+    ),
+    "unknown-option": "with_options has no {option!r}; it takes {known}; fields of the payload are given in the call",
+    "callee-method": "the method {method} is called by a name: that under which it was declared as a {kind}",
+    "callee-undeclared": (
+        "{callee!r:.80} is neither the name of a {kind} nor a function that was declared as one; declare it with "
+        "@agent.{kind}(…), or give the name"
+    ),
+    "callee-ambiguous": "the function was declared as {names}; give the name that is meant",
+    # declarations/signature.py
+    "parameter-positional": (
+        "{where}: the parameter {name!r} is positional; a payload is an object, so every parameter needs a name"
+    ),
+    "invalid-fields": "the {what} does not fit: {error}",
+    "invalid-field": "the field {name!r} of the {what} does not fit: {error}",
+    "parameter-type": (
+        "{where}: the parameter {name!r} is annotated {annotation}, which cannot be built: {error}. Annotate it with "
+        "what JSON has, a dataclass, a pydantic model or a type of the standard library that is listed in "
+        "docs/tasks/serialization.md, or with Any"
+    ),
+    "asked-type": "{what} cannot be built: {error}",
+    # runs/run.py
+    "map-size": (
+        "run.map over {count} items is too long for one journal, which holds {limit} steps; share them out among "
+        "children (run.child) of some 1,000 items each, or do some of them and go on with the others by "
+        "run.continue_as_new(…)"
+    ),
+    "auction-score": (
+        "score= is a function: in a workflow give weights, such as {{'eta': 1}}; any agent must be able to decide"
+    ),
+    "step-annotation": (
+        "the step {name!r} cannot give back what its annotation says, in a replay its result comes from JSON: "
+        "{error}. Annotate what it returns with something that JSON can stand for, or with Any"
+    ),
+    "step-result": "what the step {name!r} returned is not what its annotation says: {error}",
+    "sleep-until": (
+        "{when!r} is not usable: expected a datetime with a time zone, such as datetime.now(UTC) or .astimezone() of "
+        "another one"
+    ),
+    "emit-to-shared": "emit_to= is for a task of this run alone; with unique= or debounce= others share it",
+    "unique-shard": (
+        "the unique key {key!r} is in another shard of this mesh than this run, whose tasks live with it; wait for "
+        "the task in a step: run.step(f), where f calls mesh.call(…, unique=…)"
+    ),
+    # runs/ask.py
+    "question": "question {question!r:.80} is not usable: expected a text, such as 'Refund 480 EUR?'",
+    "question-options": "options={listed!r:.80} are not usable: expected different texts, one at least",
+    # runs/user_redis_writes.py
+    "redis-write": "{write!r} is no write; expected a tuple such as ('SET', run.key('stock'), 5)",
+    "redis-command": "run.redis cannot do {name}; it can do {commands}",
+    "redis-key": "the key {key!r} is not one that lives with the run; use run.key('…'), which begins with {prefix}",
+    "redis-arguments": "{name} has {count} words, {limit} are allowed; use several",
+    "redis-size": "the writes have {size} bytes, {limit} are allowed; store large values in a step",
+    "redis-value": "{value!r} is neither text nor a number; encode it, for example as JSON",
+    "redis-nan": "NaN is no number that run.redis can write; use text, or delete the key",
+    "redis-encoding": "{text!r} cannot be sent: UTF-8 cannot carry it; encode it, for example as JSON",
+    # runs/saga.py
+    "saga-finished": (
+        "this saga has ended well, and undoes nothing any more: a task goes on after its block; await it inside"
+    ),
+    "saga-not-callable": (
+        "saga.undo(…) takes the name of a capability, or a function and its arguments, and calls it later; it got a "
+        '{kind}. Write saga.undo("refund", payment=p), or saga.undo(give_back, 5)'
+    ),
+    # runs/updates.py
+    "update-injected": (
+        "{where}: {name!r} is injected, and a workflow cannot have it: it would be another one in a replay; take it "
+        "in the steps"
+    ),
+    # voting/motion.py
+    "vote-quorum": "quorum={quorum} is not usable: there are {voters} voters; expected 1 to {voters}",
+    "vote-question": "question={question!r:.80} is not usable: expected a text",
+    "vote-options": "options={options!r:.120} are not usable: expected a list of 2 to {limit} texts",
+    "vote-duplicate": "the option {option!r:.80} is there twice; each ballot could mean either",
+    "vote-threshold-method": "threshold= is for method='supermajority'; {method} has its own",
+    "vote-threshold": "threshold={threshold} is not usable: expected more than 0.5, and at most 1",
+    "vote-tie": "tie={tie!r} is not known; expected one of {rules}",
+    "vote-barred-type": "barred={barred!r:.80} is not usable: expected {{agent id: [options that it may not choose]}}",
+    "vote-barred-options": (
+        "barred={{{agent!r}: {options!r:.80}}} is not usable: expected a list of options of this vote"
+    ),
+    # voting/scatter_gather.py
+    "collect-counts": "at_least={at_least} and expected={expected} do not fit: expected 0 <= at_least <= expected",
+    "collect-agents": "at_least={at_least} answers are needed, and {agents} agents are there to ask",
+    # auctions/bid.py
+    "score-type": (
+        "score={score!r:.80} is not usable: expected weights, such as {{'eta': 2, 'cost': 1}}, or a function of the "
+        "bids that gives a number for each"
+    ),
+    "score-term": "score={{{term!r}: {weight!r}}} is not usable: expected weights from 0 for {terms}",
+}

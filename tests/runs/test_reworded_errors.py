@@ -1,0 +1,106 @@
+"""Reworded errors keep their released text inside workflows, and have their current text everywhere else."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+from string import Formatter
+from typing import Any
+
+import pytest
+
+import streammesh
+from streammesh import Agent, Mesh, Run
+from streammesh.errors import InvalidName, NonDeterminism, RunFailed, UpdateFailed
+from streammesh.runs.replay import Replay, read, replay
+from streammesh.testing import working
+from streammesh.wire import rewording
+from streammesh.wire.keys import Keys
+from streammesh.wire.released_error_texts import RELEASED_TEXTS
+from tests.runs.released_errors import workflows
+
+JOURNALS = Path(workflows.__file__).parent
+#: Only an invalid update causes these errors in a workflow, and they go to the update's caller.
+NOT_PROVOKED = {"invalid-field", "invalid-fields"}
+
+
+def replay_released(workflow: str) -> Replay:
+    journal = read(JOURNALS / f"{workflow}.jsonl")
+    return replay(workflows.agent.workflows[workflow], journal, id=workflow, keys=Keys("mesh", workflows.SHARDS))
+
+
+def test_an_open_run_that_passed_released_texts_to_steps_replays() -> None:
+    result = replay_released("caught")
+    assert (result.ended, result.asks) == ("", ())
+
+
+def test_that_run_would_not_replay_with_the_current_texts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rewording, "_in_workflow", lambda: False)
+    with pytest.raises(NonDeterminism, match="report"):
+        replay_released("caught")
+
+
+async def test_a_new_run_records_the_same_commands_as_the_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Old agents can therefore continue the run. The run also has to use the whole table of released texts."""
+    used = set()
+
+    class Tracked(dict[str, str]):
+        def __getitem__(self, id: str) -> str:
+            used.add(id)
+            return super().__getitem__(id)
+
+    def commands(journal: list[dict[str, Any]]) -> list[tuple[Any, ...]]:
+        return [(record["what"], record.get("path"), record.get("digest")) for record in journal]
+
+    monkeypatch.setattr(rewording, "RELEASED_TEXTS", Tracked(RELEASED_TEXTS))
+    assert commands(await workflows.journal_of("caught")) == commands(read(JOURNALS / "caught.jsonl"))
+    assert RELEASED_TEXTS.keys() - used == NOT_PROVOKED
+
+
+def test_a_run_that_failed_with_a_released_text_replays_with_the_same_outcome() -> None:
+    result = replay_released("uncaught")
+    assert (result.ended, result.remark) == ("failed", "")
+
+
+async def test_a_failed_run_reports_the_current_text(mesh: Mesh) -> None:
+    async with working(mesh, workflows.agent):
+        run = await mesh.start("uncaught")
+        with pytest.raises(RunFailed, match="unsupported return annotation: socket cannot be deserialized from JSON"):
+            await run.result(timeout=30)
+
+
+async def test_a_rejected_update_reports_the_current_text(mesh: Mesh) -> None:
+    agent = Agent("carts")
+
+    @agent.workflow("cart")
+    async def cart(run: Run) -> None:
+        @run.update("add")
+        def add(sku: str) -> None: ...
+
+        await run.signal("checkout")
+
+    async with working(mesh, agent):
+        run = await mesh.start("cart")
+        with pytest.raises(UpdateFailed, match="the update is missing sku"):
+            await run.update("add", timeout=30)
+
+
+async def test_a_client_gets_the_current_text_with_one_hint(mesh: Mesh) -> None:
+    with pytest.raises(InvalidName, match=r"^invalid key='Acme Corp': expected") as raised:
+        await mesh.enqueue("bill", key="Acme Corp")
+    assert str(raised.value).count("in a dict") == 1
+
+
+def test_every_call_supplies_the_values_of_both_texts() -> None:
+    calls = [
+        node
+        for path in Path(streammesh.__file__).parent.rglob("*.py")
+        if "error_message(" in (source := path.read_text(encoding="utf-8"))
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "error_message"
+    ]
+    assert sorted(call.args[0].value for call in calls) == sorted(RELEASED_TEXTS)
+    for call in calls:
+        id, template = (argument.value for argument in call.args)
+        fields = {field for text in (template, RELEASED_TEXTS[id]) for _, field, _, _ in Formatter().parse(text)}
+        assert fields - {None} == {keyword.arg for keyword in call.keywords}, id
