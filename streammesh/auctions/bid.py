@@ -97,7 +97,7 @@ def terms_of(
 ) -> dict[str, Any]:
     """Validate the options and return the arguments of `auction_open`, with durations in milliseconds.
 
-    Raises `ConfigError` or `InvalidPayload`. Workflows can catch these errors, so reword them only with `error_message`.
+    Raises `ConfigError` or `InvalidPayload`. Workflows can catch these errors, so reword them with `error_message`.
     """
     capability = check_name(capability, "capability")
     window, confirm = (

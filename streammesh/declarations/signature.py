@@ -109,15 +109,7 @@ class Arguments:
             if name in bound:
                 continue
             if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
-                raise ConfigError(
-                    error_message(
-                        "parameter-positional",
-                        "{where}: the parameter {name!r} is positional-only or *args; payload fields are passed by "
-                        "keyword, so use named parameters",
-                        where=where,
-                        name=name,
-                    )
-                )
+                raise _positional_error(where, name)
             annotation, unresolved = _annotation(function, parameter.annotation)
             if context is not None and _refers_to(annotation, unresolved, context):
                 found = name
@@ -204,6 +196,18 @@ class Arguments:
         """List the parameters in one line, marking optional ones with "?"."""
         names = [*sorted(self.required), *(f"{name}?" for name in sorted(self.allowed - self.required))]
         return ", ".join(names + (["…"] if self.anything else [])) or "nothing"
+
+
+def _positional_error(where: str, name: str) -> ConfigError:
+    return ConfigError(
+        error_message(
+            "parameter-positional",
+            "{where}: the parameter {name!r} is positional-only or *args; payload fields are passed by "
+            "keyword, so use named parameters",
+            where=where,
+            name=name,
+        )
+    )
 
 
 def _rest(where: str, name: str, annotation: Any) -> Callable[[dict[str, Any]], dict[str, Any]] | None:

@@ -70,47 +70,7 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
         )
     flat = [str(len(writes))]
     for write in writes:
-        if isinstance(write, str | bytes) or len(write) < 2:
-            raise InvalidPayload(
-                error_message(
-                    "redis-write",
-                    "invalid write {write!r}: expected a tuple such as ('SET', run.key('stock'), 5)",
-                    write=write,
-                )
-            )
-        name, key = _argument(write[0]).upper(), write[1]
-        if name not in COMMANDS:
-            raise InvalidPayload(
-                error_message(
-                    "redis-command",
-                    "run.redis does not support {name}; use one of {commands}",
-                    name=name,
-                    commands=" ".join(sorted(COMMANDS)),
-                )
-            )
-        if not isinstance(key, str) or not key.startswith(prefix) or key == prefix:
-            raise InvalidPayload(
-                error_message(
-                    "redis-key",
-                    "run.redis cannot write the key {key!r}; use run.key('…'), which returns a key that starts with "
-                    "{prefix}",
-                    key=key,
-                    prefix=prefix,
-                )
-            )
-        if name == "DEL" and len(write) > 2:
-            raise InvalidPayload("run.redis deletes one key with each DEL")
-        words = [name, key, *(_argument(value) for value in write[2:])]
-        if len(words) > MAX_ARGUMENTS:
-            raise InvalidPayload(
-                error_message(
-                    "redis-arguments",
-                    "the {name} command has {count} words, but the limit is {limit}; split it into several writes",
-                    name=name,
-                    count=len(words),
-                    limit=MAX_ARGUMENTS,
-                )
-            )
+        words = _words(write, prefix)
         flat += (str(len(words)), *words)
     size = sum(len(word.encode()) for word in flat)
     if size > MAX_BYTES:
@@ -123,6 +83,52 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
             )
         )
     return flat
+
+
+def _words(write: Sequence[Any], prefix: str) -> list[str]:
+    """Validate one write, and return its command name, key and arguments."""
+    if isinstance(write, str | bytes) or len(write) < 2:
+        raise InvalidPayload(
+            error_message(
+                "redis-write",
+                "invalid write {write!r}: expected a tuple such as ('SET', run.key('stock'), 5)",
+                write=write,
+            )
+        )
+    name, key = _argument(write[0]).upper(), write[1]
+    if name not in COMMANDS:
+        raise InvalidPayload(
+            error_message(
+                "redis-command",
+                "run.redis does not support {name}; use one of {commands}",
+                name=name,
+                commands=" ".join(sorted(COMMANDS)),
+            )
+        )
+    if not isinstance(key, str) or not key.startswith(prefix) or key == prefix:
+        raise InvalidPayload(
+            error_message(
+                "redis-key",
+                "run.redis cannot write the key {key!r}; use run.key('…'), which returns a key that starts with "
+                "{prefix}",
+                key=key,
+                prefix=prefix,
+            )
+        )
+    if name == "DEL" and len(write) > 2:
+        raise InvalidPayload("run.redis deletes one key with each DEL")
+    words = [name, key, *(_argument(value) for value in write[2:])]
+    if len(words) > MAX_ARGUMENTS:
+        raise InvalidPayload(
+            error_message(
+                "redis-arguments",
+                "the {name} command has {count} words, but the limit is {limit}; split it into several writes",
+                name=name,
+                count=len(words),
+                limit=MAX_ARGUMENTS,
+            )
+        )
+    return words
 
 
 def _argument(value: Any) -> str:

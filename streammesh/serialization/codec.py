@@ -185,19 +185,10 @@ def _convert(value: Any) -> Any:
     if names is not None:
         return _dataclass_to_dict(value, names)
     match value:
-        case datetime() | time() if value.fold and value.utcoffset() is None:
-            raise TypeError(
-                error_message(
-                    "json-fold",
-                    "it has fold=1 but no time zone, so it would be read as the hour before; add a time zone with "
-                    ".astimezone()",
-                )
-            )
-        case time() if value.tzinfo is not None and value.utcoffset() is None:
-            raise TypeError(
-                error_message("json-time-zone", "the UTC offset of its time zone depends on the date; use a datetime")
-            )
-        case datetime() | date() | time():
+        case datetime() | time():
+            _check_offset(value)
+            return _isoformat(value)
+        case date():
             return _isoformat(value)
         case Decimal():
             if not value.is_finite():
@@ -223,9 +214,7 @@ def _convert(value: Any) -> Any:
         case float():
             return float(value)
         case bytes() | bytearray() | memoryview():
-            raise TypeError(
-                error_message("json-bytes", "convert it to a string, for example with base64.b64encode(…).decode()")
-            )
+            raise TypeError(error_message("json-bytes", "convert it to a string, as with base64.b64encode(…).decode()"))
     if isinstance(value, Integral):
         # For example, NumPy integers.
         return operator.index(value)
@@ -235,11 +224,23 @@ def _convert(value: Any) -> Any:
         raise TypeError("convert it to Python values, as with value.tolist()")
     if hasattr(kind, "__await__"):
         raise TypeError("it was not awaited")
-    raise TypeError(
-        error_message(
-            "json-type", "use str, int, float, bool, None, list, dict, or a dataclass with fields of these types"
+    raise TypeError(error_message("json-type", "use str, int, float, bool, None, list, dict, or a dataclass of these"))
+
+
+def _check_offset(value: datetime | time) -> None:
+    """Raise TypeError if the ISO 8601 form of ``value`` would mean another time."""
+    if value.fold and value.utcoffset() is None:
+        raise TypeError(
+            error_message(
+                "json-fold",
+                "it has fold=1 but no time zone, so it would be read as the hour before; add a time zone with "
+                ".astimezone()",
+            )
         )
-    )
+    if isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None:
+        raise TypeError(
+            error_message("json-time-zone", "the UTC offset of its time zone depends on the date; use a datetime")
+        )
 
 
 def _dataclass_to_dict(value: Any, names: tuple[str, ...]) -> dict[str, Any]:
@@ -404,12 +405,10 @@ def _to_json_types(value: Any, what: str, place: str) -> Any:
         return _to_json_types(value.value, what, place)
     if isinstance(value, str):
         if not is_text(value):
-            raise _not_json_error(
-                what,
-                place,
-                value,
-                error_message("json-encoding", "it is not valid UTF-8; use value.encode('utf-8', 'replace').decode()"),
+            reason = error_message(
+                "json-encoding", "it is not valid UTF-8; use value.encode('utf-8', 'replace').decode()"
             )
+            raise _not_json_error(what, place, value, reason)
         return value
     if isinstance(value, int):
         if not -(2**63) <= value < 2**64:
@@ -424,23 +423,15 @@ def _to_json_types(value: Any, what: str, place: str) -> Any:
         for key, item in value.items():
             name = key_of(key)
             if name is None or not is_text(name):
-                raise _not_json_error(
-                    what,
-                    place,
-                    value,
-                    error_message("json-key", "its key {key!r:.80} is not a string; use strings as keys", key=key),
-                )
+                reason = error_message("json-key", "its key {key!r:.80} is not a string; use strings as keys", key=key)
+                raise _not_json_error(what, place, value, reason)
             if name in plain:
-                raise _not_json_error(
-                    what,
-                    place,
-                    value,
-                    error_message(
-                        "json-duplicate-key",
-                        "two of its keys become {name!r} in JSON; use distinct strings as keys",
-                        name=name[:80],
-                    ),
+                reason = error_message(
+                    "json-duplicate-key",
+                    "two of its keys become {name!r} in JSON; use distinct strings as keys",
+                    name=name[:80],
                 )
+                raise _not_json_error(what, place, value, reason)
             plain[name] = _to_json_types(item, what, f"{place}.{name[:40]}" if place else name[:40])
         return plain
     if type(value) is list:

@@ -64,7 +64,7 @@ def test_no_two_ids_that_are_given_or_made_are_equal() -> None:
     for id in {*tasks, *others} - set(WORDS):
         known_id(id)
         for check in (check_id, check_run_id):
-            with pytest.raises(InvalidName, match="invalid (run )?id"):
+            with pytest.raises(InvalidName, match=r"invalid (run )?id"):
                 check(id)
 
 

@@ -439,6 +439,8 @@ class RunActivation:
         written = records
         if part := bool(execution.outbox.records):
             then, value = "continue", ""
+        if then == "failed":
+            value = truncated(current_wording(value))
         if then == "again":
             written, value = self._next_generation(value), ""
             encoded = [*map(codec.encode_record, written)]
