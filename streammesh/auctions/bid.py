@@ -123,7 +123,7 @@ def terms_of(
             raise ConfigError(
                 error_message(
                     "score-term",
-                    "invalid score={{{term!r}: {weight!r}}}: the keys must be among {terms}",
+                    "invalid score={{{term!r}: {weight!r}}}: expected keys among {terms}",
                     term=term,
                     weight=weight,
                     terms=", ".join(sorted(TERMS)),
