@@ -142,7 +142,15 @@ def test_the_digest_is_the_same_in_every_process_and_release():
         )
         for seed in "12"
     }
-    assert printed == {"cwX-DBtvSVBCThvsER_WdL cWrt30oSttY\n"}
+    assert printed == {"2lNiVGH5BhMEV5ovqbLcRp cWrt30oSttY\n"}
+
+
+@given(st.lists(st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=300), max_size=3))
+def test_the_fast_path_for_scalars_gives_the_same_digest(args):
+    fast = digest(pay, *args)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(call_digest, "_is_top_level", lambda function: False)
+        assert digest(pay, *args) == fast
 
 
 def test_captured_values_owners_and_lambda_bodies_count_as_arguments():

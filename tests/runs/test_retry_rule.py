@@ -14,20 +14,12 @@ import pytest
 from streammesh.agent.runs import run_executor
 from streammesh.errors import RunConflict
 from streammesh.testing import assert_replays
+from tests.runs.retry_bank import ended
 from tests.runs.retry_programs import World, agent_for, case_of
-from tests.support.eventually import eventually
 
 pytestmark = [pytest.mark.full, pytest.mark.sharded]
 
 BATCHES = 4
-
-
-async def ended(run):
-    async def head():
-        found = await run.head()
-        return found if found.state.final or found.state == "stuck" else None
-
-    return await eventually(head, what=f"{run.id} has ended")
 
 
 async def check_case(mesh, agent, world, seed):

@@ -123,15 +123,38 @@ class StepDigests:
         ``shared`` has the IDs of the objects that outlive the run. Their state changes, so they are identified by the
         variable through which the workflow reaches them, which ``name_of`` returns.
         """
+        if not kwargs and _SCALARS.issuperset(map(type, args)) and _is_top_level(function):
+            # Most steps. The result is the same as below.
+            try:
+                main = ",".join([function.__name__, *map(repr, args)])
+            except ValueError:
+                pass  # An integer is too long.
+            else:
+                if detail := _detail_of(function):
+                    return f"{_text_digest(main)} {detail}"
         tables = self._tables.copies()
         if self._described:
             self._described = {key: known for key, known in self._described.items() if key in tables}
         reader = _CallReader(shared, name_of, tables, self._described)
         try:
-            main, detail = _joined("call", [reader.read(function), *map(reader.read, args), reader.named(kwargs)])
+            parts = [*map(reader.read, (function, *args)), *([reader.named(kwargs)] if kwargs else ())]
         except RecursionError:
-            main, detail = "", _UNKNOWN
-        return f"{_text_digest(main)} {OPAQUE if _UNKNOWN in detail else _text_digest(detail)[:11]}"
+            parts = [("", _UNKNOWN)]
+        return f"{_text_digest(','.join([part[0] for part in parts]))} {_detail_digest(_joined_details(parts))}"
+
+
+def _is_top_level(function: Any) -> bool:
+    return type(function) is FunctionType and "<" not in function.__qualname__
+
+
+@lru_cache(1024)
+def _detail_of(function: FunctionType) -> str:
+    """Return the detail of a call with scalar arguments, or '' if the function's name does not identify it."""
+    return _detail_digest(_joined_details([_by_name(function)])) if _is_importable(function) else ""
+
+
+def _detail_digest(detail: str) -> str:
+    return OPAQUE if _UNKNOWN in detail else _text_digest(detail)[:11]
 
 
 class _CallReader:
@@ -156,7 +179,10 @@ class _CallReader:
     def read(self, value: Any) -> _Description:
         kind = type(value)
         if kind in _SCALARS:
-            return hex(value) if kind is int else repr(value), ""
+            try:
+                return repr(value), ""
+            except ValueError:
+                return hex(value), ""
         key = id(value)
         if key not in self._seen:
             if self._limit is not None and len(self._seen) >= self._limit:
@@ -194,6 +220,8 @@ class _CallReader:
         kind = type(value)
         if kind in (list, dict) and (text := _as_json(value)):
             return _digest(text), ""
+        if _is_importable(value):
+            return _by_name(value)
         if kind in (list, tuple):
             return _joined(kind.__name__, map(self.read, value))
         if kind is dict:
@@ -208,8 +236,8 @@ class _CallReader:
             return f"{kind.__name__} {str(value)!r}", ""
         if issubclass(kind, ModuleType):
             return f"module {value.__name__}", ""
-        if issubclass(kind, type) or _is_importable(value):
-            return value.__name__, f"{value.__module__} {value.__qualname__}"
+        if issubclass(kind, type):
+            return _by_name(value)
         if issubclass(kind, MethodType | BuiltinMethodType):
             return _joined(value.__name__, [self.read(value.__self__)])
         if issubclass(kind, partial):
@@ -280,10 +308,18 @@ class _CallReader:
 def _joined(name: str, parts: Iterable[_Description]) -> _Description:
     listed = [*parts]
     main = f"{name}({','.join([part[0] for part in listed])})"
-    detail = "".join([f"{place}({part[1]})" for place, part in enumerate(listed) if part[1]])
+    detail = _joined_details(listed)
     if len(detail) > _MAX_TEXT_CHARS:
         detail = _UNKNOWN if _UNKNOWN in detail else _text_digest(detail)
     return _text_digest(main) if len(main) > _MAX_TEXT_CHARS else main, detail
+
+
+def _joined_details(parts: list[_Description]) -> str:
+    return "".join([f"{place}({part[1]})" for place, part in enumerate(parts) if part[1]])
+
+
+def _by_name(value: Any) -> _Description:
+    return value.__name__, f"{value.__module__} {value.__qualname__}"
 
 
 def _as_json(value: list[Any] | dict[Any, Any]) -> bytes:

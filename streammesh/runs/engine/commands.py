@@ -199,8 +199,8 @@ class Commands:
         cursor.issued.add(path)
         if self.lifecycle.over:
             return
-        known, fields = cursor.known.get(path), dict[str, Any](sketched(function, args, kwargs))
-        retry = cursor.retry
+        known, retry = cursor.known.get(path), cursor.retry
+        fields: dict[str, Any] = sketched(function, args, kwargs)
         if known is not None:
             self.identify(path, "step", name, fields, partial(self._digest_again, path, function, args, kwargs))
             if known["what"] != "step" and not once:
@@ -214,7 +214,7 @@ class Commands:
         call, digest = self._copy(path, function, args, kwargs)
         if known is None:
             self.identify(path, "step", name, fields, digest, once)
-            if self._reuse_step(path, name, fields, once):
+            if retry and self._reuse_step(path, name, fields, once):
                 return
             if once:
                 self.issue("begin", name, fields, None, path)
