@@ -333,7 +333,7 @@ async def test_server_frozen_for_three_leases_causes_no_takeover(mesh: Mesh, own
     assert {"deaths" in record.fields for record in records} == {False}
 
 
-async def test_new_call_succeeds_promptly_after_a_server_freeze(mesh: Mesh, own: Server) -> None:
+async def test_call_made_during_a_server_freeze_succeeds_promptly_afterwards(mesh: Mesh, own: Server) -> None:
     async with at_work(mesh, counter(Counter())):
         os.kill(own.pid, signal.SIGSTOP)
         try:
