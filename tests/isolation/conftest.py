@@ -72,7 +72,9 @@ def at_work(url: str, folder: Path, *command: str) -> Iterator[AtWork]:
 
 @pytest.fixture(scope="session")
 def deeds(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[AtWork]:
-    """The agent of `deeds`, one for all tests: whatever they have it do, it goes on."""
+    """The agent from `handler_cases`. All tests share it, and it must survive every case."""
     folder = tmp_path_factory.mktemp("deeds")
-    with at_work(server.url, folder, "-m", "streammesh", "agent", "--app", "tests.isolation.deeds:agent") as agent:
+    with at_work(
+        server.url, folder, "-m", "streammesh", "agent", "--app", "tests.isolation.handler_cases:agent"
+    ) as agent:
         yield agent

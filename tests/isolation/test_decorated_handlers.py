@@ -11,7 +11,7 @@ import pytest
 from streammesh import Agent
 from streammesh.errors import ConfigError, TaskDead
 from tests.isolation.conftest import at_work
-from tests.isolation.slow import where
+from tests.isolation.slow_handlers import where
 
 SCRIPT = """
 import functools
@@ -35,7 +35,7 @@ if __name__ == "__main__":
 def test_wrapper_from_another_module_raises_config_error(isolation: Any) -> None:
     for wrapper in (functools.wraps(where)(lambda: 0), functools.update_wrapper(functools.partial(where), where)):
         with pytest.raises(
-            ConfigError, match=r"imports tests\.isolation\.slow:where, but that name refers to a different"
+            ConfigError, match=r"imports tests\.isolation\.slow_handlers:where, but that name refers to a different"
         ):
             Agent("wrapping").capability("where", isolation=isolation)(wrapper)
 

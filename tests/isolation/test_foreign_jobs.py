@@ -17,7 +17,7 @@ from tests.isolation.conftest import AtWork
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
 
-MARKS = "tests.isolation.slow.leave_a_mark"
+MARKS = "tests.isolation.slow_handlers.leave_a_mark"
 
 
 @pytest.fixture

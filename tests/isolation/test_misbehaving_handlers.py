@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.isolation.conftest import AtWork
-from tests.isolation.deed import Deed
-from tests.isolation.deeds import DEEDS
+from tests.isolation.expected_outcome import Deed
+from tests.isolation.handler_cases import DEEDS
 
 #: Each job of RQ imports the handler's module anew; of the others one is like the other.
 QUICK = {"adds", "takes-an-order", "is-refused", "leaves", "leaves-at-once-in-good-order", "crashes", "prints", "reads"}

@@ -18,7 +18,7 @@ from streammesh import Agent, Mesh
 from streammesh.errors import ConfigError, TaskCancelled, TaskDead
 from streammesh.testing.until_idle import run_until_idle
 from tests.isolation.conftest import AtWork, at_work
-from tests.isolation.slow import (
+from tests.isolation.slow_handlers import (
     Busy,
     counts_loops,
     done_the_second_time,
@@ -40,7 +40,7 @@ def slow(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[A
 
 
 def served(url: str, folder: Path) -> AbstractContextManager[AtWork]:
-    return at_work(url, folder, "-m", "streammesh", "agent", "--app", "tests.isolation.slow:app")
+    return at_work(url, folder, "-m", "streammesh", "agent", "--app", "tests.isolation.slow_handlers:app")
 
 
 def alive(pid: int) -> bool:
@@ -84,7 +84,7 @@ def test_workers_and_their_subprocesses_die_with_the_agent(url: str, tmp_path: P
 @pytest.mark.full
 def test_task_is_killed_and_requeued_when_the_grace_period_ends(url: str, tmp_path: Path) -> None:
     with at_work(
-        url, tmp_path, "-m", "streammesh", "agent", "--app", "tests.isolation.slow:app", "--grace", "0.2s"
+        url, tmp_path, "-m", "streammesh", "agent", "--app", "tests.isolation.slow_handlers:app", "--grace", "0.2s"
     ) as agent:
         task = agent.mesh.enqueue("slow", path=str(tmp_path / "pids"), until=str(tmp_path / "go"))
         pids = pids_in(tmp_path / "pids")

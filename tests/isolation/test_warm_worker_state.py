@@ -135,7 +135,7 @@ def test_restarted_task_gets_its_full_timeout(agent: AtWork) -> None:
     assert "is restarting" in agent.log
 
 
-def test_event_loop_kept_running_by_a_handler_is_not_shared_with_other_handlers(agent: AtWork) -> None:
+def test_handler_keeps_its_running_event_loop_while_other_handlers_run(agent: AtWork) -> None:
     first = agent.mesh.call("browses", timeout=30)
     assert agent.mesh.call("runs-a-loop", timeout=30) == "done"
     assert agent.mesh.call("client", timeout=30)[1]

@@ -18,7 +18,7 @@ from streammesh.isolation import process_pool
 from streammesh.rq import worker_pool
 from streammesh.testing.until_idle import working
 from tests.isolation.conftest import at_work
-from tests.isolation.slow import where
+from tests.isolation.slow_handlers import where
 
 SCRIPT = """
 import atexit, time

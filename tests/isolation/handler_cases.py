@@ -1,7 +1,7 @@
-"""The deeds that a handler may do in a process of its own, each as one function, and the agent that offers them all.
+"""Misbehaving handlers, one function per case, and the agent that serves them in worker processes.
 
-The table DEEDS says what becomes of the task: a result, or an error's class and text; and what the agent's log then
-holds.
+DEEDS holds the expected outcome of each task: a result, or an error class and message. It also holds the text that the
+agent must log.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ import tenacity
 
 from streammesh import Agent, Defer, Reject, Retry
 from streammesh.errors import TaskFailed
-from tests.isolation import leftovers
-from tests.isolation.deed import DEEDS, dead, deed
+from tests.isolation import leftover_cases
+from tests.isolation.expected_outcome import DEEDS, dead, deed
 
-__all__ = ["DEEDS", "agent", "leftovers"]
+__all__ = ["DEEDS", "agent", "leftover_cases"]
 
 MIB = 1024 * 1024
 log = logging.getLogger("deeds")

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 
-from tests.isolation.deed import dead, deed
+from tests.isolation.expected_outcome import dead, deed
 
 __all__: list[str] = []
 
