@@ -1,4 +1,4 @@
-"""Handlers that do many tasks in one call, each of which is settled by itself."""
+"""Batch handlers process many tasks in one call, and each task is settled separately."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Text:
     lang: str = "en"
 
 
-async def test_many_tasks_are_one_call_with_a_result_for_each(mesh: Mesh, serve: Serve) -> None:
+async def test_batch_call_returns_one_result_per_task(mesh: Mesh, serve: Serve) -> None:
     agent, sizes = Agent("ann", slots=1, lease=1.0), []
 
     @agent.batch("embed", size=20, wait=0.05)
@@ -54,7 +54,7 @@ async def test_many_tasks_are_one_call_with_a_result_for_each(mesh: Mesh, serve:
         await mesh.call("embed", txt="one")
 
 
-async def test_each_task_is_retried_and_cancelled_by_itself(mesh: Mesh, serve: Serve) -> None:
+async def test_tasks_in_a_batch_are_retried_and_cancelled_individually(mesh: Mesh, serve: Serve) -> None:
     agent, begun, go_on = Agent("ann", lease=1.0), asyncio.Event(), asyncio.Event()
     seen: list[TaskContext] = []
 
@@ -83,7 +83,7 @@ async def test_each_task_is_retried_and_cancelled_by_itself(mesh: Mesh, serve: S
     assert len(tasks) == 4
 
 
-async def test_an_error_or_a_wrong_number_of_results_is_that_of_all(mesh: Mesh, serve: Serve) -> None:
+async def test_handler_error_or_wrong_result_count_fails_the_whole_batch(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("ann", lease=1.0)
 
     @agent.batch("few", size=3, wait=20)
@@ -102,7 +102,7 @@ async def test_an_error_or_a_wrong_number_of_results_is_that_of_all(mesh: Mesh, 
         assert all(isinstance(one, TaskDead) and why in str(one) for one in found), found
 
 
-async def test_no_task_gets_a_result_where_the_function_has_sorted_its_list(mesh: Mesh, serve: Serve) -> None:
+async def test_batch_with_results_fails_if_the_handler_reorders_its_input_list(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("ann", lease=1.0)
 
     @agent.batch("sorts", size=3, wait=20)
@@ -128,7 +128,9 @@ class Checked:
             raise ValueError("nobody owns nothing")
 
 
-async def test_payloads_are_built_where_the_function_runs_and_a_bad_one_fails_alone(mesh: Mesh, serve: Serve) -> None:
+async def test_payloads_are_built_in_the_handler_thread_and_an_invalid_payload_fails_alone(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("ann", lease=1.0)
 
     @agent.batch("check", size=3, wait=30)
@@ -144,7 +146,7 @@ async def test_payloads_are_built_where_the_function_runs_and_a_bad_one_fails_al
 
 
 @pytest.mark.parametrize("left", [0, 1])
-async def test_a_call_that_does_not_end_holds_up_no_other_task(
+async def test_hanging_batch_call_does_not_block_later_tasks(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, left: int
 ) -> None:
     monkeypatch.setattr(batch, "MAX_ABANDONED_THREADS", left)
@@ -173,7 +175,7 @@ async def test_a_call_that_does_not_end_holds_up_no_other_task(
         over.set()
 
 
-async def test_keys_do_not_mix_and_a_plain_def_is_called_in_a_thread(mesh: Mesh, serve: Serve) -> None:
+async def test_batches_do_not_mix_keys_and_sync_handlers_run_in_a_thread(mesh: Mesh, serve: Serve) -> None:
     agent, groups = Agent("ann", lease=1.0), []
 
     class Pool:
@@ -279,7 +281,7 @@ while code == 1:
 
 
 @pytest.mark.full
-async def test_a_task_that_kills_its_agent_buries_only_itself(mesh: Mesh, tmp_path: Path) -> None:
+async def test_only_the_task_that_crashes_its_agent_is_dead_lettered(mesh: Mesh, tmp_path: Path) -> None:
     """After the death of the first agent each task goes alone."""
     ledger = tmp_path / "ledger"
     ledger.touch()
@@ -321,12 +323,12 @@ def test_mistakes_are_named_with_their_cure() -> None:
         agent.batch("a", size=0)(words)
 
 
-def test_a_batch_runs_in_the_process_of_its_agent() -> None:
+def test_batch_rejects_the_isolation_option() -> None:
     with pytest.raises(ConfigError, match="takes no option isolation="):
         Agent("shop").batch("embed", isolation="process")  # type: ignore[call-arg]
 
 
-async def test_the_log_names_a_call_that_swallows_its_cancellation(
+async def test_batch_call_that_ignores_cancellation_is_logged_and_the_next_task_is_requeued(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, free = Agent("deaf"), asyncio.Event()
@@ -395,7 +397,7 @@ class Counted:
     [lambda kind: GenericAlias(list, kind) | None, lambda kind: GenericAlias(tuple, (kind, ...))],
     ids=["list", "tuple"],
 )
-async def test_a_batch_builds_what_a_capability_builds(
+async def test_batch_deserializes_payloads_like_a_capability(
     mesh: Mesh, serve: Serve, kind: Any, payload: Any, results: Any
 ) -> None:
     agent, got = Agent("a"), []
@@ -410,7 +412,7 @@ async def test_a_batch_builds_what_a_capability_builds(
     assert [await mesh.call(declared.with_options(timeout=10), payload)] == got == [payload]
 
 
-async def test_a_model_with_an_alias_takes_no_misspelt_field(mesh: Mesh, serve: Serve) -> None:
+async def test_model_with_an_alias_rejects_a_misspelled_field(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("a")
 
     @agent.batch("mails", wait=0)
@@ -423,7 +425,7 @@ async def test_a_model_with_an_alias_takes_no_misspelt_field(mesh: Mesh, serve: 
     await mesh.store.command("DEL", mesh.keys.dead("mails", mesh.keys.shard_of(task.id)))
 
 
-async def test_the_contexts_may_be_imported_for_type_checkers_alone(mesh: Mesh, serve: Serve) -> None:
+async def test_context_annotation_may_be_imported_only_for_type_checking(mesh: Mesh, serve: Serve) -> None:
     async def ids(tasks: Any, rows: list[dict[str, int]]) -> list[str]:
         return [task.id for task in tasks]
 
@@ -434,7 +436,7 @@ async def test_the_contexts_may_be_imported_for_type_checkers_alone(mesh: Mesh, 
     assert await mesh.call("ids", n=1, id="first", timeout=10) == "first"
 
 
-async def test_a_result_is_written_before_the_next_call_can_change_it(mesh: Mesh, serve: Serve) -> None:
+async def test_result_is_serialized_before_the_next_call_can_mutate_it(mesh: Mesh, serve: Serve) -> None:
     agent, buffer, both = Agent("ann", lease=1.0), {"text": ""}, asyncio.Barrier(2)
 
     @agent.batch("echo", size=1, at_once=2)
@@ -447,7 +449,7 @@ async def test_a_result_is_written_before_the_next_call_can_change_it(mesh: Mesh
     assert [one["text"] async for one in mesh.map("echo", [{"text": "a"}, {"text": "b"}])] == ["a", "b"]
 
 
-async def test_a_task_is_put_off_briefly_for_a_slow_clean_up(
+async def test_task_is_deferred_briefly_while_an_earlier_call_cleans_up(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, cleaned = Agent("shop"), asyncio.Event()
