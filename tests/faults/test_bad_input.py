@@ -1,6 +1,4 @@
-"""Bad input, item by item: each ends as a typed error or a dead letter that names cause and cure, and costs nothing
-else.
-"""
+"""Invalid input causes a typed error or a dead letter that names the cause and the fix, and affects nothing else."""
 
 from __future__ import annotations
 
@@ -90,7 +88,7 @@ BOMBS: dict[str, tuple[bytes, str]] = {
 
 
 @pytest.mark.parametrize("bomb", BOMBS)
-async def test_a_bad_payload_by_xadd_is_a_dead_letter_and_nothing_else_is_lost(
+async def test_invalid_raw_payload_is_dead_lettered_and_other_tasks_succeed(
     mesh: Mesh, redis: Redis, bomb: str
 ) -> None:
     text, said = BOMBS[bomb]
@@ -122,7 +120,7 @@ async def test_a_bad_payload_by_xadd_is_a_dead_letter_and_nothing_else_is_lost(
     ],
     ids=range(8),
 )
-async def test_what_only_looks_bad_is_done(mesh: Mesh, redis: Redis, text: bytes) -> None:
+async def test_valid_payload_that_looks_deeply_nested_succeeds(mesh: Mesh, redis: Redis, text: bytes) -> None:
     await redis.xadd(mesh.keys.tasks("take"), {"payload": text})
     assert (await run_until_idle(mesh, taker())).succeeded == 1
 
@@ -142,7 +140,7 @@ FLAWS: dict[str, tuple[dict[str, bytes], str, str]] = {
 
 
 @pytest.mark.parametrize("flaw", FLAWS)
-async def test_a_bad_field_of_an_entry_is_a_dead_letter(mesh: Mesh, redis: Redis, flaw: str) -> None:
+async def test_entry_with_an_invalid_field_is_dead_lettered(mesh: Mesh, redis: Redis, flaw: str) -> None:
     reason, said = FLAWS[flaw][1:]
     fields: dict[Any, Any] = {"payload": b'{"n": 1}', **FLAWS[flaw][0]}
     await redis.xadd(mesh.keys.tasks("take"), fields)
@@ -154,7 +152,7 @@ async def test_a_bad_field_of_an_entry_is_a_dead_letter(mesh: Mesh, redis: Redis
     assert await leaked_keys(mesh) == []
 
 
-async def test_fields_that_mean_something_elsewhere_are_headers_here(mesh: Mesh, redis: Redis) -> None:
+async def test_raw_entry_cannot_forge_task_record_fields(mesh: Mesh, redis: Redis) -> None:
     """A stranger's entry cannot forge the record of its task."""
     fields: dict[Any, Any] = dict.fromkeys(
         (
@@ -181,7 +179,7 @@ async def test_fields_that_mean_something_elsewhere_are_headers_here(mesh: Mesh,
     assert await leaked_keys(mesh) == []
 
 
-async def test_an_entry_of_thousands_of_fields_is_a_dead_letter(mesh: Mesh, redis: Redis) -> None:
+async def test_entry_with_thousands_of_fields_is_dead_lettered(mesh: Mesh, redis: Redis) -> None:
     await redis.xadd(mesh.keys.tasks("take"), {"payload": b'{"n": 1}', **{f"h{n}": b"x" for n in range(10_000)}})
     good = await mesh.enqueue("take", n=2)
     assert (await run_until_idle(mesh, taker(), timeout=5)).succeeded == 1
@@ -189,7 +187,7 @@ async def test_an_entry_of_thousands_of_fields_is_a_dead_letter(mesh: Mesh, redi
     assert [letter.error for letter in await letters(mesh)] == ["the entry has 10001 fields"]
 
 
-async def test_an_entry_with_nothing_known_in_it(mesh: Mesh, redis: Redis) -> None:
+async def test_entry_without_known_fields_is_dead_lettered(mesh: Mesh, redis: Redis) -> None:
     await redis.xadd(mesh.keys.tasks("take"), {"hello": b"world"})
     await redis.xadd(mesh.keys.tasks("other"), {"hello": b"world"})
     report = await run_until_idle(mesh, taker(), timeout=5)
@@ -248,7 +246,7 @@ REFUSED: dict[str, tuple[dict[str, Any], type[Exception], str]] = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-async def test_the_client_refuses_before_anything_is_sent(url: str, namespace: str, case: str) -> None:
+async def test_client_rejects_invalid_input_before_sending(url: str, namespace: str, case: str) -> None:
     options, error, said = REFUSED[case]
     options = {"capability": "take", "payload": {"n": 1}, **options}
     capability, payload = options.pop("capability"), options.pop("payload")
@@ -263,14 +261,14 @@ async def test_the_client_refuses_before_anything_is_sent(url: str, namespace: s
         assert await mesh.status.capabilities() == []
 
 
-async def test_a_payload_and_fields_at_once_is_a_slip(mesh: Mesh) -> None:
+async def test_conflicting_enqueue_arguments_raise_invalid_payload(mesh: Mesh) -> None:
     with pytest.raises(InvalidPayload, match="got both a payload and the keyword field 'dealy'"):
         await mesh.enqueue("take", {"n": 1}, dealy=5)
     with pytest.raises(InvalidPayload, match=r"1 IDs for 2 payloads.*Nothing was enqueued"):
         await mesh.enqueue_many("take", [{"n": 1}, {"n": 2}], ids=["one"])
 
 
-async def test_one_bad_payload_among_many_names_itself(mesh: Mesh) -> None:
+async def test_invalid_payload_in_a_bulk_enqueue_is_reported(mesh: Mesh) -> None:
     with pytest.raises(InvalidPayload, match="the payload is a str"):
         await mesh.enqueue_many("take", [{"n": 1}, "n", {"n": 2}])  # type: ignore[list-item]
 
@@ -290,12 +288,12 @@ async def test_one_bad_payload_among_many_names_itself(mesh: Mesh) -> None:
         (lambda: Mesh.connect("memory://x", shards=0), "shards.*got 0"),
     ],
 )
-def test_names_and_options_that_cannot_work_are_refused_where_they_are_written(make: Any, said: str) -> None:
+def test_invalid_names_and_options_raise_config_error_at_declaration(make: Any, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         make()
 
 
-async def test_a_mesh_that_is_not_open_says_what_to_do(namespace: str) -> None:
+async def test_unopened_mesh_raises_config_error_with_a_hint(namespace: str) -> None:
     mesh = Mesh.connect("memory://unopened", namespace=namespace)
     for call in (lambda: mesh.enqueue("take"), lambda: mesh.agents(), lambda: mesh.send("a", "b")):
         with pytest.raises(ConfigError, match="not open; use `async with"):
@@ -320,9 +318,7 @@ RESULTS: dict[str, tuple[Any, str]] = {
 @pytest.mark.everywhere
 @pytest.mark.parametrize("isolation", ["inline", "process"])
 @pytest.mark.parametrize("case", RESULTS)
-async def test_a_result_that_cannot_be_carried_is_a_dead_letter_and_no_retry(
-    mesh: Mesh, case: str, isolation: Any
-) -> None:
+async def test_unserializable_result_is_dead_lettered_without_a_retry(mesh: Mesh, case: str, isolation: Any) -> None:
     if isolation == "process" and (mesh.keys.shards > 1 or case not in ("bytes", "over 64 MiB")):
         pytest.skip("not applicable: another case covers this input")
     result, said = RESULTS[case]
@@ -353,7 +349,7 @@ def give_too_much() -> str:
 # -- capabilities that nobody has
 
 
-async def test_a_capability_that_nobody_offers_is_waited_for(mesh: Mesh) -> None:
+async def test_task_for_an_unknown_capability_stays_queued(mesh: Mesh) -> None:
     """A misspelt name and an agent that starts later look alike, so nothing is lost: whoever waits is told in time."""
     with pytest.raises(ResultTimeout, match="did not finish"):
         await mesh.call("tkae", {"n": 1}, timeout=0.5)
@@ -361,7 +357,7 @@ async def test_a_capability_that_nobody_offers_is_waited_for(mesh: Mesh) -> None
     assert (about.capability, about.waiting, about.agents) == ("tkae", 1, 0)
 
 
-async def test_a_task_for_an_agent_that_does_not_offer_it_is_a_dead_letter(mesh: Mesh) -> None:
+async def test_task_sent_to_an_agent_without_its_capability_is_dead_lettered(mesh: Mesh) -> None:
     agent = taker()
     serving = asyncio.create_task(agent.serve(mesh))
     await eventually(mesh.agents)

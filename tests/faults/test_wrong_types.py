@@ -1,4 +1,4 @@
-"""Keys of a mesh that hold something else: whoever needs one is told which, and everything beside it goes on."""
+"""A Redis key of the wrong type is named in the error, and affects only the work that needs that key."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def spoil(redis: Redis, key: str) -> None:
     await redis.set(key, "not what you think")
 
 
-async def test_enqueueing_into_a_wrong_stream_names_the_key(mesh: Mesh, redis: Redis) -> None:
+async def test_enqueue_into_a_wrong_type_stream_reports_the_key(mesh: Mesh, redis: Redis) -> None:
     key = mesh.keys.tasks("broken")
     await spoil(redis, key)
     with pytest.raises(MeshError, match="WRONGTYPE") as caught:
@@ -66,7 +66,7 @@ async def test_enqueueing_into_a_wrong_stream_names_the_key(mesh: Mesh, redis: R
     assert (await mesh.enqueue("sound", n=1)).created
 
 
-async def test_a_record_of_another_type_spoils_only_its_own_task(mesh: Mesh, redis: Redis) -> None:
+async def test_wrong_type_task_record_fails_only_its_own_task(mesh: Mesh, redis: Redis) -> None:
     await spoil(redis, mesh.keys.task("bad"))
     verdicts = await asyncio.gather(
         *(mesh.enqueue("sound", {"n": n}, id=id) for n, id in enumerate(("good-1", "bad", "good-2"))),
@@ -78,7 +78,7 @@ async def test_a_record_of_another_type_spoils_only_its_own_task(mesh: Mesh, red
         assert [await mesh.task(id).result(5) for id in ("good-1", "good-2")] == [0, 2]
 
 
-async def test_an_entry_whose_record_is_of_another_type_becomes_a_dead_letter(mesh: Mesh, redis: Redis) -> None:
+async def test_entry_with_a_wrong_type_record_is_dead_lettered(mesh: Mesh, redis: Redis) -> None:
     await spoil(redis, mesh.keys.task("bad"))
     await redis.xadd(mesh.keys.tasks("sound"), {"payload": '{"n": 1}', "id": "bad"})
     async with working(mesh, worker()):
@@ -89,7 +89,7 @@ async def test_an_entry_whose_record_is_of_another_type_becomes_a_dead_letter(me
 
 @pytest.mark.parametrize("when", ["before", "while"])
 @pytest.mark.parametrize("lane", ["normal", "high"])
-async def test_a_wrong_stream_does_not_stop_the_other_capabilities(
+async def test_wrong_type_stream_does_not_stop_other_capabilities(
     mesh: Mesh, redis: Redis, when: str, lane: str
 ) -> None:
     key = mesh.keys.tasks("broken", lane)
@@ -105,7 +105,7 @@ async def test_a_wrong_stream_does_not_stop_the_other_capabilities(
     assert key in await unusable(mesh)
 
 
-async def test_the_log_names_the_wrong_stream_and_not_a_good_one(
+async def test_log_reports_only_the_stream_with_the_wrong_type(
     mesh: Mesh, redis: Redis, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Its reader may delete that key."""
@@ -125,7 +125,7 @@ async def test_the_log_names_the_wrong_stream_and_not_a_good_one(
 
 
 @pytest.mark.full
-async def test_a_run_waits_until_the_key_of_its_timer_is_right(mesh: Mesh, redis: Redis) -> None:
+async def test_run_resumes_once_its_wrong_type_timer_key_is_fixed(mesh: Mesh, redis: Redis) -> None:
     agent = worker()
 
     @agent.workflow("sleeper")
@@ -149,14 +149,14 @@ async def _attempts(mesh: Mesh, id: str, least: int) -> bool:
 @pytest.mark.parametrize(
     "key", ["due", "sweep", "inboxes", "events", "members", "control", "broadcast", "caps", "dead"]
 )
-async def test_work_goes_on_beside_a_wrong_key(mesh: Mesh, redis: Redis, key: str) -> None:
+async def test_tasks_succeed_despite_a_wrong_type_key(mesh: Mesh, redis: Redis, key: str) -> None:
     async with working(mesh, worker()):
         await spoil(redis, mesh.keys.prefix() + ("dead:sound" if key == "dead" else key))
         for n in range(5):
             assert await mesh.call("sound", {"n": n}, timeout=3) == n
 
 
-async def test_dead_letters_that_cannot_be_kept_hold_up_nothing_else(mesh: Mesh, redis: Redis) -> None:
+async def test_wrong_type_dead_letter_stream_does_not_block_other_tasks(mesh: Mesh, redis: Redis) -> None:
     """The record still tells, and so does the audit tail."""
     key = mesh.keys.dead("sound")
     async with working(mesh, worker()):
@@ -170,7 +170,7 @@ async def test_dead_letters_that_cannot_be_kept_hold_up_nothing_else(mesh: Mesh,
     assert await unusable(mesh) == [key, key]
 
 
-async def test_a_delayed_task_whose_record_was_spoilt_does_not_hold_up_the_others(mesh: Mesh, redis: Redis) -> None:
+async def test_corrupt_delayed_task_does_not_block_other_delayed_tasks(mesh: Mesh, redis: Redis) -> None:
     await mesh.enqueue("sound", {"n": 1}, id="bad", delay=0.05)
     good = await mesh.enqueue("sound", {"n": 2}, delay=0.1)
     await spoil(redis, mesh.keys.task("bad"))
@@ -178,7 +178,7 @@ async def test_a_delayed_task_whose_record_was_spoilt_does_not_hold_up_the_other
         assert await good.result(3) == 2
 
 
-async def test_a_record_that_is_spoilt_while_its_task_runs_costs_only_that_task(mesh: Mesh, redis: Redis) -> None:
+async def test_record_corrupted_during_execution_affects_only_its_task(mesh: Mesh, redis: Redis) -> None:
     agent, go_on = worker(), asyncio.Event()
 
     @agent.capability("wait")
