@@ -1,4 +1,4 @@
-"""An agent may change its offers while it serves, and says of itself which version it is and what it is good at."""
+"""A running agent can add and remove capabilities, and publishes their versions and metadata."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def changes(mesh: Mesh) -> list[Membership]:
     return [one for one in read if one.type == "changed"]
 
 
-async def test_a_capability_is_announced_and_withdrawn_while_the_agent_serves(mesh: Mesh, serve: Serve) -> None:
+async def test_running_agent_can_announce_and_withdraw_a_capability(mesh: Mesh, serve: Serve) -> None:
     agent = plain("ann")
     id = await serve(agent)
     task = await mesh.enqueue("read", book="Dune")
@@ -82,7 +82,7 @@ async def test_a_capability_is_announced_and_withdrawn_while_the_agent_serves(me
     assert await high.result(timeout=10) == "FAUST"
 
 
-async def test_what_runs_is_finished_before_it_is_withdrawn_and_nothing_new_begins(mesh: Mesh, serve: Serve) -> None:
+async def test_withdrawal_finishes_running_tasks_and_starts_no_new_tasks(mesh: Mesh, serve: Serve) -> None:
     go, began = asyncio.Event(), list[str]()
     agent = reading("ann", go, began)
     await serve(agent)
@@ -109,7 +109,7 @@ async def test_what_runs_is_finished_before_it_is_withdrawn_and_nothing_new_begi
     assert await here.result(timeout=10) == "bob read mine"
 
 
-async def test_a_withdrawal_that_is_cancelled_leaves_it_offered(mesh: Mesh, serve: Serve) -> None:
+async def test_cancelled_withdrawal_keeps_the_capability_offered(mesh: Mesh, serve: Serve) -> None:
     go, began = asyncio.Event(), list[str]()
     agent = reading("ann", go, began)
     await serve(agent)
@@ -124,7 +124,7 @@ async def test_a_withdrawal_that_is_cancelled_leaves_it_offered(mesh: Mesh, serv
     assert await mesh.call("read", book="Emma", timeout=10) == "ann read Emma"
 
 
-async def test_another_serving_offers_what_was_declared(mesh: Mesh) -> None:
+async def test_restarted_agent_offers_a_withdrawn_capability_again(mesh: Mesh) -> None:
     go = asyncio.Event()
     go.set()
     agent = reading("ann", go, [])
@@ -179,7 +179,7 @@ async def test_agents_are_found_by_version_and_metadata(mesh: Mesh, serve: Serve
     assert (await mesh.call("summarize", text="x", timeout=10)).endswith(": x")
 
 
-async def test_a_version_that_is_announced_is_seen_by_those_who_follow_the_feed(mesh: Mesh, serve: Serve) -> None:
+async def test_announced_version_reaches_peers_through_the_membership_feed(mesh: Mesh, serve: Serve) -> None:
     observer, agent = plain("observer"), summarizing("ann", 1)
     await serve(observer)
     id = await serve(agent)
@@ -210,6 +210,6 @@ async def test_a_version_that_is_announced_is_seen_by_those_who_follow_the_feed(
         ({"metadata": {"about": "x" * 2000}}, "1024 characters"),
     ],
 )
-def test_what_cannot_be_said_of_a_capability(options: dict[str, object], said: str) -> None:
+def test_invalid_capability_version_or_metadata_raises_config_error(options: dict[str, object], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         Agent("one").capability("x", **options)(lambda: None)  # type: ignore[arg-type]

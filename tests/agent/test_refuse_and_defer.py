@@ -1,4 +1,4 @@
-"""An agent need not do what it is given: it hands a task on to another one, puts it off, and nothing is lost."""
+"""An agent can refuse a task, which goes to another agent, or defer it. No task is lost."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def everybody_knows(mesh: Mesh, count: int) -> None:
     await eventually(ready)
 
 
-async def test_a_refused_task_goes_to_somebody_else(mesh: Mesh, serve: Serve) -> None:
+async def test_refused_task_goes_to_another_agent(mesh: Mesh, serve: Serve) -> None:
     did: list[str] = []
     asked: list[str] = []
     tired = await serve(translator("tired", Refuse("tired"), did, asked))
@@ -55,7 +55,7 @@ async def test_a_refused_task_goes_to_somebody_else(mesh: Mesh, serve: Serve) ->
     assert (record.fields["refused"], record.fields.get("failures", "0")) == (tired, "0")
 
 
-async def test_after_two_refusals_a_task_goes_to_whoever_has_room(mesh: Mesh, serve: Serve) -> None:
+async def test_task_refused_twice_goes_to_any_agent_with_a_free_slot(mesh: Mesh, serve: Serve) -> None:
     did: list[str] = []
     asked: list[str] = []
     open_again = threading.Event()
@@ -74,7 +74,7 @@ async def test_after_two_refusals_a_task_goes_to_whoever_has_room(mesh: Mesh, se
     assert (await task.record()).fields["refused"].split()[:2] == ids
 
 
-async def test_two_that_refuse_do_not_hand_it_to_each_other_for_ever(mesh: Mesh, serve: Serve) -> None:
+async def test_two_refusing_agents_do_not_bounce_a_task_forever(mesh: Mesh, serve: Serve) -> None:
     asked: list[str] = []
     for name in ("one", "two"):
         await serve(translator(name, Refuse("no", retry_after=60), [], asked))
@@ -91,7 +91,7 @@ async def test_two_that_refuse_do_not_hand_it_to_each_other_for_ever(mesh: Mesh,
     await task.cancel()
 
 
-async def test_a_task_for_an_agent_that_cannot_do_it_reaches_one_that_can(mesh: Mesh, serve: Serve) -> None:
+async def test_task_sent_to_an_incapable_agent_reaches_a_capable_agent(mesh: Mesh, serve: Serve) -> None:
     other = Agent("other", lease=1.0)
 
     @other.on("news")
@@ -106,7 +106,7 @@ async def test_a_task_for_an_agent_that_cannot_do_it_reaches_one_that_can(mesh: 
 
 @pytest.mark.parametrize("isolation", ["inline", "process"])
 @pytest.mark.full
-async def test_while_a_release_is_rolled_out_each_task_finds_code_that_takes_it(
+async def test_task_reaches_an_agent_that_accepts_its_payload_during_a_rollout(
     mesh: Mesh, serve: Serve, isolation: Literal["inline", "process"]
 ) -> None:
     old, new = Agent("old", lease=2.0), Agent("new", lease=2.0)
@@ -138,7 +138,7 @@ async def greet_in(name: str, language: str = "en") -> str:
     return f"{language} {name}"
 
 
-async def test_what_nobody_offers_is_a_dead_letter_that_says_so(mesh: Mesh, serve: Serve) -> None:
+async def test_task_without_a_capable_agent_is_dead_lettered_with_the_reason(mesh: Mesh, serve: Serve) -> None:
     other = Agent("other", lease=1.0)
 
     @other.on("news")
@@ -153,7 +153,7 @@ async def test_what_nobody_offers_is_a_dead_letter_that_says_so(mesh: Mesh, serv
     await mesh.dead.remove(letter)
 
 
-async def test_a_refusal_by_all_ends_before_the_deadline(mesh: Mesh, serve: Serve) -> None:
+async def test_task_refused_by_all_agents_is_dead_lettered_before_its_deadline(mesh: Mesh, serve: Serve) -> None:
     await serve(translator("tired", False, [], []))
     await everybody_knows(mesh, 1)
     task = await mesh.enqueue("translate", text="hi", deadline=2.0)
@@ -163,7 +163,7 @@ async def test_a_refusal_by_all_ends_before_the_deadline(mesh: Mesh, serve: Serv
     await mesh.dead.remove(letter)
 
 
-async def test_a_deferred_task_comes_again(mesh: Mesh, serve: Serve) -> None:
+async def test_deferred_task_runs_later_without_a_failure(mesh: Mesh, serve: Serve) -> None:
     did: list[str] = []
     asked: list[str] = []
     await serve(translator("later", lambda _: Defer(0.1) if len(asked) < 3 else True, did, asked))
@@ -173,7 +173,7 @@ async def test_a_deferred_task_comes_again(mesh: Mesh, serve: Serve) -> None:
     assert (await task.record()).fields.get("failures", "0") == "0"
 
 
-async def test_a_handler_may_refuse_by_itself(mesh: Mesh, serve: Serve) -> None:
+async def test_handler_can_refuse_its_task(mesh: Mesh, serve: Serve) -> None:
     tired, fresh = Agent("tired", lease=1.0), Agent("fresh", lease=1.0)
 
     @tired.capability("dig")
@@ -190,7 +190,7 @@ async def test_a_handler_may_refuse_by_itself(mesh: Mesh, serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("mode", ["async", "thread"])
-async def test_a_can_handle_that_hangs_has_the_time_of_its_capability(mesh: Mesh, serve: Serve, mode: str) -> None:
+async def test_hanging_can_handle_is_bounded_by_the_capability_timeout(mesh: Mesh, serve: Serve, mode: str) -> None:
     agent, ended = Agent("waiting", lease=1.0, slots=1), threading.Event()
 
     @agent.capability("work", timeout=0.2)
@@ -216,7 +216,7 @@ async def test_a_can_handle_that_hangs_has_the_time_of_its_capability(mesh: Mesh
     assert await mesh.call("other", timeout=10) == "done"
 
 
-def test_one_can_handle_for_each_capability() -> None:
+def test_second_can_handle_for_a_capability_raises_config_error() -> None:
     agent = Agent("one")
     agent.can_handle("x")(lambda payload, load: True)
     with pytest.raises(ConfigError, match="already has a function for can_handle of capability 'x'"):

@@ -1,4 +1,4 @@
-"""Handlers that end in unusual ways: each attempt is settled, the agent lives, and the tasks beside it are done."""
+"""When a handler ends in an unusual way, its attempt is settled, the agent survives and other tasks succeed."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class Written(BaseModel):
         return name
 
 
-async def test_arguments_and_result_of_a_thread_s_handler_are_made_in_its_thread(mesh: Mesh) -> None:
+async def test_sync_handler_arguments_and_result_are_converted_in_its_thread(mesh: Mesh) -> None:
     """They may run the user's code, and on the loop all others would wait for it."""
     agent = Agent("builder")
 
@@ -98,7 +98,7 @@ async def test_arguments_and_result_of_a_thread_s_handler_are_made_in_its_thread
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("isolation", ["inline", "thread"])
-async def test_an_odd_ending_is_a_failure_like_any_other(mesh: Mesh, way: str, isolation: str) -> None:
+async def test_unusual_handler_exit_fails_only_its_task(mesh: Mesh, way: str, isolation: str) -> None:
     end, said = WAYS[way]
     agent = Agent("odd", slots=8)
 
@@ -122,7 +122,7 @@ async def test_an_odd_ending_is_a_failure_like_any_other(mesh: Mesh, way: str, i
     assert await leaked_keys(mesh) == []
 
 
-async def test_a_rejection_that_is_no_text_is_still_an_answer(mesh: Mesh) -> None:
+async def test_rejection_with_an_unencodable_message_still_fails_the_task(mesh: Mesh) -> None:
     agent = Agent("odd")
     agent.capability("refuse")(fail_with(Reject("\ud800")))
     task = await mesh.enqueue("refuse")
@@ -131,7 +131,7 @@ async def test_a_rejection_that_is_no_text_is_still_an_answer(mesh: Mesh) -> Non
 
 
 @pytest.mark.parametrize("way", [way for way in WAYS if "end of time" not in way and "careless" not in way])
-async def test_an_odd_ending_of_a_message_handler_is_told_to_who_asked(mesh: Mesh, way: str) -> None:
+async def test_unusual_message_handler_exit_reaches_the_requester(mesh: Mesh, way: str) -> None:
     end, said = WAYS[way]
     agent = Agent("odd", lease=1.0, slots=2)
     agent.on("plain")(lambda message: end())
@@ -155,7 +155,7 @@ async def test_an_odd_ending_of_a_message_handler_is_told_to_who_asked(mesh: Mes
 @pytest.mark.parametrize(
     "returned", [(n for n in [1]), lambda: 1, Exception("x")], ids=["generator", "function", "exception"]
 )
-async def test_what_is_no_json_is_no_result(mesh: Mesh, returned: Any) -> None:
+async def test_non_json_result_dead_letters_the_task(mesh: Mesh, returned: Any) -> None:
     agent = Agent("odd")
 
     @agent.capability("give")
@@ -168,9 +168,7 @@ async def test_what_is_no_json_is_no_result(mesh: Mesh, returned: Any) -> None:
         await task.result(1)
 
 
-async def test_an_option_that_may_be_meant_as_a_field_is_told_once(
-    mesh: Mesh, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_option_that_shadows_a_payload_field_is_logged_once(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
     agent, name = Agent("store"), f"list-{mesh.namespace}"
 
     @agent.capability(name)
@@ -184,7 +182,7 @@ async def test_an_option_that_may_be_meant_as_a_field_is_told_once(
     assert caplog.text.count("the option key=") == 1
 
 
-async def test_an_attempt_is_freed_without_the_collector(mesh: Mesh) -> None:
+async def test_attempt_is_freed_without_the_garbage_collector(mesh: Mesh) -> None:
     agent = Agent("store")
 
     @agent.capability("noop")
@@ -219,7 +217,7 @@ async def test_a_fork_of_a_handler_cannot_emit(mesh: Mesh) -> None:
 
 @pytest.mark.leaves_work
 @pytest.mark.parametrize(("stop", "state"), [("drain", "queued"), ("cancel", "cancelled")])
-async def test_a_rejection_that_is_made_of_a_cancellation_does_not_count(mesh: Mesh, stop: str, state: str) -> None:
+async def test_reject_raised_in_response_to_cancellation_is_ignored(mesh: Mesh, stop: str, state: str) -> None:
     agent, begun = Agent("store", grace=0.01), asyncio.Event()
 
     @agent.capability("download")
@@ -240,7 +238,7 @@ async def test_a_rejection_that_is_made_of_a_cancellation_does_not_count(mesh: M
     assert (await task.record()).state == state
 
 
-async def test_a_batch_is_asked_to_stop_after_its_timeout(mesh: Mesh) -> None:
+async def test_batch_context_requests_cancellation_after_a_timeout(mesh: Mesh) -> None:
     agent, seen = Agent("store"), list[TaskContext]()
 
     @agent.batch("embed", size=1, timeout=0.05)
