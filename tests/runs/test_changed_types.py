@@ -1,4 +1,4 @@
-"""The types of a workflow change while its runs wait: a value that they took never becomes an error of theirs."""
+"""A workflow's types change while its runs wait. A value that was once accepted never fails the run."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ async def waits_for(run: Any, signal: str) -> None:
     await eventually(there, timeout=20)
 
 
-async def test_what_no_longer_fits_leaves_the_run_to_others_and_then_to_an_operator(url: str, namespace: str) -> None:
+async def test_value_that_no_longer_validates_makes_the_run_stuck_until_fixed(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         old = shop(Old)
         working = asyncio.create_task(old.serve(mesh))
@@ -120,7 +120,7 @@ async def test_what_no_longer_fits_leaves_the_run_to_others_and_then_to_an_opera
         assert {await run.result(1) for run in runs} == {"hello Ada"}
 
 
-async def test_what_never_fitted_is_the_error_of_the_workflow_in_each_replay(url: str, namespace: str) -> None:
+async def test_value_that_never_validated_raises_in_every_replay(url: str, namespace: str) -> None:
     agent = Agent("lying", lease=3.0)
 
     def lies() -> New:

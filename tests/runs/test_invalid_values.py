@@ -1,4 +1,4 @@
-"""A value that does not fit its type reaches a run that is at work: nothing else in that run is done twice."""
+"""A value that fails validation reaches a running workflow, and no other work in that run is repeated."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Stop:
 
 @pytest.mark.parametrize("once", [False, True])
 @pytest.mark.parametrize("value", ["signal", "update", "result"])
-async def test_a_step_that_is_at_work_goes_on(mesh: Mesh, serve: Serve, value: str, once: bool) -> None:
+async def test_invalid_value_does_not_restart_a_running_step(mesh: Mesh, serve: Serve, value: str, once: bool) -> None:
     agent, begun, go = Agent("a"), [], threading.Event()
 
     def charge() -> None:
@@ -64,7 +64,7 @@ async def test_a_step_that_is_at_work_goes_on(mesh: Mesh, serve: Serve, value: s
 
 
 @pytest.mark.parametrize("releases", [1, 2])
-async def test_a_commit_that_meets_such_a_value_is_not_made_again(
+async def test_invalid_signal_during_a_commit_is_skipped_and_the_run_continues(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, releases: int
 ) -> None:
     commit, sent = Journal.commit, list[int]()
@@ -96,7 +96,7 @@ async def test_a_commit_that_meets_such_a_value_is_not_made_again(
 
 
 @pytest.mark.parametrize("once", [False, True])
-async def test_a_run_that_meets_one_in_a_drain_goes_on_elsewhere(
+async def test_invalid_value_during_a_drain_lets_the_run_finish_on_another_agent(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture, once: bool
 ) -> None:
     old, new, begun, go = Agent("old"), Agent("new"), threading.Event(), threading.Event()

@@ -1,4 +1,4 @@
-"""Large values in runs: kept beside the journal, which stays readable; whole wherever they are used."""
+"""Large values are stored outside the journal, which stays readable, and are restored wherever they are used."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def printer() -> Agent:
     return agent
 
 
-async def test_the_journal_says_how_large_and_the_run_gets_all_of_it(mesh: Mesh) -> None:
+async def test_journal_stores_a_short_reference_and_the_run_gets_the_full_value(mesh: Mesh) -> None:
     run = await mesh.start("press", manuscript=BOOK, id="large")
     await run.signal("review", BOOK)
     await run_until_idle(mesh, printer())
@@ -63,7 +63,7 @@ def press_of() -> Any:
     return printer().workflows["press"].function
 
 
-async def test_what_begins_anew_takes_nothing_along(mesh: Mesh) -> None:
+async def test_continue_as_new_keeps_no_stale_large_values(mesh: Mesh) -> None:
     run = await mesh.start("press", manuscript=BOOK, rounds=1, id="anew")
     await run.signal("review", "good")
     await run.signal("review", BOOK)
@@ -73,7 +73,7 @@ async def test_what_begins_anew_takes_nothing_along(mesh: Mesh) -> None:
     assert len(places) == len([one for one in await run.history() if len(str(one)) > 16_384])
 
 
-async def test_a_fork_has_its_own(mesh: Mesh) -> None:
+async def test_fork_has_its_own_copy_of_large_values(mesh: Mesh) -> None:
     run = await mesh.start("press", manuscript=BOOK, id="origin")
     await run.signal("review", "good")
     await run_until_idle(mesh, printer())
@@ -83,7 +83,7 @@ async def test_a_fork_has_its_own(mesh: Mesh) -> None:
     assert await fork.result(timeout=10) == BOOK.upper() + "good"
 
 
-async def test_there_is_an_end_to_it(mesh: Mesh) -> None:
+async def test_value_above_the_size_limit_raises_payload_too_large(mesh: Mesh) -> None:
     agent = Agent("printer")
 
     @agent.workflow("huge")
@@ -101,7 +101,7 @@ async def test_there_is_an_end_to_it(mesh: Mesh) -> None:
         await mesh.start("press", manuscript="x" * 70_000_000)
 
 
-async def test_it_is_redis_cli_that_shows_it(mesh: Mesh, redis: Redis) -> None:
+async def test_large_values_are_stored_in_an_expiring_redis_hash(mesh: Mesh, redis: Redis) -> None:
     run = await mesh.start("press", manuscript=BOOK, id="shown")
     assert await redis.hkeys(mesh.keys.large("shown")) == ["0"]
     await run.terminate()
@@ -135,7 +135,7 @@ async def test_a_long_journal_is_read_in_pages(mesh: Mesh, serve: Serve, monkeyp
     assert await run.result(10) == 110_016
 
 
-async def test_of_many_statuses_in_a_row_the_last_one_is_sent(
+async def test_last_of_many_status_updates_wins_and_an_oversized_status_raises(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_committer, "MAX_COMMIT_BYTES", 3 * len(BOOK))
@@ -159,7 +159,7 @@ async def test_of_many_statuses_in_a_row_the_last_one_is_sent(
 
 
 @pytest.mark.leaves_work
-async def test_a_run_that_gives_out_too_much_at_once_is_stuck(
+async def test_run_that_emits_too_much_without_waiting_gets_stuck(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_committer, "MAX_COMMIT_BYTES", 3 * len(BOOK))

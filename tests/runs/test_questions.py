@@ -1,4 +1,4 @@
-"""Questions to people: a workflow asks, and the first valid answer counts, whatever happens to agents meanwhile."""
+"""Human-in-the-loop questions: the first valid answer counts, even if agents crash in the meantime."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def asked(mesh: Mesh, run: str, path: str = "ask.0") -> Question:
     return found
 
 
-async def test_a_person_answers_and_the_run_goes_on(mesh: Mesh, serve: Serve) -> None:
+async def test_run_continues_when_its_question_is_answered(mesh: Mesh, serve: Serve) -> None:
     await serve(till())
     run = await mesh.start("refund", id="r7")
     question = await asked(mesh, "r7")
@@ -85,7 +85,7 @@ async def test_a_person_answers_and_the_run_goes_on(mesh: Mesh, serve: Serve) ->
     assert await mesh.inbox.questions() == []
 
 
-async def test_two_people_answer_at_once_and_one_is_told_who_was_first(mesh: Mesh, serve: Serve) -> None:
+async def test_second_concurrent_answer_raises_question_closed(mesh: Mesh, serve: Serve) -> None:
     await serve(till())
     run = await mesh.start("refund", id="r7")
     id = (await asked(mesh, "r7")).id
@@ -104,7 +104,7 @@ async def test_two_people_answer_at_once_and_one_is_told_who_was_first(mesh: Mes
         await mesh.inbox.answer(id, "refund", by="eve")
 
 
-async def test_questions_are_found_by_whom_they_are_put_to(mesh: Mesh, serve: Serve) -> None:
+async def test_questions_can_be_filtered_by_recipient(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("many")
@@ -124,7 +124,7 @@ async def test_questions_are_found_by_whom_they_are_put_to(mesh: Mesh, serve: Se
     assert await runs[0].result(10) == [["One?"], ["Two?"], ["Three?"]]
 
 
-async def test_an_answer_is_built_as_the_annotation_says(mesh: Mesh, serve: Serve) -> None:
+async def test_answer_is_validated_and_built_from_the_annotation(mesh: Mesh, serve: Serve) -> None:
     agent, got = library(), list[Any]()
 
     @agent.workflow("typed")
@@ -155,7 +155,7 @@ async def test_an_answer_is_built_as_the_annotation_says(mesh: Mesh, serve: Serv
     assert got == [Refund(5), Contact(name="Ada")]
 
 
-async def test_nobody_answers_in_time(mesh: Mesh, serve: Serve) -> None:
+async def test_unanswered_question_times_out_and_closes(mesh: Mesh, serve: Serve) -> None:
     await serve(till())
     run = await mesh.start("refund", id="late", timeout=0.3)
     assert await run.result(10) == [14, "nobody", 2]
@@ -163,7 +163,7 @@ async def test_nobody_answers_in_time(mesh: Mesh, serve: Serve) -> None:
         await mesh.inbox.answer("late/ask.0", "refund")
 
 
-async def test_what_is_no_open_question_is_refused_with_the_cause(mesh: Mesh, serve: Serve) -> None:
+async def test_invalid_answer_or_unknown_question_raises_with_the_cause(mesh: Mesh, serve: Serve) -> None:
     for id in ("nowhere/ask.0", "nothing"):
         with pytest.raises(QuestionNotFound, match="see streammesh inbox ls"):
             await mesh.inbox.answer(id, "refund")
@@ -191,7 +191,7 @@ async def test_an_operator_may_skip_a_question(mesh: Mesh, serve: Serve) -> None
         await mesh.inbox.answer("r7/ask.0", "refund")
 
 
-async def test_a_fork_asks_anew_or_keeps_the_answer(mesh: Mesh, serve: Serve) -> None:
+async def test_fork_keeps_an_earlier_answer_or_asks_again(mesh: Mesh, serve: Serve) -> None:
     await serve(till())
     run = await mesh.start("refund", id="r7")
     await asked(mesh, "r7")
@@ -207,7 +207,7 @@ async def test_a_fork_asks_anew_or_keeps_the_answer(mesh: Mesh, serve: Serve) ->
     assert await before.result(10) == [14, "refuse", 2]
 
 
-async def test_a_fork_takes_an_open_question_along(mesh: Mesh, serve: Serve) -> None:
+async def test_fork_gets_its_own_copy_of_an_open_question(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("both")
@@ -227,7 +227,7 @@ async def test_a_fork_takes_an_open_question_along(mesh: Mesh, serve: Serve) -> 
     assert [await run.result(10), await fork.result(10)] == [["one", 1, "one"], ["two", 1, "two"]]
 
 
-async def test_a_late_answer_never_meets_the_question_of_a_later_life(mesh: Mesh, serve: Serve) -> None:
+async def test_late_answer_does_not_reach_the_question_of_a_later_generation(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("daily")
@@ -269,7 +269,7 @@ async def test_a_late_answer_never_meets_the_question_of_a_later_life(mesh: Mesh
         ({"question": "A" * 20_000}, InvalidPayload.__base__, "the limit is 16384"),
     ],
 )
-async def test_a_question_that_cannot_be_put_is_refused_at_once(
+async def test_invalid_question_fails_the_run_immediately(
     mesh: Mesh, serve: Serve, asking: dict[str, Any], error: type[Exception], why: str
 ) -> None:
     agent, raised = library(), list[BaseException]()

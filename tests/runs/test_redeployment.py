@@ -1,4 +1,4 @@
-"""The code of a workflow changes while its runs wait: nothing that it gave out or answered is lost, or there twice."""
+"""Workflow code changes while runs wait. No emitted chunk or update reply is lost or duplicated."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def release(mesh: Mesh, workflow: Callable[..., Any]) -> AsyncIterator[Non
     await working
 
 
-async def test_less_or_more_to_give_out_moves_nothing_that_comes_later(mesh: Mesh) -> None:
+async def test_adding_or_removing_emits_does_not_shift_later_chunks(mesh: Mesh) -> None:
     def giving(*first: str) -> Callable[..., Any]:
         async def order(run: Run) -> None:
             for word in first:
@@ -80,7 +80,7 @@ def basket(name: str, count: bool) -> Callable[..., Any]:
     ids=["renamed", "new parameter"],
 )
 @pytest.mark.leaves_work
-async def test_an_update_that_was_answered_is_never_gone_without_a_word(
+async def test_removing_the_handler_of_an_answered_update_makes_the_run_stuck(
     mesh: Mesh, name: str, count: bool, why: str
 ) -> None:
     async with release(mesh, basket("add", count=False)):
@@ -96,7 +96,7 @@ async def test_an_update_that_was_answered_is_never_gone_without_a_word(
         assert await run.result(20) == ["lamp"]
 
 
-async def test_an_update_that_was_refused_stays_refused_in_a_replay(mesh: Mesh) -> None:
+async def test_rejected_update_stays_rejected_in_a_replay(mesh: Mesh) -> None:
     async with release(mesh, basket("add", count=False)):
         run = await mesh.start("order")
         with pytest.raises(UpdateFailed, match="is missing item"):
@@ -108,7 +108,7 @@ async def test_an_update_that_was_refused_stays_refused_in_a_replay(mesh: Mesh) 
 
 @pytest.mark.parametrize("what", ["the timeout of a signal", "a call"])
 @pytest.mark.leaves_work
-async def test_code_that_waits_for_what_was_taken_back_does_not_fit(mesh: Mesh, what: str) -> None:
+async def test_awaiting_a_previously_cancelled_command_makes_the_run_stuck(mesh: Mesh, what: str) -> None:
     """Nothing would ever come."""
 
     def ordering(new: bool) -> Callable[..., Any]:
@@ -144,7 +144,7 @@ class PaidByVoucher(Paid):
     voucher: str = ""
 
 
-async def test_a_value_that_other_code_takes_is_left_to_it(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_value_rejected_by_old_code_is_left_to_a_new_agent(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     """Old and new agents work side by side: the first one that reads it may be an old one."""
 
     async def old(run: Run, n: int = 0) -> int:
@@ -168,7 +168,7 @@ async def two_ready(mesh: Mesh) -> bool:
     return sum(one.state == "ready" for one in await mesh.agents()) == 2
 
 
-async def test_a_new_field_with_a_default_changes_no_call(mesh: Mesh) -> None:
+async def test_new_field_with_a_default_does_not_break_replay_of_a_call(mesh: Mesh) -> None:
     def ordering(kind: type[Paid]) -> Callable[..., Any]:
         async def order(run: Run, long: str) -> None:
             await run.call("pack", paid=kind(5), long=long)
@@ -198,7 +198,7 @@ class Decision:
         self.word = self.word or str(uuid4())
 
 
-async def test_a_default_that_is_made_anew_is_the_same_in_each_replay(mesh: Mesh) -> None:
+async def test_generated_default_is_the_same_in_each_replay(mesh: Mesh) -> None:
     async def order(run: Run, first: Decision) -> list[list[str]]:
         answer = await run.ask("Sell it?", schema=Decision)
         signal = await run.signal("also", as_type=Decision)
@@ -224,7 +224,7 @@ async def waits_for_go(run: RunHandle[Any]) -> bool:
     return head.state == "parked" and "go" in head.fields.get("waits", "")
 
 
-async def test_an_except_of_the_workflow_sees_a_misfit_once(mesh: Mesh) -> None:
+async def test_workflow_catches_a_validation_failure_exactly_once(mesh: Mesh) -> None:
     """Agents with other types are asked for before."""
     seen: list[str] = []
 
@@ -247,7 +247,7 @@ class Login(BaseModel):
     id: UUID = Field(default_factory=uuid4)
 
 
-async def test_a_value_that_cannot_be_written_again_is_taken_as_it_came(mesh: Mesh) -> None:
+async def test_value_that_cannot_be_reserialized_is_used_as_received(mesh: Mesh) -> None:
     async def order(run: Run, first: Login) -> list[str]:
         return [one.password.get_secret_value() for one in (first, await run.signal("also", as_type=Login))]
 
@@ -268,7 +268,7 @@ def counting(price: Callable[[Run, int], int]) -> Callable[..., Any]:
 
 
 @pytest.mark.parametrize("items", [[10], [10, 20]])
-async def test_a_patch_leaves_out_lines_that_a_run_has_passed_without_a_command(mesh: Mesh, items: list[int]) -> None:
+async def test_patch_skips_code_that_an_old_run_passed_without_a_command(mesh: Mesh, items: list[int]) -> None:
     signals = [("item", item) for item in items]
     async with release(mesh, counting(lambda run, item: item)):
         old = await mesh.start("order", signals=signals)
@@ -284,7 +284,7 @@ async def test_a_patch_leaves_out_lines_that_a_run_has_passed_without_a_command(
 
 
 @pytest.mark.parametrize("undoes", [False, True])
-async def test_code_that_raises_in_lines_that_a_run_has_passed_does_not_fit(mesh: Mesh, undoes: bool) -> None:
+async def test_new_error_in_already_executed_code_makes_the_run_stuck(mesh: Mesh, undoes: bool) -> None:
     def ordering(parts: int) -> Callable[..., Any]:
         async def order(run: Run) -> int:
             async with run.saga() as saga:
@@ -352,7 +352,7 @@ async def listening(run: Run, slip: Slip) -> None:
 @pytest.mark.every_case
 @pytest.mark.parametrize("steps", [0, 1])
 @pytest.mark.parametrize("shape", [at_first, compensating, by_a_step, by_a_write, catching, listening])
-async def test_a_release_leads_no_run_past_the_signal_that_it_waited_for(mesh: Mesh, shape: Any, steps: int) -> None:
+async def test_changed_code_cannot_skip_the_signal_that_a_run_waited_for(mesh: Mesh, shape: Any, steps: int) -> None:
     def ordering(parts: int) -> Callable[..., Any]:
         async def order(run: Run) -> None:
             for _ in range(steps):
@@ -375,7 +375,7 @@ async def test_a_release_leads_no_run_past_the_signal_that_it_waited_for(mesh: M
         await run.result(20)
 
 
-async def test_a_release_mends_the_name_of_a_signal_and_guards_a_step_before_the_first_wait(mesh: Mesh) -> None:
+async def test_release_can_rename_a_signal_and_patch_a_step_before_the_first_wait(mesh: Mesh) -> None:
     def ordering(name: str, new: bool) -> Callable[..., Any]:
         async def order(run: Run) -> str:
             more = await run.step(str, "checked, ") if new and run.patched("check") else ""
@@ -393,7 +393,7 @@ async def test_a_release_mends_the_name_of_a_signal_and_guards_a_step_before_the
         assert await mesh.results(runs, timeout=20) == ["late", "early"]
 
 
-async def test_a_run_that_goes_on_as_new_has_passed_nothing(mesh: Mesh) -> None:
+async def test_continue_as_new_with_unread_signals_still_takes_the_patched_branch(mesh: Mesh) -> None:
     async def order(run: Run, first: bool = True) -> bool:
         await run.signal("go")
         if first:
@@ -413,7 +413,7 @@ async def test_a_run_that_goes_on_as_new_has_passed_nothing(mesh: Mesh) -> None:
     "step", [lambda name: (name.upper,), lambda name: (Path(name).as_posix,), lambda name: (len, name)]
 )
 @pytest.mark.leaves_work
-async def test_steps_that_have_changed_places_do_not_fit(mesh: Mesh, step: Any, forked: bool) -> None:
+async def test_reordered_steps_make_the_run_stuck(mesh: Mesh, step: Any, forked: bool) -> None:
     def ordering(names: str) -> Callable[..., Any]:
         async def order(run: Run) -> None:
             for name in names:
@@ -431,7 +431,7 @@ async def test_steps_that_have_changed_places_do_not_fit(mesh: Mesh, step: Any, 
         await reaches(run, "stuck")
 
 
-async def test_another_folder_of_a_release_and_another_input_of_a_fork_fit(mesh: Mesh) -> None:
+async def test_different_release_directory_or_fork_input_still_replays(mesh: Mesh) -> None:
     def ordering(folder: str) -> Callable[..., Any]:
         async def order(run: Run, year: int) -> str:
             await run.step(Path(folder, "template").exists)
@@ -453,7 +453,7 @@ async def test_another_folder_of_a_release_and_another_input_of_a_fork_fit(mesh:
             assert await run.result(20) == "2026"
 
 
-async def test_a_run_from_before_undos_were_checked_goes_on(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_run_from_before_compensation_checks_continues(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     async def order(run: Run) -> str:
         async with run.saga() as saga:
             saga.undo("refund", priority="urgent")

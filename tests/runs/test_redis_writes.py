@@ -1,4 +1,4 @@
-"""Writes to Redis that commit with the run that asks for them: once, whatever is lost, and readable by anybody."""
+"""`run.redis` writes commit atomically with the run, exactly once, to keys that any client can read."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def shop() -> Agent:
     return agent
 
 
-async def test_a_run_changes_its_own_keys_once(mesh: Mesh, serve: Serve, redis: Redis) -> None:
+async def test_run_applies_its_redis_writes_once(mesh: Mesh, serve: Serve, redis: Redis) -> None:
     await serve(shop())
     run = await mesh.start("sale", name="tea", id="sale-1")
     key, left, new = await run.result(10)
@@ -54,7 +54,7 @@ async def test_a_run_changes_its_own_keys_once(mesh: Mesh, serve: Serve, redis: 
     await redis.delete(key, f"{key}-log", f"{key}-last")
 
 
-async def test_a_journal_with_a_key_of_its_own_fits_elsewhere(mesh: Mesh, serve: Serve) -> None:
+async def test_journal_that_uses_run_keys_replays_without_redis(mesh: Mesh, serve: Serve) -> None:
     agent = shop()
 
     @agent.workflow("named")
@@ -67,7 +67,7 @@ async def test_a_journal_with_a_key_of_its_own_fits_elsewhere(mesh: Mesh, serve:
     assert_replays(agent, await run.history(), id="named-1")
 
 
-def test_nan_is_not_written() -> None:
+def test_writing_nan_raises_invalid_payload() -> None:
     with pytest.raises(InvalidPayload, match="cannot write NaN"):
         checked([("SET", "own:stock", float("nan"))], "own:")
 
@@ -81,14 +81,12 @@ def test_nan_is_not_written() -> None:
         (["HSET", "KEY", "odd"], "StepFailed: write 1 of 1"),
     ],
 )
-async def test_what_it_may_not_do(mesh: Mesh, serve: Serve, write: list[Any], said: str) -> None:
+async def test_forbidden_redis_write_is_rejected(mesh: Mesh, serve: Serve, write: list[Any], said: str) -> None:
     await serve(shop())
     assert (await (await mesh.start("wrong", write=write)).result(10)).startswith(said)
 
 
-async def test_a_key_of_another_type_is_found_before_anything_is_written(
-    mesh: Mesh, serve: Serve, redis: Redis
-) -> None:
+async def test_wrong_type_key_is_detected_before_any_write(mesh: Mesh, serve: Serve, redis: Redis) -> None:
     await serve(shop())
     kept = mesh.keys.user("wrong", mesh.keys.shard_of("typed"))
     await redis.rpush(kept, "x")
@@ -99,7 +97,7 @@ async def test_a_key_of_another_type_is_found_before_anything_is_written(
     await redis.delete(kept)
 
 
-async def test_what_nobody_waits_for_is_written_all_the_same(mesh: Mesh, serve: Serve, redis: Redis) -> None:
+async def test_unawaited_write_is_still_applied(mesh: Mesh, serve: Serve, redis: Redis) -> None:
     agent = shop()
 
     @agent.workflow("last")
@@ -144,7 +142,7 @@ async def test_a_loop_of_writes_can_be_cancelled(mesh: Mesh, serve: Serve) -> No
 
 
 @pytest.mark.full
-async def test_a_workflow_that_goes_on_for_ever_is_stuck_and_its_agent_is_not(mesh: Mesh, serve: Serve) -> None:
+async def test_endless_write_loop_makes_the_run_stuck_but_not_the_agent(mesh: Mesh, serve: Serve) -> None:
     agent = shop()
 
     @agent.workflow("mill")
@@ -172,7 +170,7 @@ async def test_a_workflow_that_goes_on_for_ever_is_stuck_and_its_agent_is_not(me
 
 
 @pytest.mark.parametrize("write", ["INCR", "DECR", "INCRBY", "DECRBY", "HINCRBY"])
-async def test_a_counter_beyond_what_lua_can_count_is_told_exactly(mesh: Mesh, serve: Serve, write: str) -> None:
+async def test_counter_beyond_lua_precision_is_returned_exactly(mesh: Mesh, serve: Serve, write: str) -> None:
     agent = Agent("counter")
     by = -1 if write == "DECR" else 1 if write == "INCR" else 7
     start = 2**53 + 8 if by > 0 else -(2**53) - 8
@@ -193,7 +191,7 @@ async def test_a_counter_beyond_what_lua_can_count_is_told_exactly(mesh: Mesh, s
     assert told == start + (-by if write == "DECRBY" else by)
 
 
-async def test_a_member_of_an_enum_is_its_value(mesh: Mesh, serve: Serve) -> None:
+async def test_enum_member_is_treated_as_its_value(mesh: Mesh, serve: Serve) -> None:
     class Status(str, Enum):  # noqa: UP042 - as people wrote it before StrEnum
         PAID = "paid"
 
@@ -212,7 +210,7 @@ async def test_a_member_of_an_enum_is_its_value(mesh: Mesh, serve: Serve) -> Non
     await tasks[0].cancel()
 
 
-async def test_a_reply_that_is_no_utf_8_is_a_failed_step(mesh: Mesh, serve: Serve, redis: Redis) -> None:
+async def test_non_utf8_reply_fails_the_step(mesh: Mesh, serve: Serve, redis: Redis) -> None:
     agent = Agent("reader")
 
     @agent.workflow("swap")
@@ -231,9 +229,7 @@ async def test_a_reply_that_is_no_utf_8_is_a_failed_step(mesh: Mesh, serve: Serv
     assert [record["what"] for record in await run.history()][:2] == ["start", "step"]
 
 
-async def test_another_write_at_its_place_does_not_get_the_reply_of_the_recorded_one(
-    mesh: Mesh, serve: Serve, redis: Redis
-) -> None:
+async def test_changed_write_raises_non_determinism(mesh: Mesh, serve: Serve, redis: Redis) -> None:
     await serve(shop())
     run = await mesh.start("sale", name="milk")
     key, _, _ = await run.result(10)

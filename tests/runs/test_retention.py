@@ -1,4 +1,4 @@
-"""How long a run is kept after its end: a week, or as its workflow or its start says."""
+"""A finished run is kept for a week, unless its workflow or its start sets another retention."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def _left(mesh: Mesh, id: str) -> list[float]:
     return [await mesh.store.command("PTTL", key) / 1000 for key in (mesh.keys.run(id), mesh.keys.journal(id))]
 
 
-async def test_a_run_is_kept_as_its_start_says_else_as_its_workflow_does(mesh: Mesh, serve: Serve) -> None:
+async def test_start_retention_overrides_workflow_retention(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("usual")
@@ -51,6 +51,6 @@ async def test_a_run_is_kept_as_its_start_says_else_as_its_workflow_does(mesh: M
     assert await _left(mesh, "ended") == pytest.approx([120, 120], abs=30)
 
 
-async def test_a_retention_that_cannot_be_meant_is_refused(mesh: Mesh) -> None:
+async def test_invalid_retention_raises_config_error(mesh: Mesh) -> None:
     with pytest.raises(ConfigError, match="invalid retention='1h'"):
         await mesh.start("usual", retention="1h")  # type: ignore[call-overload]

@@ -1,4 +1,4 @@
-"""Sagas: what is undone, in which order, whatever comes in between."""
+"""Sagas: which compensations run and in which order, under failures, cancellations and timeouts."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def shop(undone: Steps, held: asyncio.Event | None = None) -> Agent:
     return agent
 
 
-async def test_a_capability_is_undone_by_its_name(mesh: Mesh, serve: Serve) -> None:
+async def test_compensation_can_be_a_capability_name(mesh: Mesh, serve: Serve) -> None:
     undone: Steps = []
     await serve(shop(undone))
     with pytest.raises(RunFailed, match="ValueError: the cause"):
@@ -70,7 +70,7 @@ async def test_a_capability_is_undone_by_its_name(mesh: Mesh, serve: Serve) -> N
     assert undone == [4, 3, 1]
 
 
-async def test_a_declared_function_is_undone_by_a_task(mesh: Mesh, serve: Serve) -> None:
+async def test_declared_function_as_a_compensation_runs_as_a_task(mesh: Mesh, serve: Serve) -> None:
     """As by its name: its code does not run in the workflow. Arguments that do not fit are refused at once."""
     agent, where = Agent("bank", lease=2.0), []
 
@@ -95,7 +95,7 @@ async def test_a_declared_function_is_undone_by_a_task(mesh: Mesh, serve: Serve)
     assert where == [("refund", 2), ("refund", 1)]
 
 
-async def test_one_undo_that_fails_leaves_none_of_the_others_out(mesh: Mesh, serve: Serve) -> None:
+async def test_failing_compensation_does_not_skip_the_others(mesh: Mesh, serve: Serve) -> None:
     undone: Steps = []
     await serve(shop(undone))
     with pytest.raises(RunFailed, match=r"ValueError: the cause; .*OSError: cannot refund 2"):
@@ -103,7 +103,7 @@ async def test_one_undo_that_fails_leaves_none_of_the_others_out(mesh: Mesh, ser
     assert undone == [3, 2, 1, 0]
 
 
-async def test_undoing_goes_through_however_often_it_is_cancelled(mesh: Mesh, serve: Serve) -> None:
+async def test_compensations_complete_despite_repeated_cancellation(mesh: Mesh, serve: Serve) -> None:
     undone: Steps = []
     held = asyncio.Event()
     await serve(shop(undone, held))
@@ -117,7 +117,7 @@ async def test_undoing_goes_through_however_often_it_is_cancelled(mesh: Mesh, se
     assert undone == [5, 4, 3, 1]
 
 
-async def test_a_cancellation_that_comes_while_undoing_comes_afterwards(mesh: Mesh, serve: Serve) -> None:
+async def test_cancellation_during_compensation_is_delivered_afterwards(mesh: Mesh, serve: Serve) -> None:
     undone: Steps = []
     held = asyncio.Event()
     await serve(shop(undone, held))
@@ -130,7 +130,7 @@ async def test_a_cancellation_that_comes_while_undoing_comes_afterwards(mesh: Me
     assert undone == [1]
 
 
-async def test_a_write_that_a_cancellation_meets_is_undone(mesh: Mesh, serve: Serve) -> None:
+async def test_write_interrupted_by_a_cancellation_is_compensated(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("stock")
 
     @agent.workflow("reserve")
@@ -157,7 +157,7 @@ async def test_a_write_that_a_cancellation_meets_is_undone(mesh: Mesh, serve: Se
     await mesh.store.command("DEL", taken)
 
 
-async def test_going_on_as_new_undoes_nothing(mesh: Mesh, serve: Serve) -> None:
+async def test_continue_as_new_runs_no_compensation(mesh: Mesh, serve: Serve) -> None:
     undone: Steps = []
     await serve(shop(undone))
     assert await (await mesh.start("order", payments=[1], then="again")).result(10) == "end"
@@ -165,7 +165,7 @@ async def test_going_on_as_new_undoes_nothing(mesh: Mesh, serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("wrong", [None, 5, "not a name!", "coroutine", ("refund", {}, {})])
-async def test_what_could_not_be_undone_is_refused_at_once(mesh: Mesh, serve: Serve, wrong: Any) -> None:
+async def test_invalid_compensation_is_rejected_when_registered(mesh: Mesh, serve: Serve, wrong: Any) -> None:
     agent = Agent("shop", lease=2.0)
 
     @agent.workflow("odd")
@@ -187,7 +187,7 @@ async def test_what_could_not_be_undone_is_refused_at_once(mesh: Mesh, serve: Se
     assert "saga.undo" in said or "not a name!" in said
 
 
-async def test_a_run_is_stuck_at_an_undo_that_fails_where_that_is_wanted(mesh: Mesh, serve: Serve) -> None:
+async def test_failing_compensation_can_make_the_run_stuck_until_skipped(mesh: Mesh, serve: Serve) -> None:
     """An operator puts it right by hand, and says so; then the other undos go on."""
     undone: Steps = []
     agent = shop(undone)
@@ -217,7 +217,7 @@ async def test_a_run_is_stuck_at_an_undo_that_fails_where_that_is_wanted(mesh: M
 
 
 @pytest.mark.parametrize("function", [False, True])
-async def test_a_timeout_is_one_though_an_undo_fails(
+async def test_timeout_is_still_raised_when_a_compensation_fails(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture, function: bool
 ) -> None:
     agent = Agent("shop", lease=2.0)
@@ -245,7 +245,7 @@ async def test_a_timeout_is_one_though_an_undo_fails(
     assert told.levelname == "ERROR"
 
 
-async def test_a_cancelled_run_says_which_undo_failed(mesh: Mesh, serve: Serve) -> None:
+async def test_cancelled_run_reports_its_failed_compensation(mesh: Mesh, serve: Serve) -> None:
     undone: Steps = []
     await serve(shop(undone))
     run = await mesh.start("order", payments=[1, 2, 3], then="wait")
@@ -256,7 +256,7 @@ async def test_a_cancelled_run_says_which_undo_failed(mesh: Mesh, serve: Serve) 
     assert undone == [3, 2, 1]
 
 
-async def test_a_step_that_ends_after_its_saga_has_failed_is_undone_as_well(mesh: Mesh, serve: Serve) -> None:
+async def test_step_that_ends_after_its_saga_failed_is_compensated(mesh: Mesh, serve: Serve) -> None:
     agent, booked, ever, go_on = Agent("trips", lease=2.0), set[str](), set[str](), asyncio.Event()
 
     @agent.capability("book")
@@ -297,7 +297,7 @@ async def test_a_step_that_ends_after_its_saga_has_failed_is_undone_as_well(mesh
     assert await started.result(10) == "home"
 
 
-async def test_continue_as_new_undoes_what_other_tasks_have_open(mesh: Mesh, serve: Serve) -> None:
+async def test_continue_as_new_compensates_open_sagas_of_other_tasks(mesh: Mesh, serve: Serve) -> None:
     undone: Steps = []
     agent = shop(undone)
 
@@ -321,7 +321,7 @@ async def test_continue_as_new_undoes_what_other_tasks_have_open(mesh: Mesh, ser
 
 
 @pytest.mark.parametrize("how", ["saga", "group", "wait_for"])
-async def test_a_timeout_that_is_over_cancels_no_later_step(mesh: Mesh, serve: Serve, how: str) -> None:
+async def test_expired_timeout_does_not_cancel_a_later_step(mesh: Mesh, serve: Serve, how: str) -> None:
     """Before Python 3.13 asyncio cannot take back a cancellation that was not delivered yet."""
     undone: Steps = []
     agent = shop(undone)
@@ -381,7 +381,7 @@ async def test_a_loop_of_sagas_can_be_cancelled(mesh: Mesh, serve: Serve) -> Non
 
 
 @pytest.mark.parametrize("end", ["stops", "succeeds all the same", "waits in the queue", "has others that wait"])
-async def test_undos_wait_until_cancelled_calls_have_ended(mesh: Mesh, serve: Serve, end: str) -> None:
+async def test_compensations_wait_until_cancelled_calls_have_ended(mesh: Mesh, serve: Serve, end: str) -> None:
     agent, done = Agent("shop", lease=2.0), list[str]()
     charging = asyncio.Event()
 
@@ -427,7 +427,7 @@ async def test_undos_wait_until_cancelled_calls_have_ended(mesh: Mesh, serve: Se
 
 
 @pytest.mark.parametrize("way", ["cancels and raises", "map"])
-async def test_undos_also_wait_for_calls_that_are_cancelled_last(mesh: Mesh, serve: Serve, way: str) -> None:
+async def test_compensations_wait_for_calls_cancelled_as_the_block_exits(mesh: Mesh, serve: Serve, way: str) -> None:
     """The cancelled task learns of it only when the block has failed."""
     agent, done = Agent("shop", lease=2.0), list[str]()
     charging = asyncio.Event()
@@ -500,7 +500,7 @@ BANK = Bank()
         (lambda: awaited, "awaited"),
     ],
 )
-async def test_a_function_of_a_module_is_undone_as_a_step(
+async def test_module_function_as_a_compensation_runs_as_a_step(
     mesh: Mesh, serve: Serve, tmp_path: Path, undo: Any, name: str
 ) -> None:
     """In the workflow's own code it would be done again by each replay."""

@@ -1,4 +1,4 @@
-"""Updates: a live workflow answers requests from outside, each once, through crashes and new beginnings."""
+"""A running workflow answers each update once, across crashes and continue-as-new."""
 
 from __future__ import annotations
 
@@ -57,9 +57,7 @@ def shop() -> Agent:
     return agent
 
 
-async def test_an_update_that_no_function_answers_is_told(
-    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_update_without_a_handler_times_out(mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
     await serve(shop())
     cart = await mesh.start("cart", items=["mat"])
     with pytest.raises(ResultTimeout):
@@ -68,7 +66,7 @@ async def test_an_update_that_no_function_answers_is_told(
     await cart.terminate()
 
 
-async def test_a_workflow_answers_while_it_waits(mesh: Mesh, serve: Serve) -> None:
+async def test_waiting_workflow_answers_updates(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     cart = await mesh.start("cart", items=["mat"])
     assert await cart.update("add", item="lamp", timeout=30) == 4
@@ -78,7 +76,7 @@ async def test_a_workflow_answers_while_it_waits(mesh: Mesh, serve: Serve) -> No
     assert await cart.result(30) == ["mat", "lamp", "vase", "cup"]
 
 
-async def test_an_error_is_the_answer_and_the_run_goes_on(mesh: Mesh, serve: Serve) -> None:
+async def test_update_error_reaches_the_caller_and_the_run_continues(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     cart = await mesh.start("cart", items=["mat"], most=1)
     with pytest.raises(UpdateFailed, match="the cart is full") as refused:
@@ -94,7 +92,7 @@ class Hasty(Reject):
         self.code = code
 
 
-async def test_whatever_a_function_raises_is_the_answer_and_the_next_one_is_given(mesh: Mesh, serve: Serve) -> None:
+async def test_any_exception_in_an_update_handler_raises_update_failed(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
     raised: list[tuple[BaseException, str]] = [
         (Reject({"a": 1}), "{'a': 1}"),  # type: ignore[arg-type]
@@ -127,7 +125,7 @@ async def test_whatever_a_function_raises_is_the_answer_and_the_next_one_is_give
     await run.result(30)
 
 
-async def test_the_same_id_is_the_same_update(mesh: Mesh, serve: Serve) -> None:
+async def test_update_with_the_same_id_is_applied_once(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     cart = await mesh.start("cart", items=["mat"])
     assert await cart.update("add", item="lamp", id="a", timeout=30) == 4
@@ -137,7 +135,7 @@ async def test_the_same_id_is_the_same_update(mesh: Mesh, serve: Serve) -> None:
     assert await cart.update("add", item="lamp", id="a", timeout=30) == 4, "also when the run has ended"
 
 
-async def test_another_run_under_the_same_id_answers_for_itself(mesh: Mesh, serve: Serve) -> None:
+async def test_update_ids_are_not_shared_with_a_replaced_run(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     for policy, item, cost in (("again", "lamp", 4), ("again", "cup", 3), ("replace", "vases", 5)):
         cart = await mesh.start("cart", items=[policy], id="c", on_conflict=policy)  # type: ignore[call-overload]
@@ -146,7 +144,7 @@ async def test_another_run_under_the_same_id_answers_for_itself(mesh: Mesh, serv
         await cart.result(30)
 
 
-async def test_code_that_cancels_tasks_ends_no_updates(mesh: Mesh, serve: Serve) -> None:
+async def test_cancelling_asyncio_tasks_does_not_disable_updates(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
 
     @agent.workflow("rash")
@@ -174,7 +172,7 @@ async def test_code_that_cancels_tasks_ends_no_updates(mesh: Mesh, serve: Serve)
 
 
 @pytest.mark.parametrize("end", ["return", "raise", "cancel"])
-async def test_a_saga_of_an_update_is_undone_and_the_run_ends(mesh: Mesh, serve: Serve, end: str) -> None:
+async def test_open_saga_of_an_update_is_compensated_when_the_run_ends(mesh: Mesh, serve: Serve, end: str) -> None:
     agent, undone = Agent("shop"), list[str]()
 
     def undo(what: str) -> None:
@@ -208,7 +206,7 @@ async def _waits_for(mesh: Mesh, id: str, signal: str) -> bool:
     return signal in (await mesh.run(id).head()).fields.get("waits", "")
 
 
-async def test_the_function_that_was_declared_last_answers(mesh: Mesh, serve: Serve) -> None:
+async def test_last_registered_update_handler_answers(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
 
     @agent.workflow("paper")
@@ -236,7 +234,7 @@ async def test_the_function_that_was_declared_last_answers(mesh: Mesh, serve: Se
     await run.result(30)
 
 
-async def test_a_run_that_ends_leaves_no_update_without_an_answer(mesh: Mesh, serve: Serve) -> None:
+async def test_pending_updates_fail_when_the_run_ends(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     cart = await mesh.start("cart", items=["mat"])
     with pytest.raises(ResultTimeout, match="it was not cancelled"):
@@ -251,7 +249,7 @@ async def test_a_run_that_ends_leaves_no_update_without_an_answer(mesh: Mesh, se
         await mesh.run("nobody").update("add", item="lamp")
 
 
-async def test_a_new_beginning_takes_unread_updates_along(mesh: Mesh, serve: Serve) -> None:
+async def test_continue_as_new_carries_over_unread_updates(mesh: Mesh, serve: Serve) -> None:
     """One that is at work gets an answer, too: that it has to come again."""
     cart = await mesh.start("cart", items=[])
     with pytest.raises(ResultTimeout):
@@ -284,7 +282,7 @@ if __name__ == "__main__":
 """
 
 
-async def test_answers_outlive_a_killed_agent(
+async def test_update_replies_survive_a_killed_agent(
     script: Callable[[str], subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
@@ -300,7 +298,7 @@ async def test_answers_outlive_a_killed_agent(
         await cart.terminate()
 
 
-async def test_code_that_would_reject_what_was_accepted_does_not_fit(mesh: Mesh, serve: Serve) -> None:
+async def test_code_that_rejects_an_accepted_update_makes_the_run_stuck(mesh: Mesh, serve: Serve) -> None:
     agent, most = Agent("shop", lease=2.0), [2]
 
     @agent.workflow("basket")
@@ -333,7 +331,7 @@ async def test_code_that_would_reject_what_was_accepted_does_not_fit(mesh: Mesh,
     assert await run.result(10) == ["lamp", "vase", "pen"]
 
 
-async def test_an_id_belongs_to_one_update(mesh: Mesh, serve: Serve) -> None:
+async def test_reusing_an_update_id_for_another_update_raises_payload_conflict(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     run = await mesh.start("cart", items=["lamp"])
     assert await run.update("add", {"item": "pen"}, id="web-1", timeout=10) == 3
@@ -344,7 +342,9 @@ async def test_an_id_belongs_to_one_update(mesh: Mesh, serve: Serve) -> None:
     assert await run.update("pay", timeout=10) == ["lamp", "pen"]
 
 
-async def test_updates_are_no_steps_of_a_journal(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_updates_do_not_count_toward_the_command_limit(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("streammesh.agent.runs.run_activation.MAX_COMMANDS", 3)
     agent = Agent("shop")
 
