@@ -1,4 +1,4 @@
-"""Values over 1 MiB: every edge, their lifetime, and lost, corrupt or unreachable values."""
+"""Values over 1 MiB: every path they take, their lifetime, and lost, corrupt or unreachable values."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.parametrize(("topology", "store", "mib"), MATRIX, indirect=["store"])
-async def test_every_edge_a_kill_and_a_fork(
+async def test_large_value_survives_every_path_a_kill_and_a_fork(
     request: pytest.FixtureRequest, namespace: str, tmp_path: Path, topology: str, store: None, mib: float
 ) -> None:
     text = text_of(mib)
@@ -188,7 +188,7 @@ async def test_ids_stay_idempotent_and_unused_values_are_swept(mesh: Mesh, monke
     assert sorted(await remaining(mesh)) == kept
 
 
-async def test_batches_and_the_sync_client(mesh: Mesh, serve: Serve) -> None:
+async def test_large_values_work_in_batches_and_the_sync_client(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("press")
 
     @agent.batch("echo")
@@ -203,13 +203,13 @@ async def test_batches_and_the_sync_client(mesh: Mesh, serve: Serve) -> None:
     assert await asyncio.to_thread(call) == [TEXT, "a"]
 
 
-async def test_the_limit_is_named(mesh: Mesh) -> None:
+async def test_payload_too_large_error_states_the_limit(mesh: Mesh) -> None:
     with pytest.raises(PayloadTooLarge, match="the limit is 67108864"):
         await mesh.enqueue("measure", text="x" * codec.MAX_VALUE_BYTES)
     assert await remaining(mesh) == []
 
 
-async def test_user_json_is_never_a_reference(mesh: Mesh, serve: Serve) -> None:
+async def test_user_json_is_never_mistaken_for_a_reference(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("press")
 
     @agent.workflow("echo")
@@ -227,7 +227,9 @@ async def test_user_json_is_never_a_reference(mesh: Mesh, serve: Serve) -> None:
     [(None, "is missing"), (b"junk", "does not match"), (gzip.compress(bytes(2**24)), "does not match")],
     ids=["missing", "corrupt", "larger"],
 )
-async def test_a_lost_value_names_the_cause(mesh: Mesh, serve: Serve, piece: bytes | None, cause: str) -> None:
+async def test_missing_or_corrupt_value_reports_the_cause(
+    mesh: Mesh, serve: Serve, piece: bytes | None, cause: str
+) -> None:
     agent = Agent("press")
 
     @agent.capability("measure")
@@ -283,7 +285,7 @@ async def test_an_unreachable_store_is_retried(
 
 
 @pytest.mark.parametrize("kind", ["task", "step"])
-async def test_an_embedded_agent_keeps_a_result_beyond_the_patience_of_its_client(
+async def test_embedded_agent_retries_storing_a_result_longer_than_its_client_would(
     stored_mesh: Mesh, tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
     agent, store, away, calls = Agent("press"), tmp_path / "store", tmp_path / "away", []
@@ -372,7 +374,9 @@ asyncio.run(main())
 
 
 @pytest.mark.full
-async def test_the_previous_release_fails_loudly(mesh: Mesh, serve: Serve, tmp_path: Path) -> None:
+async def test_previous_release_asks_for_an_upgrade_when_it_reads_a_large_value(
+    mesh: Mesh, serve: Serve, tmp_path: Path
+) -> None:
     agent = Agent("new")
 
     @agent.capability("write")
