@@ -50,7 +50,7 @@ def run_minutes(shard: Shard, minutes: int, streams: Sequence[str] = BOTH) -> li
 
 
 @EACH
-def test_priorities_share_a_limit_six_three_one_in_any_claim_order(shard: Shard, each: str | None) -> None:
+def test_priorities_share_a_limit_in_a_6_3_1_ratio_in_any_claim_order(shard: Shard, each: str | None) -> None:
     declare(shard, Limit.make("smtp", concurrency=1, each=each))
     for lane in ("high", "", "low"):
         shard.enqueue(*(New(f"{lane or 'normal'}-{n}", priority=lane) for n in range(30)))
