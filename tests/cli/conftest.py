@@ -23,8 +23,8 @@ from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
 
 ROOT = Path(__file__).resolve().parents[2]
-APP = "tests.cli.shop:agent"
-PRESS = "tests.cli.press:agent"
+APP = "tests.cli.task_app:agent"
+PRESS = "tests.cli.workflow_app:agent"
 
 
 @dataclass(frozen=True)
@@ -192,13 +192,13 @@ def _served(app: str, server: Server, folder: Path) -> Iterator[Cli]:
 
 @pytest.fixture(scope="module")
 def shop(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cli]:
-    """A mesh with one agent of `tests.cli.shop`, for all tests of a module."""
+    """A mesh with one agent of `tests.cli.task_app`, for all tests of a module."""
     yield from _served(APP, server, tmp_path_factory.mktemp("shop"))
 
 
 @pytest.fixture(scope="module")
 def press(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cli]:
-    """A mesh with one agent of `tests.cli.press`, for all tests of a module."""
+    """A mesh with one agent of `tests.cli.workflow_app`, for all tests of a module."""
     yield from _served(PRESS, server, tmp_path_factory.mktemp("press"))
 
 

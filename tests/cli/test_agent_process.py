@@ -32,17 +32,17 @@ agent.run()
         ("tests.cli.shopp:agent", "there is no module 'tests.cli.shopp' in "),
         ("nowhere:agent", "there is no module 'nowhere' in "),
         (
-            "tests.cli.shop:agnt",
-            "has no 'agnt', did you mean agent?; it has the agents tests.cli.shop:agent, tests.cli.shop:other",
+            "tests.cli.task_app:agnt",
+            "has no 'agnt', did you mean agent?; it has the agents tests.cli.task_app:agent, tests.cli.task_app:other",
         ),
-        ("tests.cli.shop:number", "is a int, not an Agent; the module has the agents tests.cli.shop:agent"),
+        ("tests.cli.task_app:number", "is a int, not an Agent; the module has the agents tests.cli.task_app:agent"),
         ("tests.cli.conftest", "has no Agent (define one: agent = Agent"),
-        ("tests/cli/shop.py:agent", "--app takes a module, not a file: --app tests.cli.shop:agent"),
+        ("tests/cli/task_app.py:agent", "--app takes a module, not a file: --app tests.cli.task_app:agent"),
         (":agent", "invalid --app ':agent'; expected module:agent"),
-        ("tests.cli.shop:silent", "agent 'silent' has no handler"),
+        ("tests.cli.task_app:silent", "agent 'silent' has no handler"),
     ],
 )
-def test_an_app_that_cannot_be_served_is_exit_2(cli: Cli, app: str, says: str) -> None:
+def test_unusable_app_exits_2(cli: Cli, app: str, says: str) -> None:
     outcome = cli("agent", "--app", app)
     assert (outcome.code, outcome.out) == (2, "")
     assert says in outcome.err
@@ -71,7 +71,7 @@ def test_an_app_that_cannot_be_served_is_exit_2(cli: Cli, app: str, says: str) -
         ),
     ],
 )
-def test_a_module_with_a_fault_is_named_with_its_line(
+def test_import_error_in_the_app_is_reported_with_its_line(
     cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str, says: str
 ) -> None:
     module = f"faulty{abs(hash(source))}"
@@ -87,7 +87,7 @@ def test_a_module_with_a_fault_is_named_with_its_line(
         assert "Traceback" in cli("agent", "--app", module, "-v").err
 
 
-def test_options_take_the_place_of_the_agent_s_own(cli: Cli, spawn: Spawner) -> None:
+def test_command_line_options_override_agent_settings(cli: Cli, spawn: Spawner) -> None:
     spawn("agent", "--app", APP, "--name", "clerk", "--slots", "7", "--lease", "1s", "--grace", "2s").says(" ready ")
     (item,) = cli.ok("agents", "ls", "--json").objects
     assert (item["name"], item["slots"], item["lease"]) == ("clerk", 7, 1.0)
@@ -98,7 +98,9 @@ def test_options_take_the_place_of_the_agent_s_own(cli: Cli, spawn: Spawner) -> 
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
-def test_a_signal_drains_and_the_code_says_which(cli: Cli, spawn: Spawner, number: signal.Signals, code: int) -> None:
+def test_signal_drains_the_agent_and_sets_the_exit_code(
+    cli: Cli, spawn: Spawner, number: signal.Signals, code: int
+) -> None:
     agent = spawn("agent", "--app", APP)
     agent.says(" ready ")
     cli.ok("enqueue", "hold", "seconds:=1", "--id", "t")
@@ -109,7 +111,7 @@ def test_a_signal_drains_and_the_code_says_which(cli: Cli, spawn: Spawner, numbe
     assert cli.ok("agents", "ls", "-q").lines == []
 
 
-def test_threads_that_a_module_has_started_keep_no_command_alive(spawn: Spawner, tmp_path: Path) -> None:
+def test_threads_started_by_the_app_do_not_prevent_exit(spawn: Spawner, tmp_path: Path) -> None:
     (tmp_path / "pushing.py").write_text(
         "import threading, time\nthreading.Thread(target=time.sleep, args=(600,), name='metrics').start()\n"
     )
@@ -129,14 +131,14 @@ def test_an_app_that_gevent_has_patched_is_served_with_a_warning(cli: Cli, spawn
     assert "gevent has patched threading" in process.err
 
 
-def test_a_burst_ends_when_nothing_waits(cli: Cli, spawn: Spawner) -> None:
+def test_burst_exits_when_the_queue_is_empty(cli: Cli, spawn: Spawner) -> None:
     for n in range(20):
         cli.ok("enqueue", "greet", "name=x", "--id", f"t{n}", "-q")
     assert spawn("agent", "--app", APP, "--burst").ends() == 0
     assert {cli.state(f"t{n}") for n in range(20)} == {"succeeded"}
 
 
-def test_several_processes_are_watched_over(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
+def test_supervisor_manages_multiple_agent_processes(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     parent = spawn("agent", "--app", APP, "--processes", "2", "--ready-file", str(ready))
     parent.says(" ready ", 2)
@@ -155,7 +157,7 @@ def test_several_processes_are_watched_over(cli: Cli, spawn: Spawner, tmp_path: 
     assert not ready.exists()
 
 
-def test_a_process_that_a_handler_ends_is_started_again(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
+def test_process_that_a_handler_exits_is_restarted(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
     """A crashed child can exit with 0, like one that has finished."""
     (tmp_path / "ending.py").write_text("""from streammesh import Agent, TaskContext
 import os
@@ -173,8 +175,8 @@ def convert(ctx: TaskContext) -> int:
     assert parent.ends() == 143
 
 
-def test_several_apps_have_processes_of_their_own(cli: Cli, spawn: Spawner) -> None:
-    parent = spawn("agent", "--app", APP, "--app", "tests.cli.shop:other")
+def test_each_app_runs_in_separate_processes(cli: Cli, spawn: Spawner) -> None:
+    parent = spawn("agent", "--app", APP, "--app", "tests.cli.task_app:other")
     parent.says(" ready ", 2)
     assert cli.ok("call", "greet", "name=x").json == {"hello": "x"}
     assert cli.ok("call", "other").json != parent.popen.pid
@@ -182,7 +184,7 @@ def test_several_apps_have_processes_of_their_own(cli: Cli, spawn: Spawner) -> N
     assert parent.ends() == 130
 
 
-def test_a_burst_of_several_processes_ends_with_0(cli: Cli, spawn: Spawner) -> None:
+def test_burst_with_several_processes_exits_0(cli: Cli, spawn: Spawner) -> None:
     cli.ok("enqueue", "greet", "name=x", "--id", "t", "-q")
     assert spawn("agent", "--app", APP, "--processes", "2", "--burst").ends() == 0
     assert cli.state("t") == "succeeded"
@@ -197,13 +199,13 @@ def test_children_drain_when_their_parent_is_killed(cli: Cli, spawn: Spawner) ->
     assert kinds == {"left"}
 
 
-def test_what_another_start_would_not_change_is_not_tried_again(spawn: Spawner) -> None:
-    parent = spawn("agent", "--app", "tests.cli.shop:silent", "--processes", "2")
+def test_configuration_error_does_not_restart_the_child(spawn: Spawner) -> None:
+    parent = spawn("agent", "--app", "tests.cli.task_app:silent", "--processes", "2")
     assert parent.ends() == 2
     assert "restarting in" not in parent.err
 
 
-def test_a_second_signal_stops_at_once(cli: Cli, spawn: Spawner) -> None:
+def test_second_signal_stops_the_agent_immediately(cli: Cli, spawn: Spawner) -> None:
     parent = spawn("agent", "--app", APP, "--processes", "2", "--grace", "60s")
     parent.says(" ready ", 2)
     cli.ok("enqueue", "hold", "seconds:=60", "--id", "t", "-q")
@@ -217,7 +219,7 @@ def test_a_second_signal_stops_at_once(cli: Cli, spawn: Spawner) -> None:
     assert parent.ends() == 130
 
 
-def test_one_signal_to_all_processes_of_a_service_drains(cli: Cli, spawn: Spawner) -> None:
+def test_signal_to_the_whole_process_group_drains_gracefully(cli: Cli, spawn: Spawner) -> None:
     """systemd signals the whole group, so a child gets the signal directly and from its parent."""
     parent = spawn("agent", "--app", APP, "--processes", "2")
     parent.says(" ready ", 2)
@@ -239,7 +241,7 @@ async def version() -> int:
 """
 
 
-def test_reload_starts_anew_when_a_file_changes(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
+def test_reload_restarts_the_agent_when_a_file_changes(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
     app = tmp_path / "freshapp.py"
     app.write_text(APP_SOURCE.format(1))
     agent = spawn("agent", "--app", "freshapp", "--reload", cwd=tmp_path)
@@ -262,7 +264,7 @@ def test_reload_starts_anew_when_a_file_changes(cli: Cli, spawn: Spawner, tmp_pa
     assert agent.ends() == 143
 
 
-def test_a_ready_file_of_one_process(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
+def test_single_process_writes_and_removes_its_ready_file(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     agent = spawn("agent", "--app", APP, "--ready-file", str(ready))
     eventually_sync(ready.exists, timeout=20)
@@ -273,14 +275,14 @@ def test_a_ready_file_of_one_process(cli: Cli, spawn: Spawner, tmp_path: Path) -
     assert not ready.exists()
 
 
-def test_it_waits_for_a_server_that_is_not_there_yet(spawn: Spawner) -> None:
+def test_agent_waits_for_redis_to_start(spawn: Spawner) -> None:
     agent = spawn("-u", f"redis://{CLOSED}", "agent", "--app", APP)
     agent.says(f"no answer from the server at redis://{CLOSED}")
     agent.send(signal.SIGTERM)
     assert agent.ends() == 143
 
 
-def test_an_evicting_server_is_refused_unless_unsafe(spawn: Spawner, redis_server_that_evicts: str) -> None:
+def test_evicting_server_exits_3_unless_unsafe_is_set(spawn: Spawner, redis_server_that_evicts: str) -> None:
     agent = spawn("-u", redis_server_that_evicts, "agent", "--app", APP)
     assert agent.ends() == 3
     assert "CONFIG SET maxmemory-policy noeviction" in agent.err
@@ -296,7 +298,7 @@ def dev(spawn: Spawner, folder: Path, *more: str) -> Process:
     return process
 
 
-def test_dev_is_a_server_and_agents_and_ctrl_c_drains(spawn: Spawner, tmp_path: Path) -> None:
+def test_dev_starts_a_server_and_agents_and_drains_on_ctrl_c(spawn: Spawner, tmp_path: Path) -> None:
     process = dev(spawn, tmp_path)
     assert f"server   unix://{tmp_path}/.streammesh/valkey.sock" in process.out
     look = next(line for line in process.out.splitlines() if line.startswith("inspect ")).split(maxsplit=1)[1]
@@ -311,7 +313,7 @@ def test_dev_is_a_server_and_agents_and_ctrl_c_drains(spawn: Spawner, tmp_path: 
     assert (later.ends(), later.out) == (0, "succeeded\n")
 
 
-def test_dev_keeps_nothing_when_asked(spawn: Spawner, tmp_path: Path) -> None:
+def test_dev_ephemeral_removes_its_data_on_exit(spawn: Spawner, tmp_path: Path) -> None:
     process = dev(spawn, tmp_path, "--ephemeral", "--json")
     output = json.loads(process.out)
     assert output["url"].startswith("unix://")
@@ -322,7 +324,7 @@ def test_dev_keeps_nothing_when_asked(spawn: Spawner, tmp_path: Path) -> None:
     assert not (tmp_path / ".streammesh").exists()
 
 
-def test_dev_listens_on_a_port(spawn: Spawner, tmp_path: Path) -> None:
+def test_dev_can_listen_on_a_tcp_port_with_a_password(spawn: Spawner, tmp_path: Path) -> None:
     import socket
 
     with socket.socket() as probe:

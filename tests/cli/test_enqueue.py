@@ -11,14 +11,14 @@ from tests.cli.conftest import Cli, Spawner
 from tests.support.eventually import eventually_sync
 
 
-def test_the_id_is_the_only_output(cli: Cli) -> None:
+def test_enqueue_prints_only_the_task_id(cli: Cli) -> None:
     outcome = cli.ok("enqueue", "greet", "name=Ada", "times:=2", "-q")
     (id,) = outcome.lines
     record = cli.ok("task", "show", id, "--json").json
     assert (record["state"], record["payload"]) == ("queued", {"name": "Ada", "times": 2})
 
 
-def test_a_known_id_is_the_same_task_and_another_payload_is_refused(cli: Cli) -> None:
+def test_existing_id_is_a_duplicate_and_a_different_payload_exits_6(cli: Cli) -> None:
     assert cli.ok("enqueue", "greet", "name=Ada", "--id", "a").out == "a\n"
     again = cli("enqueue", "greet", "name=Ada", "--id", "a")
     assert (again.code, again.out) == (0, "a\n")
@@ -39,7 +39,7 @@ def test_every_option_reaches_the_record(cli: Cli) -> None:
     assert record["deadline"] > record["due"]
 
 
-def test_one_task_for_many_calls(cli: Cli) -> None:
+def test_unique_and_debounce_options_merge_calls_into_one_task(cli: Cli) -> None:
     assert cli.ok("enqueue", "greet", "--unique", "k", "--id", "a", "--in", "5m").lines == ["a"]
     again = cli.ok("enqueue", "greet", "--unique", "k", "--within", "1h")
     assert again.lines == ["a"]
@@ -72,13 +72,13 @@ def test_one_task_for_many_calls(cli: Cli) -> None:
         (["--unique", "a", "--debounce", "5s"], "not both"),
     ],
 )
-def test_bad_input_is_exit_2_and_says_what_would_be_right(cli: Cli, arguments: list[str], says: str) -> None:
+def test_invalid_input_exits_2_with_a_hint(cli: Cli, arguments: list[str], says: str) -> None:
     outcome = cli("enqueue", "greet", *arguments)
     assert (outcome.code, outcome.out) == (2, "")
     assert says in outcome.err
 
 
-def test_a_payload_from_stdin_and_from_a_file(cli: Cli, tmp_path: Path) -> None:
+def test_payload_is_read_from_stdin_or_a_file(cli: Cli, tmp_path: Path) -> None:
     file = tmp_path / "p.json"
     file.write_text('{"name": "file"}')
     for source, stdin, expected in [("-", '{"name": "stdin"}\n', "stdin"), (f"@{file}", "", "file")]:
@@ -86,7 +86,7 @@ def test_a_payload_from_stdin_and_from_a_file(cli: Cli, tmp_path: Path) -> None:
         assert cli.ok("task", "show", id, "--json").json["payload"] == {"name": expected}
 
 
-def test_who_enqueues_for_nobody_is_warned(cli: Cli, shop: Cli) -> None:
+def test_enqueue_warns_if_no_agent_offers_the_capability(cli: Cli, shop: Cli) -> None:
     assert "no live agent offers greet (offered: none)" in cli("enqueue", "greet").err
     typo = shop("enqueue", "greeet")
     assert typo.code == 0
@@ -94,7 +94,7 @@ def test_who_enqueues_for_nobody_is_warned(cli: Cli, shop: Cli) -> None:
     assert shop("enqueue", "greeet", "-q").err == ""
 
 
-def test_lines_are_a_task_each(cli: Cli, tmp_path: Path) -> None:
+def test_lines_option_enqueues_one_task_per_line(cli: Cli, tmp_path: Path) -> None:
     lines = "".join(json.dumps({"n": n, "key": f"k{n}"}) + "\n" for n in range(2500)) + "\n"
     outcome = cli.ok("enqueue", "greet", "--lines", "-p", "-", "--id-from", "key", stdin=lines)
     assert outcome.lines == [f"k{n}" for n in range(2500)]
@@ -106,7 +106,7 @@ def test_lines_are_a_task_each(cli: Cli, tmp_path: Path) -> None:
     assert "0 enqueued, 2500 already existed" in again.err
 
 
-def test_a_bad_line_fails_alone_and_says_where(cli: Cli) -> None:
+def test_invalid_line_is_reported_and_the_others_are_enqueued(cli: Cli) -> None:
     outcome = cli("enqueue", "greet", "--lines", stdin='{"n": 1}\n\n{"n": 2}\n[3]\n{"n": 4}\n')
     assert (outcome.code, len(outcome.lines)) == (2, 3)
     assert "line 4: the payload is a JSON array" in outcome.err
@@ -114,13 +114,13 @@ def test_a_bad_line_fails_alone_and_says_where(cli: Cli) -> None:
     assert len(cli.ok("task", "ls", "-q").lines) == 3
 
 
-def test_the_number_of_each_bad_line_is_told(cli: Cli) -> None:
+def test_every_invalid_line_number_is_reported(cli: Cli) -> None:
     outcome = cli("enqueue", "greet", "--lines", stdin="[]\n" * 30 + "{}\n[]\n")
     assert outcome.err.count("the payload is a JSON array") == 20
     assert "not enqueued: line 1-30, 32; fix and resubmit only these" in outcome.err
 
 
-def test_a_line_with_a_known_id_and_another_payload_is_exit_6(cli: Cli) -> None:
+def test_line_with_an_existing_id_and_a_different_payload_exits_6(cli: Cli) -> None:
     cli.ok("enqueue", "greet", "--lines", "--id-from", "id", stdin='{"id": "a", "n": 1}\n')
     outcome = cli("enqueue", "greet", "--lines", "--id-from", "id", stdin='{"id": "a", "n": 2}\n{"id": "b"}\n')
     assert (outcome.code, outcome.lines) == (6, ["b"])
@@ -128,7 +128,7 @@ def test_a_line_with_a_known_id_and_another_payload_is_exit_6(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize("line", ['{"other": 1}', '{"id": null}', '{"id": "no spaces"}', '{"id": true}'])
-def test_a_line_without_a_usable_id(cli: Cli, line: str) -> None:
+def test_line_with_an_invalid_id_exits_2(cli: Cli, line: str) -> None:
     outcome = cli("enqueue", "greet", "--lines", "--id-from", "id", stdin=line)
     assert (outcome.code, outcome.out) == (2, "")
     assert "line 1: invalid id (field 'id')" in outcome.err
@@ -155,7 +155,9 @@ def test_call_prints_the_result(shop: Cli) -> None:
         (["hold", "seconds:=30", "--deadline", "300ms"], 1, "expired", "deadline"),
     ],
 )
-def test_call_tells_what_became_of_it(shop: Cli, arguments: list[str], code: int, state: str, says: str) -> None:
+def test_call_reports_the_task_outcome_and_exit_code(
+    shop: Cli, arguments: list[str], code: int, state: str, says: str
+) -> None:
     plain, output = shop("call", *arguments), shop("call", *arguments, "--json")
     assert (plain.code, plain.out, output.code) == (code, "", code)
     assert f" {state}: " in plain.err
@@ -165,7 +167,7 @@ def test_call_tells_what_became_of_it(shop: Cli, arguments: list[str], code: int
         shop("task", "cancel", id)
 
 
-def test_to_one_agent(shop: Cli) -> None:
+def test_to_option_addresses_an_agent_by_id_or_name(shop: Cli) -> None:
     (agent,) = shop.ok("agents", "ls", "-q").lines
     assert shop.ok("call", "greet", "name=a", "--to", agent).json == {"hello": "a"}
     assert shop.ok("call", "greet", "name=b", "--to", "shop").json == {"hello": "b"}
@@ -174,7 +176,7 @@ def test_to_one_agent(shop: Cli) -> None:
     assert f"no live agent has the id or name 'shpo'; alive: {agent}" in outcome.err
 
 
-def test_ctrl_c_ends_a_call_with_130_and_says_that_the_task_goes_on(spawn: Spawner, cli: Cli) -> None:
+def test_ctrl_c_exits_call_with_130_and_reports_that_the_task_continues(spawn: Spawner, cli: Cli) -> None:
     import signal
 
     caller = spawn("call", "greet", "name=Ada", "--id", "patient")
@@ -186,7 +188,7 @@ def test_ctrl_c_ends_a_call_with_130_and_says_that_the_task_goes_on(spawn: Spawn
     assert "Traceback" not in caller.err
 
 
-def test_a_line_of_a_file_that_is_not_utf_8_fails_alone(cli: Cli, tmp_path: Path) -> None:
+def test_line_that_is_not_utf_8_fails_without_affecting_other_lines(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "lines").write_bytes(b'{"n": 1}\n{"n": "M\xfcller"}\n{"n": 3}\n')
     outcome = cli("enqueue", "greet", "--lines", "-p", f"@{tmp_path / 'lines'}")
     assert (outcome.code, len(outcome.lines)) == (2, 2)

@@ -73,7 +73,7 @@ def test_explain_names_the_last_agent_that_offered_the_capability(cli: Cli, spaw
     agent.popen.kill()
     cli.ok("enqueue", "hold", "--id", "t2")
     eventually_sync(lambda: "(last: dier.2, silent for " in explained(cli, "t2")[2])
-    spawn("agent", "--app", "tests.cli.shop:other").says("found dier.2 ")
+    spawn("agent", "--app", "tests.cli.task_app:other").says("found dier.2 ")
     assert "(last: dier.2, died " in explained(cli, "t2")[2]
 
 

@@ -20,7 +20,7 @@ def test_mismatches_are_grouped_by_line_and_fail_the_command(press: Cli) -> None
         press.ok("run", "start", "page", 'words:=["ab"]', "--id", id)
         in_state(press, id, "parked")
     replay = ("run", "replay", "--state", "open", "--prefix", "check-", "--app")
-    assert press.ok(*replay, "tests.cli.press:agent").lines == ["2 of 2 runs match the code"]
+    assert press.ok(*replay, "tests.cli.workflow_app:agent").lines == ["2 of 2 runs match the code"]
     failed = press(*replay, f"{__name__}:changed", "--json")
     (group,) = failed.json["mismatches"]
     assert (failed.code, sorted(group["runs"])) == (1, ids)

@@ -65,16 +65,16 @@ def test_replay_checks_app_code_against_a_journal(press: Cli) -> None:
     in_state(press, "drying", "parked")
     same = press.ok("run", "replay", "drying", "--app", PRESS, "--prefixes")
     assert "matches: 2 records, and the code waits" in same.out
-    other = press("run", "replay", "drying", "--app", "tests.cli.press:changed")
+    other = press("run", "replay", "drying", "--app", "tests.cli.workflow_app:changed")
     assert other.code == 1
     assert "the journal has timer 'timer' at path 'timer.0'" in other.err
-    assert "press.py:" in other.err
-    told = press("run", "replay", "drying", "--app", "tests.cli.press:changed", "--json")
+    assert "workflow_app.py:" in other.err
+    told = press("run", "replay", "drying", "--app", "tests.cli.workflow_app:changed", "--json")
     assert (told.code, told.json["ok"]) == (1, False)
     journal = press.ok("run", "history", "drying", "--json").out
     again = press("run", "replay", "--app", PRESS, "--journal", "-", "--json", stdin=journal)
     assert again.json == {"run": "-", "ok": True, "records": 2, "ended": None, "asks": [], "remark": None}
-    assert press("run", "replay", "drying", "--app", "tests.cli.press:later").code == 2
+    assert press("run", "replay", "drying", "--app", "tests.cli.workflow_app:later").code == 2
     assert press("run", "replay", "--app", PRESS).code == 2
     press.ok("run", "cancel", "drying")
 
@@ -83,7 +83,7 @@ def test_replay_detects_code_that_no_longer_waits_for_a_signal(press: Cli) -> No
     press.ok("run", "start", "draft", "--id", "drafted")
     in_state(press, "drafted", "parked")
     assert "the code waits" in press.ok("run", "replay", "drafted", "--app", PRESS, "--prefixes").out
-    other = press("run", "replay", "drafted", "--app", "tests.cli.press:changed")
+    other = press("run", "replay", "drafted", "--app", "tests.cli.workflow_app:changed")
     assert (other.code, "the code ends where an earlier execution continued" in other.err) == (1, True)
     press.ok("run", "cancel", "drafted")
 

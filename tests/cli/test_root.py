@@ -34,7 +34,7 @@ def commands(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[tuple[t
 ALL = list(commands(root))
 
 
-def test_the_help_is_the_golden_text(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_help_matches_the_golden_file(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "100")
     assert cli.ok("--help").out == (GOLDEN / "help.txt").read_text()
 
@@ -48,7 +48,7 @@ def test_the_help_documents_every_exit_code(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize(("path", "command"), ALL, ids=[" ".join(path) for path, _ in ALL])
-def test_every_command_explains_itself(cli: Cli, path: tuple[str, ...], command: click.Command) -> None:
+def test_every_command_and_option_has_help_text(cli: Cli, path: tuple[str, ...], command: click.Command) -> None:
     output = cli.ok(*path, "--help").out
     assert (command.help or "").splitlines()[0] in " ".join(output.split())
     for parameter in command.params:
@@ -62,7 +62,7 @@ def test_group_help_does_not_truncate_summaries(cli: Cli, monkeypatch: pytest.Mo
     assert "..." not in cli.ok("run", "--help").out.partition("Commands:")[2]
 
 
-def test_every_command_of_the_issue_is_there() -> None:
+def test_all_expected_commands_exist() -> None:
     wanted = """agent enqueue call task.ls task.show task.wait task.cancel task.retry task.tail task.explain agents.ls
         agents.show agents.ping agents.drain caps.ls caps.pause caps.resume dead.ls dead.show dead.replay dead.rm info
         top keys doctor dev completion run.start run.ls run.show run.explain run.history run.signal run.wait run.cancel
@@ -70,12 +70,12 @@ def test_every_command_of_the_issue_is_there() -> None:
     assert {word.replace(".", " ") for word in wanted.split()} <= {" ".join(path) for path, _ in ALL}
 
 
-def test_version(cli: Cli) -> None:
+def test_version_option_prints_the_package_version(cli: Cli) -> None:
     assert cli.ok("--version").out == f"streammesh {streammesh.__version__}\n"
 
 
 @pytest.mark.parametrize("arguments", [["--version"], ["--help"], ["completion", "bash"], ["task", "--help"]])
-def test_what_must_be_fast_loads_nothing_but_click(arguments: list[str]) -> None:
+def test_fast_commands_import_only_click(arguments: list[str]) -> None:
     program = (
         "import sys; from streammesh.cli import run; code = run(sys.argv[1:]); heavy = {'redis', 'rich', 'tenacity', "
         "'orjson', 'anyio', 'asyncio'} & set(sys.modules); sys.exit(str(heavy) if heavy else code)"
@@ -93,7 +93,7 @@ def test_what_must_be_fast_loads_nothing_but_click(arguments: list[str]) -> None
         ("from streammesh.sync import Mesh", "streammesh.voting"),
     ],
 )
-def test_the_help_and_a_declaration_load_nothing_that_only_work_needs(code: str, later: str) -> None:
+def test_help_and_declarations_do_not_import_runtime_modules(code: str, later: str) -> None:
     # Isolated: no process that has imported the package stands in for this one.
     program = f"import sys; {code}; sys.exit({later!r} in sys.modules)"
     assert subprocess.run([sys.executable, "-I", "-c", program], capture_output=True, cwd=ROOT).returncode == 0
@@ -122,14 +122,14 @@ def test_completion_knows_commands_and_options_and_loads_nothing_but_click(typed
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_scripts(cli: Cli, shell: str) -> None:
+def test_completion_prints_a_script_for_each_shell(cli: Cli, shell: str) -> None:
     assert f"_STREAMMESH_COMPLETE={shell}_complete" in cli.ok("completion", shell).out
 
 
 @pytest.mark.parametrize(
     ("typed", "meant"), [(["enqeue"], "enqueue"), (["task", "explan", "x"], "explain"), (["info", "--jsno"], "--json")]
 )
-def test_a_misspelt_word_is_guessed(cli: Cli, typed: list[str], meant: str) -> None:
+def test_misspelled_command_or_option_gets_a_suggestion(cli: Cli, typed: list[str], meant: str) -> None:
     outcome = cli(*typed)
     assert (outcome.code, outcome.out) == (2, "")
     assert outcome.err.startswith("error: ")
@@ -144,14 +144,14 @@ def test_without_a_command_the_help_goes_to_stderr(capsys: pytest.CaptureFixture
     assert output.err.startswith("Usage: streammesh")
 
 
-def test_global_options_stand_before_or_after_the_command(cli: Cli) -> None:
+def test_global_options_work_before_or_after_the_command(cli: Cli) -> None:
     assert cli.ok("--json", "info", "--sample", "0").json["mesh"] == cli.namespace
     assert cli.ok("info", "--json", "--sample", "0").json["mesh"] == cli.namespace
     assert cli.ok("info", "--json", "--sample", "0", "-N", "elsewhere").json["mesh"] == "elsewhere"
 
 
 @pytest.mark.full
-def test_an_unreachable_server_is_exit_3_and_no_password_is_shown(cli: Cli) -> None:
+def test_unreachable_server_exits_3_and_hides_the_password(cli: Cli) -> None:
     outcome = cli("info", url=f"redis://ada:hunter2@{CLOSED}/0")
     assert (outcome.code, outcome.out) == (3, "")
     assert f"no answer from the server at redis://ada:***@{CLOSED}/0" in outcome.err
@@ -168,7 +168,7 @@ def test_an_unreachable_server_is_exit_3_and_no_password_is_shown(cli: Cli) -> N
         ("redis://:hunter2@localhost:x", "cannot be used"),
     ],
 )
-def test_a_url_with_a_typo_is_exit_2(cli: Cli, url: str, says: str) -> None:
+def test_malformed_url_exits_2(cli: Cli, url: str, says: str) -> None:
     outcome = cli("info", url=url)
     assert outcome.code == 2
     assert says in outcome.err
@@ -178,20 +178,20 @@ def test_a_url_with_a_typo_is_exit_2(cli: Cli, url: str, says: str) -> None:
 @pytest.mark.parametrize(
     "arguments", [["-N", "Bad Name!", "info"], ["enqueue", "Bad Capability"], ["task", "show", "{}"]]
 )
-def test_a_name_outside_its_alphabet_is_exit_2(cli: Cli, arguments: list[str]) -> None:
+def test_name_with_invalid_characters_exits_2(cli: Cli, arguments: list[str]) -> None:
     outcome = cli(*arguments)
     assert outcome.code == 2
     assert ": expected 1 to " in outcome.err
 
 
-def test_a_server_that_evicts_may_be_looked_at_but_not_worked_with(cli: Cli, redis_server_that_evicts: str) -> None:
+def test_evicting_server_allows_reads_but_writes_exit_3(cli: Cli, redis_server_that_evicts: str) -> None:
     assert cli("info", "--sample", "0", url=redis_server_that_evicts).code == 0
     outcome = cli("enqueue", "greet", url=redis_server_that_evicts)
     assert outcome.code == 3
     assert "CONFIG SET maxmemory-policy noeviction" in outcome.err
 
 
-def test_a_fault_of_ours_is_one_line_and_with_v_the_traceback(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_internal_error_prints_a_traceback_only_with_verbose(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     def stumble(*_: object, **__: object) -> None:
         raise ZeroDivisionError("oops")
 
@@ -205,7 +205,7 @@ def test_a_fault_of_ours_is_one_line_and_with_v_the_traceback(cli: Cli, monkeypa
     assert "Traceback" in loud.err
 
 
-def test_a_fault_of_the_application_is_told_as_its_own(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_application_error_is_not_reported_as_an_internal_error(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     def stumble(*_: object, **__: object) -> None:
         raise ZeroDivisionError("oops")
 
@@ -219,7 +219,7 @@ def test_a_fault_of_the_application_is_told_as_its_own(cli: Cli, monkeypatch: py
 USUAL = ("-s",)
 
 
-def test_a_reader_that_has_seen_enough_is_no_error(cli: Cli) -> None:
+def test_closed_output_pipe_exits_0_silently(cli: Cli) -> None:
     for n in range(3):
         cli.ok("enqueue", "greet", f"n:={n}")
     asked = [sys.executable, *USUAL, "-m", "streammesh", "-u", cli.url, "-N", cli.namespace, "task", "ls"]
@@ -234,7 +234,7 @@ def test_a_reader_that_has_seen_enough_is_no_error(cli: Cli) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux has /dev/full")
 @pytest.mark.full
-def test_a_full_disk_under_the_output_is_named(cli: Cli) -> None:
+def test_full_disk_on_output_exits_1_with_the_cause(cli: Cli) -> None:
     cli.ok("enqueue", "greet")
     asked = [sys.executable, *USUAL, "-m", "streammesh", "-u", cli.url, "-N", cli.namespace, "task", "ls"]
     with open("/dev/full", "w") as full:
@@ -243,7 +243,7 @@ def test_a_full_disk_under_the_output_is_named(cli: Cli) -> None:
     assert done.stderr.startswith("error: cannot write the output: No space left on device\n")
 
 
-def test_colour_is_for_terminals_or_when_asked_for(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_color_is_used_only_on_terminals_or_when_forced(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     cli.ok("enqueue", "greet")
     assert "\x1b[" not in cli.ok("info", "--sample", "0").out
     assert "\x1b[" in cli.ok("info", "--sample", "0", "--color", "always").out
@@ -252,7 +252,7 @@ def test_colour_is_for_terminals_or_when_asked_for(cli: Cli, monkeypatch: pytest
     assert "\x1b[" not in cli.ok("info", "--sample", "0", "--color", "auto").out
 
 
-def test_the_environment_gives_defaults(cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_environment_variables_supply_defaults(cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     from streammesh.cli.session import Session
 
     secret = tmp_path / "url"
@@ -271,7 +271,7 @@ def test_the_environment_gives_defaults(cli: Cli, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.full
-def test_without_a_url_a_private_server_is_told_or_refused(tmp_path: Path) -> None:
+def test_missing_url_exits_2_or_announces_the_embedded_server(tmp_path: Path) -> None:
     def streammesh(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
         environ = {name: value for name, value in os.environ.items() if "REDIS_URL" not in name}
         return subprocess.run(
@@ -299,20 +299,20 @@ def test_without_a_url_a_private_server_is_told_or_refused(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
 @pytest.mark.full
-def test_closed_streams_are_no_fault(url: str, closed: str) -> None:
+def test_closed_standard_streams_cause_no_error(url: str, closed: str) -> None:
     program = f"exec {sys.executable} -m streammesh info -u {url} --sample 0 {closed}"
     done = subprocess.run(["sh", "-c", program], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_a_time_without_a_zone_is_told(cli: Cli) -> None:
+def test_time_without_a_zone_warns_that_local_time_is_assumed(cli: Cli) -> None:
     reported = cli.ok("enqueue", "greet", "--at", "2999-12-01")
     assert "2999-12-01 has no time zone; assuming local time: 2999-12-01T00:00:00" in reported.err
     assert "time zone" not in cli.ok("enqueue", "greet", "--at", "2999-12-01T00:00Z").err
     assert "time zone" not in cli.ok("-q", "enqueue", "greet", "--at", "2999-12-01").err
 
 
-def test_what_finds_nothing_says_what_there_is(cli: Cli) -> None:
+def test_empty_result_names_the_available_values(cli: Cli) -> None:
     assert "no events of type bogus; the log has: none" in cli.ok("events", "--type", "bogus").err
     task = cli.ok("enqueue", "greet", "--in", "1h").out.strip()
     cli.ok("task", "cancel", task)
@@ -321,7 +321,7 @@ def test_what_finds_nothing_says_what_there_is(cli: Cli) -> None:
     assert "no live agent offers nope" in cli.ok("auction", "open", "nope").err
 
 
-def test_a_byte_order_mark_of_windows_is_no_part_of_a_text(cli: Cli, tmp_path: Path) -> None:
+def test_byte_order_mark_in_an_input_file_is_ignored(cli: Cli, tmp_path: Path) -> None:
     lines = tmp_path / "lines.json"
     lines.write_bytes(b'\xef\xbb\xbf{"n": 1}\r\n{"n": 2}\r\n')
     assert len(cli.ok("enqueue", "greet", "--lines", "-p", f"@{lines}").out.split()) == 2

@@ -1,4 +1,4 @@
-"""`run`: started, looked into, signalled, waited for and ended from a shell, on an agent that is a process."""
+"""The `run` commands: start, inspect, signal, wait for and end runs on an agent subprocess."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ def test_an_update_prints_the_answer_of_the_workflow(press: Cli) -> None:
     assert press.ok("run", "wait", "draft", "--timeout", "10s").json == "once upon"
 
 
-def test_start_can_bring_a_signal_and_wait(press: Cli) -> None:
+def test_start_can_send_a_signal_and_wait_for_the_result(press: Cli) -> None:
     done = press.ok(
         "run", "start", "page", 'words:=["x"]', "--signal", 'approved={"by":"ada"}', "--wait", "--timeout", "10s"
     )
     assert done.json == "X (ink, {'by': 'ada'})"
 
 
-def test_two_starts_with_one_id(press: Cli) -> None:
+def test_second_start_with_the_same_id_attaches_or_exits_6(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a"]', "--id", "twice")
     again = press.ok("run", "start", "page", 'words:=["a"]', "--id", "twice", "--signal", "approved")
     assert again.out == "twice\n"
@@ -99,7 +99,7 @@ def test_two_starts_with_one_id(press: Cli) -> None:
         (["ls", "--state", "odd"], "--state"),
     ],
 )
-def test_what_cannot_be_meant_is_exit_2(press: Cli, arguments: list[str], says: str) -> None:
+def test_invalid_arguments_exit_2(press: Cli, arguments: list[str], says: str) -> None:
     outcome = press("run", *arguments)
     assert (outcome.code, outcome.out) == (2, ""), outcome
     assert says in outcome.err
@@ -108,19 +108,19 @@ def test_what_cannot_be_meant_is_exit_2(press: Cli, arguments: list[str], says: 
 @pytest.mark.parametrize(
     "verb", ["show", "explain", "history", "wait", "cancel", "terminate", "pause", "resume", "signal", "update"]
 )
-def test_a_run_that_is_not_there_is_exit_4(press: Cli, verb: str) -> None:
+def test_unknown_run_exits_4(press: Cli, verb: str) -> None:
     outcome = press("run", verb, "nowhere", *(["approved"] if verb in ("signal", "update") else []))
     assert (outcome.code, outcome.out) == (4, ""), outcome
     assert "there is no run nowhere" in outcome.err
 
 
 @pytest.mark.full
-def test_a_server_that_is_not_there_is_exit_3(press: Cli) -> None:
+def test_unreachable_server_exits_3(press: Cli) -> None:
     for arguments in (["ls"], ["start", "page"], ["show", "x"]):
         assert press("run", *arguments, url=f"redis://{CLOSED}").code == 3
 
 
-def test_show_is_the_step_tree_and_what_it_waits_for(press: Cli) -> None:
+def test_show_prints_the_step_tree_and_current_waits(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["one","two"]', "--id", "tree")
     in_state(press, "tree", "parked")
     text = press.ok("run", "show", "tree").out
@@ -152,7 +152,7 @@ def test_show_is_the_step_tree_and_what_it_waits_for(press: Cli) -> None:
     assert "the newest 1 of 4 steps" in press("run", "show", "tree", "--limit", "1").err
 
 
-def test_show_of_timers_and_children(press: Cli) -> None:
+def test_show_prints_timers_and_children(press: Cli) -> None:
     press.ok("run", "start", "dry", "--id", "timed")
     in_state(press, "timed", "parked")
     assert re.search(r"timer\.0 +timer sleep +waiting +- +- +- +due ", press.ok("run", "show", "timed").out)
@@ -169,7 +169,7 @@ def test_show_of_timers_and_children(press: Cli) -> None:
     press.ok("run", "terminate", "timed")
 
 
-def test_a_step_that_nobody_does_is_explained_to_its_end(press: Cli) -> None:
+def test_explain_traces_a_wait_to_a_step_that_no_agent_offers(press: Cli) -> None:
     press.ok("run", "start", "absent", "--id", "absent")
     in_state(press, "absent", "parked")
     state, word, text = explained(press, "absent")
@@ -179,7 +179,7 @@ def test_a_step_that_nobody_does_is_explained_to_its_end(press: Cli) -> None:
     press.ok("run", "terminate", "absent")
 
 
-def test_history_is_the_journal(press: Cli) -> None:
+def test_history_prints_the_journal(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["one"]', "--id", "told", "--signal", "approved=1", "--wait")
     lines = press.ok("run", "history", "told").lines
     assert all(
@@ -194,7 +194,7 @@ def test_history_is_the_journal(press: Cli) -> None:
     assert len(raw) == len(records)
 
 
-def test_signals_are_kept_and_accepted_once(press: Cli) -> None:
+def test_signals_are_buffered_and_deduplicated_by_id(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a"]', "--id", "signalled")
     assert press.ok("run", "signal", "signalled", "other", "a:=1", "--signal-id", "s1", "-q").err == ""
     twice = press.ok("run", "signal", "signalled", "other", "a:=1", "--signal-id", "s1")
@@ -210,7 +210,7 @@ def test_signals_are_kept_and_accepted_once(press: Cli) -> None:
     assert "has already finished" in late.err
 
 
-def test_wait_tells_failure_cancellation_and_patience_apart(press: Cli) -> None:
+def test_wait_distinguishes_failure_cancellation_and_timeout(press: Cli) -> None:
     failed = press("run", "start", "page", 'words:=["smudge"]', "--id", "smudged", "--wait")
     assert (failed.code, failed.out) == (1, "")
     assert "smudged failed: StepFailed: cannot be read" in failed.err
@@ -229,7 +229,7 @@ def test_wait_tells_failure_cancellation_and_patience_apart(press: Cli) -> None:
     assert "cancelled: terminated by ada" in press("run", "wait", "slow").err
 
 
-def test_cancel_lets_it_clean_up_and_terminate_does_not(press: Cli) -> None:
+def test_cancel_runs_cleanup_and_terminate_does_not(press: Cli) -> None:
     press.ok("run", "start", "dry", "--id", "tidy")
     in_state(press, "tidy", "parked")
     assert press.ok("run", "cancel", "tidy", "--by", "ada").out == "tidy\n"
@@ -248,7 +248,7 @@ def test_cancel_lets_it_clean_up_and_terminate_does_not(press: Cli) -> None:
     assert "call" not in [record["what"] for record in press.ok("run", "history", "untidy", "--json").objects]
 
 
-def test_a_filter_means_all_runs_that_match(press: Cli) -> None:
+def test_filter_applies_the_operation_to_all_matching_runs(press: Cli) -> None:
     for number in range(3):
         press.ok("run", "start", "dry", "--id", f"many-{number}", "--header", f"batch={number % 2}")
         in_state(press, f"many-{number}", "parked")
@@ -279,7 +279,7 @@ def test_a_filter_means_all_runs_that_match(press: Cli) -> None:
     assert press.ok("run", "terminate", "--since", "1h", "--state", "parked", "-w", "page", "-y").lines == ["other"]
 
 
-def test_pause_and_resume(press: Cli) -> None:
+def test_run_can_be_paused_and_resumed(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a"]', "--id", "halted")
     in_state(press, "halted", "parked")
     assert press.ok("run", "pause", "halted", "--by", "ada").out == "halted\n"
@@ -346,13 +346,13 @@ def test_start_accepts_a_version_after_the_name(cli: Cli) -> None:
     assert versions == [2, 2, 1]
 
 
-def test_ls_of_nothing(cli: Cli) -> None:
+def test_ls_without_runs_prints_only_a_hint(cli: Cli) -> None:
     assert cli.ok("run", "ls").out == ""
     assert "no runs; start one" in cli("run", "ls").err
     assert cli.ok("run", "ls", "--json").objects == []
 
 
-def test_agents_say_which_workflows_they_have(press: Cli) -> None:
+def test_agents_show_lists_workflows(press: Cli) -> None:
     assert press.ok("agents", "show", "press", "--json").json["workflows"] == ["absent", "book", "draft", "dry", "page"]
     assert re.search(r"workflows +absent book draft dry page", press.ok("agents", "show", "press").out)
 
@@ -371,19 +371,19 @@ def test_a_run_started_by_redis_cli_is_listed_while_it_waits(cli: Cli, spawn: Sp
     assert cli.ok("run", "wait", raw).json == "RAW (ink, None)"
 
 
-def test_changed_code_is_stuck_and_says_where(cli: Cli, spawn: Spawner) -> None:
+def test_run_stuck_on_changed_code_reports_the_location(cli: Cli, spawn: Spawner) -> None:
     first = spawn("agent", "--app", PRESS)
     first.says(" ready ")
     cli.ok("run", "start", "dry", "--id", "changed")
     in_state(cli, "changed", "parked")
     first.kill()
-    spawn("agent", "--app", "tests.cli.press:changed").says(" ready ")
+    spawn("agent", "--app", "tests.cli.workflow_app:changed").says(" ready ")
     cli.ok("run", "cancel", "changed")
     in_state(cli, "changed", "stuck")
     state, word, text = explained(cli, "changed")
     assert (state, word) == ("stuck", "stuck")
     assert "timer.0" in text
-    assert "press.py:" in text
+    assert "workflow_app.py:" in text
     assert "fix the code, then: streammesh run resume changed" in text
     assert cli.ok("run", "show", "changed").lines[-1].startswith("stuck: ")
     judged = {one["subject"]: one for one in cli("doctor", "--json").json["findings"]}
@@ -391,7 +391,7 @@ def test_changed_code_is_stuck_and_says_where(cli: Cli, spawn: Spawner) -> None:
     assert "1 stuck" in cli.ok("info", "--sample", "0").out
 
 
-def test_a_killed_executor_is_seen(cli: Cli, spawn: Spawner) -> None:
+def test_run_resumes_in_a_second_attempt_after_its_agent_is_killed(cli: Cli, spawn: Spawner) -> None:
     agent = spawn("agent", "--app", PRESS)
     agent.says(" ready ")
     cli.ok("run", "start", "page", 'words:=["a"]', "--id", "orphan")
@@ -410,14 +410,14 @@ def test_a_killed_executor_is_seen(cli: Cli, spawn: Spawner) -> None:
 
 
 @pytest.mark.parametrize("word", ["run", "workflows"])
-def test_keys_has_lines_for_runs(press: Cli, word: str) -> None:
+def test_keys_prints_runnable_commands_for_runs(press: Cli, word: str) -> None:
     listed = press.ok("keys", word, "--json").objects
     lines = [line for one in listed for line in one["lines"]]
     assert lines
     assert not any("<" in line for line in lines)
 
 
-def test_ls_since_a_time_and_top_with_its_line_of_runs(press: Cli) -> None:
+def test_ls_filters_by_since_and_top_counts_runs(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a"]', "--id", "seen-by-top")
     in_state(press, "seen-by-top", "parked")
     assert "seen-by-top" in press.ok("run", "ls", "--since", "2026-01-01", "-q").out.split()

@@ -152,7 +152,7 @@ async def test_info_and_doctor_count_failed_runs_until_they_are_retried(cli: Cli
     assert "failed runs" not in (await output("doctor")).out
 
 
-def test_info_and_doctor_do_not_take_unindexed_failures_for_none(cli: Cli) -> None:
+def test_info_and_doctor_do_not_report_unindexed_failures_as_zero(cli: Cli) -> None:
     cli.ok("run", "start", "order")
     # An earlier release counts the failure, but does not index the run.
     cli.redis("HINCRBY", f"{{{cli.namespace}}}:tally:order", "failed", 1)

@@ -14,7 +14,7 @@ from streammesh import Mesh
 from streammesh.testing.clock import MeshClock
 from streammesh.testing.until_idle import working
 from tests.cli.conftest import Process, Spawner
-from tests.cli.press import agent as press
+from tests.cli.workflow_app import agent as press
 from tests.support.eventually import eventually
 
 
@@ -33,7 +33,7 @@ async def test_each_occurrence_starts_once_while_agents_are_killed(
     """Three agents, of which one is killed again and again; every second of a dozen is started once."""
 
     def more() -> Process:
-        return spawn("agent", "--app", "tests.cli.press:agent")
+        return spawn("agent", "--app", "tests.cli.workflow_app:agent")
 
     async with Mesh.connect(url, namespace=namespace, shards=3) as mesh:
         agents = [more() for _ in range(3)]

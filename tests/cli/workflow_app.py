@@ -21,7 +21,7 @@ async def set_type(word: str) -> str:
 
 @agent.workflow("page")
 async def page(run: Run, words: list[str]) -> str:
-    """Sets every word, shows it to somebody, and prints when it is approved."""
+    """Typesets every word, waits for approval and prints the page."""
     set_words = await asyncio.gather(*(run.call("set-type", word=word) for word in words))
     run.set_status(words=len(set_words))
     approval = await run.signal("approved")

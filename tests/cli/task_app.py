@@ -29,7 +29,7 @@ async def headers(ctx: TaskContext) -> dict[str, str]:
 
 @agent.capability("hold")
 async def hold(seconds: float, ctx: TaskContext) -> str:
-    """Runs until its time is over, and tells how far it is."""
+    """Runs for the given time and reports its progress."""
     for step in range(int(seconds * 20)):
         ctx.progress(step)
         await asyncio.sleep(0.05)
