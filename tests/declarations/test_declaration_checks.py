@@ -1,6 +1,4 @@
-"""A declaration that cannot work is refused where it stands, with the option's name and the cure; an awaitable that a
-function returns is awaited.
-"""
+"""An invalid declaration raises immediately, naming the option and the fix. Awaitables from handlers are awaited."""
 
 from __future__ import annotations
 
@@ -83,7 +81,7 @@ DECORATORS: dict[str, Callable[[Agent], Any]] = {
 
 @pytest.mark.parametrize("wrong", WRONG)
 @pytest.mark.parametrize("decorator", DECORATORS)
-def test_what_cannot_be_called_as_it_is_is_refused(decorator: str, wrong: str) -> None:
+def test_unusable_handler_raises_config_error(decorator: str, wrong: str) -> None:
     function, said = WRONG[wrong]
     if said == "is a generator" and decorator == "capability":
         # It gives out what it yields.
@@ -108,25 +106,25 @@ def test_what_cannot_be_called_as_it_is_is_refused(decorator: str, wrong: str) -
         (double, {"result": "".join}, "result= is for a handler that yields"),
     ],
 )
-def test_a_generator_that_cannot_work_is_refused(function: Any, options: dict[str, Any], said: str) -> None:
+def test_invalid_generator_handler_raises_config_error(function: Any, options: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(said)):
         Agent("confused").capability("x", **options)(function)
 
 
 @pytest.mark.parametrize("decorator", ["capability", "workflow", "on", "votes", "bids", "can_handle"])
-def test_a_decorator_without_its_name_is_refused(decorator: str) -> None:
+def test_decorator_without_a_name_raises_config_error(decorator: str) -> None:
     with pytest.raises(ConfigError, match=rf"@agent\.{decorator} on double needs a name; write @agent"):
         getattr(Agent("confused"), decorator)(double)
 
 
 @pytest.mark.parametrize("decorator", ["on", "votes", "bids", "can_handle", "on_join", "on_leave"])
-def test_what_takes_something_else_is_refused(decorator: str) -> None:
+def test_callback_with_the_wrong_parameter_count_raises_config_error(decorator: str) -> None:
     with pytest.raises(ConfigError, match=r"expected a function that takes (one|two) parameter"):
         DECORATORS[decorator](Agent("confused"))(lambda: None)
 
 
 @pytest.mark.parametrize("isolation", [None, "process", "rq"])
-def test_parameters_without_a_name_are_refused(isolation: Any) -> None:
+def test_positional_only_parameters_raise_config_error(isolation: Any) -> None:
     def positional(x: int, /) -> None: ...
     def variable(*x: int) -> None: ...
 
@@ -135,12 +133,12 @@ def test_parameters_without_a_name_are_refused(isolation: Any) -> None:
             Agent("confused").capability("x", isolation=isolation)(function)
 
 
-def test_a_function_without_a_signature_is_refused() -> None:
+def test_function_without_a_signature_raises_config_error() -> None:
     with pytest.raises(ConfigError, match="its parameters cannot be read; declare a def that calls it"):
         Agent("confused").capability("x")(max)
 
 
-def test_a_workflow_takes_the_run_first() -> None:
+def test_workflow_must_take_the_run_as_its_first_parameter() -> None:
     async def nothing() -> None: ...
     def plain(run: Run) -> None: ...
 
@@ -150,7 +148,7 @@ def test_a_workflow_takes_the_run_first() -> None:
 
 
 @pytest.mark.parametrize("version", [0, "2", 1.5, True, None])
-def test_a_version_is_a_whole_number(version: Any) -> None:
+def test_version_must_be_an_integer(version: Any) -> None:
     async def flow(run: Run) -> None: ...
 
     with pytest.raises(ConfigError, match="expected an integer"):
@@ -198,7 +196,7 @@ WRONG_OPTIONS: list[tuple[str, Any, str]] = [
     WRONG_OPTIONS,
     ids=[f"{o}={v!r}".partition(" at 0x")[0][:40] for o, v, _ in WRONG_OPTIONS],
 )
-def test_an_option_that_cannot_be_meant_is_refused(option: str, value: Any, said: str) -> None:
+def test_invalid_capability_option_raises_config_error(option: str, value: Any, said: str) -> None:
     with pytest.raises(ConfigError, match=rf"(?s)capability 'x'.*{re.escape(option)}.*{said}"):
         Agent("confused").capability("x", **{option: value})(double)
 
@@ -223,12 +221,12 @@ ASYNC_POLICIES = {
 
 
 @pytest.mark.parametrize("policy", ASYNC_POLICIES)
-def test_a_policy_that_has_to_be_awaited_is_refused(policy: str) -> None:
+def test_async_retry_policy_raises_config_error(policy: str) -> None:
     with pytest.raises(ConfigError, match="never awaited"):
         Agent("confused").capability("x", retry=ASYNC_POLICIES[policy])(double)
 
 
-async def test_a_policy_that_hides_it_is_told(mesh: Mesh) -> None:
+async def test_retry_policy_that_returns_an_awaitable_is_named_in_the_task_error(mesh: Mesh) -> None:
     agent = Agent("odd")
     policy = tenacity.Retrying(retry=tenacity.retry_if_exception(lambda error: asked(error)))  # type: ignore[arg-type,return-value]
 
@@ -253,11 +251,11 @@ async def test_a_policy_that_hides_it_is_told(mesh: Mesh) -> None:
         ),
     ],
 )
-def test_other_policies_are_taken(policy: tenacity.BaseRetrying) -> None:
+def test_synchronous_retry_policies_are_accepted(policy: tenacity.BaseRetrying) -> None:
     Agent("clear").capability("x", retry=policy)(double)
 
 
-def test_the_terms_of_a_schedule_are_checked_where_it_is_declared() -> None:
+def test_schedule_arguments_are_validated_at_declaration() -> None:
     agent = Agent("shop")
     with pytest.raises(ConfigError, match=r"@agent\.every takes numbers, such as minutes=5"):
         agent.every(minutes="5")  # type: ignore[arg-type]
@@ -267,7 +265,7 @@ def test_the_terms_of_a_schedule_are_checked_where_it_is_declared() -> None:
         agent.cron("@daily", jiter=5)  # type: ignore[call-arg]
 
 
-def test_spans_of_time_may_be_timedeltas() -> None:
+def test_duration_options_accept_timedeltas() -> None:
     agent = Agent("clear", lease=timedelta(seconds=5), grace=timedelta(minutes=1))
     agent.capability("x", timeout=timedelta(seconds=1.5), retention=timedelta(hours=1))(double)
     handler = agent.handlers["x"]
@@ -287,7 +285,7 @@ def test_spans_of_time_may_be_timedeltas() -> None:
         {"grace": -1},
     ],
 )
-def test_options_of_an_agent_are_checked(options: dict[str, Any]) -> None:
+def test_invalid_agent_option_raises_config_error(options: dict[str, Any]) -> None:
     (name,) = options
     with pytest.raises(ConfigError, match=f"{name}="):
         Agent("confused", **options)
@@ -325,7 +323,7 @@ AWAITED: dict[str, Callable[..., Any]] = {
 
 
 @pytest.mark.parametrize("way", AWAITED)
-async def test_what_is_to_be_awaited_is(mesh: Mesh, way: str) -> None:
+async def test_awaitable_returned_by_a_handler_is_awaited(mesh: Mesh, way: str) -> None:
     agent = Agent("odd")
     agent.capability("double", timeout=5)(AWAITED[way])
     task = await mesh.enqueue("double", x=4)
@@ -333,7 +331,7 @@ async def test_what_is_to_be_awaited_is(mesh: Mesh, way: str) -> None:
     assert await task.result() == (4 if way == "a method" else 8)
 
 
-async def test_a_timeout_stops_what_a_wrapper_gave(mesh: Mesh) -> None:
+async def test_timeout_cancels_the_awaitable_returned_by_a_wrapper(mesh: Mesh) -> None:
     agent, ended = Agent("odd"), []
 
     async def dream() -> None:
@@ -350,7 +348,7 @@ async def test_a_timeout_stops_what_a_wrapper_gave(mesh: Mesh) -> None:
     assert ended == [True]
 
 
-async def test_a_wrapper_keeps_the_parameters(mesh: Mesh) -> None:
+async def test_wrapped_handler_keeps_its_parameters(mesh: Mesh) -> None:
     agent = Agent("odd")
 
     async def who(x: int, ctx: TaskContext) -> str:
@@ -362,7 +360,7 @@ async def test_a_wrapper_keeps_the_parameters(mesh: Mesh) -> None:
     assert await task.result() == "1 who"
 
 
-async def test_a_coroutine_that_was_not_awaited_is_told(mesh: Mesh) -> None:
+async def test_unawaited_coroutine_result_fails_the_task_with_a_hint(mesh: Mesh) -> None:
     agent = Agent("odd")
 
     @agent.capability("forget")
@@ -375,7 +373,7 @@ async def test_a_coroutine_that_was_not_awaited_is_told(mesh: Mesh) -> None:
         await task.result()
 
 
-async def test_an_async_generator_behind_a_wrapper_is_told(mesh: Mesh) -> None:
+async def test_async_generator_hidden_by_a_wrapper_fails_the_task_with_a_hint(mesh: Mesh) -> None:
     agent = Agent("odd")
 
     async def words() -> Any:
@@ -388,7 +386,7 @@ async def test_an_async_generator_behind_a_wrapper_is_told(mesh: Mesh) -> None:
         await task.result()
 
 
-async def test_a_capability_that_is_declared_too_late_is_refused(mesh: Mesh) -> None:
+async def test_declaring_a_capability_on_a_running_agent_raises(mesh: Mesh) -> None:
     """Nobody would offer it: its tasks would wait for ever."""
     agent = Agent("early")
     agent.capability("double")(double)
@@ -422,7 +420,7 @@ async def test_a_parameter_may_have_any_name(mesh: Mesh, isolation: str) -> None
     assert await task.result() == 6
 
 
-def test_any_json_may_be_called_so_in_the_words_of_pydantic() -> None:
+def test_pydantic_json_value_annotation_accepts_any_json() -> None:
     value = {"a": [1, None, "x"]}
     for annotation, given in ((JsonValue, value), (list[JsonValue], [value])):
         shape = shape_of(annotation)
@@ -430,7 +428,7 @@ def test_any_json_may_be_called_so_in_the_words_of_pydantic() -> None:
         assert shape.build(given) == given
 
 
-def test_a_bool_of_numpy_is_one() -> None:
+def test_numpy_bool_is_encoded_as_a_json_bool() -> None:
     kind = type("bool_", (), {"__module__": "numpy", "__bool__": lambda _: True})
     assert codec.encode([kind()]) == b"[true]"
 
@@ -442,7 +440,7 @@ class Order:
 
 @pytest.mark.parametrize("decorator", ["on", "bids", "votes"])
 @pytest.mark.parametrize("annotation", [Order, "Order", dict[str, int], str])
-def test_a_parameter_that_gets_no_payload_is_not_annotated_as_one(decorator: str, annotation: Any) -> None:
+def test_payload_annotation_on_a_non_payload_parameter_raises_config_error(decorator: str, annotation: Any) -> None:
     async def hear(it: Message) -> None: ...
 
     getattr(Agent("shop"), decorator)("order")(hear)

@@ -1,4 +1,4 @@
-"""Every call takes a declared function in place of its name: arguments, results and options fit it."""
+"""Every call accepts a declared function instead of a name, and uses its types for arguments and results."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def mesh(url: str, namespace: str) -> AsyncIterator[Mesh]:
         yield mesh
 
 
-async def test_a_call_builds_the_result_of_its_function(mesh: Mesh) -> None:
+async def test_call_returns_the_declared_result_type(mesh: Mesh) -> None:
     """Also where a field has the name of an option."""
     assert await mesh.call(issue, to="bob@example.org") == Receipt("bob@example.org", date(2026, 12, 18), 100)
     assert await mesh.call(issue, "ann", 5) == Receipt("ann", date(2026, 12, 18), 5)
@@ -66,7 +66,7 @@ async def test_a_call_builds_the_result_of_its_function(mesh: Mesh) -> None:
     assert await issue("ann") == Receipt("ann", date(2026, 12, 18), 100), "it is still the function"
 
 
-async def test_options_are_given_apart_from_the_payload(mesh: Mesh) -> None:
+async def test_with_options_separates_options_from_the_payload(mesh: Mesh) -> None:
     task = await mesh.enqueue(issue.with_options(id="r-1", headers={"user": "7"}), to="ann")
     assert (task.id, (await task.result(10)).to) == ("r-1", "ann")
     assert not (await mesh.enqueue(issue.with_options(id="r-1"), to="ann")).created
@@ -84,7 +84,7 @@ async def test_options_are_given_apart_from_the_payload(mesh: Mesh) -> None:
         await mesh.enqueue(issue.with_options(id="sweep~20261220.0"), to="ann")
 
 
-async def test_questions_about_a_capability_take_its_function_too(mesh: Mesh) -> None:
+async def test_queries_accept_a_declared_function(mesh: Mesh) -> None:
     task, run = await mesh.enqueue(issue, to="ann"), await mesh.start(order, to="ann")
     await task.result(20)
     await run.result(20)
@@ -97,13 +97,13 @@ async def test_questions_about_a_capability_take_its_function_too(mesh: Mesh) ->
         await mesh.runs(workflow=issue)
 
 
-async def test_many_at_once(mesh: Mesh) -> None:
+async def test_bulk_enqueue_and_map_accept_a_declared_function(mesh: Mesh) -> None:
     made = await mesh.enqueue_many(issue, [{"to": "ann"}, {"to": "bob"}], ids=["a", "b"])
     assert [(await one.result(10)).to for one in made if not isinstance(one, PayloadConflict)] == ["ann", "bob"]
     assert [one.cents async for one in mesh.map(issue, [{"to": "ann", "cents": n} for n in range(3)])] == [0, 1, 2]
 
 
-async def test_runs_call_and_are_started_by_functions(mesh: Mesh) -> None:
+async def test_workflows_start_and_call_steps_by_function(mesh: Mesh) -> None:
     run: RunHandle[list[Receipt]] = await mesh.start(order, to="ann", items=3)
     assert [one.cents for one in await run.result(20)] == [100, 1, 2]
     assert await (await mesh.start(orders.with_options(id="all"), "ann")).result(20) == 4
@@ -124,7 +124,7 @@ async def test_the_blocking_client_takes_functions_too(url: str, namespace: str,
         assert await asyncio.to_thread(plainly) == (100, 3, 2)
 
 
-async def test_what_does_not_fit_the_function_is_refused_at_once(mesh: Mesh) -> None:
+async def test_values_that_do_not_match_the_signature_raise_invalid_payload(mesh: Mesh) -> None:
     with pytest.raises(InvalidPayload, match="is missing to and has unknown fields: too; issue takes to, cents"):
         await mesh.enqueue(issue, too="ann")  # type: ignore[call-overload]
     with pytest.raises(InvalidPayload, match="'to' of issue is given twice"):
@@ -135,7 +135,7 @@ async def test_what_does_not_fit_the_function_is_refused_at_once(mesh: Mesh) -> 
         await mesh.call(lies)
 
 
-async def test_only_declared_functions_are_taken(mesh: Mesh) -> None:
+async def test_undeclared_function_raises_config_error(mesh: Mesh) -> None:
     async def stranger() -> None: ...
 
     for call in (mesh.call, mesh.enqueue):
@@ -147,7 +147,7 @@ async def test_only_declared_functions_are_taken(mesh: Mesh) -> None:
         await mesh.start(issue, to="ann")
 
 
-async def test_an_option_that_is_meant_as_a_field_says_so(mesh: Mesh) -> None:
+async def test_field_passed_as_an_option_raises_with_a_hint(mesh: Mesh) -> None:
     with pytest.raises(InvalidName, match=r"to= is an option that selects an agent. To send a payload field"):
         await mesh.call("issue", to="bob@example.org")
     with pytest.raises(InvalidName, match="id= is an option of the call"):
@@ -164,7 +164,7 @@ async def test_schedules_and_auctions_take_functions(mesh: Mesh) -> None:
     assert (await auction.record()).capability == "issue"
 
 
-async def test_a_function_is_called_for_a_key(mesh: Mesh) -> None:
+async def test_key_and_cost_options_apply_to_a_function_call(mesh: Mesh) -> None:
     task = await mesh.enqueue(issue.with_options(key="acme", cost=2), "ada")
     await task.result(10)
     assert await mesh.store.command("HMGET", mesh.keys.task(task.id), "key", "cost") == ["acme", "2"]

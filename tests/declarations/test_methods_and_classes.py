@@ -1,4 +1,4 @@
-"""Functions and values as applications have them: methods, partials, subclasses, enums, types of other packages."""
+"""Handlers and values from real applications: methods, partials, subclasses, enums and third-party types."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def pack(order: int, db: Database) -> str:
     return f"{order} by {db.name}"
 
 
-async def test_methods_and_partials_are_handlers(mesh: Mesh) -> None:
+async def test_methods_and_partials_can_be_handlers(mesh: Mesh) -> None:
     agent = Agent("shop")
     plus: Any = agent.capability("plus")(Money(1).plus)
     agent.capability("pack")(partial(pack, db=Database()))
@@ -100,7 +100,9 @@ async def test_methods_and_partials_are_handlers(mesh: Mesh) -> None:
         await mesh.call(plus, others=[])
 
 
-async def test_an_object_that_would_arrive_as_another_is_refused(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+async def test_subclass_that_would_arrive_as_its_base_class_is_rejected(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture
+) -> None:
     agent, circle = Agent("shop"), Circle(name="c", radius=2.5)
 
     @agent.capability("draw")
@@ -143,7 +145,7 @@ German = Annotated[
 ]
 
 
-async def test_an_own_serializer_writes_a_result_and_refuses_an_argument(mesh: Mesh) -> None:
+async def test_custom_serializer_writes_results_but_a_lossy_argument_is_rejected(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("pay")
@@ -181,7 +183,7 @@ async def test_an_own_serializer_writes_a_result_and_refuses_an_argument(mesh: M
         assert await (await mesh.start(ask)).result(10) == Decimal("25.00")
 
 
-async def test_an_own_serializer_writes_the_result_of_a_generator_once(mesh: Mesh) -> None:
+async def test_custom_serializer_is_applied_once_to_a_generator_result(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("prices")
@@ -199,7 +201,7 @@ async def test_an_own_serializer_writes_the_result_of_a_generator_once(mesh: Mes
         assert (await mesh.call(spans), await mesh.call("spans"), await mesh.call("longest")) == ([1.5], [1500], "1.5")
 
 
-async def test_such_an_object_is_refused_among_many_and_in_the_next_input(mesh: Mesh) -> None:
+async def test_lossy_subclass_is_rejected_in_bulk_calls_and_continue_as_new(mesh: Mesh) -> None:
     agent = Agent("shop")
     good: dict[str, Any] = {"shapes": {"a": [None, Shape(name="s")]}}
     bad: dict[str, Any] = {"shapes": {"a": [None, Circle(name="c", radius=2.5)]}}
@@ -233,7 +235,7 @@ async def test_such_an_object_is_refused_among_many_and_in_the_next_input(mesh: 
         assert len(await mesh.tasks(capability="draw")) == 6
 
 
-async def test_the_order_of_keys_stays_and_makes_no_other_payload(mesh: Mesh) -> None:
+async def test_key_order_is_preserved_but_ignored_for_duplicate_detection(mesh: Mesh) -> None:
     agent, columns = Agent("shop"), OrderedDict(name=1, first=2, born=3)
 
     @agent.capability("export")
@@ -248,7 +250,7 @@ async def test_the_order_of_keys_stays_and_makes_no_other_payload(mesh: Mesh) ->
         assert isinstance(conflict, PayloadConflict)
 
 
-async def test_lifespans_give_what_fits_best_also_to_the_code_around(mesh: Mesh) -> None:
+async def test_best_matching_lifespan_value_is_injected_into_handlers_and_middleware(mesh: Mesh) -> None:
     agent, around = Agent("shop"), []
 
     @agent.lifespan
@@ -296,7 +298,7 @@ def found(prices: dict[Breaker, int], known: set[Breaker], one: Breaker) -> list
     return [prices.get(one), one in known]
 
 
-async def test_steps_get_objects_that_belong_together(mesh: Mesh) -> None:
+async def test_step_argument_copies_preserve_shared_references(mesh: Mesh) -> None:
     """Copies are found in the copies of what holds them; what a module keeps is no copy."""
     agent = Agent("shop")
 
@@ -314,7 +316,7 @@ class Title(Enum):
     MOON = "Moon"
 
 
-async def test_a_voter_may_answer_a_member_of_an_enum(mesh: Mesh) -> None:
+async def test_voter_can_return_an_enum_member(mesh: Mesh) -> None:
     agent = Agent("judge")
 
     @agent.votes("taste")
@@ -325,7 +327,7 @@ async def test_a_voter_may_answer_a_member_of_an_enum(mesh: Mesh) -> None:
         assert (await mesh.vote("Which?", ["Moon", "Rain"], topic="taste", deadline=10)).winner == "Moon"
 
 
-async def test_what_cannot_work_is_refused_when_it_is_declared(mesh: Mesh) -> None:
+async def test_invalid_workflow_or_can_handle_declaration_raises_config_error(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     async def digest(texts: list[str]) -> int:
@@ -345,7 +347,7 @@ async def test_what_cannot_work_is_refused_when_it_is_declared(mesh: Mesh) -> No
         await agent.serve(mesh)
 
 
-async def test_a_workflow_logs_once_and_so_does_a_bug_in_its_update(
+async def test_workflow_messages_and_update_errors_are_logged_once(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, prices = Agent("shop"), dict[str, int]()
@@ -374,7 +376,7 @@ async def test_a_workflow_logs_once_and_so_does_a_bug_in_its_update(
     assert len([line for line in said if "the update 'add' failed: KeyError: 'lamp'" in line]) == 1
 
 
-async def test_a_saga_undoes_with_any_field(mesh: Mesh) -> None:
+async def test_saga_compensation_accepts_any_field_name(mesh: Mesh) -> None:
     agent, released = Agent("shop"), list[int]()
 
     @agent.capability("release")
@@ -417,7 +419,9 @@ class Late(OSError):
 
 
 @pytest.mark.parametrize("isolation", ["thread", "process"])
-async def test_errors_are_the_same_from_a_process(mesh: Mesh, isolation: Literal["thread", "process"]) -> None:
+async def test_errors_from_a_worker_process_keep_their_type_and_attributes(
+    mesh: Mesh, isolation: Literal["thread", "process"]
+) -> None:
     agent, seen = Agent("shop"), list[Any]()
 
     @agent.around
@@ -446,7 +450,7 @@ async def test_errors_are_the_same_from_a_process(mesh: Mesh, isolation: Literal
     assert seen == [(503, "Service Unavailable"), (ENOENT, "a.txt", 2.5, b"raw")]
 
 
-async def test_an_error_that_cannot_be_changed_passes_around_and_a_saga(mesh: Mesh) -> None:
+async def test_frozen_exception_propagates_through_middleware_and_sagas(mesh: Mesh) -> None:
     agent = Agent("shop")
     agent.capability("refuse")(refuse)
 
@@ -466,7 +470,7 @@ async def test_an_error_that_cannot_be_changed_passes_around_and_a_saga(mesh: Me
         await (await mesh.start("buy")).result(30)
 
 
-async def test_groups_that_share_their_errors_are_told(mesh: Mesh) -> None:
+async def test_exception_groups_with_shared_errors_are_reported(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.workflow("pipeline")
@@ -482,7 +486,7 @@ async def test_groups_that_share_their_errors_are_told(mesh: Mesh) -> None:
         assert "in pipeline" in failed.value.detail
 
 
-async def test_an_error_that_cannot_be_changed_comes_from_a_process_as_well(mesh: Mesh) -> None:
+async def test_frozen_exception_propagates_from_a_worker_process(mesh: Mesh) -> None:
     agent = Agent("shop")
     agent.capability("refuse", isolation="process", timeout=30)(refuse)
     async with working(mesh, agent):
@@ -495,7 +499,7 @@ def highest(bids: list[Decimal]) -> Money:
     return Money(int(max(bids)))
 
 
-async def test_a_result_is_made_of_parts_of_their_type(mesh: Mesh) -> None:
+async def test_result_is_assembled_from_typed_chunks(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("highest", result=highest)
@@ -520,7 +524,7 @@ class Stock(typing_extensions.TypedDict):
     since: typing_extensions.ReadOnly[NotRequired[date]]
 
 
-async def test_read_only_keys_and_keys_of_an_alias_are_built(mesh: Mesh) -> None:
+async def test_read_only_and_aliased_key_types_are_deserialized(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("years")
@@ -531,7 +535,7 @@ async def test_read_only_keys_and_keys_of_an_alias_are_built(mesh: Mesh) -> None
         assert await mesh.call("years", stock={"counts": {"2026-01-02": 1}}, timeout=10) == [2026]
 
 
-async def test_a_run_refuses_voters_that_are_no_list_as_a_client_does(mesh: Mesh) -> None:
+async def test_non_list_voters_raise_invalid_vote_in_a_workflow(mesh: Mesh) -> None:
     agent, five = Agent("shop"), cast(Any, 5)
 
     @agent.workflow("asks")

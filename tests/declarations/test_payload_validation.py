@@ -1,4 +1,4 @@
-"""A payload for a declared function is checked by the same code, wherever it is given."""
+"""Every entry point validates the payload of a declared function with the same code."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ BAD: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("said", BAD)
-async def test_schedules_auctions_and_forks_refuse_what_enqueue_refuses(mesh: Mesh, said: str) -> None:
+async def test_schedules_auctions_and_forks_validate_payloads_like_enqueue(mesh: Mesh, said: str) -> None:
     agent, bad = Agent("bank"), BAD[said]
 
     @agent.capability("book")
@@ -71,7 +71,7 @@ async def test_schedules_auctions_and_forks_refuse_what_enqueue_refuses(mesh: Me
                 await call
 
 
-async def test_an_auction_refuses_an_option_that_may_be_meant_for_its_function(mesh: Mesh) -> None:
+async def test_auction_rejects_an_option_that_collides_with_a_parameter_name(mesh: Mesh) -> None:
     agent = Agent("bank")
 
     @agent.capability("average")
@@ -90,7 +90,7 @@ async def test_an_auction_refuses_an_option_that_may_be_meant_for_its_function(m
         assert await (await mesh.auction(average, {"window": 3}, window=1)).result(10) == 3
 
 
-async def test_a_batch_refuses_a_payload_of_another_class(mesh: Mesh) -> None:
+async def test_batch_rejects_a_payload_of_another_class(mesh: Mesh) -> None:
     @Agent("bank").batch("charge")
     async def charge(charges: list[Charge]) -> None: ...
 
@@ -98,7 +98,7 @@ async def test_a_batch_refuses_a_payload_of_another_class(mesh: Mesh) -> None:
         await mesh.enqueue(charge, Refund(5))  # type: ignore[call-overload]
 
 
-async def test_no_private_keyword_of_start_takes_a_field(mesh: Mesh) -> None:
+async def test_private_keywords_of_start_do_not_shadow_input_fields(mesh: Mesh) -> None:
     agent = Agent("estate")
 
     @agent.workflow("house")
@@ -132,12 +132,12 @@ REFUSED: dict[str, Callable[[Agent], object]] = {
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("said", REFUSED)
-def test_a_mistake_is_refused_where_it_is_written(said: str) -> None:
+def test_invalid_declaration_raises_config_error_immediately(said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         REFUSED[said](Agent("bank"))
 
 
-async def test_a_failed_child_has_its_traceback(mesh: Mesh) -> None:
+async def test_failed_child_error_includes_its_traceback(mesh: Mesh) -> None:
     agent = Agent("family")
 
     @agent.workflow("child")
@@ -160,7 +160,7 @@ class Name(str, Enum):  # noqa: UP042 (as users write it)
     BAD = "bad"
 
 
-async def test_lists_take_a_name_of_an_enum(mesh: Mesh) -> None:
+async def test_listings_accept_an_enum_member_as_the_name(mesh: Mesh) -> None:
     agent = Agent("named")
 
     @agent.capability(Name.BAD)
@@ -179,7 +179,7 @@ async def test_lists_take_a_name_of_an_enum(mesh: Mesh) -> None:
 
 
 @pytest.mark.parametrize("bad", [{"deadline": "5m"}, {"priority": "x"}, {"to": "a b"}, {"text": "\ud800"}], ids=ascii)
-async def test_an_undo_is_checked_when_it_is_stored(mesh: Mesh, serve: Serve, bad: dict[str, Any]) -> None:
+async def test_compensation_is_validated_when_it_is_registered(mesh: Mesh, serve: Serve, bad: dict[str, Any]) -> None:
     agent = Agent("a")
 
     @agent.workflow("order")
@@ -197,19 +197,19 @@ async def test_an_undo_is_checked_when_it_is_stored(mesh: Mesh, serve: Serve, ba
 
 
 @pytest.mark.parametrize("bad", [{"debounce": "5m"}, {"key": "a b"}, {"cost": "3"}, {"unique": 5}], ids=ascii)
-def test_a_declared_schedule_checks_the_options_of_its_tasks(bad: dict[str, Any]) -> None:
+def test_declared_schedule_validates_its_task_options(bad: dict[str, Any]) -> None:
     agent = Agent("a")
     with pytest.raises(ConfigError, match=next(iter(bad))):
         agent.every(minutes=5, **bad)(agent.capability("tidy")(lambda: None))
 
 
 @pytest.mark.parametrize("bad", [{"url": 5}, {"callbacks": "no"}], ids=ascii)
-def test_a_function_of_rq_checks_its_options(bad: dict[str, Any]) -> None:
+def test_rq_function_declaration_validates_its_options(bad: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=next(iter(bad))):
         Agent("a").rq("reports.build", **bad)
 
 
-async def test_a_run_that_is_gone_begins_again_at_once(mesh: Mesh, serve: Serve) -> None:
+async def test_id_of_an_expired_run_can_be_reused_immediately(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("a")
     agent.capability("echo")(lambda n: n)
 
@@ -224,7 +224,7 @@ async def test_a_run_that_is_gone_begins_again_at_once(mesh: Mesh, serve: Serve)
         await mesh.store.command("DEL", mesh.keys.run("acme"), mesh.keys.journal("acme"))
 
 
-async def test_map_finds_its_addressee_as_enqueue_does(mesh: Mesh) -> None:
+async def test_map_resolves_the_to_option_like_enqueue(mesh: Mesh) -> None:
     cpu, gpu = Agent("cpu"), Agent("gpu")
     cpu.capability("who")(lambda: "cpu")
     who = gpu.capability("who")(lambda: "gpu")
@@ -235,7 +235,7 @@ async def test_map_finds_its_addressee_as_enqueue_does(mesh: Mesh) -> None:
             await anext(mesh.map("who", [{}], to="gpu 1"))
 
 
-async def test_a_function_stands_for_its_name_where_agents_are_chosen(mesh: Mesh) -> None:
+async def test_agent_selection_accepts_a_declared_function(mesh: Mesh) -> None:
     agent = Agent("shop")
     render = agent.capability("render")(lambda: None)
     agent.on("hello")(lambda _: "hi")
@@ -249,7 +249,7 @@ async def test_a_function_stands_for_its_name_where_agents_are_chosen(mesh: Mesh
         assert await mesh.request("hello", capability=render) == "hi"
 
 
-async def test_headers_with_the_names_of_fields_of_messages_reach_the_handler(mesh: Mesh, serve: Serve) -> None:
+async def test_headers_named_like_message_fields_reach_the_handler(mesh: Mesh, serve: Serve) -> None:
     agent, headers = Agent("ann"), {"source": "web", "request": "r-1"}
 
     @agent.capability("headers")
@@ -269,12 +269,12 @@ WRONG_POLICIES: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("said", WRONG_POLICIES)
-def test_a_policy_that_cannot_work_is_refused(said: str) -> None:
+def test_invalid_retry_policy_raises_config_error(said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         Agent("ann").capability("x", retry=tenacity.Retrying(**WRONG_POLICIES[said]))(lambda: None)
 
 
-async def test_a_text_is_no_switch_and_an_ended_run_keeps_its_id(mesh: Mesh, serve: Serve) -> None:
+async def test_strings_are_rejected_as_booleans_and_a_finished_run_keeps_its_id(mesh: Mesh, serve: Serve) -> None:
     agent, no = Agent("ann"), cast(bool, "no")
 
     @agent.workflow("undoes")
@@ -298,7 +298,7 @@ def give_back(amount: int, retries: int = 0) -> None: ...
 @pytest.mark.parametrize(
     ("given", "said"), [({"amout": 1}, "could not call give_back"), ({"amount": 1, "retries": 3}, "is an option of")]
 )
-async def test_the_arguments_of_an_undo_are_checked_when_it_is_stored(
+async def test_compensation_arguments_are_validated_when_registered(
     mesh: Mesh, serve: Serve, given: dict[str, int], said: str
 ) -> None:
     agent = Agent("ann")
