@@ -1,4 +1,4 @@
-"""A value that would arrive as another one is refused where the sender knows the annotation."""
+"""If the sender knows the annotation, a value that would change in transit is rejected."""
 
 from __future__ import annotations
 
@@ -141,7 +141,9 @@ def shop(annotation: Any, value: Any, got: list[Any]) -> tuple[Agent, Any]:
 
 
 @pytest.mark.parametrize(("annotation", "value", "said"), REFUSED.values(), ids=REFUSED)
-async def test_one_that_would_change_is_refused(mesh: Mesh, annotation: Any, value: Any, said: str) -> None:
+async def test_value_that_would_change_in_transit_is_rejected(
+    mesh: Mesh, annotation: Any, value: Any, said: str
+) -> None:
     agent, take = shop(annotation, value, [])
     async with working(mesh, agent):
         with pytest.raises(InvalidPayload, match=said):
@@ -151,7 +153,9 @@ async def test_one_that_would_change_is_refused(mesh: Mesh, annotation: Any, val
 
 
 @pytest.mark.parametrize(("annotation", "value", "arrives"), PASSED.values(), ids=PASSED)
-async def test_the_others_arrive(mesh: Mesh, annotation: Any, value: Any, arrives: Any) -> None:
+async def test_lossless_values_arrive_with_the_expected_type(
+    mesh: Mesh, annotation: Any, value: Any, arrives: Any
+) -> None:
     got: list[Any] = []
     agent, take = shop(annotation, value, got)
     async with working(mesh, agent):
@@ -169,7 +173,7 @@ class Parcel:
 Parcel.__annotations__["due"] = "unknown.Day"
 
 
-async def test_the_log_names_a_result_that_stays_json(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+async def test_result_that_stays_plain_json_is_logged(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
     agent = Agent("shop")
     # Each is said once in a process.
     signature._warn_once.cache_clear()
@@ -210,7 +214,7 @@ class Thought:
 Rights = Flag("Rights", "READ WRITE")
 
 
-async def test_the_log_names_a_part_that_arrives_as_another_class(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+async def test_chunk_that_would_arrive_as_another_class_is_logged(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
     agent = Agent("shop")
     signature._warn_once.cache_clear()
 
@@ -224,7 +228,7 @@ async def test_the_log_names_a_part_that_arrives_as_another_class(mesh: Mesh, ca
     assert "a Thought would arrive as Said" in caplog.text
 
 
-async def test_a_class_as_a_step_gives_its_object_and_a_question_takes_combined_flags(mesh: Mesh) -> None:
+async def test_class_step_returns_its_instance_and_a_question_accepts_combined_flags(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.workflow("grants")
@@ -239,7 +243,7 @@ async def test_a_class_as_a_step_gives_its_object_and_a_question_takes_combined_
         assert await run.result(10) == ["Which rights?", True]
 
 
-async def test_a_lifespan_that_yields_a_dict_takes_no_field_of_a_payload(mesh: Mesh) -> None:
+async def test_lifespan_dict_is_not_injected_into_a_payload_parameter(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.lifespan
@@ -260,7 +264,7 @@ async def test_a_lifespan_that_yields_a_dict_takes_no_field_of_a_payload(mesh: M
 
 
 @pytest.mark.parametrize("option", [{"unique": "a"}, {"debounce": 0.01}], ids=str)
-async def test_the_items_of_a_map_in_a_run_cannot_be_one_task(mesh: Mesh, option: dict[str, Any]) -> None:
+async def test_map_in_a_run_rejects_options_that_would_merge_its_items(mesh: Mesh, option: dict[str, Any]) -> None:
     agent, take = shop(int, 1, [])
 
     @agent.workflow("maps")

@@ -1,5 +1,6 @@
-"""Models of pydantic come back as they are, or are refused: pydantic by itself writes some of them for people, and
-reads others not at all.
+"""Pydantic models either round-trip unchanged or are rejected.
+
+Pydantic alone writes some models in a lossy display form, and cannot read others back.
 """
 
 from __future__ import annotations
@@ -122,7 +123,7 @@ FAITHFUL = [
 
 
 @pytest.mark.parametrize("value", FAITHFUL, ids=repr)
-def test_a_model_comes_back_as_it_is(value: Any) -> None:
+def test_model_round_trips_unchanged(value: Any) -> None:
     shape = shape_of(type(value))
     assert shape is not None
     assert shape.build(codec.decode(codec.encode(value))) == value
@@ -154,14 +155,14 @@ SECRET = Login(user="ada", password=pydantic.SecretStr("hunter2"))
     ],
     ids=repr,
 )
-def test_a_model_that_would_come_back_as_another_is_refused(value: Any, says: str) -> None:
+def test_model_that_would_change_in_a_round_trip_raises_invalid_payload(value: Any, says: str) -> None:
     for sent in (value, [value], {"it": value}):
         with pytest.raises(InvalidPayload, match=says) as caught:
             codec.encode(sent)
         assert "hunter2" not in str(caught.value)
 
 
-def test_a_set_of_models_is_written_in_one_order() -> None:
+def test_set_of_models_is_serialized_in_a_stable_order() -> None:
     class Tag(pydantic.BaseModel, frozen=True):
         name: str
 
@@ -175,18 +176,18 @@ def test_a_set_of_models_is_written_in_one_order() -> None:
     assert codec.decode(codec.encode(blog)) == {"posts": [{"tags": [{"name": name} for name in "abcdefgh"]}]}
 
 
-def test_a_set_in_an_extra_field_is_written_in_one_order() -> None:
+def test_set_in_an_extra_field_is_serialized_in_a_stable_order() -> None:
     post = pydantic.create_model("Post", __config__={"extra": "allow"})(tags=set("abcdefgh"))
     assert codec.decode(codec.encode(post)) == {"tags": list("abcdefgh")}
 
 
-def test_a_model_in_a_field_of_any_type_is_json() -> None:
+def test_model_in_an_any_field_is_serialized_as_json() -> None:
     assert codec.decode(codec.encode(Bag(of=Cage(holds=Animal(name="leo"))))) == {
         "of": {"holds": {"name": "leo"}, "others": []}
     }
 
 
-def test_a_field_that_gives_its_items_once_is_refused() -> None:
+def test_iterator_field_raises_invalid_payload() -> None:
     class Mail(pydantic.BaseModel):
         to: Iterable[str]
 
@@ -201,7 +202,7 @@ class Reading(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("text", ["NaN", "nan", "-inf", "+Infinity", " inf ", "1e999", "-1.5E+400 "])
-def test_no_text_becomes_a_float_that_is_no_number(text: str) -> None:
+def test_string_is_not_parsed_into_nan_or_infinity(text: str) -> None:
     shape = shape_of(Reading)
     assert shape is not None
     with pytest.raises(ValueMismatch, match="NaN or an infinity"):
@@ -225,7 +226,7 @@ class Table(pydantic.BaseModel):
         return cls(due=pydantic.TypeAdapter(date).validate_python(obj.get("due")))
 
 
-def test_a_table_of_sqlmodel_is_built_and_checked_or_refused() -> None:
+def test_sqlmodel_table_is_built_and_validated_or_rejected() -> None:
     shape, tables = shape_of(list[Table]), [Table(due=date(2027, 1, 1))]
     assert shape is not None
     assert shape.build(codec.decode(codec.encode(tables))) == tables
@@ -258,7 +259,7 @@ class Cents:
         self.amount = amount * 100
 
 
-def test_the_check_of_a_value_does_not_depend_on_its_own_methods() -> None:
+def test_round_trip_check_does_not_rely_on_methods_of_the_value() -> None:
     with pytest.raises(InvalidPayload, match="balance has exclude=True"):
         codec.encode(Entity(id=1, balance=5))
     with pytest.raises(InvalidPayload, match="its constructor would change 'amount' again"):
@@ -280,7 +281,7 @@ class Unvalidated(pydantic.BaseModel):
 
 
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
-def test_a_default_of_another_type_is_written() -> None:
+def test_default_of_a_different_type_is_serialized() -> None:
     assert codec.encode(Unvalidated()) == b'{"colour":"red","url":"https://example.org/","tags":[]}'
 
 
@@ -289,7 +290,7 @@ class Quote(pydantic.BaseModel):
     more: Any = None
 
 
-def test_a_result_that_would_arrive_changed_is_recorded_and_named_unless_a_part_is_lost(
+def test_changed_result_is_recorded_with_a_log_message_unless_data_is_lost(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def quote() -> Any: ...
@@ -304,7 +305,7 @@ def test_a_result_that_would_arrive_changed_is_recorded_and_named_unless_a_part_
 
 
 @pytest.mark.parametrize("when", ["always", "json"])
-def test_no_number_hides_in_an_array_with_a_serializer(when: Any) -> None:
+def test_nan_in_an_array_with_a_serializer_is_rejected(when: Any) -> None:
     class Series(pydantic.BaseModel, arbitrary_types_allowed=True):
         values: Annotated[
             np.ndarray[Any, Any],
@@ -319,7 +320,7 @@ def test_no_number_hides_in_an_array_with_a_serializer(when: Any) -> None:
             codec.encode(Series(values=np.array([1.5, bad])))
 
 
-def test_an_array_that_arrives_as_it_is_is_taken() -> None:
+def test_array_that_round_trips_unchanged_is_accepted() -> None:
     class Vector(pydantic.BaseModel, arbitrary_types_allowed=True):
         values: Annotated[
             np.ndarray[Any, Any],
@@ -331,7 +332,7 @@ def test_an_array_that_arrives_as_it_is_is_taken() -> None:
         codec.encode(Vector(values=np.append(row, np.nan)))
 
 
-def test_an_array_that_its_validator_would_change_again_is_refused() -> None:
+def test_array_that_its_validator_would_change_again_is_rejected() -> None:
     class Image(pydantic.BaseModel, arbitrary_types_allowed=True):
         pixels: Annotated[
             np.ndarray[Any, Any],
@@ -343,7 +344,7 @@ def test_an_array_that_its_validator_would_change_again_is_refused() -> None:
         codec.encode(Image(pixels=np.array([255, 51])))
 
 
-def test_a_dataclass_whose_descriptor_converts_a_field_is_refused() -> None:
+def test_dataclass_whose_descriptor_converts_a_field_is_rejected() -> None:
     class Cents:
         def __get__(self, price: Any, _: Any) -> int:
             return 0 if price is None else int(price.cents)
@@ -371,20 +372,20 @@ Url, UserId = NewType("Url", str), NewType("UserId", UUID)
         (TypeAliasType("Source", Path | None) | str, "https://example.org/a/"),
     ],
 )
-def test_a_text_stays_beside_a_str_by_any_name(annotation: Any, text: str) -> None:
+def test_string_in_a_union_with_any_str_alias_stays_a_string(annotation: Any, text: str) -> None:
     shape = shape_of(annotation)
     assert shape is not None
     assert shape.build(text) == text
 
 
-def test_a_text_that_a_str_with_rules_refuses_is_built() -> None:
+def test_string_that_fails_str_constraints_is_built_as_the_other_union_member() -> None:
     slug: Any = Annotated[str, pydantic.StringConstraints(pattern="^[a-z]+$")]
     shape, text = shape_of(UUID | slug), "D41D8CD98F00B204E9800998ECF8427E"
     assert shape is not None
     assert (shape.build(text), shape.build("abc")) == (UUID(text), "abc")
 
 
-def test_a_model_may_write_the_zone_of_a_time_itself() -> None:
+def test_model_can_serialize_a_time_zone_itself() -> None:
     def read(text: Any) -> Any:
         return time.fromisoformat(text[:8]).replace(tzinfo=ZoneInfo(text[9:])) if isinstance(text, str) else text
 
@@ -393,7 +394,7 @@ def test_a_model_may_write_the_zone_of_a_time_itself() -> None:
     assert codec.encode(model(at="09:00:00 Europe/Berlin")) == b'{"at":"09:00:00 Europe/Berlin"}'
 
 
-def test_the_log_names_computed_fields_that_are_left_out(caplog: pytest.LogCaptureFixture) -> None:
+def test_omitted_computed_fields_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     class Line(pydantic.BaseModel):
         count: int
 
@@ -411,7 +412,7 @@ class Open(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("value", [{1: "a", "1": "b"}, [{math.nan: 1}], {"sum": Decimal("NaN")}])
-def test_a_field_of_any_type_loses_nothing_in_silence(value: Any) -> None:
+def test_any_field_rejects_values_that_would_lose_data(value: Any) -> None:
     for write in (codec.encode, lambda model: written(lambda: None, model)):
         with pytest.raises(InvalidPayload):
             write(Open(it=value))
@@ -439,7 +440,7 @@ Event = Annotated[Paid | Sent, pydantic.Field(discriminator="kind")]
 
 
 @pytest.mark.parametrize("turn", [False, True])
-def test_fields_without_init_are_set_again_under_an_annotated(turn: bool) -> None:
+def test_init_false_fields_are_restored_inside_annotated(turn: bool) -> None:
     sent = Sent()
     sent.total = Decimal("1.50")
     events = [Paid(date(2026, 1, 2), parts=[Paid(date(2026, 1, 1))]), sent, Paid(date(2026, 1, 3))]
@@ -466,7 +467,7 @@ class Dog:
     kind: Literal["dog"] = field(init=False, default="dog")
 
 
-def test_a_field_without_init_changes_nothing_else() -> None:
+def test_init_false_field_does_not_affect_other_fields() -> None:
     shape = shape_of(Annotated[list[Dog | Cat], pydantic.Field(min_length=1)])
     pets = [Cat(date(2026, 1, 2), Decimal(5)), Dog(date(2026, 1, 2), Decimal(5))]
     assert shape is not None
@@ -483,7 +484,7 @@ class Role:
     grants: set[Grant]
 
 
-def test_sets_of_dataclasses_in_models_have_one_order() -> None:
+def test_sets_of_dataclasses_in_models_have_a_stable_order() -> None:
     class User(pydantic.BaseModel):
         role: Role
 

@@ -1,5 +1,5 @@
-"""A value is the same at every door: what a handler, a workflow or a step is given, what it returns, and what a replay
-reads.
+"""A value is the same at every entry point: in the arguments and results of handlers, workflows and steps, and in
+replay.
 """
 
 from __future__ import annotations
@@ -178,7 +178,7 @@ def doors(annotation: Any, value: Any) -> Agent:
 
 
 @pytest.mark.parametrize("kind", VALUES)
-async def test_a_value_is_the_same_at_every_door(url: str, namespace: str, kind: str) -> None:
+async def test_value_round_trips_through_every_entry_point(url: str, namespace: str, kind: str) -> None:
     annotation, value = VALUES[kind]
     agent = doors(annotation, value)
     got: dict[str, str] = {}
@@ -210,7 +210,7 @@ async def test_a_value_is_the_same_at_every_door(url: str, namespace: str, kind:
 
 
 @pytest.mark.parametrize("kind", VALUES)
-async def test_messages_votes_and_bids_carry_it(mesh: Mesh, serve: Serve, kind: str) -> None:
+async def test_value_round_trips_through_messages_votes_and_bids(mesh: Mesh, serve: Serve, kind: str) -> None:
     _, value = VALUES[kind]
     agent = Agent("hears")
     heard: dict[str, Any] = {}
@@ -252,7 +252,7 @@ async def test_messages_votes_and_bids_carry_it(mesh: Mesh, serve: Serve, kind: 
 # -- annotations that are half resolved, or cannot be
 
 
-async def test_one_name_that_is_not_there_does_not_switch_the_others_off(
+async def test_unresolvable_annotation_does_not_disable_the_other_annotations(
     url: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("half")
@@ -286,7 +286,7 @@ async def test_one_name_that_is_not_there_does_not_switch_the_others_off(
     assert got == ["Order TaskContext dict", "TaskContext Line", "TaskContext <Lane.HIGH: 'high'>"]
 
 
-async def test_local_classes_are_found(mesh: Mesh) -> None:
+async def test_annotations_resolve_local_classes(mesh: Mesh) -> None:
     agent = Agent("local")
 
     @dataclass
@@ -321,7 +321,7 @@ class Opaque:
 @pytest.mark.parametrize(
     "annotation", ["Opaque", "list[Opaque]", "bytes | None", "dict[tuple[int, int], str]", "complex"]
 )
-def test_what_cannot_be_built_is_refused_when_it_is_declared(annotation: str) -> None:
+def test_unbuildable_annotation_raises_config_error_at_declaration(annotation: str) -> None:
     agent = Agent("strict")
 
     async def take(it: Any) -> None: ...
@@ -333,7 +333,7 @@ def test_what_cannot_be_built_is_refused_when_it_is_declared(annotation: str) ->
             declare(typed(function, annotation, "it"))
 
 
-async def test_a_step_that_cannot_give_back_what_it_says_is_refused_before_it_runs(mesh: Mesh) -> None:
+async def test_step_with_an_unbuildable_or_violated_return_type_fails_the_run(mesh: Mesh) -> None:
     agent = Agent("steps")
     done: list[str] = []
 
@@ -388,7 +388,7 @@ async def test_a_step_that_cannot_give_back_what_it_says_is_refused_before_it_ru
         ),
     ],
 )
-async def test_a_payload_that_does_not_fit_says_where(mesh: Mesh, payload: dict[str, Any], said: str) -> None:
+async def test_payload_mismatch_error_names_the_location(mesh: Mesh, payload: dict[str, Any], said: str) -> None:
     agent = Agent("strict")
 
     @agent.capability("take", retries=3)
@@ -407,7 +407,9 @@ async def test_a_payload_that_does_not_fit_says_where(mesh: Mesh, payload: dict[
     assert said.replace("the payload", "the input") in str(failed.value)
 
 
-async def test_a_signal_that_does_not_fit_ends_no_run(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+async def test_invalid_signal_payload_is_skipped_without_failing_the_run(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("reads")
 
     @agent.workflow("reads")
@@ -424,7 +426,7 @@ async def test_a_signal_that_does_not_fit_ends_no_run(mesh: Mesh, caplog: pytest
     assert "skipped a signal 'it' with an invalid payload: expected" in said[0]
 
 
-async def test_what_a_step_keeps_does_not_change_under_the_run(mesh: Mesh) -> None:
+async def test_step_result_is_unaffected_by_later_mutation(mesh: Mesh) -> None:
     agent = Agent("shares")
     kept: list[int] = [1]
 
@@ -441,7 +443,7 @@ async def test_what_a_step_keeps_does_not_change_under_the_run(mesh: Mesh) -> No
 
 @pytest.mark.parametrize("door", ["step", "signal", "again", "result", "task", "carried"])
 @pytest.mark.parametrize("size", ["deep", "wide"])
-async def test_a_value_at_its_limit_goes_through(mesh: Mesh, door: str, size: str) -> None:
+async def test_value_at_the_size_limit_is_delivered(mesh: Mesh, door: str, size: str) -> None:
     """Records have room for what they wrap: nothing that is taken makes a run stuck."""
     agent = Agent("large")
     deep: Any = 0
@@ -481,7 +483,7 @@ async def test_a_value_at_its_limit_goes_through(mesh: Mesh, door: str, size: st
     assert await asyncio.wait_for(run.result(), 20) == (value if door == "result" else True)
 
 
-def test_a_dataclass_that_would_arrive_changed_is_refused() -> None:
+def test_dataclass_that_would_arrive_changed_is_rejected() -> None:
     @dataclass
     class Price:
         net: float
@@ -514,7 +516,7 @@ def test_a_dataclass_that_would_arrive_changed_is_refused() -> None:
         codec.encode(Route(["shop"]))
 
 
-async def test_the_sum_of_a_database_is_a_number_where_a_number_is_declared(mesh: Mesh, serve: Serve) -> None:
+async def test_decimal_result_is_a_number_if_a_number_is_declared(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("sums", lease=2.0)
 
     def total() -> float:
@@ -548,7 +550,7 @@ PRICE, COUNT = Decimal("1.5"), Decimal(2)
     ],
     ids=str,
 )
-def test_numbers_are_declared_at_any_depth(annotation: Any, result: object, number: object) -> None:
+def test_declared_number_types_apply_at_any_depth(annotation: Any, result: object, number: object) -> None:
     def total() -> None: ...
 
     total.__annotations__["return"] = annotation
@@ -568,7 +570,9 @@ class Extras(TypedDict):
         ({"n": 1, "a": "x"}, r"the payload is invalid: a: expected an array of x, y"),
     ],
 )
-async def test_fields_without_a_parameter_are_built_too(mesh: Mesh, payload: dict[str, Any], found: Any) -> None:
+async def test_fields_without_a_named_parameter_are_deserialized(
+    mesh: Mesh, payload: dict[str, Any], found: Any
+) -> None:
     agent = Agent("taker")
 
     @agent.capability("take")
@@ -584,7 +588,7 @@ async def test_fields_without_a_parameter_are_built_too(mesh: Mesh, payload: dic
             await task.result()
 
 
-async def test_the_fields_of_unpacked_options_are_built_and_checked(mesh: Mesh) -> None:
+async def test_unpacked_keyword_fields_are_deserialized_and_validated(mesh: Mesh) -> None:
     agent = Agent("taker")
 
     @agent.capability("take")

@@ -1,6 +1,4 @@
-"""A value is the same after it went out as JSON and was built again by its annotation, for every type that
-docs/tasks/serialization.md lists, nested.
-"""
+"""Every type in docs/tasks/serialization.md survives a JSON round trip, also when it is nested."""
 
 from __future__ import annotations
 
@@ -235,7 +233,7 @@ NESTED: dict[str, tuple[Any, Any]] = {
 
 
 @pytest.mark.parametrize("inner", TYPES)
-def test_a_value_comes_back_as_it_was(inner: str) -> None:
+def test_value_round_trips_alone_and_in_every_container(inner: str) -> None:
     """Alone, and in everything that can hold it."""
     annotation, values = TYPES[inner]
     made = {outer: (shape_of(within(annotation)), more(values)) for outer, (within, more) in NESTED.items()}
@@ -258,7 +256,7 @@ def test_a_value_comes_back_as_it_was(inner: str) -> None:
 
 @settings(max_examples=40, deadline=None)
 @given(st.sets(st.uuids() | st.text() | st.integers(-(2**63), 2**63) | st.tuples(st.integers(-9, 9))))
-def test_a_set_is_written_in_one_order(values: set[Any]) -> None:
+def test_set_is_serialized_in_a_stable_order(values: set[Any]) -> None:
     assert codec.encode(values) == codec.encode({*reversed(list(values))}) == codec.encode(frozenset(values))
 
 
@@ -269,7 +267,7 @@ class Sets(pydantic.BaseModel):
     more: Sets | None = None
 
 
-def test_sets_in_models_are_written_in_one_order_too() -> None:
+def test_sets_in_models_are_serialized_in_a_stable_order() -> None:
     names = {"d", "b", "c", "a"}
     value = Sets(names=names, deep={"x": [frozenset({3, 10, 2})]}, anything=[names], more=Sets(names=names))
     ordered = ["a", "b", "c", "d"]
@@ -279,7 +277,7 @@ def test_sets_in_models_are_written_in_one_order_too() -> None:
 
 
 @pytest.mark.parametrize("kind", [set, frozenset])
-def test_sets_are_built(kind: Any) -> None:
+def test_sets_round_trip(kind: Any) -> None:
     shape = shape_of(kind[Point])
     assert shape is not None
     value = kind({Point(2, 0.5), Point(10, 0.5)})
@@ -328,7 +326,7 @@ MISFITS: list[tuple[Any, Any, str]] = [
 
 
 @pytest.mark.parametrize("case", range(len(MISFITS)), ids=[f"{one[0]} of {one[1]!r}"[:60] for one in MISFITS])
-def test_what_does_not_fit_says_where_and_not_what_it_was(case: int) -> None:
+def test_mismatch_error_names_the_location_but_not_the_value(case: int) -> None:
     annotation, value, said = MISFITS[case]
     shape = shape_of(annotation)
     assert shape is not None
@@ -375,18 +373,18 @@ class Initialised:
     "nested",
     [lambda kind: kind, lambda kind: kind | None, lambda kind: of(list, kind), lambda kind: of(dict, str, kind)],
 )
-def test_what_has_no_form_in_json_is_no_annotation(kind: Any, nested: Any) -> None:
+def test_type_without_a_json_form_raises_unbuildable(kind: Any, nested: Any) -> None:
     with pytest.raises(Unbuildable):
         shape_of(nested(kind))
 
 
-def test_a_field_that_only_its_constructor_takes_is_built() -> None:
+def test_init_only_field_is_deserialized() -> None:
     shape = shape_of(Initialised)
     assert shape is not None
     assert shape.build({"start": "2026-11-28"}) == Initialised(date(2026, 1, 1))
 
 
-def test_what_a_constructor_raises_is_a_misfit() -> None:
+def test_constructor_exception_becomes_a_value_mismatch() -> None:
     @dataclass
     class Leaves:
         n: int
@@ -400,7 +398,7 @@ def test_what_a_constructor_raises_is_a_misfit() -> None:
         shape.build([{"n": 1}])
 
 
-def test_the_order_of_a_union_counts() -> None:
+def test_union_members_are_tried_in_order() -> None:
     text = "00000000-0000-0000-0000-000000000001"
     first, second = shape_of(UUID | str), shape_of(str | UUID)
     assert first is not None
@@ -409,7 +407,7 @@ def test_the_order_of_a_union_counts() -> None:
     assert second.build(text) == text
 
 
-def test_a_return_annotation_is_that_of_its_own_module_and_order() -> None:
+def test_return_annotation_keeps_its_own_module_and_union_order() -> None:
     """Equal lines have equal code, and unions are equal in any order."""
     for kind, meant in ((UUID | str, UUID), (str | UUID, str), ("Thing", UUID), ("Thing", Path)):
         load = FunctionType((lambda: None).__code__, {"Thing": meant}, "load")
@@ -452,7 +450,7 @@ HIDDEN: dict[str, Any] = {
 
 @pytest.mark.parametrize("where", HIDDEN)
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf, Decimal("NaN"), Decimal("Infinity")], ids=str)
-def test_nan_is_refused_wherever_it_hides(number: Any, where: str) -> None:
+def test_nan_is_rejected_in_any_container(number: Any, where: str) -> None:
     if isinstance(number, Decimal) and "a model" in where:
         pytest.skip("not applicable: Pydantic can serialize this type")
     with pytest.raises(InvalidPayload, match=r"NaN or an infinity|JSON cannot represent (NaN|Infinity)"):
@@ -465,7 +463,7 @@ def test_nan_is_refused_wherever_it_hides(number: Any, where: str) -> None:
     [b"x", object(), Opaque, "caf\udce9", "\ud83d", 2**64, (n for n in [1]), 1j],
     ids=lambda v: type(v).__name__,
 )
-def test_what_has_no_json_is_refused_wherever_it_hides(value: Any, where: str) -> None:
+def test_non_json_value_is_rejected_in_any_container(value: Any, where: str) -> None:
     if isinstance(value, bytes | complex | Generator) and "a model" in where:
         pytest.skip("not applicable: Pydantic can serialize this type")
     with pytest.raises(InvalidPayload, match=r"is not JSON: .+ is of type"):
@@ -474,11 +472,11 @@ def test_what_has_no_json_is_refused_wherever_it_hides(value: Any, where: str) -
 
 @pytest.mark.parametrize("where", HIDDEN)
 @pytest.mark.parametrize("value", [None, 0, -0.0, "null", "", 1e308], ids=repr)
-def test_a_null_is_no_nan(value: Any, where: str) -> None:
+def test_null_is_not_mistaken_for_nan(value: Any, where: str) -> None:
     codec.encode(HIDDEN[where](value))
 
 
-def test_an_error_names_the_place() -> None:
+def test_encoding_error_names_the_path_of_the_value() -> None:
     with pytest.raises(
         InvalidPayload,
         match=re.escape("the result is not JSON: lines[3].price is of type bytes: convert it to a string"),
@@ -486,7 +484,7 @@ def test_an_error_names_the_place() -> None:
         codec.encode({"lines": [1, 2, 3, Price({"price": b""}).value]}, what="result")
 
 
-def test_keys_are_written_as_their_values_are() -> None:
+def test_dict_keys_are_serialized_like_values() -> None:
     keys = {1: 1, Lane.HIGH: 2, UUID(int=1): 3, date(2026, 1, 2): 4, "a": {Level.TWO: 5}, Sku("b"): 6}
     plain = codec.decode(codec.encode(keys, sort=True))
     assert plain == {
@@ -504,13 +502,13 @@ def test_keys_are_written_as_their_values_are() -> None:
         codec.encode({1: 1, "1": 2})
 
 
-def test_fields_are_written_and_nothing_else_is() -> None:
+def test_only_dataclass_fields_are_serialized() -> None:
     line = Line(Sku("a"), Decimal("1.50"), 2, date(2026, 1, 2))
     object.__setattr__(line, "cached", 5)
     assert codec.encode(line) == b'{"sku":"a","price":"1.50","count":2,"_hidden":"2026-01-02"}'
 
 
-def test_what_holds_itself_is_refused() -> None:
+def test_circular_reference_raises_invalid_payload() -> None:
     tree = Tree("a")
     tree.parent = tree
     endless: list[Any] = []
@@ -520,7 +518,7 @@ def test_what_holds_itself_is_refused() -> None:
             codec.encode(value)
 
 
-def test_what_is_far_too_large_is_refused_before_it_is_copied() -> None:
+def test_oversized_value_is_rejected_before_it_is_copied() -> None:
     import tracemalloc
 
     text = "x" * (64 * codec.MAX_BYTES)
@@ -533,7 +531,7 @@ def test_what_is_far_too_large_is_refused_before_it_is_copied() -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(st.text(alphabet=st.characters(exclude_categories=())))
-def test_what_can_be_encoded_can_be_decoded(text: str) -> None:
+def test_encode_and_decode_accept_the_same_strings(text: str) -> None:
     if is_text(text):
         assert codec.decode(codec.encode({text: text})) == {text: text}
     else:
@@ -544,13 +542,13 @@ def test_what_can_be_encoded_can_be_decoded(text: str) -> None:
 
 
 @pytest.mark.parametrize("digits", ["12345678901234567890123", "-9223372036854775809", "18446744073709551616"])
-def test_a_whole_number_beyond_64_bits_is_no_float(digits: str) -> None:
+def test_integer_beyond_64_bits_raises_invalid_payload(digits: str) -> None:
     for text in (digits, f"[{digits}]", f'{{"n":{digits}}}'):
         with pytest.raises(InvalidPayload, match="beyond 64 bits"):
             codec.decode(text)
 
 
-def test_a_record_has_room_for_what_it_wraps() -> None:
+def test_record_limits_leave_room_for_the_wrapped_value() -> None:
     deep: Any = 0
     for _ in range(codec.MAX_DEPTH):
         deep = [deep]
@@ -563,7 +561,7 @@ def test_a_record_has_room_for_what_it_wraps() -> None:
             codec.encode(record)
 
 
-def test_a_dataclass_is_not_made_once_more_where_it_is_sent() -> None:
+def test_encoding_does_not_construct_a_dataclass_again() -> None:
     made, ended = list[str](), list[str]()
 
     @dataclass
