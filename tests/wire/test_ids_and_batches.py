@@ -1,4 +1,4 @@
-"""An id names one thing, with one payload; a batch says which of its items is bad."""
+"""An ID identifies one task or run with one payload. Bulk calls report which items are invalid."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.wire.test_options import records
 
 
 @pytest.mark.anyio
-async def test_an_id_is_of_one_capability_and_payload(mesh: Mesh) -> None:
+async def test_reusing_a_task_id_with_another_capability_or_payload_conflicts(mesh: Mesh) -> None:
     first = await mesh.enqueue("invoice", order=17, id="order-17")
     assert (first.created, (await mesh.enqueue("invoice", order=17, id="order-17")).created) == (True, False)
     with pytest.raises(PayloadConflict, match="already exists for capability 'invoice'"):
@@ -33,7 +33,7 @@ async def test_an_id_is_of_one_capability_and_payload(mesh: Mesh) -> None:
 
 
 @pytest.mark.anyio
-async def test_an_id_is_of_one_workflow_and_input(mesh: Mesh) -> None:
+async def test_reusing_a_run_id_with_another_workflow_or_input_conflicts(mesh: Mesh) -> None:
     assert (await mesh.start("publish", book="Q", edition=1, id="u4")).created
     assert not (await mesh.start("publish", edition=1, book="Q", id="u4")).created
     for start in (
@@ -51,7 +51,7 @@ async def test_an_id_is_of_one_workflow_and_input(mesh: Mesh) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_run_that_goes_on_as_new_is_known_by_its_first_input(mesh: Mesh) -> None:
+async def test_run_that_continued_as_new_is_matched_by_its_first_input(mesh: Mesh) -> None:
     agent = Agent("counting", lease=1.0)
 
     @agent.workflow("count")
@@ -68,7 +68,7 @@ async def test_a_run_that_goes_on_as_new_is_known_by_its_first_input(mesh: Mesh)
 
 
 @pytest.mark.anyio
-async def test_a_named_child_is_of_one_workflow_and_input(mesh: Mesh) -> None:
+async def test_reusing_a_child_name_with_another_workflow_or_input_fails(mesh: Mesh) -> None:
     agent = Agent("parent", lease=1.0)
 
     @agent.workflow("kid")
@@ -99,7 +99,7 @@ async def test_a_named_child_is_of_one_workflow_and_input(mesh: Mesh) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("last", [False, True])
-async def test_a_child_that_nobody_waits_for_and_is_refused_is_told(
+async def test_conflict_of_an_unawaited_child_is_logged_and_explained(
     mesh: Mesh, caplog: pytest.LogCaptureFixture, last: bool
 ) -> None:
     agent = Agent("ann", lease=1.0)
@@ -144,7 +144,7 @@ async def test_a_workflow_that_starts_itself_is_stopped_by_the_hop_limit(mesh: M
 
 
 @pytest.mark.anyio
-async def test_what_is_due_after_its_deadline_is_refused_at_once(mesh: Mesh) -> None:
+async def test_task_due_after_its_deadline_raises_invalid_payload(mesh: Mesh) -> None:
     agent = Agent("late", lease=1.0)
     now = datetime.now(UTC)
 
@@ -185,7 +185,7 @@ async def test_what_is_due_after_its_deadline_is_refused_at_once(mesh: Mesh) -> 
 
 
 @pytest.mark.anyio
-async def test_one_bad_item_of_a_batch_fails_alone(mesh: Mesh) -> None:
+async def test_invalid_item_does_not_fail_the_rest_of_a_batch(mesh: Mesh) -> None:
     def start(**options: Any) -> Awaitable[Any]:
         return mesh.start("w", **options)
 
@@ -208,7 +208,7 @@ async def test_one_bad_item_of_a_batch_fails_alone(mesh: Mesh) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("bad", [{"n": object()}, {"n": float("nan")}, {"n": "\ud800"}, {"n": ["x" * 2**20] * 64}, 5])
-async def test_a_bad_payload_among_many_fails_alone(mesh: Mesh, bad: Any) -> None:
+async def test_enqueue_many_reports_invalid_payloads_and_enqueues_the_rest(mesh: Mesh, bad: Any) -> None:
     payloads = [bad if n == 1500 else {"n": n} for n in range(2000)]
     ids = ("a b" if n == 1700 else f"t{n}" for n in range(2000))
     with pytest.raises(errors.PayloadError, match=r"index 1500:.*1 more .* not enqueued, the other 1998") as raised:
@@ -219,7 +219,7 @@ async def test_a_bad_payload_among_many_fails_alone(mesh: Mesh, bad: Any) -> Non
 
 
 @pytest.mark.anyio
-async def test_enqueue_many_says_which_id_is_bad_or_missing(mesh: Mesh) -> None:
+async def test_enqueue_many_reports_an_invalid_or_missing_id(mesh: Mesh) -> None:
     with pytest.raises(errors.InvalidName, match=r"payload at index 1: invalid task id 'a b'"):
         await mesh.enqueue_many("y", [{}, {}], ids=["a", "a b"])
     with pytest.raises(InvalidPayload, match=r"fewer IDs than payloads.* 1000 tasks were enqueued"):
@@ -228,7 +228,7 @@ async def test_enqueue_many_says_which_id_is_bad_or_missing(mesh: Mesh) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_bad_item_has_its_error_in_its_place_among_the_results(mesh: Mesh) -> None:
+async def test_results_keep_the_error_of_an_invalid_item_at_its_position(mesh: Mesh) -> None:
     agent = Agent("many")
 
     @agent.capability("echo")
@@ -254,7 +254,7 @@ async def test_a_bad_item_has_its_error_in_its_place_among_the_results(mesh: Mes
 
 
 @pytest.mark.anyio
-async def test_a_map_beyond_the_journal_is_refused_at_once(mesh: Mesh) -> None:
+async def test_map_too_large_for_the_journal_fails_immediately(mesh: Mesh) -> None:
     agent = Agent("much", lease=1.0)
 
     @agent.workflow("much")
@@ -267,7 +267,7 @@ async def test_a_map_beyond_the_journal_is_refused_at_once(mesh: Mesh) -> None:
 
 
 @pytest.mark.anyio
-async def test_an_option_that_is_none_names_the_closest_that_is(mesh: Mesh) -> None:
+async def test_unknown_option_error_suggests_the_closest_name(mesh: Mesh) -> None:
     with pytest.raises(
         ConfigError, match=r"a vote takes no option dead_line=; did you mean deadline=\?; it takes barred, basis"
     ):
@@ -277,7 +277,7 @@ async def test_an_option_that_is_none_names_the_closest_that_is(mesh: Mesh) -> N
 
 
 @pytest.mark.anyio
-async def test_ids_that_are_left_over_are_told_and_endless_ones_are_fine(mesh: Mesh) -> None:
+async def test_surplus_ids_raise_but_an_endless_id_iterator_is_accepted(mesh: Mesh) -> None:
     with pytest.raises(InvalidPayload, match=r"2 IDs for 1 payloads.*Nothing was enqueued"):
         await mesh.enqueue_many("x", [{}], ids=["b1", "b2"])
     with pytest.raises(InvalidPayload, match=r"2 IDs for 1 payloads.*already enqueued"):
@@ -294,7 +294,7 @@ def chunks() -> Iterator[dict[str, list[int]]]:
         rows.clear()
 
 
-async def test_a_generator_may_fill_one_list_again_and_again(mesh: Mesh) -> None:
+async def test_payload_generator_can_reuse_one_list(mesh: Mesh) -> None:
     agent = Agent("loader")
 
     @agent.capability("load")
@@ -313,7 +313,7 @@ async def test_a_generator_may_fill_one_list_again_and_again(mesh: Mesh) -> None
 
 
 @pytest.mark.parametrize("count", [0, 3, 1500])
-async def test_payloads_before_an_error_of_their_generator_are_enqueued(mesh: Mesh, count: int) -> None:
+async def test_payloads_yielded_before_a_generator_error_are_enqueued(mesh: Mesh, count: int) -> None:
     def rows() -> Iterator[dict[str, Any]]:
         yield {"n": float("nan")}
         yield from ({"n": n} for n in range(count))
@@ -324,13 +324,13 @@ async def test_payloads_before_an_error_of_their_generator_are_enqueued(mesh: Me
     assert await mesh.store.command("XLEN", mesh.keys.tasks("load", "normal", 0)) == count
 
 
-async def test_the_id_of_a_message_is_one_of_its_topic(mesh: Mesh) -> None:
+async def test_message_id_is_deduplicated_within_its_topic(mesh: Mesh) -> None:
     for topic in ("created", "paid", "paid"):
         await mesh.publish(topic, id="order-7")
     assert await mesh.store.command("XLEN", mesh.keys.topic("paid")) == 1
 
 
-async def test_a_known_id_with_another_input_is_a_conflict_for_forks_and_votes(mesh: Mesh) -> None:
+async def test_fork_and_vote_ids_conflict_if_the_input_differs(mesh: Mesh) -> None:
     agent = Agent("judge")
     agent.votes("taste")(lambda ballot: "yes")
 
@@ -352,7 +352,7 @@ async def test_a_known_id_with_another_input_is_a_conflict_for_forks_and_votes(m
             await mesh.vote("Good?", ["yes", "no"], topic="taste", id="v", payload=2)
 
 
-async def test_a_map_that_is_left_open_reports_no_errors_of_its_closed_client(url: str, namespace: str) -> None:
+async def test_unfinished_map_logs_no_errors_after_its_client_closes(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         results: Any = mesh.map("load", [{"n": float("nan")}, {}, {}], raising=False)
         await anext(results)
@@ -363,7 +363,7 @@ async def test_a_map_that_is_left_open_reports_no_errors_of_its_closed_client(ur
     await results.aclose()
 
 
-async def test_a_payload_that_the_function_does_not_take_fails_alone(mesh: Mesh) -> None:
+async def test_payload_that_mismatches_the_signature_does_not_fail_the_rest_of_a_batch(mesh: Mesh) -> None:
     @Agent("loader").capability("load")
     async def load(n: int) -> None: ...
 
@@ -376,7 +376,7 @@ async def test_a_payload_that_the_function_does_not_take_fails_alone(mesh: Mesh)
         await mesh.enqueue_many(load, UserList(rows), ids=["a", "b", "c"])
 
 
-def test_a_query_is_asked_in_the_thread_of_its_caller(url: str, namespace: str) -> None:
+def test_lazy_query_is_evaluated_in_the_calling_thread(url: str, namespace: str) -> None:
     @Agent("loader").capability("load")
     async def load(n: int) -> None: ...
 
@@ -394,7 +394,7 @@ def test_a_query_is_asked_in_the_thread_of_its_caller(url: str, namespace: str) 
 
 
 @pytest.mark.anyio
-async def test_a_set_of_ids_is_refused(mesh: Mesh) -> None:
+async def test_set_of_ids_raises_invalid_payload(mesh: Mesh) -> None:
     payloads, ids = [{"n": 1}, {"n": 2}], {"a", "b"}
     for verb in (mesh.enqueue_many, mesh.start_many, lambda *given, ids: anext(mesh.map(*given, ids=ids))):
         with pytest.raises(InvalidPayload, match="ids= is a set"):
@@ -402,7 +402,7 @@ async def test_a_set_of_ids_is_refused(mesh: Mesh) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_row_with_a_column_too_many_fails_alone(mesh: Mesh) -> None:
+async def test_row_with_an_extra_column_does_not_fail_the_rest_of_a_batch(mesh: Mesh) -> None:
     @Agent("loader").workflow("load")
     async def load(run: Run, n: int) -> None: ...
 

@@ -1,6 +1,4 @@
-"""Keys and ids never meet: the same word for a run, vote, auction, task and child,
-each with what is kept beneath it.
-"""
+"""Keys never collide, even if a run, vote, auction, task and child all have the same ID."""
 
 from __future__ import annotations
 
@@ -35,14 +33,14 @@ WORDS = (
 KINDS = ("task", "run", "journal", "large", "vote", "ballots", "vote_audit", "auction", "bids", "auction_audit")
 
 
-def test_no_two_of_what_ids_can_name_share_a_key() -> None:
+def test_different_kinds_of_object_never_share_a_key() -> None:
     keys = Keys("mesh")
     spelled = [getattr(keys, kind)(word) for kind, word in product(KINDS, WORDS)]
     assert len(set(spelled)) == len(spelled)
 
 
 @pytest.mark.full
-def test_no_two_ids_that_are_given_or_made_are_equal() -> None:
+def test_user_and_generated_ids_never_collide() -> None:
     """Given ids, children by name, children and tasks by path, of runs and of such children, in several lives."""
     runs = [*WORDS, *(f"{run}/{name}" for run, name in product(WORDS, WORDS))]
     runs += [
@@ -69,14 +67,14 @@ def test_no_two_ids_that_are_given_or_made_are_equal() -> None:
 
 
 @pytest.mark.parametrize("shards", [1, 3, 12])
-def test_no_tag_of_a_shard_can_be_a_namespace(shards: int) -> None:
+def test_shard_tag_is_not_a_valid_namespace(shards: int) -> None:
     for shard in range(1, shards):
         tag = Keys("shop", shards).prefix(shard)[1:-2]
         with pytest.raises(InvalidName):
             check_name(tag)
 
 
-def test_what_a_run_makes_lives_with_it() -> None:
+def test_ids_created_by_a_run_map_to_the_shard_of_the_run() -> None:
     keys = Keys("mesh", 7)
     for word in WORDS:
         home = keys.shard_of(word)
@@ -93,7 +91,7 @@ def test_what_a_run_makes_lives_with_it() -> None:
         assert {keys.shard_of(f"{raw}{end}") for end in ("", "~t1/x.0", "/kid")} == {shard}
 
 
-def test_no_key_that_is_listed_ends_in_a_word_behind_an_id() -> None:
+def test_no_key_pattern_has_a_suffix_after_an_id() -> None:
     for line in (keys.__doc__ or "").splitlines():
         if line.strip().startswith("{mesh}:"):
             key = line.split()[0]
@@ -104,7 +102,9 @@ def test_no_key_that_is_listed_ends_in_a_word_behind_an_id() -> None:
 
 
 @pytest.mark.parametrize(("layout", "cure"), [("9", "upgrade"), ("x", "another namespace")])
-async def test_a_mesh_of_another_layout_is_refused(url: str, namespace: str, layout: str, cure: str) -> None:
+async def test_mesh_with_another_key_layout_raises_mesh_mismatch(
+    url: str, namespace: str, layout: str, cure: str
+) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         await mesh.store.command("HSET", mesh.keys.meta, "layout", layout)
     with pytest.raises(MeshMismatch, match=f"layout '{layout}'.*{cure}"):

@@ -1,6 +1,4 @@
-"""One check at every door: bad options x the calls that take them. Nothing is sent, and the error names the option and
-the cure.
-"""
+"""Every call validates its options the same way. Nothing is sent, and the error names the option and the fix."""
 
 from __future__ import annotations
 
@@ -246,7 +244,7 @@ async def records(mesh: Mesh) -> list[str]:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("door", DOORS)
-async def test_what_is_no_option_is_refused_at_every_door_and_nothing_is_sent(mesh: Mesh, door: str) -> None:
+async def test_invalid_option_is_rejected_by_every_call_before_sending(mesh: Mesh, door: str) -> None:
     call, options = DOORS[door]
     faults = []
     for option, values in options.items():
@@ -278,7 +276,7 @@ async def test_what_is_no_option_is_refused_at_every_door_and_nothing_is_sent(me
 
 
 @pytest.mark.parametrize("door", DECLARED)
-def test_what_is_no_option_is_refused_where_it_is_declared(door: str) -> None:
+def test_invalid_option_raises_config_error_at_declaration(door: str) -> None:
     declare, options = DECLARED[door]
     for option, values in options.items():
         for value in values:
@@ -287,7 +285,7 @@ def test_what_is_no_option_is_refused_where_it_is_declared(door: str) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_run_refuses_the_same_inside_the_workflow_and_can_catch_it(mesh: Mesh) -> None:
+async def test_workflow_can_catch_the_error_for_an_invalid_option(mesh: Mesh) -> None:
     agent = Agent("refusing", lease=1.0)
     verbs: dict[str, tuple[Callable[..., Awaitable[Any]], dict[str, list[Any]]]] = {
         "call": (
@@ -349,7 +347,7 @@ async def test_a_run_refuses_the_same_inside_the_workflow_and_can_catch_it(mesh:
             await run.result(30)
 
 
-def test_what_is_meant_is_taken() -> None:
+def test_valid_option_values_are_accepted() -> None:
     for value in (0, 1, 0.5, timedelta(minutes=5), Fraction(1, 2), 10**9):
         assert seconds(value, "x") == (value.total_seconds() if isinstance(value, timedelta) else float(value))
     assert whole(3, "x") == 3
@@ -390,7 +388,7 @@ class Text(str):
 
 
 @pytest.mark.anyio
-async def test_members_of_enums_name_a_question_and_count_shards(url: str, namespace: str) -> None:
+async def test_enum_members_work_as_question_names_and_shard_counts(url: str, namespace: str) -> None:
     agent, counts = Agent("asks"), cast(Any, enum.Enum)("Counts", {"TWO": 2}, type=int)
 
     @agent.workflow("flow")
@@ -406,7 +404,7 @@ async def test_members_of_enums_name_a_question_and_count_shards(url: str, names
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("of", [Name, lambda text: Text(Name(text).value)], ids=["an enum", "a subclass"])
-async def test_a_str_subclass_is_its_value_everywhere(mesh: Mesh, of: Callable[[str], Any]) -> None:
+async def test_str_subclass_is_treated_as_its_string_value_everywhere(mesh: Mesh, of: Callable[[str], Any]) -> None:
     agent = Agent("named", lease=1.0)
 
     @agent.capability(of("echo"))

@@ -1,4 +1,4 @@
-"""Moments and spans of time come back as they were, or are refused: also those of libraries."""
+"""Datetimes and durations round-trip exactly or are rejected, including those from third-party libraries."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_times_keep_the_seconds_of_their_offset() -> None:
     assert datetime.fromisoformat(codec.decode(codec.encode(when))) == when
 
 
-def test_a_time_of_a_zone_is_refused() -> None:
+def test_time_of_day_with_a_named_zone_raises_invalid_payload() -> None:
     """It has no offset without a day, so its text would be that of a time without a zone."""
     with pytest.raises(InvalidPayload, match="depends on the date; use a datetime"):
         codec.encode({"at": time(7, tzinfo=ZoneInfo("Europe/Berlin"))})
@@ -38,7 +38,7 @@ def test_a_time_of_a_zone_is_refused() -> None:
 @example(timedelta.max)
 @example(datetime(2026, 10, 25, 2, 30, fold=1))  # noqa: DTZ001
 @example(time(2, 30, fold=1))
-def test_a_moment_or_span_comes_back_exactly_or_is_refused(value: Any) -> None:
+def test_datetime_or_duration_round_trips_exactly_or_is_rejected(value: Any) -> None:
     shape = shape_of(type(value))
     assert shape is not None
     for within in (lambda one: one, lambda one: {"a": [Price(one)]}):
@@ -66,7 +66,7 @@ class Nanoseconds(datetime):
 
 
 @pytest.mark.parametrize("rest", ["", "001", "NaT"])
-def test_a_moment_of_a_library_means_the_same_or_is_refused(rest: str) -> None:
+def test_third_party_datetime_round_trips_or_is_rejected(rest: str) -> None:
     moment = Nanoseconds(2026, 1, 2, tzinfo=UTC)
     moment.rest = rest
     if not rest:
@@ -77,7 +77,7 @@ def test_a_moment_of_a_library_means_the_same_or_is_refused(rest: str) -> None:
             codec.encode(within)
 
 
-def test_an_hour_that_comes_twice_is_told_apart_by_its_offset() -> None:
+def test_ambiguous_dst_hour_is_distinguished_by_its_offset() -> None:
     first, second = (datetime(2026, 10, 25, 2, 30, fold=fold, tzinfo=ZoneInfo("Europe/Berlin")) for fold in (0, 1))
     assert datetime.fromisoformat(codec.decode(codec.encode(second))) - datetime.fromisoformat(
         codec.decode(codec.encode(first))
