@@ -1,4 +1,4 @@
-"""One task for many calls: unique ones, and those that wait until no more of them come."""
+"""Unique and debounced tasks merge many calls into one task."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Desk:
         self.report, self.index = report, index
 
 
-async def test_many_callers_share_one_task_and_its_result(mesh: Mesh, serve: Serve) -> None:
+async def test_callers_with_the_same_unique_key_share_one_task_and_result(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     await serve(desk.agent)
     calls = [asyncio.create_task(mesh.call("report", quarter="q3", unique="q3")) for _ in range(20)]
@@ -56,7 +56,7 @@ async def test_many_callers_share_one_task_and_its_result(mesh: Mesh, serve: Ser
     assert await again.result() == "q3, 2"
 
 
-async def test_the_newest_replaces_the_one_that_runs(mesh: Mesh, serve: Serve) -> None:
+async def test_unique_replace_cancels_the_running_task(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     await serve(desk.agent)
     old = await mesh.enqueue("report", quarter="old", unique=Unique(then="replace"))
@@ -74,7 +74,7 @@ async def _ended(mesh: Mesh, id: str) -> str:
     return str(state) if state.final else ""
 
 
-async def test_a_result_counts_for_a_while(mesh: Mesh, serve: Serve) -> None:
+async def test_unique_result_is_reused_within_its_window(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     desk.go_on.set()
     await serve(desk.agent)
@@ -82,7 +82,7 @@ async def test_a_result_counts_for_a_while(mesh: Mesh, serve: Serve) -> None:
     assert [await mesh.call("report", quarter="q3", unique=once) for _ in range(3)] == ["q3, 1"] * 3
 
 
-async def test_many_calls_become_one_task(mesh: Mesh, serve: Serve) -> None:
+async def test_debounced_calls_merge_into_one_task(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     await serve(desk.agent)
     calls = [await mesh.enqueue("index", docs=[n], key="ada", debounce=0.3) for n in range(30)]
@@ -92,7 +92,7 @@ async def test_many_calls_become_one_task(mesh: Mesh, serve: Serve) -> None:
     assert desk.done == [[29]]
 
 
-async def test_nothing_is_lost_that_is_collected(mesh: Mesh, serve: Serve) -> None:
+async def test_debounce_collects_every_item_from_concurrent_producers(mesh: Mesh, serve: Serve) -> None:
     """Many producers at once, several windows."""
     desk = Desk()
     await serve(desk.agent)
@@ -111,7 +111,7 @@ async def test_nothing_is_lost_that_is_collected(mesh: Mesh, serve: Serve) -> No
     assert len(desk.done) < 250
 
 
-async def test_runs_wait_for_the_same_task(mesh: Mesh, serve: Serve) -> None:
+async def test_runs_share_one_unique_task(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     await serve(desk.agent)
     # In a mesh with several shards a run and its unique tasks are in one.
@@ -131,7 +131,7 @@ async def test_runs_wait_for_the_same_task(mesh: Mesh, serve: Serve) -> None:
     assert await mine.result() == "q3, 1"
 
 
-async def test_a_schedule_gives_its_tasks_a_key_and_makes_them_unique(mesh: Mesh, serve: Serve) -> None:
+async def test_schedule_applies_key_cost_and_unique_options_to_its_tasks(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     await serve(desk.agent)
     handle = await mesh.schedule(
@@ -151,7 +151,7 @@ async def test_a_schedule_gives_its_tasks_a_key_and_makes_them_unique(mesh: Mesh
 
 @pytest.mark.leaves_work
 @pytest.mark.everywhere
-async def test_mistakes_are_named_with_their_cure(mesh: Mesh, serve: Serve) -> None:
+async def test_invalid_deduplication_options_raise_with_a_fix(mesh: Mesh, serve: Serve) -> None:
     with pytest.raises(ConfigError, match="not both"):
         await mesh.enqueue("report", unique="a", debounce=5)
     with pytest.raises(ConfigError, match="cannot be combined with id=, delay= or at="):
@@ -186,7 +186,7 @@ async def _other_shards(mesh: Mesh, serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("mesh", [1], indirect=True)  # tasks that are forwarded between shards have no order
-async def test_the_newest_takes_the_place_in_the_line(mesh: Mesh) -> None:
+async def test_replacing_task_keeps_the_queue_position(mesh: Mesh) -> None:
     agent, begun = Agent("market"), list[str]()
     agent.limit("api", concurrency=1)
 

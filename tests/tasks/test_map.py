@@ -1,4 +1,4 @@
-"""The same capability over many payloads, with a bound on what is under way."""
+"""`mesh.map` runs one capability over many payloads, with a limit on the tasks in progress."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def test_results_come_in_the_order_of_the_payloads(mesh: Mesh, serve: Serv
     assert [result async for result in mesh.map("square", payloads)] == [n * n for n in range(100)]
 
 
-async def test_options_of_the_function_count_for_each(mesh: Mesh, serve: Serve) -> None:
+async def test_function_options_apply_to_every_item(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("keys")
 
     @agent.capability("whose")
@@ -58,7 +58,7 @@ async def test_options_of_the_function_count_for_each(mesh: Mesh, serve: Serve) 
         await mesh.schedule("hourly", task=hers, every=3600)  # type: ignore[arg-type]
 
 
-async def test_or_as_they_complete(mesh: Mesh, serve: Serve) -> None:
+async def test_unordered_map_yields_results_as_they_complete(mesh: Mesh, serve: Serve) -> None:
     agent, first_may_go = Agent("uneven", slots=4, lease=1.0), asyncio.Event()
 
     @agent.capability("walk")
@@ -77,7 +77,7 @@ async def test_or_as_they_complete(mesh: Mesh, serve: Serve) -> None:
     assert seen[-1] == 0
 
 
-async def test_no_more_than_limit_are_under_way(mesh: Mesh, serve: Serve) -> None:
+async def test_map_keeps_at_most_limit_tasks_in_progress(mesh: Mesh, serve: Serve) -> None:
     """So the payloads may come from something endless."""
     drawn = []
 
@@ -99,7 +99,7 @@ async def test_no_more_than_limit_are_under_way(mesh: Mesh, serve: Serve) -> Non
     await _finished(mesh, "square")
 
 
-async def test_a_failed_one_ends_the_map_or_is_yielded_as_its_error(mesh: Mesh, serve: Serve) -> None:
+async def test_failed_item_raises_or_is_yielded_as_an_error(mesh: Mesh, serve: Serve) -> None:
     await serve(squarer())
     payloads = [{"n": 2}, {"n": -1}, {"n": 3}]
     with pytest.raises(TaskFailed, match="only naturals"):
@@ -110,7 +110,7 @@ async def test_a_failed_one_ends_the_map_or_is_yielded_as_its_error(mesh: Mesh, 
     await _finished(mesh, "square")
 
 
-async def test_a_call_that_was_not_awaited_is_no_handle(mesh: Mesh) -> None:
+async def test_results_rejects_unawaited_calls_and_plain_ids(mesh: Mesh) -> None:
     forgotten = mesh.enqueue("double", n=1)
     with pytest.raises(ConfigError, match="add the missing await"):
         await mesh.results([forgotten])  # type: ignore[arg-type]
@@ -119,7 +119,7 @@ async def test_a_call_that_was_not_awaited_is_no_handle(mesh: Mesh) -> None:
         await mesh.results(["a-1"])  # type: ignore[arg-type]
 
 
-async def test_nothing_in_nothing_out(mesh: Mesh) -> None:
+async def test_empty_input_yields_no_results(mesh: Mesh) -> None:
     assert [result async for result in mesh.map("square", [])] == []
 
 
@@ -131,7 +131,7 @@ async def _finished(mesh: Mesh, capability: str) -> None:
     await eventually(finished)
 
 
-async def test_a_map_takes_ids_and_the_results_of_many_come_in_one_wait(mesh: Mesh, serve: Serve) -> None:
+async def test_map_accepts_ids_and_results_waits_for_many_handles(mesh: Mesh, serve: Serve) -> None:
     agent = squarer()
 
     @agent.workflow("twice")

@@ -1,4 +1,4 @@
-"""A task is a capability and a payload. An agent that offers the capability does it, once for each id."""
+"""Task basics: an agent that offers a capability runs each task once per ID."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.serving import Serve
 pytestmark = pytest.mark.sharded
 
 
-async def test_a_task_is_enqueued_and_an_agent_does_it(mesh: Mesh) -> None:
+async def test_agent_runs_an_enqueued_task(mesh: Mesh) -> None:
     agent = Agent("librarian")
 
     @agent.capability("shout")
@@ -42,7 +42,7 @@ async def test_the_payload_is_an_object_and_its_fields_are_the_arguments(mesh: M
     assert (await short.result(), await full.result()) == ("haha", "hohoho")
 
 
-async def test_a_payload_that_does_not_fit_becomes_a_dead_letter_at_once(mesh: Mesh) -> None:
+async def test_mismatched_payload_is_dead_lettered_without_retry(mesh: Mesh) -> None:
     agent = Agent("librarian")
 
     @agent.capability("repeat", retries=5)
@@ -73,7 +73,7 @@ async def test_annotated_dataclasses_are_built_from_the_payload(mesh: Mesh) -> N
     assert await task.result() == 4400.0
 
 
-async def test_the_id_makes_a_task_unique(mesh: Mesh) -> None:
+async def test_same_id_enqueues_a_task_only_once(mesh: Mesh) -> None:
     """A caller who is not sure whether a call got through makes it again."""
     agent, runs = Agent("librarian"), []
 
@@ -92,7 +92,7 @@ async def test_the_id_makes_a_task_unique(mesh: Mesh) -> None:
     assert runs == ["Emma"]
 
 
-async def test_the_order_of_the_fields_does_not_matter(mesh: Mesh) -> None:
+async def test_field_order_does_not_affect_duplicate_detection(mesh: Mesh) -> None:
     await mesh.enqueue("lend", {"book": "Emma", "to": {"name": "Ada", "age": 3}}, id="lend-18", delay=60)
     again = await mesh.enqueue("lend", {"to": {"age": 3, "name": "Ada"}, "book": "Emma"}, id="lend-18")
     assert not again.created
@@ -107,7 +107,7 @@ async def test_a_known_id_with_another_payload_is_a_conflict(mesh: Mesh) -> None
     await task.cancel()
 
 
-async def test_many_are_enqueued_in_one_round_trip_with_a_verdict_for_each(mesh: Mesh) -> None:
+async def test_bulk_enqueue_returns_a_verdict_for_each_task(mesh: Mesh) -> None:
     agent = Agent("librarian")
 
     @agent.capability("square")
@@ -122,7 +122,7 @@ async def test_many_are_enqueued_in_one_round_trip_with_a_verdict_for_each(mesh:
     assert [await mesh.task(id).result() for id in "abc"] == [1, 4, 9]
 
 
-async def test_a_delay_puts_a_task_off(mesh: Mesh, serve: Serve) -> None:
+async def test_delay_postpones_a_task(mesh: Mesh, serve: Serve) -> None:
     agent, begun = Agent("librarian", lease=1.0), []
 
     @agent.capability("remind")
@@ -137,7 +137,7 @@ async def test_a_delay_puts_a_task_off(mesh: Mesh, serve: Serve) -> None:
     assert begun == ["now", "later"]
 
 
-async def test_a_task_may_wait_for_a_point_in_time(mesh: Mesh) -> None:
+async def test_task_can_be_scheduled_for_an_absolute_time(mesh: Mesh) -> None:
     tomorrow = datetime.now(UTC) + timedelta(days=1)
     task = await mesh.enqueue("remind", {"what": "tea"}, at=tomorrow)
     assert (await task.record()).fields["due"] == str(int(tomorrow.timestamp() * 1000))
@@ -146,7 +146,7 @@ async def test_a_task_may_wait_for_a_point_in_time(mesh: Mesh) -> None:
     await task.cancel()
 
 
-async def test_a_task_that_nobody_began_before_its_deadline_expires(mesh: Mesh) -> None:
+async def test_task_not_started_before_its_deadline_expires(mesh: Mesh) -> None:
     agent = Agent("librarian")
     agent.capability("remind")(lambda what: what)
     task = await mesh.enqueue("remind", {"what": "tea"}, deadline=0.0)
@@ -211,7 +211,7 @@ async def test_low_priority_never_starves(mesh: Mesh) -> None:
         assert order[-1] == "high"
 
 
-async def test_a_task_may_go_to_one_agent(mesh: Mesh, serve: Serve) -> None:
+async def test_task_can_be_directed_to_one_agent(mesh: Mesh, serve: Serve) -> None:
     agents = [Agent("librarian", lease=1.0) for _ in range(2)]
     for number, agent in enumerate(agents):
 
@@ -224,7 +224,7 @@ async def test_a_task_may_go_to_one_agent(mesh: Mesh, serve: Serve) -> None:
     assert [await task.result(5) for task in tasks] == [0, 1, 0, 1, 0, 1]
 
 
-async def test_headers_travel_beside_the_payload(mesh: Mesh) -> None:
+async def test_headers_reach_the_handler(mesh: Mesh) -> None:
     agent = Agent("librarian")
 
     @agent.capability("answer")
@@ -236,7 +236,7 @@ async def test_headers_travel_beside_the_payload(mesh: Mesh) -> None:
     assert await task.result() == {"tenant": "acme", "lang": "en"}
 
 
-async def test_what_a_handler_enqueues_carries_the_same_correlation(mesh: Mesh) -> None:
+async def test_tasks_enqueued_by_a_handler_inherit_the_correlation_id(mesh: Mesh) -> None:
     """So everything that one request set off is found by one word."""
     agent = Agent("librarian")
 
@@ -258,7 +258,7 @@ async def test_what_a_handler_enqueues_carries_the_same_correlation(mesh: Mesh) 
     assert (ship_record.fields["correlation"], ship_record.fields["causation"]) == ("order-1", "pack-1")
 
 
-async def test_a_bare_xadd_is_a_task(mesh: Mesh, redis: Redis) -> None:
+async def test_raw_xadd_creates_a_task(mesh: Mesh, redis: Redis) -> None:
     """Any client in any language may enqueue. The id comes from the stream and the entry; other fields are headers."""
     agent, headers = Agent("librarian"), []
 
