@@ -441,7 +441,7 @@ mesh.enqueue("x")
     assert (ended.stdout, ended.stderr) == ("True\n", "")
 
 
-def test_the_signals_of_a_start_are_drawn_in_the_thread_of_the_caller(url: str, namespace: str) -> None:
+def test_start_signals_are_iterated_in_the_calling_thread(url: str, namespace: str) -> None:
     signals = (("thread", threading.get_ident()) for _ in range(1))
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
         assert mesh.start("w", signals=signals).history()[1]["payload"] == threading.get_ident()
