@@ -47,7 +47,7 @@ async def listed(mesh: Mesh, **filters: Any) -> set[str]:
 
 
 @pytest.mark.usefixtures("source")
-async def test_an_error_type_matches_whole_class_names_also_behind_step_failures(mesh: Mesh, outage: Outage) -> None:
+async def test_error_type_filter_matches_whole_class_names_including_step_causes(mesh: Mesh, outage: Outage) -> None:
     for id, error in ERRORS.items():
         await outage.start("buggy", id)
         await mesh.store.command("HSET", mesh.keys.run(id), "error", error)
@@ -63,7 +63,7 @@ async def test_an_error_type_matches_whole_class_names_also_behind_step_failures
 @pytest.mark.sharded
 @pytest.mark.leaves_work
 @pytest.mark.usefixtures("source")
-async def test_end_times_are_inclusive_then_exclusive_and_match_no_open_run(mesh: Mesh) -> None:
+async def test_end_time_filter_is_half_open_and_excludes_open_runs(mesh: Mesh) -> None:
     await mesh.start("order", id="open", delay=3600)
     for id, time in (("before", "11:59:59.999"), ("noon", "12:00:00.000"), ("after", "12:00:00.001")):
         await (await mesh.start("order", id=id)).terminate()
