@@ -1,6 +1,4 @@
-"""Many agents decide: a question is put to the vote, and comes to one decision whatever becomes of those who take
-part.
-"""
+"""A vote among agents reaches exactly one decision, even if voters fail."""
 
 from __future__ import annotations
 
@@ -48,7 +46,7 @@ async def serve_all(serve: Serve, choices: Mapping[str, Any], **options: Any) ->
     return {name: await serve(voter(choice, name, **options)) for name, choice in choices.items()}
 
 
-async def test_a_vote(mesh: Mesh, serve: Serve) -> None:
+async def test_vote_returns_the_decision_and_a_recount_agrees(mesh: Mesh, serve: Serve) -> None:
     heard: list[Ballot] = []
     ids = await serve_all(serve, {"ann": "tea", "bob": "tea", "eve": "milk"}, heard=heard)
     decision = await mesh.vote("What do we drink?", ["tea", "milk"], payload={"at": 5}, method="plurality", quorum=3)
@@ -66,7 +64,7 @@ async def test_a_vote(mesh: Mesh, serve: Serve) -> None:
     assert recount.record == decision
 
 
-async def test_it_ends_as_soon_as_nothing_could_change_it(mesh: Mesh, serve: Serve) -> None:
+async def test_vote_ends_early_once_the_outcome_is_certain(mesh: Mesh, serve: Serve) -> None:
     never = asyncio.Event()
 
     async def silent(_: Ballot) -> None:
@@ -103,7 +101,7 @@ async def test_it_ends_as_soon_as_nothing_could_change_it(mesh: Mesh, serve: Ser
         ("majority", ["a", "nothing", ValueError("boom")], "no_quorum", None),
     ],
 )
-async def test_methods(
+async def test_each_voting_method_gives_the_expected_winner(
     mesh: Mesh, serve: Serve, method: str, choices: list[Any], outcome: str, winner: str | None
 ) -> None:
     await serve_all(serve, {f"v{n}": choice for n, choice in enumerate(choices)})
@@ -112,7 +110,7 @@ async def test_methods(
     assert (await mesh.votes.recount(decision.id)).agrees
 
 
-async def test_weights_and_invalid_ballots(mesh: Mesh, serve: Serve) -> None:
+async def test_weights_count_and_invalid_ballots_are_reported(mesh: Mesh, serve: Serve) -> None:
     ids = await serve_all(serve, {"ann": "a", "bob": "b", "eve": "b", "odd": "z", "sick": ValueError("boom")})
     weights = {"ann": 5, ids["bob"]: 2, "eve": 0, "odd": 9, "sick": 1}
     decision = await mesh.vote("?", ["a", "b"], voters=weights, method="weighted", quorum=3, change="last")
@@ -123,7 +121,7 @@ async def test_weights_and_invalid_ballots(mesh: Mesh, serve: Serve) -> None:
     assert "ValueError: boom" in decision.invalid[ids["sick"]]
 
 
-async def test_a_tie_and_what_breaks_it(mesh: Mesh, serve: Serve) -> None:
+async def test_tie_follows_the_tie_break_rule(mesh: Mesh, serve: Serve) -> None:
     ids = await serve_all(serve, {"ann": "b", "bob": "a", "eve": None})
     outcomes: dict[str, Any] = {}
     for tie in ("no_decision", "priority", "hash", "status_quo:c", "chair:ann", f"chair:{ids['eve']}"):
@@ -148,7 +146,7 @@ async def test_a_tie_and_what_breaks_it(mesh: Mesh, serve: Serve) -> None:
     assert (await mesh.votes.recount(decision.id)).agrees
 
 
-async def test_a_veto(mesh: Mesh, serve: Serve) -> None:
+async def test_veto_eliminates_an_option(mesh: Mesh, serve: Serve) -> None:
     await serve_all(serve, {"ann": "a", "bob": "a", "eve": Veto("a"), "zoe": "b"})
     decision = await mesh.vote("?", ["a", "b"], method="plurality", veto=True)
     assert (decision.outcome, decision.winner, decision.tally) == ("decided", "b", {"a": None, "b": 1})
@@ -156,7 +154,7 @@ async def test_a_veto(mesh: Mesh, serve: Serve) -> None:
     assert (decision.winner, len(decision.invalid)) == ("a", 1)
 
 
-async def test_who_votes(mesh: Mesh, serve: Serve) -> None:
+async def test_electorate_is_selected_by_topic_or_explicit_voters(mesh: Mesh, serve: Serve) -> None:
     with pytest.raises(NoVoters, match="topic 'drinks'"):
         await mesh.vote("?", ["a", "b"], topic="drinks")
     ann = voter("a", "ann", topic="drinks")
@@ -204,7 +202,7 @@ async def test_who_votes(mesh: Mesh, serve: Serve) -> None:
         (["a", "b"], {"voters": []}, "0 voters"),
     ],
 )
-async def test_what_cannot_come_to_anything_is_refused(
+async def test_invalid_vote_raises_and_is_not_stored(
     mesh: Mesh, serve: Serve, options: Any, rules: Any, said: str
 ) -> None:
     await serve_all(serve, {"ann": "a", "bob": "b"})
@@ -213,7 +211,7 @@ async def test_what_cannot_come_to_anything_is_refused(
     assert await mesh.votes.listed() == []
 
 
-async def test_the_same_id_is_the_same_vote(mesh: Mesh, serve: Serve) -> None:
+async def test_same_vote_id_returns_the_same_decision(mesh: Mesh, serve: Serve) -> None:
     heard: list[Ballot] = []
     await serve_all(serve, {"ann": "a"}, heard=heard)
     both = await asyncio.gather(*(mesh.vote("?", ["a", "b"], id="once") for _ in range(2)))
@@ -226,7 +224,7 @@ async def test_the_same_id_is_the_same_vote(mesh: Mesh, serve: Serve) -> None:
 
 
 @pytest.mark.leaves_work  # inboxes of agents that never were: there is nobody here who sweeps
-async def test_ballots_by_hand_and_cancelling(mesh: Mesh, serve: Serve) -> None:
+async def test_ballots_can_be_cast_manually_and_the_vote_cancelled(mesh: Mesh, serve: Serve) -> None:
     from streammesh.voting.motion import Motion
 
     motion = Motion.make("?", ["a", "b"], change="last")
@@ -252,7 +250,7 @@ async def test_ballots_by_hand_and_cancelling(mesh: Mesh, serve: Serve) -> None:
     ]
 
 
-async def test_who_leaves_or_dies_is_not_waited_for(mesh: Mesh, serve: Serve) -> None:
+async def test_vote_does_not_wait_for_departed_or_dead_voters(mesh: Mesh, serve: Serve) -> None:
     await serve_all(serve, {"ann": "a", "bob": "b"})
     asked = asyncio.Event()
     sleeper = Agent("sleeper", lease=1.0, grace=0.05)
@@ -271,7 +269,7 @@ async def test_who_leaves_or_dies_is_not_waited_for(mesh: Mesh, serve: Serve) ->
     assert (decision.outcome, decision.reason, decision.dead) == ("no_quorum", "unreachable", (id,))
 
 
-async def test_in_memory(namespace: str) -> None:
+async def test_votes_work_on_the_in_memory_server(namespace: str) -> None:
     async with Mesh.connect(f"memory://{namespace}") as mesh:
         agents = [voter("a", "ann"), voter(["b"], "bob"), voter(None, "eve")]
         serving = [asyncio.create_task(agent.serve(mesh)) for agent in agents]
@@ -289,7 +287,7 @@ async def test_in_memory(namespace: str) -> None:
         await asyncio.gather(*serving)
 
 
-async def test_from_a_plain_script(mesh: Mesh, serve: Serve) -> None:
+async def test_votes_work_from_the_sync_client(mesh: Mesh, serve: Serve) -> None:
     await serve(voter("a", "ann"))
 
     def script() -> tuple[Decision, int]:
@@ -300,7 +298,7 @@ async def test_from_a_plain_script(mesh: Mesh, serve: Serve) -> None:
     assert (decision.winner, answers) == ("a", 1)
 
 
-async def test_a_run_votes(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_can_hold_a_vote(mesh: Mesh, serve: Serve) -> None:
     ids = await serve_all(serve, {"ann": "a", "bob": "a", "eve": "b"})
     flow = Agent("flow", lease=1.0)
 
@@ -359,7 +357,7 @@ def answering(name: str, answer: Any) -> Agent:
     return agent
 
 
-async def test_answers_are_collected(mesh: Mesh, serve: Serve) -> None:
+async def test_collect_gathers_responses_from_agents(mesh: Mesh, serve: Serve) -> None:
     never = asyncio.Event()
     ids = [await serve(answering("ann", 1)), await serve(answering("bob", 1))]
     got = await mesh.collect("idea", {"n": 1}, timeout=20)
@@ -388,7 +386,7 @@ async def test_answers_are_collected(mesh: Mesh, serve: Serve) -> None:
     never.set()
 
 
-async def test_a_run_collects(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_can_collect_responses(mesh: Mesh, serve: Serve) -> None:
     ann = answering("ann", 1)
 
     @ann.workflow("gather")
