@@ -148,7 +148,7 @@ async def test_call_of_another_caller_looks_like_an_unknown_id(gateways: Gateway
 
 
 @pytest.mark.sharded
-async def test_push_notifies_of_a_question_and_the_end_without_showing_credentials(gateways: Gateways) -> None:
+async def test_push_reports_questions_and_completion_without_exposing_credentials(gateways: Gateways) -> None:
     await gateways.agent()
     async with Receiver() as receiver:
         await gateways.agent(push_agent(receiver.targets()))
