@@ -1,1 +1,1 @@
-"""The documents, executed as they are written."""
+"""Tests that run the documentation as it is written."""

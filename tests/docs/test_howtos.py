@@ -1,7 +1,7 @@
-"""The how-tos are true: their files are saved, their commands typed, their outputs compared, as in `test_pages`.
+"""Runs the how-to guides as `test_pages` runs other pages: saves their files, runs their commands and compares output.
 
-To be quick, all of a page runs in this process: agents and web applications serve in threads, and `streammesh`,
-`python` and `curl` are calls. The port 8000 of a page is a free one here, and 20,000 items are 200.
+For speed, each page runs in this process. Agents and web applications serve in threads, and `streammesh`, `python` and
+`curl` are function calls. Port 8000 is replaced with a free port, and 20,000 items are reduced to 200.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str, namespace:
 
 
 @pytest.mark.parametrize("page", HOWTOS, ids=str)
-def test_the_how_to_does_what_it_says(page: Page, folder: Path, url: str, namespace: str) -> None:
+def test_how_to_commands_produce_the_documented_output(page: Page, folder: Path, url: str, namespace: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     text = page.text

@@ -1,9 +1,8 @@
-"""README.md and docs/ are true: their files are saved, their commands typed, their outputs compared, on real servers.
+"""Runs README.md and docs/ on real servers: saves their files, runs their commands and compares the output.
 
-Each page is a session of its own, in an empty folder: a reader can begin with any of them, and the tests can run side
-by side. `tests.support.markdown_session` says how a block is read. A line that cannot run here is held to its source:
-Compose lines to the real Compose, `./ops/…` and other long programs to their own help, the layout of keys to the module
-that makes them.
+Each page runs separately in an empty folder, so a reader can start with any page and the tests can run concurrently.
+`tests.support.markdown_session` describes how blocks are read. A line that cannot run here is checked against its
+source: Compose lines against Compose, long-running programs against their help, and the key layout against its module.
 """
 
 from __future__ import annotations
@@ -298,7 +297,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     "page", [page for page in PAGES if page not in HOWTOS and any(not held_by(line) for line in page.lines)], ids=str
 )
 @pytest.mark.full
-def test_the_page_does_what_it_says(page: Page, folder: Path) -> None:
+def test_page_commands_produce_the_documented_output(page: Page, folder: Path) -> None:
     """From top to bottom, once."""
     wrong = follow(page.blocks, folder)
     assert not wrong, "\n\n".join(f"{page}:{number}: {text}" for number, text in sorted(wrong.items()))
@@ -314,7 +313,7 @@ def test_the_page_does_what_it_says(page: Page, folder: Path) -> None:
         if held_by(line)
     ],
 )
-def test_the_line_could_be_run(line: Line) -> None:
+def test_command_that_cannot_run_here_is_still_valid(line: Line) -> None:
     check = held_by(line)
     assert check
     check(line)
@@ -324,7 +323,7 @@ def test_the_line_could_be_run(line: Line) -> None:
 
 
 @every_page
-def test_commands_in_the_text_are_commands(page: Page) -> None:
+def test_inline_commands_exist_in_the_cli(page: Page) -> None:
     for span in markdown.spans(page.text):
         if span.startswith("streammesh "):
             assert known(shlex.split(span.replace("…", ""))[1:]) == "", span
@@ -366,7 +365,7 @@ def test_modules_in_the_text_exist(page: Page) -> None:
         assert (ROOT / "streammesh" / module).is_dir() or (ROOT / "streammesh" / f"{module}.py").is_file(), module
 
 
-def test_the_layout_of_keys_is_that_of_the_module() -> None:
+def test_documented_key_layout_matches_the_keys_module() -> None:
     """To the letter: it is that module's own table."""
     page = Page(ROOT / "docs" / "reference" / "keys.md")
     shown = next(block.text for block in page.blocks if block.kind == "text")
@@ -382,19 +381,19 @@ def test_the_architecture_diagram_shows_the_enforced_groups() -> None:
     assert list(shown.items()) == list(reversed(enforced.items()))
 
 
-def test_there_is_one_place_for_figures() -> None:
+def test_docs_have_exactly_one_benchmark_figures_block() -> None:
     text = "".join(page.text for page in PAGES)
     assert len(re.findall(r"<!-- figures: .* -->\n(.*\n)*?<!-- end of figures -->", text)) == 1
 
 
 @every_page
-def test_every_kind_of_block_is_known(page: Page) -> None:
+def test_every_code_block_has_a_known_language(page: Page) -> None:
     assert {block.kind for block in page.blocks} <= {"python", "sh", "console", "text", "mermaid"}
     assert page.text.count("\n```") == 2 * len(page.blocks)
 
 
 @pytest.mark.parametrize("image", sorted((ROOT / "docs" / "images").iterdir()), ids=lambda path: path.name)
-def test_a_screenshot_is_small_and_shown(image: Path) -> None:
+def test_screenshot_is_under_150_kb_and_used_in_a_page(image: Path) -> None:
     assert image.stat().st_size < 150_000
     assert any(f"images/{image.name})" in page.text for page in PAGES)
 
@@ -404,7 +403,7 @@ def test_the_readme_is_short() -> None:
 
 
 @every_page
-def test_sentences_begin_with_their_subject(page: Page) -> None:
+def test_no_sentence_begins_with_what_whoever_or_whatever(page: Page) -> None:
     prose = re.sub(r"^```.*?^```$", "", page.text, flags=re.MULTILINE | re.DOTALL)
     assert re.findall(r"(?:^|[.:] |- |\*\*)((?:What|Whoever|Whatever)\b.*)", prose, re.MULTILINE) == []
 
@@ -420,7 +419,7 @@ def anchors(page: Page) -> set[str]:
 
 
 @every_page
-def test_links_lead_somewhere(page: Page) -> None:
+def test_links_and_anchors_resolve(page: Page) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", re.sub(r"`[^`\n]*`", "", page.text)):
         if re.match(r"https?://", target):
             continue
@@ -498,12 +497,12 @@ nonsense
 
 
 @pytest.mark.full
-def test_a_small_page_that_is_right_passes(folder: Path) -> None:
+def test_page_checker_passes_a_correct_page(folder: Path) -> None:
     assert follow(markdown.blocks(GOOD), folder) == {}
 
 
 @pytest.mark.full
-def test_every_flaw_of_a_page_is_found(folder: Path) -> None:
+def test_page_checker_finds_every_planted_flaw(folder: Path) -> None:
     tiny = markdown.blocks(GOOD)[0]
     flawed = markdown.blocks(BAD)
     good = [line.number for line in typed(flawed)[:2]]
@@ -511,7 +510,7 @@ def test_every_flaw_of_a_page_is_found(folder: Path) -> None:
     assert [line.number for line in typed(flawed) if line.number not in found] == good, found
 
 
-def test_outputs_are_compared_loosely_and_not_more_so() -> None:
+def test_output_comparison_ignores_only_variable_parts() -> None:
     """The parts that vary may differ; the words may not."""
     same = markdown.looks_like
     assert same("on librarian.2 after 0.3s, 1.5s ago", "on librarian.1 after 12s, 3m04s ago")

@@ -14,7 +14,7 @@ from tests.conventions.rules import PUBLIC_MODULES
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_the_page_is_up_to_date(page: str) -> None:
+def test_generated_page_is_up_to_date(page: str) -> None:
     assert (REFERENCE / page).read_text(encoding="utf-8") == renewed(page), "run ./ops/reference"
 
 

@@ -1,4 +1,4 @@
-"""The web application of docs/tasks/streaming.md as its reader saves it: pages are reloaded, and an agent is killed."""
+"""The web application from docs/tasks/streaming.md, tested with page reloads and a killed agent."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def test_an_answer_survives_a_reload_and_a_killed_agent(start: Start, port: int,
 @needs_chromium
 @pytest.mark.timeout(180)
 @pytest.mark.full
-async def test_a_browser_shows_it_over_a_reload_and_a_killed_agent(start: Start, port: int) -> None:
+async def test_browser_shows_the_streamed_answer_across_a_reload_and_a_killed_agent(start: Start, port: int) -> None:
     """At no moment it shows anything but the beginning of the answer."""
     from playwright.async_api import expect
 
