@@ -34,7 +34,7 @@ def test_an_open_run_that_passed_released_texts_to_steps_replays() -> None:
     assert (result.ended, result.asks) == ("", ())
 
 
-def test_that_run_would_not_replay_with_the_current_texts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_recorded_run_would_not_replay_with_the_current_error_texts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rewording, "_in_workflow", lambda: False)
     with pytest.raises(NonDeterminism, match="report"):
         replay_released("caught")
