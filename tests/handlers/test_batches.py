@@ -303,10 +303,10 @@ async def test_only_the_task_that_crashes_its_agent_is_dead_lettered(mesh: Mesh,
         agents.wait()
 
 
-def test_mistakes_are_named_with_their_cure() -> None:
+def test_invalid_batch_declarations_raise_config_error_with_a_fix() -> None:
     agent = Agent("ann")
     with pytest.raises(ConfigError, match="takes a list of payloads"):
-        agent.batch("a")(test_mistakes_are_named_with_their_cure)  # type: ignore[arg-type]
+        agent.batch("a")(test_invalid_batch_declarations_raise_config_error_with_a_fix)  # type: ignore[arg-type]
 
     async def words(items: list[str]) -> list[int]:
         return [len(one) for one in items]
