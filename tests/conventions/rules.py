@@ -336,9 +336,13 @@ def scripts_declare_the_libraries_they_use(root: Path) -> list[str]:
             for word in word
             if word in library_of and word not in own
         } - {"core", path.stem if path.parent.name == "lib" else ""}
-        named = {one for line in re.findall(r"^-- Uses (.+)$", text, re.MULTILINE) for one in line.split(", ")}
-        violations += [f"{name}: calls lib/{one} but does not list it under Uses" for one in sorted(called - named)]
-        violations += [f"{name}: lists lib/{one} under Uses but does not call it" for one in sorted(named - called)]
+        named = {library for line in re.findall(r"^-- Uses (.+)$", text, re.MULTILINE) for library in line.split(", ")}
+        violations += [
+            f"{name}: calls lib/{library} but does not list it under Uses" for library in sorted(called - named)
+        ]
+        violations += [
+            f"{name}: lists lib/{library} under Uses but does not call it" for library in sorted(named - called)
+        ]
     return violations
 
 
@@ -426,20 +430,20 @@ def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionD
 
 def functions_are_short(root: Path) -> list[str]:
     return [
-        f"{name}:{one.lineno}: {one.name} has {length} lines, {MAX_FUNCTION} at most"
+        f"{name}:{function.lineno}: {function.name} has {length} lines, {MAX_FUNCTION} at most"
         for _, name, tree in modules(root)
-        for one in functions(tree)
-        if (length := (one.end_lineno or 0) - one.lineno + 1) > MAX_FUNCTION
+        for function in functions(tree)
+        if (length := (function.end_lineno or 0) - function.lineno + 1) > MAX_FUNCTION
     ]
 
 
 def functions_take_few_parameters(root: Path) -> list[str]:
     """Keyword-only parameters do not count. CLI commands are exempt, because click passes their options by name."""
     return [
-        f"{name}:{one.lineno}: {one.name} takes {count} parameters, {MAX_PARAMETERS} at most"
+        f"{name}:{function.lineno}: {function.name} takes {count} parameters, {MAX_PARAMETERS} at most"
         for module, name, tree in modules(root)
-        for one in functions(tree)
-        if (count := len([arg for arg in (*one.args.posonlyargs, *one.args.args) if arg.arg != "self"]))
+        for function in functions(tree)
+        if (count := len([arg for arg in (*function.args.posonlyargs, *function.args.args) if arg.arg != "self"]))
         > MAX_PARAMETERS
         and not module.startswith("cli.commands")
     ]
@@ -490,21 +494,24 @@ def public_names_have_docstrings(root: Path) -> list[str]:
         public |= {f"streammesh.{name}.{word}" for word in listed(root, name)}
     violations = []
     for module, name, tree in modules(root):
-        for one in tree.body:
-            if not isinstance(one, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+        for definition in tree.body:
+            if not isinstance(definition, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
                 continue
-            if f"streammesh.{module}.{one.name}" not in public:
+            if f"streammesh.{module}.{definition.name}" not in public:
                 continue
-            inside = one.body if isinstance(one, ast.ClassDef) else []
-            for each in [one, *(node for node in inside if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))]:
+            inside = definition.body if isinstance(definition, ast.ClassDef) else []
+            for each in [
+                definition,
+                *(node for node in inside if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)),
+            ]:
                 if not each.name.startswith("_") and not ast.get_docstring(each) and not is_overload(each):
                     violations.append(f"{name}:{each.lineno}: {each.name} has no docstring")
     return violations
 
 
-def is_overload(one: ast.AST) -> bool:
+def is_overload(definition: ast.AST) -> bool:
     """Whether the function is a `typing.overload` signature."""
-    return any(getattr(decorator, "id", "") == "overload" for decorator in getattr(one, "decorator_list", ()))
+    return any(getattr(decorator, "id", "") == "overload" for decorator in getattr(definition, "decorator_list", ()))
 
 
 def listed(root: Path, name: str) -> list[str]:

@@ -84,7 +84,9 @@ class HostedProxy:
                 reader.feed(data)
                 while words := reader.gets():
                     name = b" ".join(words[:2]).decode(errors="replace").upper() + " "
-                    if len(words) > self._max_arguments or name.startswith(tuple(f"{one} " for one in self.missing)):
+                    if len(words) > self._max_arguments or name.startswith(
+                        tuple(f"{prefix} " for prefix in self.missing)
+                    ):
                         self.rejected.append(name.strip())
                         # The server produces the error, so that replies stay in order.
                         words = [b"DISABLED"]

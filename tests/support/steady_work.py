@@ -57,9 +57,9 @@ class Work:
         """Send one task, and collect its result in the background."""
         id = next(self._ids[shard])
         self.sent[id] = shard
-        one = asyncio.create_task(self._call_until_done(id))
-        self._in_flight.add(one)
-        one.add_done_callback(self._in_flight.discard)
+        task = asyncio.create_task(self._call_until_done(id))
+        self._in_flight.add(task)
+        task.add_done_callback(self._in_flight.discard)
 
     def _ids_in_shard(self, shard: int) -> Iterator[str]:
         """Generate task IDs that belong to ``shard``."""
@@ -99,8 +99,8 @@ class Work:
         """Wait for all tasks, and return how many were lost and how many were recorded twice."""
         await self.finished()
         records = await asyncio.gather(*(self.mesh.task(id).record() for id in self.sent), return_exceptions=True)
-        lost = sum(isinstance(one, BaseException) or one.state != "succeeded" for one in records)
-        kept = {one.id: one.result for one in records if not isinstance(one, BaseException)}
+        lost = sum(isinstance(record, BaseException) or record.state != "succeeded" for record in records)
+        kept = {record.id: record.result for record in records if not isinstance(record, BaseException)}
         return lost, sum(kept.get(id) != result for id, result in self.results.items() if id in kept)
 
 
@@ -115,7 +115,7 @@ async def working(
 
     async with (
         connect(url, patience) as mesh,
-        connect(url, None) as one,
+        connect(url, None) as first_mesh,
         connect(second or url, None) as other,
     ):
         work = Work(mesh)
@@ -128,7 +128,9 @@ async def working(
                 work.at[mesh.keys.shard_of(id)].append(time.monotonic())
                 return work.done[id]
 
-        serving = [asyncio.create_task(agent.serve(own)) for agent, own in zip(agents, (one, other), strict=True)]
+        serving = [
+            asyncio.create_task(agent.serve(own)) for agent, own in zip(agents, (first_mesh, other), strict=True)
+        ]
         await eventually(lambda: all(agent.serving and agent.serving.parts.counters.sweeps for agent in agents))
         try:
             yield work

@@ -191,9 +191,9 @@ class Oracle:
             task = self.tasks.get(id)
             if task and task.entry and (task.state, task.agent, task.attempt) == ("running", me, attempt):
                 cancel += [id] if task.cancel else []
-                for one in self.stream:
-                    if one.real == entry:
-                        one.owner, one.aged = me, False
+                for pending in self.stream:
+                    if pending.real == entry:
+                        pending.owner, pending.aged = me, False
             else:
                 lost.append(f"{id} {attempt}")
         strays = [entry for entry in self.of(me) if entry.aged and entry.real not in ours]
@@ -208,7 +208,12 @@ class Oracle:
 
     def fire(self, members: Iterable[str]) -> int:
         """Fire these due timers, each of which is `task:<id>` or `deadline <id>`."""
-        return sum([self.expire(one[9:]) if one.startswith("deadline ") else self.ready(one[5:]) for one in members])
+        return sum(
+            [
+                self.expire(member[9:]) if member.startswith("deadline ") else self.ready(member[5:])
+                for member in members
+            ]
+        )
 
     def ready(self, id: str) -> bool:
         if id not in self.due:
@@ -254,7 +259,7 @@ class Oracle:
             return "missing"
         if task.state in OPEN:
             return f"open {task.state}"
-        self.letters = [one for one in self.letters if one not in (task.letter, letter)]
+        self.letters = [kept for kept in self.letters if kept not in (task.letter, letter)]
         task.failures = task.deaths = 0
         task.turn = None
         task.cancel, task.late, task.letter = False, False, None

@@ -162,7 +162,7 @@ class Cluster(_ServerGroup):
             for part in mine[8:]:
                 first, _, last = part.partition("-")
                 if not part.startswith("[") and int(first) <= slot <= int(last or first):
-                    best = max(best or (0, node), (int(mine[6]), node), key=lambda one: one[0])
+                    best = max(best or (0, node), (int(mine[6]), node), key=lambda pair: pair[0])
         assert best is not None, f"no node owns slot {slot}"
         return best[1]
 
@@ -183,7 +183,7 @@ class Cluster(_ServerGroup):
         """Migrate the slot's keys in batches, then announce the new owner to all primaries."""
         while keys := ask(source, "CLUSTER", "GETKEYSINSLOT", slot, 10):
             ask(source, "MIGRATE", "127.0.0.1", to.port, "", 0, 10000, "KEYS", *keys, timeout=15)
-        others = (one for one in self.nodes if _role(one) == "master" and one not in (source, to))
+        others = (other for other in self.nodes if _role(other) == "master" and other not in (source, to))
         for node in (to, source, *others):
             ask(node, "CLUSTER", "SETSLOT", slot, "NODE", ask(to, "CLUSTER", "MYID"))
 
