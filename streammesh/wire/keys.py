@@ -32,7 +32,7 @@ and build the same names.
     {mesh}:runs:<workflow>         STREAM  group `agents`: wake-ups of its runs; `<workflow>@2` for version 2
     {mesh}:run:<id>                HASH    the metadata of a run; TTL once it has ended
     {mesh}:journal:<run>           LIST    the run's history, as JSON records; TTL once it has ended
-    {mesh}:large:<run>             HASH    journal position -> a record over 16 KiB; its large values; the journal's TTL
+    {mesh}:large:<run>             HASH    position -> a record over 16 KiB; large values; late outcomes; journal's TTL
     {mesh}:large:~<value>          HASH    the tasks, runs, dead letters and auctions that hold a value over 1 MiB
     {mesh}:large:~<value>:pieces   HASH    number -> a piece of the compressed value, unless it is in external storage
     {mesh}:large:~                 ZSET    value -> ms at which an agent next checks whether it still has a holder
