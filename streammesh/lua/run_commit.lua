@@ -101,7 +101,7 @@ local WRITES = {
 -- Applies a workflow's Redis writes and returns their journal record. Checks all key types before the first write.
 local function apply_writes(path, args_at)
   local place, failure, replies = args_at + 3, nil, {}
-  local count = tonumber(ARGV[args_at + 2])
+  local after, digests, count = ARGV[args_at], ARGV[args_at + 1], tonumber(ARGV[args_at + 2])
   for n = 1, count do
     local name, key = ARGV[place + 1], ARGV[place + 2]
     local wanted, kind = nil, redis.call('TYPE', key)
@@ -130,9 +130,9 @@ local function apply_writes(path, args_at)
     replies[n] = exact_reply(reply, place)
     place = place + 1 + argc
   end
-  return '{"what":"step","path":"' .. path .. '","name":"redis",' .. ARGV[args_at + 1] .. ',' ..
+  return '{"what":"step","path":"' .. path .. '","name":"redis",' .. digests .. ',' ..
     (failure and '"error":' .. cjson.encode(failure) or '"result":[' .. table.concat(replies, ',') .. ']') ..
-    ',"after":' .. ARGV[args_at] .. ',"at":"' .. at .. '"}'
+    ',"after":' .. after .. ',"at":"' .. at .. '"}'
 end
 
 -- The headers that a run passes on to its tasks and child runs.
@@ -140,12 +140,15 @@ local TRACE_HEADERS = {'header.tracestate', 'header.baggage'}
 
 -- Replaces the input and the headers of a reopened child with those of the `child` effect at ARGV[arg].
 local function give_new_input(id, arg, now)
-  local child, key = ARGV[arg], TAG .. 'run:' .. ARGV[arg]
-  if redis.call('HGET', key, 'version') ~= ARGV[arg + 2]
-    or not replace_input(id, child, ARGV[arg + 3], ARGV[arg + 6], headers_member(arg + 7), now) then
+  local child, version, input, digest, headers_at = ARGV[arg], ARGV[arg + 2], ARGV[arg + 3], ARGV[arg + 6], arg + 7
+  local key = TAG .. 'run:' .. child
+  if redis.call('HGET', key, 'version') ~= version
+    or not replace_input(id, child, input, digest, headers_member(headers_at), now) then
     return false
   end
-  for j = arg + 8, arg + 7 + 2 * tonumber(ARGV[arg + 7]), 2 do redis.call('HSET', key, ARGV[j], ARGV[j + 1]) end
+  for j = headers_at + 1, headers_at + 2 * tonumber(ARGV[headers_at]), 2 do
+    redis.call('HSET', key, ARGV[j], ARGV[j + 1])
+  end
   index_run(child, now)
   return true
 end
@@ -155,7 +158,10 @@ end
 local function apply_effect(id, key, effect_at, flow)
   local effect_type, path, count = ARGV[effect_at], ARGV[effect_at + 1], tonumber(ARGV[effect_at + 2])
   local arg = effect_at + 3
+  local run_hops, bounds, traceparent, waiters = flow[1], flow[2], flow[3], flow[6]
   if effect_type == 'task' then
+    local stream, capability, task_id = KEYS[tonumber(ARGV[arg])], ARGV[arg + 1], ARGV[arg + 2]
+    local payload, when = ARGV[arg + 3], ARGV[arg + 4]
     local extra, pairs_at = {'run', id, 'step', path}, arg + 5
     if ARGV[pairs_at] == 'unique' or ARGV[pairs_at] == 'debounce' then
       -- The task may be shared or already exist, so the run waits for it without owning it.
@@ -164,23 +170,22 @@ local function apply_effect(id, key, effect_at, flow)
     end
     -- Before the call's own headers, which take precedence.
     for j, name in ipairs(TRACE_HEADERS) do
-      if flow[3 + j] then extra[#extra + 1], extra[#extra + 2] = name, flow[3 + j] end
+      local value = flow[3 + j]
+      if value then extra[#extra + 1], extra[#extra + 2] = name, value end
     end
     for j = pairs_at, arg + count - 1 do extra[#extra + 1] = ARGV[j] end
-    if flow[2] then
-      for _, value in ipairs({'causation', id, 'hops', text((tonumber(flow[1]) or 0) + 1), 'bounds', flow[2]}) do
+    if bounds then
+      for _, value in ipairs({'causation', id, 'hops', text((tonumber(run_hops) or 0) + 1), 'bounds', bounds}) do
         extra[#extra + 1] = value
       end
     end
-    if flow[3] then
+    if traceparent then
       extra[#extra + 1] = 'traceparent'
-      extra[#extra + 1] = flow[3]
+      extra[#extra + 1] = traceparent
     end
-    redis.call('HSET', key, 'open ' .. path, 'task ' .. ARGV[arg + 2])
-    local stream = KEYS[tonumber(ARGV[arg])]
+    redis.call('HSET', key, 'open ' .. path, 'task ' .. task_id)
     local kind = stream_kind(stream)
-    local status = kind and
-      deduplicate(stream, kind, ARGV[arg + 1], ARGV[arg + 2], ARGV[arg + 3], ARGV[arg + 4], extra, now, at)
+    local status = kind and deduplicate(stream, kind, capability, task_id, payload, when, extra, now, at)
     if status == 'ok' then return arg + count end
     local verdict, other = string.match(status or '', '^(%a+) (%S+)')
     if verdict == 'unique' or verdict == 'debounced' then
@@ -189,7 +194,7 @@ local function apply_effect(id, key, effect_at, flow)
       -- Nothing was enqueued, so fail the step instead of leaving it to wait forever.
       local refused = status and string.match(status, '^refused (.+)$')
       local why = refused and 'the task exceeded a limit of its flow: ' .. refused or
-        kind and 'task ' .. ARGV[arg + 2] .. ' already exists: ' .. status or
+        kind and 'task ' .. task_id .. ' already exists: ' .. status or
         "the task's stream key has the wrong type"
       if refused == 'limits' then
         why = 'a task cannot be sent to a specific agent if its capability has limits; remove to='
@@ -205,33 +210,36 @@ local function apply_effect(id, key, effect_at, flow)
       'run ' .. id .. ' ' .. path)
     timers_set = timers_set + 1
   elseif effect_type == 'ask' then
-    open_question(id, path, ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], now)
+    local timeout_ms, recipient, question = ARGV[arg], ARGV[arg + 1], ARGV[arg + 2]
+    open_question(id, path, timeout_ms, recipient, question, now)
   elseif effect_type == 'wait' then
     redis.call('HSET', key, 'open ' .. path, ARGV[arg])
   elseif effect_type == 'child' then
-    local child, life = TAG .. 'run:' .. ARGV[arg], current_life(id) or ''
+    local child_id, workflow, version, input = ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], ARGV[arg + 3]
+    local close_policy, detached = ARGV[arg + 4], ARGV[arg + 5] == 'detached' and ' detached' or ''
+    local digest, headers_at, default_bounds = ARGV[arg + 6], arg + 7, ARGV[arg + count - 1]
+    local child, life = TAG .. 'run:' .. child_id, current_life(id) or ''
     -- A run with this ID is not the requested child if another parent, or an earlier life of this run, started it.
     local existing = soft('HMGET', child, 'state', 'parent', 'life', 'path') or {'unusable'}
-    local foreign, former = existing[1] and existing[2] ~= id, existing[1] and existing[2] == id and existing[3] ~= life
-    local unfinished = former and existing[1] ~= 'succeeded' and existing[1] ~= 'failed' and existing[1] ~= 'cancelled'
-    local hops = (tonumber(flow[1]) or 0) + 1
-    local max_hops = tonumber(string.match(flow[2] or ARGV[arg + count - 1], '^%d+'))
-    local refused_input = new_input == path and existing[1] and not foreign and not former and
+    local child_state, parent, parent_life, paths = existing[1], existing[2], existing[3], existing[4]
+    local foreign, former = child_state and parent ~= id, child_state and parent == id and parent_life ~= life
+    local unfinished = former and child_state ~= 'succeeded' and child_state ~= 'failed' and child_state ~= 'cancelled'
+    local hops = (tonumber(run_hops) or 0) + 1
+    local max_hops = tonumber(string.match(bounds or default_bounds, '^%d+'))
+    local refused_input = new_input == path and child_state and not foreign and not former and
       not give_new_input(id, arg, now)
     local status = refused_input and 'other input or version' or
-      foreign and 'conflict ' .. existing[1] or unfinished and 'conflict ' .. existing[1] ..
+      foreign and 'conflict ' .. child_state or unfinished and 'conflict ' .. child_state ..
       ', and belongs to an earlier run with the ID ' .. id .. '; give the new child another ID' or
-      not existing[1] and hops > max_hops and 'refused' or
-      start_run(ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], ARGV[arg + 3], former and 'replace' or 'attach', 0, 0,
-        arg + 7, now, ARGV[arg + 6])
-    local detached = ARGV[arg + 5] == 'detached' and ' detached' or ''
-    redis.call('HSET', key, 'open ' .. path, 'child ' .. ARGV[arg] .. ' ' .. ARGV[arg + 4] .. detached)
+      not child_state and hops > max_hops and 'refused' or
+      start_run(child_id, workflow, version, input, former and 'replace' or 'attach', 0, 0, headers_at, now, digest)
+    redis.call('HSET', key, 'open ' .. path, 'child ' .. child_id .. ' ' .. close_policy .. detached)
     local verdict = string.match(status, '^%a+')
     if verdict == 'conflict' or verdict == 'unusable' or verdict == 'other' or verdict == 'refused' then
       local why = verdict == 'refused' and
         'it would be hop ' .. text(hops) .. ' of its flow, but the limit is ' .. text(max_hops) .. ' (HopLimit)' or
         verdict == 'other' and 'it already exists with an' .. status or status
-      why = 'run ' .. ARGV[arg] .. ' could not be started: ' .. why
+      why = 'run ' .. child_id .. ' could not be started: ' .. why
       tell_run(id, path, outcome(path, 'failed', why, at), now)
       if detached ~= '' then
         unstarted = why
@@ -241,41 +249,45 @@ local function apply_effect(id, key, effect_at, flow)
     end
     -- Several commands may wait for the same child.
     redis.call('HSET', child, 'parent', id, 'life', life,
-      'path', existing[1] and not former and existing[4] .. ' ' .. path or path)
+      'path', child_state and not former and paths .. ' ' .. path or path)
     -- The child is detached if this count equals the number of its paths, whichever release adds a path later.
     if detached ~= '' then redis.call('HINCRBY', child, 'detached', 1) end
     redis.call('HSET', child, 'hops', text(hops))
-    if flow[2] then redis.call('HSET', child, 'bounds', flow[2]) end
-    redis.call('HSETNX', child, 'traceparent', flow[3] or trace_of(id))
+    if bounds then redis.call('HSET', child, 'bounds', bounds) end
+    redis.call('HSETNX', child, 'traceparent', traceparent or trace_of(id))
     for j, name in ipairs(TRACE_HEADERS) do
-      if flow[3 + j] then redis.call('HSETNX', child, name, flow[3 + j]) end
+      local value = flow[3 + j]
+      if value then redis.call('HSETNX', child, name, value) end
     end
-    if existing[1] then resume_reopened(id, ARGV[arg], now) end
+    if child_state then resume_reopened(id, child_id, now) end
     -- A new child is indexed again, now that it has its headers.
-    if status == 'ok' then index_run(ARGV[arg], now) else notify_parent(ARGV[arg], now) end
+    if status == 'ok' then index_run(child_id, now) else notify_parent(child_id, now) end
   elseif effect_type == 'auction' then
-    redis.call('HSET', key, 'open ' .. path, 'auction ' .. ARGV[arg])
-    local terms = {run = id, step = path, traceparent = flow[3] or nil}
-    local first = arg + 2 + 2 * tonumber(ARGV[arg + 1])
-    for j = arg + 2, first - 1, 2 do terms[ARGV[j]] = ARGV[j + 1] end
-    local status = open_auction(ARGV[arg], terms, {unpack(ARGV, first, arg + count - 1)}, now)
+    local auction_id, term_count = ARGV[arg], tonumber(ARGV[arg + 1])
+    redis.call('HSET', key, 'open ' .. path, 'auction ' .. auction_id)
+    local terms = {run = id, step = path, traceparent = traceparent or nil}
+    local bidders_at = arg + 2 + 2 * term_count
+    for j = arg + 2, bidders_at - 1, 2 do terms[ARGV[j]] = ARGV[j + 1] end
+    local status = open_auction(auction_id, terms, {unpack(ARGV, bidders_at, arg + count - 1)}, now)
     if status ~= 'ok' then
-      tell_run(id, path, outcome(path, 'failed', 'auction ' .. ARGV[arg] .. ' already exists: ' .. status, at), now)
+      tell_run(id, path, outcome(path, 'failed', 'auction ' .. auction_id .. ' already exists: ' .. status, at), now)
     end
   elseif effect_type == 'vote' then
-    redis.call('HSET', key, 'open ' .. path, 'vote ' .. ARGV[arg])
-    local terms = {run = id, step = path, traceparent = flow[3] or nil}
+    local vote_id = ARGV[arg]
+    redis.call('HSET', key, 'open ' .. path, 'vote ' .. vote_id)
+    local terms = {run = id, step = path, traceparent = traceparent or nil}
     for j = arg + 1, arg + count - 1, 2 do terms[ARGV[j]] = ARGV[j + 1] end
-    local status = open_vote(ARGV[arg], terms, now)[1]
+    local status = open_vote(vote_id, terms, now)[1]
     if status ~= 'ok' then
-      tell_run(id, path, outcome(path, 'dead', 'vote ' .. ARGV[arg] .. ' already exists', at), now)
+      tell_run(id, path, outcome(path, 'dead', 'vote ' .. vote_id .. ' already exists', at), now)
     end
   elseif effect_type == 'redis' then
     tell_run(id, '', apply_writes(path, arg), now)
   elseif effect_type == 'reuse' then
     tell_run(id, '', ARGV[arg], now)
   elseif effect_type == 'detail' then
-    redis.call('HSET', key, 'error_at', ARGV[arg], 'error_detail', ARGV[arg + 1])
+    local location, traceback = ARGV[arg], ARGV[arg + 1]
+    redis.call('HSET', key, 'error_at', location, 'error_detail', traceback)
   elseif effect_type == 'failures' then
     count_failed_steps(id, ARGV[arg])
   elseif effect_type == 'new_input' then
@@ -285,25 +297,28 @@ local function apply_effect(id, key, effect_at, flow)
   elseif effect_type == 'reread' then
     reread = ARGV[arg]
   elseif effect_type == 'answer' then
-    answer_update(id, ARGV[arg], ARGV[arg + 1], ARGV[arg + 2], now)
+    local update_id, state, value = ARGV[arg], ARGV[arg + 1], ARGV[arg + 2]
+    answer_update(id, update_id, state, value, now)
   elseif effect_type == 'status' or effect_type == 'unread' or effect_type == 'rested' or effect_type == 'ending' then
     redis.call('HSET', key, effect_type, ARGV[arg])
-    if effect_type == 'status' and flow[6] then note_call_change(id, flow[6], now) end
+    if effect_type == 'status' and waiters then note_call_change(id, waiters, now) end
   elseif effect_type == 'emit' then
     -- Replay emits the chunks after the last command again. A commit includes every chunk up to its last notification,
     -- so lower sequence numbers are duplicates.
     emitted = emitted or redis.call('HMGET', key, 'emitted', 'waiters')
-    local life, known = string.match(emitted[1] or '', '^(%S+) (%d+)$')
-    local first = tonumber(ARGV[arg + 1])
-    if life ~= ARGV[arg] or first >= tonumber(known) then
+    local position, chunk_waiters = emitted[1], emitted[2]
+    local stored_life, known = string.match(position or '', '^(%S+) (%d+)$')
+    local life, first = ARGV[arg], tonumber(ARGV[arg + 1])
+    if stored_life ~= life or first >= tonumber(known) then
       local chunks = '[' .. table.concat(ARGV, ',', arg + 2, arg + count - 1) .. ']'
-      add_chunks('run ' .. id, emitted[2], readers, 'attempt', '0', 'chunks', chunks)
-      redis.call('HSET', key, 'emitted', ARGV[arg] .. ' ' .. text((math.floor(first / 1048576) + 1) * 1048576))
+      add_chunks('run ' .. id, chunk_waiters, readers, 'attempt', '0', 'chunks', chunks)
+      redis.call('HSET', key, 'emitted', life .. ' ' .. text((math.floor(first / 1048576) + 1) * 1048576))
     end
   elseif effect_type == 'stop' and redis.call('HGET', key, 'open ' .. path) == ARGV[arg] then
     release_command(id, path, ARGV[arg], now)
     local task = soft('HMGET', TAG .. 'task:' .. string.sub(ARGV[arg], 6), 'state', 'waiters') or {}
-    if task[1] ~= 'running' or string.find(task[2] or '', 'run=', 1, true) then
+    local task_state, task_waiters = task[1], task[2]
+    if task_state ~= 'running' or string.find(task_waiters or '', 'run=', 1, true) then
       -- The task has ended, or keeps running for other waiters.
       tell_run(id, path, outcome(path, 'cancelled', 'cancelled by its run', at), now)
     end
@@ -320,49 +335,55 @@ local function commit_item()
   local type_error = timers and check_types('due', 'zset')
   if type_error then return nil, type_error end
   local reply
-  local id, attempt, commit, seen, next_state = ARGV[item_at], ARGV[item_at + 1], ARGV[item_at + 2],
-    tonumber(ARGV[item_at + 3]), ARGV[item_at + 5]
+  local id, attempt, commit = ARGV[item_at], ARGV[item_at + 1], ARGV[item_at + 2]
+  local seen, last_suffix = tonumber(ARGV[item_at + 3]), ARGV[item_at + 4]
+  local next_state, value, retention_ms = ARGV[item_at + 5], ARGV[item_at + 6], ARGV[item_at + 7]
+  local first_record_at, last_record_at = item_at + 9, item_at + 8 + records
   local key = TAG .. 'run:' .. id
   local journal = TAG .. 'journal:' .. id
   local run = soft('HMGET', key, 'state', 'agent', 'attempt', 'commit', 'committed_at', 'entry', 'capability',
     'version', 'paused', 'wedged', 'deaths', 'reread') or {}
-  if run[2] ~= agent or run[3] ~= attempt then
+  local state, owner, current_attempt, last_commit, committed_at = run[1], run[2], run[3], run[4], run[5]
+  local entry, workflow, version = run[6], run[7], run[8]
+  local paused, wedged, deaths, stored_reread = run[9], run[10], run[11], run[12]
+  if owner ~= agent or current_attempt ~= attempt then
     reply = {'fenced'}
-  elseif run[4] == attempt .. '.' .. commit then
-    local before = tonumber(run[5])
+  elseif last_commit == attempt .. '.' .. commit then
+    local before = tonumber(committed_at)
     local tail = before > seen and read_journal(id, seen, before - 1) or {}
     table.insert(tail, 1, 'ok')
     reply = tail
-  elseif run[1] ~= 'running' then
+  elseif state ~= 'running' then
     reply = {'fenced'}
   else
     local tail = read_journal(id, seen - 1, '-1')
     local last = tail and table.remove(tail, 1)
     if not tail then
       local why = "the run's journal key has the wrong type"
-      ack_and_delete(runs_of(run[7], run[8]), {run[6]})
+      ack_and_delete(runs_of(workflow, version), {entry})
       redis.call('HSET', key, 'state', 'stuck', 'error', why)
-      count_run(id, runs_of(run[7], run[8]), nil, 'stuck', now)
-      event('run.stuck', 'run', id, 'workflow', run[7], 'msg', why, 'at', at)
+      count_run(id, runs_of(workflow, version), nil, 'stuck', now)
+      event('run.stuck', 'run', id, 'workflow', workflow, 'msg', why, 'at', at)
       reply = {'fenced'}
-    elseif not last or string.sub(last, -#ARGV[item_at + 4]) ~= ARGV[item_at + 4] then
+    elseif not last or string.sub(last, -#last_suffix) ~= last_suffix then
       -- Redis crashed and lost the end of the journal. Replay the run from the records that survived.
-      ack_and_delete(runs_of(run[7], run[8]), {run[6]})
-      wake(id, run[7], run[8], now)
-      event('run.rolled_back', 'run', id, 'workflow', run[7], 'agent', agent, 'at', at)
+      ack_and_delete(runs_of(workflow, version), {entry})
+      wake(id, workflow, version, now)
+      event('run.rolled_back', 'run', id, 'workflow', workflow, 'agent', agent, 'at', at)
       reply = {'fenced'}
     elseif #tail > 0 and next_state ~= 'continue' then
       table.insert(tail, 1, 'more')
       reply = tail
     else
-      for j = item_at + 9, item_at + 8 + records do append_journal(id, ARGV[j]) end
+      for j = first_record_at, last_record_at do append_journal(id, ARGV[j]) end
       local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent', TRACE_HEADERS[1],
         TRACE_HEADERS[2], 'waiters')
       unstarted, emitted, suspect, reread, new_input = nil, nil, nil, nil, nil
       for _ = 1, effects do effect_at = apply_effect(id, key, effect_at, flow) end
-      local progressed = records > 0 or seen + #tail > (tonumber(run[5]) or 0) and (effects > 0 or next_state == 'park')
+      local progressed = records > 0
+        or seen + #tail > (tonumber(committed_at) or 0) and (effects > 0 or next_state == 'park')
       -- Progress resets the failure counters. A first attempt has none, except those that it set itself.
-      if progressed and not suspect and (attempt ~= '1' or run[10] or run[11]) then
+      if progressed and not suspect and (attempt ~= '1' or wedged or deaths) then
         redis.call('HDEL', key, 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried')
       end
       if records > 0 or effects > 0 or next_state ~= 'continue' then
@@ -373,32 +394,32 @@ local function commit_item()
         reread = reread or #tail > 0 and text(seen)
         if reread then
           redis.call('HSET', key, 'reread', reread)
-        elseif run[12] then
+        elseif stored_reread then
           redis.call('HDEL', key, 'reread')
         end
       end
       if next_state ~= 'continue' then
-        local stream = runs_of(run[7], run[8])
-        ack_and_delete(stream, {run[6]})
+        local stream = runs_of(workflow, version)
+        ack_and_delete(stream, {entry})
         if next_state == 'park' then
           -- Tasks, timers and children are stored as open commands. Only the workflow knows its awaited signals.
-          local state = run[9] and 'paused' or 'parked'
-          redis.call('HSET', key, 'state', state)
-          if ARGV[item_at + 6] ~= '' then
-            redis.call('HSET', key, 'waits', ARGV[item_at + 6])
+          local idle_state = paused and 'paused' or 'parked'
+          redis.call('HSET', key, 'state', idle_state)
+          if value ~= '' then
+            redis.call('HSET', key, 'waits', value)
           else
             redis.call('HDEL', key, 'waits')
           end
           -- The commit's own effects may have added unread records, such as the result of an existing child.
-          if not run[9] and redis.call('LLEN', journal) > seen + records then
-            wake(id, run[7], run[8], now)
+          if not paused and redis.call('LLEN', journal) > seen + records then
+            wake(id, workflow, version, now)
           else
-            count_run(id, stream, nil, state, now)
+            count_run(id, stream, nil, idle_state, now)
           end
         elseif next_state == 'stuck' then
-          redis.call('HSET', key, 'state', 'stuck', 'error', ARGV[item_at + 6])
+          redis.call('HSET', key, 'state', 'stuck', 'error', value)
           count_run(id, stream, nil, 'stuck', now)
-          event('run.stuck', 'run', id, 'workflow', run[7], 'msg', ARGV[item_at + 6], 'at', at)
+          event('run.stuck', 'run', id, 'workflow', workflow, 'msg', value, 'at', at)
         elseif next_state == 'again' then
           -- Continue as new: restart the journal with the unread signals. Release everything but detached children.
           local head = fields(redis.call('HGETALL', key))
@@ -409,21 +430,21 @@ local function commit_item()
           end
           release_all(id, head, now)
           local unread = {}
-          for j = item_at + 9, item_at + 8 + records do
+          for j = first_record_at, last_record_at do
             unread[string.match(ARGV[j], '"name": ?"update .-"payload": ?{"id": ?"([^"]+)"') or ''] = true
           end
           fail_updates(id, head, ' continued as new before it answered; send the update again', unread, now)
           redis.call('DEL', journal, TAG .. 'large:' .. id)
-          for j = item_at + 9, item_at + 8 + records do append_journal(id, ARGV[j]) end
+          for j = first_record_at, last_record_at do append_journal(id, ARGV[j]) end
           redis.call('HDEL', key, 'signals_bytes', 'signals_full', 'rested')
           redis.call('HINCRBY', key, 'generation', 1)
           -- New steps reuse the paths of earlier steps and number their chunks from 0 again.
           if redis.call('EXISTS', TAG .. 'chunks:run ' .. id) == 1 then
             add_chunks('run ' .. id, head.waiters, readers, 'attempt', '0', 'mark', 'anew')
           end
-          wake(id, run[7], run[8], now)
+          wake(id, workflow, version, now)
         else
-          finish_run(id, next_state, ARGV[item_at + 6], ARGV[item_at + 7], now)
+          finish_run(id, next_state, value, retention_ms, now)
         end
       end
       table.insert(tail, 1, unstarted and 'ok ' .. unstarted or 'ok')

@@ -73,21 +73,24 @@ local function finish(id, state, why, task)
 end
 
 -- Claims a wake-up. The agent owns the run until it parks or ends, and receives its journal.
-local function take_run(s, entry, id, values, dead_agent, client, workflow)
+local function take_run(s, entry, id, values, dead_agent, client, workflow, raw_prefix)
   local key = TAG .. 'run:' .. id
   local run = redis.pcall('HMGET', key, 'state', 'entry', 'attempt', 'deaths', 'agent', 'hops', 'traceparent', 'wedged',
     'wedged_at', 'tried', 'committed_at', 'paused', 'rested', 'deadline', 'reread')
   if run.err then return drop(s, entry) end
-  if not run[1] and values.payload then
+  local state, current_entry, last_attempt, stored_deaths, owner = run[1], run[2], run[3], run[4], run[5]
+  local hops, traceparent, wedged_agent, wedged_at, tried_attempt = run[6], run[7], run[8], run[9], run[10]
+  local committed_at, paused, rested, deadline, reread = run[11], run[12], run[13], run[14], run[15]
+  if not state and values.payload then
     -- The run was started by a plain XADD. Keys under its ID are leftovers.
     local home = foreign_shard(id, shards)
     if home then
-      local new_id = ARGV[streams_at + 2 * (s - 2) + 1] .. '~' .. entry
+      local new_id = raw_prefix .. '~' .. entry
       write_dead_letter('inbox', new_id, values.payload, 'other_shard',
         'run of ' .. workflow .. ': ' .. wrong_shard_error(id, home, new_id), nil, nil, at)
       return drop(s, entry)
     end
-    id = id_for_new_record(id, entry, ARGV[streams_at + 2 * (s - 2) + 1])
+    id = id_for_new_record(id, entry, raw_prefix)
     key = TAG .. 'run:' .. id
     redis.call('DEL', TAG .. 'journal:' .. id, TAG .. 'large:' .. id)
     redis.call('HSET', key, 'state', 'queued', 'capability', workflow, 'version', '1', 'started_at', at)
@@ -95,22 +98,22 @@ local function take_run(s, entry, id, values, dead_agent, client, workflow)
     note_started(id, versioned_name(workflow))
     append_journal(id, '{"what":"start","life":"' .. life_of(nil, now) .. '","workflow":"' .. workflow ..
       '","version":1,"typed":true,"input":' .. values.payload .. ',"at":"' .. at .. '"}')
-  elseif run[2] ~= entry or (run[1] ~= 'queued' and run[1] ~= 'running') then
+  elseif current_entry ~= entry or (state ~= 'queued' and state ~= 'running') then
     return drop(s, entry)
-  elseif run[1] == 'running' and run[5] ~= dead_agent then
+  elseif state == 'running' and owner ~= dead_agent then
     return
   end
-  local deaths = finite(run[4]) or 0
-  if run[1] == 'running' then
+  local deaths = finite(stored_deaths) or 0
+  if state == 'running' then
     -- After two deaths in a row, a run is tried alone. A death counts against it only if it was being tried at the
     -- time.
-    if deaths < 2 or run[10] == run[3] then deaths = deaths + 1 end
+    if deaths < 2 or tried_attempt == last_attempt then deaths = deaths + 1 end
     redis.call('HSET', key, 'deaths', text(deaths))
     event('run.reclaimed', 'run', id, 'workflow', workflow, 'agent', dead_agent, 'deaths', deaths, 'at', at)
-    local wedged = run[8] and run[8] == dead_agent
+    local wedged = wedged_agent and wedged_agent == dead_agent
     if wedged or deaths >= 2 * poison_deaths then
       redis.call('HSET', key, 'state', 'stuck', 'error', wedged and
-        'the workflow blocked agent ' .. dead_agent .. ' until it was declared dead [' .. (run[9] or '') .. ']' or
+        'the workflow blocked agent ' .. dead_agent .. ' until it was declared dead [' .. (wedged_at or '') .. ']' or
         'its agent died ' .. deaths ..
         ' times in a row while executing it, without any progress; the last attempts ran in isolation')
       count_run(id, KEYS[s], nil, 'stuck', now)
@@ -118,19 +121,19 @@ local function take_run(s, entry, id, values, dead_agent, client, workflow)
       return drop(s, entry)
     end
   end
-  if run[12] then
+  if paused then
     -- The run was paused while an agent was executing it.
     redis.call('HSET', key, 'state', 'paused')
-    count_run(id, KEYS[s], run[1], 'paused', now)
+    count_run(id, KEYS[s], state, 'paused', now)
     return drop(s, entry)
   end
-  if not run[5] and (finite(run[14]) or now + 1) <= now then
+  if not owner and (finite(deadline) or now + 1) <= now then
     -- The deadline passed before the run started. Park the run, and the deadline timer cancels it.
     redis.call('HSET', key, 'state', 'parked')
-    count_run(id, KEYS[s], run[1], 'parked', now)
+    count_run(id, KEYS[s], state, 'parked', now)
     return drop(s, entry)
   end
-  local attempt = (finite(run[3]) or 0) + 1
+  local attempt = (finite(last_attempt) or 0) + 1
   redis.call('HSET', key, 'state', 'running', 'agent', agent, 'client', client, 'attempt', attempt, 'entry', entry)
   local journal, bytes = inline_journal(id)
   if not journal then
@@ -140,17 +143,17 @@ local function take_run(s, entry, id, values, dead_agent, client, workflow)
     return drop(s, entry)
   end
   -- The journal length at the last commit. Records that only a lost activation read count as unread.
-  local read_count = run[5] and (finite(run[15]) or finite(run[11])) or 0
+  local read_count = owner and (finite(reread) or finite(committed_at)) or 0
   local head, headers = redis.call('HGETALL', key), {}
   for j = 1, #head, 2 do
     if string.sub(head[j], 1, 7) == 'header.' then
       headers[#headers + 1], headers[#headers + 2] = string.sub(head[j], 8), head[j + 1]
-    elseif head[j] == 'waiters' and not run[5] then
+    elseif head[j] == 'waiters' and not owner then
       note_call_change(id, head[j + 1], now)
     end
   end
-  items[#items + 1] = {s, entry, 'run ' .. id, attempt, (run[6] or '0') .. ' ' .. (run[7] or ''), deaths, journal,
-    read_count, run[13] or '', headers}
+  items[#items + 1] = {s, entry, 'run ' .. id, attempt, (hops or '0') .. ' ' .. (traceparent or ''), deaths, journal,
+    read_count, rested or '', headers}
   left = left - 1
   reply_bytes = reply_bytes + (bytes or 0)
 end
@@ -175,7 +178,7 @@ local function take(s, entry, flat, dead_agent)
     values[flat[i]] = flat[i + 1]
     size = size + #flat[i] + #flat[i + 1]
   end
-  local capability = ARGV[streams_at + 2 * (s - 2)]
+  local capability, raw_prefix = ARGV[streams_at + 2 * (s - 2)], ARGV[streams_at + 2 * (s - 2) + 1]
   local client, workflow, mail
   -- GATES has every task stream, so this is an inbox, a mailbox or a workflow's wake-up stream.
   if GATES[capability] == nil then
@@ -183,7 +186,7 @@ local function take(s, entry, flat, dead_agent)
     mail = string.sub(capability, 1, 5) == 'mail '
   end
   if capability == '' and not values.type then capability = values.capability or 'inbox' end
-  local id = identity(values, entry, ARGV[streams_at + 2 * (s - 2) + 1])
+  local id = identity(values, entry, raw_prefix)
   if size > BUDGET then
     local why = 'the entry has ' .. size .. ' bytes, but the limit is ' .. BUDGET .. '; its payload was discarded'
     local letter_queue = (client or mail or capability == '') and 'inbox' or capability
@@ -192,7 +195,7 @@ local function take(s, entry, flat, dead_agent)
     event('stream.entry_too_large', 'stream', KEYS[s], 'entry', entry, 'msg', why, 'at', at)
     return drop(s, entry)
   end
-  if client then return take_run(s, entry, id, values, dead_agent, client, workflow) end
+  if client then return take_run(s, entry, id, values, dead_agent, client, workflow, raw_prefix) end
   if mail or capability == '' then
     items[#items + 1] = {s, entry, '', 0, 0, 0, flat}
     left = left - 1
@@ -206,12 +209,15 @@ local function take(s, entry, flat, dead_agent)
       nil, nil, at)
     return drop(s, entry)
   end
-  local state, attempt = task[1], (task[3] and finite(task[3]) or 0) + 1
+  local state, current_entry, last_attempt, waiters = task[1], task[2], task[3], task[4]
+  local attempt = (last_attempt and finite(last_attempt) or 0) + 1
   local gates = gates_of(capability)
   -- Each missing field costs a scan of the record. Skip these for a task that never ran and has no limits.
-  local previous = (task[3] or gates) and redis.call('HMGET', key, 'failures', 'deaths', 'cancel', 'agent',
+  local previous = (last_attempt or gates) and redis.call('HMGET', key, 'failures', 'deaths', 'cancel', 'agent',
     'started_at', 'slots') or NEVER_RAN
-  local deaths = previous[2] and finite(previous[2]) or 0
+  local failures, stored_deaths, cancelled_by = previous[1], previous[2], previous[3]
+  local owner, slots = previous[4], previous[6]
+  local deaths = stored_deaths and finite(stored_deaths) or 0
   if not state then
     if #flat > WIDEST then
       write_dead_letter(capability, id, values.payload, 'invalid_payload', 'the entry has ' .. #flat / 2 .. ' fields',
@@ -220,29 +226,29 @@ local function take(s, entry, flat, dead_agent)
     end
     local home = foreign_shard(id, shards)
     if home then
-      local new_id = ARGV[streams_at + 2 * (s - 2) + 1] .. '~' .. entry
+      local new_id = raw_prefix .. '~' .. entry
       write_dead_letter(capability, new_id, values.payload, 'other_shard', wrong_shard_error(id, home, new_id),
         nil, nil, at)
       return drop(s, entry)
     end
-    id = id_for_new_record(id, entry, ARGV[streams_at + 2 * (s - 2) + 1])
+    id = id_for_new_record(id, entry, raw_prefix)
     key = TAG .. 'task:' .. id
     adopt(id, values, capability, entry, now)
     watch_deadline(id, values.deadline)
-  elseif task[2] ~= entry or (state ~= 'queued' and state ~= 'running') then
+  elseif current_entry ~= entry or (state ~= 'queued' and state ~= 'running') then
     return drop(s, entry)
-  elseif state == 'running' and previous[4] ~= dead_agent then
+  elseif state == 'running' and owner ~= dead_agent then
     -- The task is running on an agent that may be alive: this one if the claim is a retry after a lost reply, or
     -- another one if the group was recreated. Leave the entry. Its owner settles it, or task_renew releases it as a
     -- stray.
     return
   end
-  if gates and state ~= 'running' and not previous[6] then return move_to_wait_queue(s, entry, id, gates) end
+  if gates and state ~= 'running' and not slots then return move_to_wait_queue(s, entry, id, gates) end
   local summary = (previous ~= NEVER_RAN or values.run or values.deadline)
-    and {capability = capability, deadline = values.deadline, waiters = task[4], run = values.run, step = values.step}
-  if previous[3] then
+    and {capability = capability, deadline = values.deadline, waiters = waiters, run = values.run, step = values.step}
+  if cancelled_by then
     -- Cancellation was requested during an attempt that died or failed first.
-    finish(id, 'cancelled', 'cancelled by ' .. previous[3], summary)
+    finish(id, 'cancelled', 'cancelled by ' .. cancelled_by, summary)
     return drop(s, entry)
   end
   if state == 'running' then
@@ -250,7 +256,7 @@ local function take(s, entry, flat, dead_agent)
     deaths, poisoned = count_death(id, poison_deaths, orphan_idle_ms, now)
     event('task.reclaimed', 'task', id, 'capability', capability, 'agent', dead_agent, 'deaths', deaths, 'at', at)
     if poisoned then
-      summary.payload, summary.attempt, summary.agent, summary.slots = values.payload, task[3], dead_agent, previous[6]
+      summary.payload, summary.attempt, summary.agent, summary.slots = values.payload, last_attempt, dead_agent, slots
       bury_task(id, summary, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
       -- Remove the owner, so that a late settle from that agent does not look like a repeat and return 'ok'.
       redis.call('HDEL', key, 'agent')
@@ -271,9 +277,9 @@ local function take(s, entry, flat, dead_agent)
   end
   redis.call('HSET', key, 'state', 'running', 'agent', agent, 'attempt', attempt, 'started_at', at)
   if deaths >= 2 then redis.call('HSET', key, 'tried', '0') end
-  if attempt > 1 then restart_chunks(id, attempt, task[4], values.run, values.step) end
-  if task[4] then tell_watchers(id, task[4], 'running') end
-  items[#items + 1] = {s, entry, id, attempt, previous[1] and finite(previous[1]) or 0, deaths, flat}
+  if attempt > 1 then restart_chunks(id, attempt, waiters, values.run, values.step) end
+  if waiters then tell_watchers(id, waiters, 'running') end
+  items[#items + 1] = {s, entry, id, attempt, failures and finite(failures) or 0, deaths, flat}
   left = left - 1
   reply_bytes = reply_bytes + size
 end
@@ -289,9 +295,9 @@ local function has_line(s) return GATES[ARGV[streams_at + 2 * (s - 2)]] end
 -- but not claimed them yet. Without this, a later entry would overtake them.
 local function sort_earlier(s, last)
   delete_dropped(s)
-  local found = {}
+  local found, raw_prefix = {}, ARGV[streams_at + 2 * (s - 2) + 1]
   while #found < MAX_SORTED_PER_CALL do
-    local e = newest_unsorted(KEYS[s], last, ARGV[streams_at + 2 * (s - 2) + 1])
+    local e = newest_unsorted(KEYS[s], last, raw_prefix)
     if not e then break end
     found[#found + 1], last = e, '(' .. e[1]
   end
@@ -311,14 +317,15 @@ local reading = {}
 -- Claims the entries read from stream `s`. Those that do not fit in the reply become leftovers.
 local function take_all(s, entries)
   for _, e in ipairs(entries) do
+    local entry, flat = e[1], e[2]
     if reply_bytes >= BUDGET or left <= 0 then
       leftover[#leftover + 1] = s
-      leftover[#leftover + 1] = e[1]
+      leftover[#leftover + 1] = entry
     elseif reading[s] then
-      take(s, e[1], e[2])
+      take(s, entry, flat)
     else
-      reading[s] = not is_bell(e[2])
-      take_in_order(s, e[1], e[2])
+      reading[s] = not is_bell(flat)
+      take_in_order(s, entry, flat)
     end
   end
 end
@@ -326,9 +333,10 @@ end
 -- Returns whether the entry wakes a run that has already lost an agent. If a C extension holds the GIL in the current
 -- owner, that agent will exit shortly. Waiting for that keeps the run from blocking two agents at the same time.
 local function is_suspect_run(s, entry)
-  if string.sub(ARGV[streams_at + 2 * (s - 2)], 1, 4) ~= 'run ' then return false end
+  local capability, raw_prefix = ARGV[streams_at + 2 * (s - 2)], ARGV[streams_at + 2 * (s - 2) + 1]
+  if string.sub(capability, 1, 4) ~= 'run ' then return false end
   local got = redis.call('XRANGE', KEYS[s], entry, entry)
-  local id = got[1] and identity(fields(got[1][2]), entry, ARGV[streams_at + 2 * (s - 2) + 1])
+  local id = got[1] and identity(fields(got[1][2]), entry, raw_prefix)
   local deaths = id and redis.pcall('HGET', TAG .. 'run:' .. id, 'deaths')
   return type(deaths) == 'string'
 end
@@ -336,8 +344,9 @@ end
 local sweep = orphans > 0 and redis.pcall('HMGET', TAG .. 'sweep', 'grace', 'ahead', 'behind', 'span') or {}
 -- See task_find_orphans. Entries delivered while the clock was ahead do not look idle until that time is reached.
 local grace, ahead, behind = finite(sweep[1]) or 0, finite(sweep[2]) or 0, finite(sweep[3]) or 0
+local grace_span = sweep[4]
 local clock_was_ahead = ahead > now and behind <= now - lease
-local in_grace = grace > now and grace <= now + (finite(sweep[4]) or lease)
+local in_grace = grace > now and grace <= now + (finite(grace_span) or lease)
 for i = orphans_at + 1, orphans_at + 2 * orphans, 2 do
   local s, consumer, idle = tonumber(ARGV[i]), ARGV[i + 1], lease
   local known_gone = s < 0
@@ -348,14 +357,15 @@ for i = orphans_at + 1, orphans_at + 2 * orphans, 2 do
     local pending = redis.pcall('XPENDING', KEYS[s], 'agents', 'IDLE', idle, '-', '+', left, consumer)
     for _, delivery in ipairs(pending.err and {} or pending) do
       if reply_bytes >= BUDGET then break end
-      if idle == 0 or delivery[3] >= SUSPECT_IDLE_LEASES * lease or not is_suspect_run(s, delivery[1]) then
-        orphan_idle_ms = delivery[3]
-        local got = redis.call('XCLAIM', KEYS[s], 'agents', agent, idle, delivery[1])
+      local entry, idle_ms = delivery[1], delivery[3]
+      if idle == 0 or idle_ms >= SUSPECT_IDLE_LEASES * lease or not is_suspect_run(s, entry) then
+        orphan_idle_ms = idle_ms
+        local got = redis.call('XCLAIM', KEYS[s], 'agents', agent, idle, entry)
         if got[1] and got[1][2] then
-          take_in_order(s, delivery[1], got[1][2], consumer)
+          take_in_order(s, entry, got[1][2], consumer)
         else
-          event('stream.entry_lost', 'stream', KEYS[s], 'entry', delivery[1], 'at', at)
-          redis.call('XACK', KEYS[s], 'agents', delivery[1])
+          event('stream.entry_lost', 'stream', KEYS[s], 'entry', entry, 'at', at)
+          redis.call('XACK', KEYS[s], 'agents', entry)
         end
       end
     end
@@ -365,10 +375,11 @@ end
 for i = 7, 6 + 2 * given, 2 do
   local s, entry = tonumber(ARGV[i]), ARGV[i + 1]
   local delivery = redis.pcall('XPENDING', KEYS[s], 'agents', entry, entry, 1)
-  if not delivery.err and delivery[1] and delivery[1][2] == agent and reply_bytes >= BUDGET then
+  local owner = not delivery.err and delivery[1] and delivery[1][2]
+  if owner == agent and reply_bytes >= BUDGET then
     leftover[#leftover + 1] = s
     leftover[#leftover + 1] = entry
-  elseif not delivery.err and delivery[1] and delivery[1][2] == agent then
+  elseif owner == agent then
     local got = redis.call('XRANGE', KEYS[s], entry, entry)
     if got[1] then take_in_order(s, entry, got[1][2]) else redis.call('XACK', KEYS[s], 'agents', entry) end
   end
