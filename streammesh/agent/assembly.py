@@ -230,7 +230,7 @@ def _runs(
         return None, None
     runs = Settler(mesh, id, Slots(MAX_ACTIVE_RUNS), counted)
     executor = RunExecutor(
-        mesh, id, declared.workflows, declared.slots, runs, clock, wakeup, declared.around, declared.resources.filled
+        mesh, id, declared.workflows, declared.slots, runs, clock, wakeup, declared.around, declared.resources.inject
     )
     wakes = RunStreams(mesh.keys, mesh.replies.client, tuple(declared.workflows))
     return executor, Claimer(mesh, id, wakes, runs, readers, links, declared.lease, executor.start)

@@ -150,7 +150,7 @@ class AgentRuntime:
             async with opened(declared.lifespans, self._mesh, self._stop, declared.grace) as resources:
                 resources.check(declared.handlers.values())
                 listeners, voters, bids, predicates = (
-                    {name: resources.filled(function) for name, function in functions.items()}
+                    {name: resources.inject(function) for name, function in functions.items()}
                     for functions in (declared.listeners, declared.voters, declared.bids, declared.predicates)
                 )
                 self._declared = replace(
@@ -160,7 +160,7 @@ class AgentRuntime:
                     voters=voters,
                     bids=bids,
                     predicates=predicates,
-                    around=declared.around.filled(resources.filled),
+                    around=declared.around.with_resources(resources.inject),
                 )
                 try:
                     await self._serve_in_task(burst=burst)

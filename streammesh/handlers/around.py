@@ -53,9 +53,9 @@ class Around:
     def __bool__(self) -> bool:
         return bool(self._functions)
 
-    def filled(self, fill: Callable[[_Function], _Function]) -> Around:
-        """Return a copy in which ``fill`` has bound lifespan resources to each middleware function."""
-        return Around([fill(function) for function in self._given], self.thread_hooks)
+    def with_resources(self, inject: Callable[[_Function], _Function]) -> Around:
+        """Return a copy in which ``inject`` has bound lifespan resources to each middleware function."""
+        return Around([inject(function) for function in self._given], self.thread_hooks)
 
     async def call(
         self, work: Work, inner: Callable[[], Awaitable[Any]], inside: Callable[[], None] = lambda: None

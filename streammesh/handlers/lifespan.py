@@ -108,7 +108,7 @@ class Resources:
         """Return the resources that a handler takes, by parameter name."""
         return {name: self.of(kind) for name, kind in handler.takes.injected}
 
-    def filled(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def inject(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Bind resources to the parameters that default to `injected`. Raises ConfigError if one is missing."""
         if _has_no_defaults(function):
             return function

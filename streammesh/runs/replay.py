@@ -16,7 +16,7 @@ from typing import Any
 
 from streammesh.errors import InvalidPayload, NonDeterminism
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.replay_cursor import RestingPlace
+from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow
 from streammesh.serialization import codec
@@ -102,7 +102,7 @@ def replay(
     execution.cursor.compares = id != UNKNOWN_ID
     # The last record of a finished run may have ended it when it was first read.
     execution.cursor.read = len(journal) if read and journal[-1]["what"] != "end" else 0
-    execution.cursor.rested = RestingPlace.read(rested)
+    execution.cursor.idle_point = IdlePoint.read(rested)
     try:
         # Keep the workflow's context variables from leaking to the caller.
         copy_context().run(execution.load, [json.dumps(record) for record in journal])

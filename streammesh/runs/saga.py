@@ -260,7 +260,7 @@ class Saga:
                 return journaled
             if lifetime is Lifetime.RUN:
                 return inline
-            parked_later = commands.cursor.passed and commands.cursor.rested.signals and not commands.cursor.behind
+            parked_later = commands.cursor.passed and commands.cursor.idle_point.signals and not commands.cursor.behind
             if lifetime is Lifetime.PROCESS and (
                 not parked_later or commands.cursor.recorded_mark(_METHOD_AS_STEP) is False
             ):
@@ -300,7 +300,7 @@ class Saga:
         commands = self._commands
         plain = _is_plain_function(function) and not clients
         # Only earlier releases park a run without counting the signals that it waits for.
-        passed = not plain and commands.cursor.passed and not commands.cursor.rested.signals
+        passed = not plain and commands.cursor.passed and not commands.cursor.idle_point.signals
         if commands.mark("undo-as-step" if plain else _METHOD_AS_STEP, passed=passed):
             keep_result = plain and not (_returns_no_json(function) and commands.mark("undo-without-result"))
             if not keep_result or signature_of(function).return_annotation is inspect.Signature.empty:

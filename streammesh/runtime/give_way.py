@@ -21,7 +21,7 @@ async def give_way(since: float) -> float:
     return time.monotonic()
 
 
-class Pieces:
+class LoopBudget:
     """Shares one time budget among many CPU-bound jobs.
 
     They may all become ready in the same loop iteration, and would block the loop until each had run its first piece.

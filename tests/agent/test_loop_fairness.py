@@ -8,14 +8,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from streammesh.runtime.give_way import LOOP_BUDGET_S, Pieces
+from streammesh.runtime.give_way import LOOP_BUDGET_S, LoopBudget
 
 pytestmark = pytest.mark.anyio
 
 
 async def test_ready_coroutines_take_turns_with_other_event_loop_work() -> None:
     """Each of them may compute for long, as workflows do between two steps: all at once would end their agent."""
-    loop, pieces, seen = asyncio.get_running_loop(), Pieces(), list[str]()
+    loop, budget, seen = asyncio.get_running_loop(), LoopBudget(), list[str]()
 
     def long(name: str) -> Iterator[None]:
         for _ in range(2):
@@ -27,6 +27,6 @@ async def test_ready_coroutines_take_turns_with_other_event_loop_work() -> None:
             yield
 
     async with asyncio.timeout(20):
-        await asyncio.gather(*(pieces.work(long(name)) for name in "abc"))
+        await asyncio.gather(*(budget.work(long(name)) for name in "abc"))
     assert sorted(seen) == ["a", "a", "b", "b", "c", "c", *["other"] * 6]
     assert seen[1::2] == ["other"] * 6

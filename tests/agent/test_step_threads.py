@@ -106,7 +106,7 @@ async def test_run_that_fills_the_pool_leaves_a_thread_for_each_other_run(monkey
     monkeypatch.setattr(local_steps, "SLOT_WAIT_S", 0.0)
     monkeypatch.setattr(local_steps, "THREADS", 2)
     threads, over, begun = Threads("a", 1), threading.Event(), list[int]()
-    large = asyncio.gather(*(threads.call("large", over.wait, begins=partial(begun.append, n)) for n in range(5)))
+    large = asyncio.gather(*(threads.call("large", over.wait, on_start=partial(begun.append, n)) for n in range(5)))
     try:
         await eventually(lambda: len(begun) == 2)
         async with asyncio.timeout(20):

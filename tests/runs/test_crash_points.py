@@ -54,7 +54,7 @@ async def test_agent_that_lost_its_run_cannot_apply_redis_writes(url: str, names
         assert clerk.agent.serving
         executor = clerk.agent.serving.parts.run_executor
         assert executor
-        await eventually(lambda: executor.shared.committer.fenced == 1, timeout=10)
+        await eventually(lambda: executor.services.committer.fenced == 1, timeout=10)
         assert await mesh.store.command("EXISTS", mesh.keys.user("n")) == 0
         await run.resume()
         await run.result(10)

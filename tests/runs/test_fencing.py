@@ -68,7 +68,7 @@ async def test_executor_that_lost_its_heartbeat_is_fenced(
                     assert len(before) == 1
                     # Both are in the same step, and know the same journal: nothing but the fence tells them apart.
                     late.gate.set()
-                    await eventually(lambda: executor.shared.committer.fenced == 1, timeout=10)
+                    await eventually(lambda: executor.services.committer.fenced == 1, timeout=10)
                     assert await run.history() == before
                     assert await mesh.store.command("EXISTS", mesh.keys.user("n", mesh.keys.shard_of("r"))) == 0
                     other.gate.set()

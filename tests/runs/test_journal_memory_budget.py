@@ -25,67 +25,67 @@ async def test_budget_admits_waiters_in_arrival_order() -> None:
     space, inside = JournalMemory(10), []
 
     async def come(weight: int) -> None:
-        await space.enter(weight)
+        await space.reserve(weight)
         inside.append(weight)
 
     coming = [asyncio.create_task(come(weight)) for weight in (6, 4, 7, 1, 2)]
     await eventually(lambda: len(inside) == 2)
     assert inside == [6, 4]
-    space.leave(4)
+    space.release(4)
     await asyncio.sleep(0)
     # 1 would fit, and would keep 7 out for ever if there were many of it.
     assert inside == [6, 4]
-    space.leave(6)
+    space.release(6)
     await asyncio.gather(*coming)
     assert inside == [6, 4, 7, 1, 2]
-    assert space.taken == 10
+    assert space.reserved == 10
 
 
 async def test_journal_larger_than_the_budget_is_admitted_alone() -> None:
     space = JournalMemory(10)
-    await space.enter(1)
-    large = asyncio.create_task(space.enter(50))
-    small = asyncio.create_task(space.enter(1))
+    await space.reserve(1)
+    large = asyncio.create_task(space.reserve(50))
+    small = asyncio.create_task(space.reserve(1))
     await asyncio.sleep(0)
     assert not large.done()
-    space.leave(1)
+    space.release(1)
     await large
     await asyncio.sleep(0)
     assert not small.done()
-    space.leave(50)
+    space.release(50)
     await small
-    assert space.taken == 1
+    assert space.reserved == 1
 
 
 async def test_cancelled_waiter_takes_no_budget() -> None:
     space = JournalMemory(10)
-    await space.enter(10)
-    line = [asyncio.create_task(space.enter(10)) for _ in range(3)]
+    await space.reserve(10)
+    line = [asyncio.create_task(space.reserve(10)) for _ in range(3)]
     await asyncio.sleep(0)
     line[0].cancel()
     line[1].cancel()
     await asyncio.wait(line[:2])
-    space.leave(10)
+    space.release(10)
     await line[2]
-    assert space.taken == 10
+    assert space.reserved == 10
 
 
 async def test_waiter_is_admitted_over_budget_after_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.02)
     space = JournalMemory(10)
-    await space.enter(10)
-    await asyncio.wait_for(space.enter(10), 5)
-    assert space.taken == 20
+    await space.reserve(10)
+    await asyncio.wait_for(space.reserve(10), 5)
+    assert space.reserved == 20
 
 
 async def test_long_running_holder_delays_other_runs_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.02)
     space = JournalMemory(10)
-    await space.enter(10)
-    await space.enter(1)
-    space.leave(1)
+    await space.reserve(10)
+    await space.reserve(1)
+    space.release(1)
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 600)
-    await asyncio.wait_for(space.enter(10), 5)
+    await asyncio.wait_for(space.reserve(10), 5)
 
 
 async def test_runs_with_large_results_do_not_wait_for_each_other(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,13 +112,13 @@ async def test_long_journals_are_loaded_only_within_the_budget(
     """Eight runs of 2 MB, in room for 5: at most two at a time, whether they end or are parked again."""
     monkeypatch.setattr("streammesh.agent.runs.run_executor.JOURNAL_BUDGET_BYTES", 5 * MB)
     weights: list[int] = []
-    former = JournalMemory.enter
+    former = JournalMemory.reserve
 
-    async def enter(self: JournalMemory, weight: int) -> None:
+    async def reserve(self: JournalMemory, weight: int) -> None:
         await former(self, weight)
-        weights.append(self.taken)
+        weights.append(self.reserved)
 
-    monkeypatch.setattr(JournalMemory, "enter", enter)
+    monkeypatch.setattr(JournalMemory, "reserve", reserve)
     agent = Agent("a", lease=3.0)
 
     @agent.workflow("long")

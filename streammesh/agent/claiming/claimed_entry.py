@@ -114,8 +114,8 @@ class RunClaim(Claim):
 
     ``flow`` holds the hop count and the traceparent. A long journal is not included: ``journal`` is then empty and
     ``length`` is its record count. ``deaths`` counts agent crashes since the run last made progress. ``read`` is the
-    number of records that earlier activations may have read. ``rested`` is a serialized `RestingPlace`.
-    ``fields`` are the run's headers.
+    number of records that earlier activations may have read. ``idle_point`` is a serialized `IdlePoint`, which
+    Redis stores as ``rested``. ``fields`` are the run's headers.
     """
 
     flow: str = "0 "
@@ -126,7 +126,7 @@ class RunClaim(Claim):
     final: bool = False
     deaths: int = 0
     read: int = 0
-    rested: str = ""
+    idle_point: str = ""
 
     @property
     def traceparent(self) -> str:

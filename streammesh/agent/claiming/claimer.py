@@ -338,7 +338,7 @@ class ShardClaimer:
                     length=length,
                     deaths=deaths,
                     read=read[0],
-                    rested=read[1],
+                    idle_point=read[1],
                 )
             else:
                 fields = dict(zip(flat[::2], flat[1::2], strict=True))

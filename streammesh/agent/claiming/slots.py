@@ -140,7 +140,7 @@ class Slots:
         while running := [claim.work for claim in stopped if claim.work and not claim.work.done() and not claim.over]:
             await asyncio.wait(running, timeout=0.05)
 
-    def torn(self) -> bool:
+    def agent_cancelled(self) -> bool:
         """Return whether the whole agent is being cancelled, as happens when its event loop closes."""
         serving = self._serving
         return serving is None or serving.done() or serving.cancelling() > 0

@@ -167,7 +167,7 @@ class MessageExecutor:
                 if not held.over:
                     self._settler.forget(held)
                 return None
-            if self._slots.torn():
+            if self._slots.agent_cancelled():
                 raise
             cause = Raised(error)
         except Exception as error:

@@ -15,24 +15,24 @@ class JournalMemory:
     def __init__(self, size: int) -> None:
         self.size = size
         self._queue = asyncio.Lock()
-        self._left = asyncio.Event()
+        self._released = asyncio.Event()
         #: The reserved bytes, and the part of them that no longer counts.
-        self.taken = self._lasting = 0
+        self.reserved = self._uncounted = 0
 
-    async def enter(self, weight: int) -> None:
+    async def reserve(self, weight: int) -> None:
         """Wait for ``weight`` bytes and reserve them. A cancelled call reserves nothing."""
         async with self._queue:
-            while (counted := self.taken - self._lasting) and counted + weight > self.size:
-                self._left.clear()
+            while (counted := self.reserved - self._uncounted) and counted + weight > self.size:
+                self._released.clear()
                 try:
                     async with asyncio.timeout(STALL_S):
-                        await self._left.wait()
+                        await self._released.wait()
                 except TimeoutError:
-                    self._lasting = self.taken
-            self.taken += weight
+                    self._uncounted = self.reserved
+            self.reserved += weight
 
-    def leave(self, weight: int) -> None:
+    def release(self, weight: int) -> None:
         """Release a reservation."""
-        self.taken -= weight
-        self._lasting = min(self._lasting, self.taken)
-        self._left.set()
+        self.reserved -= weight
+        self._uncounted = min(self._uncounted, self.reserved)
+        self._released.set()

@@ -58,39 +58,39 @@ class Threads:
         # Abandoned threads must not use up the pool.
         threads = max(slots, THREADS)
         self._pool = ThreadPoolExecutor(threads + MAX_ABANDONED_THREADS, thread_name_prefix=f"{me}-step")
-        self._gate, self._free = _FairSemaphore(slots), _FairSemaphore(threads, one_each=True)
+        self._slot_permits, self._thread_permits = _FairSemaphore(slots), _FairSemaphore(threads, one_per_run=True)
 
     async def call(
         self,
         run: str,
         work: Callable[[], Any],
         finish: Callable[[Any], Any] = lambda answer: answer,
-        begins: Callable[[], object] = lambda: None,
+        on_start: Callable[[], object] = lambda: None,
     ) -> Any:
-        """Call ``work`` in a thread, calling ``begins`` first. ``finish`` is as in `call_function`. Raises Raised."""
-        gate: _FairSemaphore | None = self._gate
+        """Call ``work`` in a thread, calling ``on_start`` first. ``finish`` is as in `call_function`. Raises Raised."""
+        slot_permits: _FairSemaphore | None = self._slot_permits
         try:
             async with asyncio.timeout(SLOT_WAIT_S):
-                await self._gate.acquire(run)
+                await self._slot_permits.acquire(run)
         except TimeoutError:
-            gate = None
+            slot_permits = None
         try:
-            await self._free.acquire(run)
+            await self._thread_permits.acquire(run)
             try:
-                begins()
+                on_start()
                 return await call_function(
                     work, threads=self._pool, left=partial(self._warn_abandoned, run), finish=finish
                 )
             finally:
-                self._free.release(run)
+                self._thread_permits.release(run)
         finally:
-            if gate is not None:
-                gate.release(run)
+            if slot_permits is not None:
+                slot_permits.release(run)
 
-    def open_all(self) -> None:
+    def remove_limits(self) -> None:
         """Remove the limits on concurrent steps."""
-        self._gate.widen(MAX_ABANDONED_THREADS)
-        self._free.widen(MAX_ABANDONED_THREADS)
+        self._slot_permits.add_permits(MAX_ABANDONED_THREADS)
+        self._thread_permits.add_permits(MAX_ABANDONED_THREADS)
 
     @staticmethod
     def _warn_abandoned(run: str) -> bool:
@@ -105,14 +105,14 @@ class Threads:
 class _FairSemaphore:
     """A semaphore that serves runs round-robin.
 
-    With ``one_each``, a run that holds no permit gets one beyond ``count``, because another run may hold all permits
+    With ``one_per_run``, a run that holds no permit gets one beyond ``count``, because another run may hold all permits
     for hours.
     """
 
-    def __init__(self, count: int, *, one_each: bool = False) -> None:
+    def __init__(self, count: int, *, one_per_run: bool = False) -> None:
         self._available = count
-        self._one_each = one_each
-        self._held = Counter[str]()
+        self._one_per_run = one_per_run
+        self._permits = Counter[str]()
         #: The waiting steps of each run. The first run is served next.
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
 
@@ -134,21 +134,21 @@ class _FairSemaphore:
         self._count(run, -1)
         while run in self._waiting and self._is_owed(run):
             self._serve(run)
-        self.widen(0)
+        self.add_permits(0)
 
-    def widen(self, more: int) -> None:
+    def add_permits(self, more: int) -> None:
         self._available += more
         while self._waiting and self._available > 0:
             self._serve(next(iter(self._waiting)))
 
     def _is_owed(self, run: str) -> bool:
-        return self._one_each and run not in self._held
+        return self._one_per_run and run not in self._permits
 
     def _count(self, run: str, taken: int) -> None:
         self._available -= taken
-        self._held[run] += taken
-        if not self._held[run]:
-            del self._held[run]
+        self._permits[run] += taken
+        if not self._permits[run]:
+            del self._permits[run]
 
     def _serve(self, run: str) -> None:
         steps = self._waiting.pop(run)
@@ -163,36 +163,37 @@ class _FairSemaphore:
 class LocalSteps:
     """The local steps of one execution.
 
-    ``moved`` is called when a step has an outcome, and ``torn`` returns whether the whole agent is being cancelled.
+    ``on_outcome`` is called when a step has an outcome.
+    ``agent_cancelled`` returns whether the whole agent is being cancelled.
     """
 
     def __init__(
         self,
         me: str,
         execution: Execution,
-        held: RunClaim,
+        claim: RunClaim,
         threads: Threads,
         *,
         now: Callable[[], str],
-        moved: Callable[[], None],
-        torn: Callable[[], bool],
+        on_outcome: Callable[[], None],
+        agent_cancelled: Callable[[], bool],
         around: Around,
-        filled: Callable[[Callable[..., Any]], Callable[..., Any]],
+        inject: Callable[[Callable[..., Any]], Callable[..., Any]],
         chunks: ChunkWriter,
     ) -> None:
         self._chunks = chunks
         self._me = me
         self._outbox = execution.outbox
         self._pending = execution.commands.pending
-        self._held = held
+        self._claim = claim
         self._id = execution.id
         self._threads = threads
         self._now = now
-        self._moved = moved
-        self._torn = torn
+        self._on_outcome = on_outcome
+        self._agent_cancelled = agent_cancelled
         self._around = around
         #: Injects the values that lifespans yield into a function.
-        self._filled = filled
+        self._inject = inject
         self._tables = Tables()
         #: The running steps that the workflow awaits, by path.
         self.tasks: dict[str, asyncio.Task[None]] = {}
@@ -211,7 +212,7 @@ class LocalSteps:
 
     @cached_property
     def _lineage(self) -> Lineage:
-        hops, _, trace = self._held.flow.partition(" ")
+        hops, _, trace = self._claim.flow.partition(" ")
         return Lineage.of({"correlation": self._id, "hops": hops, "traceparent": trace}, self._id, self._me)
 
     @property
@@ -240,7 +241,7 @@ class LocalSteps:
         count = sum(record["what"] == "step" and record["path"] in self._failed for record in records)
         return [Effect("failures", "", (count,))] if count else []
 
-    def drop(self) -> None:
+    def cancel_abandoned(self) -> None:
         """Cancel the steps that nothing awaits any more. A thread keeps running."""
         for path in self._outbox.take_given_up() & self.tasks.keys():
             self._stop(self.tasks.pop(path))
@@ -252,36 +253,36 @@ class LocalSteps:
                 self._stop(self.tasks.pop(path))
                 self._outbox.starts.append(start)
 
-    async def move(self) -> list[StepStart]:
+    async def start_new(self) -> list[StepStart]:
         """Cancel abandoned steps, start new ones, and return those that must wait for the next commit.
 
         At-most-once steps must wait. All steps must wait if the workflow has the ID of a child that does not exist yet.
         """
         outbox = self._outbox
         if outbox.given_up:
-            self.drop()
+            self.cancel_abandoned()
         starts = outbox.take_starts()
         self._started_paths += [start.path for start in starts]
         if outbox.effects and any(effect.verb == "child" and "detached" in effect.args for effect in outbox.effects):
             return starts
-        await self._begin([start for start in starts if not start.once])
+        await self._start_steps([start for start in starts if not start.once])
         return [start for start in starts if start.once]
 
-    async def resume(self, starts: list[StepStart], *, committed: bool) -> None:
-        """Start the steps that `move` returned if everything is ``committed``. Otherwise queue them again."""
+    async def start_deferred(self, starts: list[StepStart], *, committed: bool) -> None:
+        """Start the steps that `start_new` returned if everything is ``committed``. Otherwise queue them again."""
         wanted = [start for start in starts if start.path not in self._outbox.given_up]
         if committed:
-            await self._begin(wanted)
+            await self._start_steps(wanted)
         else:
             self._outbox.starts[:0] = wanted
 
-    async def _begin(self, starts: list[StepStart]) -> None:
+    async def _start_steps(self, starts: list[StepStart]) -> None:
         since = 0.0
         for start in starts:
             since = await give_way(since) if since else time.monotonic()
             step = unlisted(self._step(start))
             self.tasks[start.path] = step
-            step.add_done_callback(partial(self._ended, start))
+            step.add_done_callback(partial(self._on_step_done, start))
 
     def close(self) -> None:
         """Cancel all steps."""
@@ -312,23 +313,23 @@ class LocalSteps:
         timer = step.get_loop().call_later(CANCEL_TIMEOUT_S, _log.warning, _STILL_RUNNING, self._me, self._id)
         step.add_done_callback(lambda _: timer.cancel())
 
-    def _ended(self, start: StepStart, step: asyncio.Task[None]) -> None:
+    def _on_step_done(self, start: StepStart, step: asyncio.Task[None]) -> None:
         self._queued.pop(start.path, None)
         self._in_threads.discard(start.path)
         if self.tasks.get(start.path) is step:
             del self.tasks[start.path]
             # Other code cancelled the task before it recorded an outcome, or an unexpected error ended it.
             fault = _unexpected_cancellation() if step.cancelled() else step.exception()
-            if fault is not None and not self._torn():
+            if fault is not None and not self._agent_cancelled():
                 # Record a failure, or the run would wait forever.
                 details = self._me, self._id, start.path, error_text(fault)
                 _log.error("agent=%s run=%s step %s failed: %s", *details, exc_info=exc_info(fault))
                 self._failed.add(start.path)
                 self._outbox.step_done(start, error=error_text(fault), at=self._now())
-                self._moved()
+                self._on_outcome()
 
     async def _step(self, start: StepStart) -> None:
-        stream = StepStream(self._chunks, self._id, self._held.attempt, start)
+        stream = StepStream(self._chunks, self._id, self._claim.attempt, start)
         step_emitter.set((self._id, stream.emit))
         try:
             if start.path in self._interrupted:
@@ -359,7 +360,7 @@ class LocalSteps:
                 self._outbox.step_done(start, result=result, at=self._now())
                 break
             except (Exception, asyncio.CancelledError) as caught:
-                if self.tasks.get(start.path) is not me or self._torn():
+                if self.tasks.get(start.path) is not me or self._agent_cancelled():
                     # The agent cancelled the step, so nothing awaits its outcome.
                     return
                 error = caught.error if isinstance(caught, Raised) else caught
@@ -389,7 +390,7 @@ class LocalSteps:
                     self._failed.add(start.path)
                     self._outbox.step_done(start, None, error_text(error), self._now(), attempts=attempt, **details)
                     break
-        self._moved()
+        self._on_outcome()
 
     def _error_data(self, start: StepStart, error: BaseException) -> dict[str, Any]:
         """Return the record field for a library step's ``error_data``. The failure is recorded even if that raises."""
@@ -409,15 +410,15 @@ class LocalSteps:
             return await on_loop(partial(_as_json, function))
         if start.retries:
             function, args, kwargs = copied(function, args, kwargs, start.kept, self._tables)
-        function = self._filled(function)
+        function = self._inject(function)
         if not inspect.iscoroutinefunction(function):
             work = partial(function, *args, **kwargs)
             if self._around.thread_hooks:
                 step = Work("step", start.name, self._id, attempt)
                 work = partial(call_with_hooks, self._around.thread_hooks, step, work)
             self._queued[start.path] = start
-            begins = partial(self._entered_thread, start.path)
-            return await self._threads.call(self._id, work, partial(_as_replayed, start), begins)
+            on_start = partial(self._entered_thread, start.path)
+            return await self._threads.call(self._id, work, partial(_as_replayed, start), on_start)
 
         async def answer() -> Any:
             return _as_replayed(start, await function(*args, **kwargs))

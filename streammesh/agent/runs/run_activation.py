@@ -25,7 +25,7 @@ from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import LocalSteps, Threads
 from streammesh.agent.runs.mismatched_runs import Mismatch, MismatchedRuns
-from streammesh.agent.runs.run_committer import RunCommitter, check_weight, known_by, notes_for_head, waits_of
+from streammesh.agent.runs.run_committer import RunCommitter, check_size, encode_waits, head_effects, record_suffix
 from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.client.mesh import Mesh
 from streammesh.errors import (
@@ -39,13 +39,13 @@ from streammesh.handlers.around import Around, Work
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, UnreadInvalidValue, named, read_record
 from streammesh.runs.engine.outbox import Effect
-from streammesh.runs.engine.replay_cursor import RestingPlace
+from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.large_records import store_large_values
 from streammesh.runs.run import Run
 from streammesh.runs.run_store import Commit
 from streammesh.runs.updates import unread_updates
 from streammesh.runs.workflow import Workflow
-from streammesh.runtime.give_way import Pieces, give_way
+from streammesh.runtime.give_way import LoopBudget, give_way
 from streammesh.runtime.guarded_call import Raised
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import MARK, LargeValue
@@ -70,7 +70,7 @@ _log = logging.getLogger("streammesh.agent")
 class ActivationServices:
     """The services that all activations of the agent ``me`` share.
 
-    ``around`` is the middleware, and ``filled`` injects dependencies into a function.
+    ``around`` is the middleware, and ``inject`` injects dependencies into a function.
     """
 
     mesh: Mesh
@@ -81,16 +81,16 @@ class ActivationServices:
     wakeup: MaintenanceWakeup
     threads: Threads
     around: Around
-    filled: Callable[[Callable[..., Any]], Callable[..., Any]]
+    inject: Callable[[Callable[..., Any]], Callable[..., Any]]
     #: How long, in seconds, an activation waits for the next answer before it parks its run.
     linger: float
     #: Limits on the long journals that are replayed concurrently and held in memory.
-    reading: asyncio.Semaphore
-    room: JournalMemory
-    turns: Suspects
+    long_replays: asyncio.Semaphore
+    journal_memory: JournalMemory
+    suspects: Suspects
     committer: RunCommitter
     chunks: ChunkWriter
-    pieces: Pieces = field(default_factory=Pieces)
+    loop_budget: LoopBudget = field(default_factory=LoopBudget)
     mismatches: MismatchedRuns = field(default_factory=MismatchedRuns)
     #: The latest errors that were logged.
     reported: deque[tuple[Any, ...]] = field(default_factory=lambda: deque(maxlen=200))
@@ -151,63 +151,66 @@ class TimedEvent:
 class RunActivation:
     """One activation of one run."""
 
-    def __init__(self, shared: ActivationServices, held: RunClaim) -> None:
-        self._services = shared
-        self._mesh = shared.mesh
-        self._held = held
-        self._id = held.id.removeprefix("run ")
-        self._workflow = shared.workflows[held.capability]
+    def __init__(self, services: ActivationServices, claim: RunClaim) -> None:
+        self._services = services
+        self._mesh = services.mesh
+        self._claim = claim
+        self._id = claim.id.removeprefix("run ")
+        self._workflow = services.workflows[claim.capability]
         self._execution = Execution(
-            self._id, partial(shared.begin, self._workflow), partial(shared.report, self._id), self._workflow.written
+            self._id,
+            partial(services.begin, self._workflow),
+            partial(services.report, self._id),
+            self._workflow.written,
         )
-        self._execution.cursor.read, self._execution.cursor.rested = held.read, RestingPlace.read(held.rested)
-        self._execution.cursor.headers = held.fields
+        self._execution.cursor.read, self._execution.cursor.idle_point = claim.read, IdlePoint.read(claim.idle_point)
+        self._execution.cursor.headers = claim.fields
         # Handing over the run would restart its running steps, which an invalid value must not cause.
-        self._execution.commands.defers_invalid_values = lambda: not held.final and not self._steps.busy
+        self._execution.commands.defers_invalid_values = lambda: not claim.final and not self._steps.busy
         self._wakeup = TimedEvent()
         #: For each announced record: the journal's length, and the record itself if it is short.
-        self._nudges: deque[tuple[int, str | None]] = deque()
+        self._announcements: deque[tuple[int, str | None]] = deque()
         self._steps = LocalSteps(
-            shared.me,
+            services.me,
             self._execution,
-            held,
-            shared.threads,
-            now=shared.now_iso,
-            moved=self._wakeup.set,
-            torn=shared.slots.torn,
-            around=shared.around,
-            filled=shared.filled,
-            chunks=shared.chunks,
+            claim,
+            services.threads,
+            now=services.now_iso,
+            on_outcome=self._wakeup.set,
+            agent_cancelled=services.slots.agent_cancelled,
+            around=services.around,
+            inject=services.inject,
+            chunks=services.chunks,
         )
         # Start at a random number: after data loss, another execution may have the same attempt number.
-        self._number = random.getrandbits(40)
-        self._last = self._held_last = b""
-        self._warned = False
+        self._commit_number = random.getrandbits(40)
+        self._last_suffix = self._suffix_at_claim = b""
+        self._warned_of_length = False
         #: The journal's large values by SHA-256, which need not be stored again.
-        self._large: dict[str, LargeValue] = {}
-        #: The final commit, which the caller of `go` sends after closing the activation to free its memory early.
+        self._large_values: dict[str, LargeValue] = {}
+        #: The final commit, which the caller of `execute` sends after closing the activation to free its memory early.
         self.last_commit: Commit | None = None
         #: Whether an operator has paused the run.
         self._paused = False
         #: The bytes reserved for a long journal, and the size of announced records that have not been read.
         self._reserved_bytes = self._announced_bytes = 0
 
-    async def go(self) -> bool:
+    async def execute(self) -> bool:
         """Execute until the run is parked, finished, stuck or lost. Return True to restart with a final claim."""
-        held = self._held
+        claim = self._claim
         current_fields.set(
-            {"agent": self._services.me, "run": self._id, "workflow": held.capability, "attempt": held.attempt}
+            {"agent": self._services.me, "run": self._id, "workflow": claim.capability, "attempt": claim.attempt}
         )
         try:
-            await self._services.turns.begin(held)
-            if held.length:
+            await self._services.suspects.begin(claim)
+            if claim.length:
                 await self._reserve_memory()
-            await (self._live_with_middleware() if self._services.around else self._live())
+            await (self._run_with_middleware() if self._services.around else self._run_until_idle())
         except Raised:
             # The middleware failed, so the run is retried.
             raise
         except NonDeterminism as error:
-            return await self._mismatched(current_wording(str(error)), isinstance(error, UnreadInvalidValue))
+            return await self._handle_mismatch(current_wording(str(error)), isinstance(error, UnreadInvalidValue))
         except (HistoryFull, PayloadError, WorkflowRunaway) as error:
             await self._mark_stuck(str(error))
         except MeshError:
@@ -221,8 +224,8 @@ class RunActivation:
     async def _load(self) -> None:
         """Replay the journal. Raises NonDeterminism on a mismatch."""
         # Subscribe only after the memory was reserved, because notifications need memory too.
-        self._mesh.replies.watch(f"run {self._id}", self._nudged)
-        async with self._services.reading if self._held.length else contextlib.nullcontext():
+        self._mesh.replies.watch(f"run {self._id}", self._on_notification)
+        async with self._services.long_replays if self._claim.length else contextlib.nullcontext():
             try:
                 found = await self._replay()
             except NonDeterminism:
@@ -232,12 +235,12 @@ class RunActivation:
         if found is not None:
             # Release the memory and the turn during the delay.
             self._release_memory()
-            self._services.turns.end(self._held)
-            found.passed += 1
-            await asyncio.sleep(min(MAX_HANDOVER_DELAY_S, 0.05 * 2 ** min(found.passed, 10)))
-            raise (UnreadInvalidValue if found.unread else NonDeterminism)(found.why)
-        self._services.turns.limit(self._held)
-        if self._held.deaths:
+            self._services.suspects.end(self._claim)
+            found.handovers += 1
+            await asyncio.sleep(min(MAX_HANDOVER_DELAY_S, 0.05 * 2 ** min(found.handovers, 10)))
+            raise (UnreadInvalidValue if found.unread else NonDeterminism)(found.reason)
+        self._services.suspects.limit(self._claim)
+        if self._claim.deaths:
             self._steps.suspect_unfinished()
         await self._check_updates()
         # Record the doubt last, because the crashed agent may have received further notifications.
@@ -257,27 +260,27 @@ class RunActivation:
                 f"keep @run.update({unread[id]!r}) for runs that have received it"
             )
 
-    async def _live_with_middleware(self) -> None:
-        """Run `_live` inside the middleware, which sees the error of a failed run."""
-        execution, held = self._execution, self._held
+    async def _run_with_middleware(self) -> None:
+        """Run `_run_until_idle` inside the middleware, which sees the error of a failed run."""
+        execution, claim = self._execution, self._claim
         committed: BaseException | None = None
 
-        async def live() -> None:
+        async def inner() -> None:
             nonlocal committed
-            await self._live()
+            await self._run_until_idle()
             if execution.done and execution.lifecycle.failure is not None and execution.ending()[0] == "failed":
                 committed = execution.lifecycle.failure
                 raise committed
 
         try:
             await self._services.around.outside(
-                Work("run", held.capability, self._id, held.attempt, held.traceparent), live
+                Work("run", claim.capability, self._id, claim.attempt, claim.traceparent), inner
             )
         except BaseException as error:
             if (error.error if isinstance(error, Raised) else error) is not committed:
                 raise
 
-    async def _live(self) -> None:
+    async def _run_until_idle(self) -> None:
         """Replay the journal, then commit the workflow's commands and feed it the answers until the run is idle."""
         # The workflow copies its context variables in the replay, so that must happen inside the middleware.
         await self._load()
@@ -292,18 +295,18 @@ class RunActivation:
             then, value = self._next_state()
             if then != "continue" and execution.lifecycle.may_be_retried(then):
                 await self._steps.finish_threads()
-            begun = await self._steps.move() if execution.outbox.starts or execution.outbox.given_up else []
+            deferred = await self._steps.start_new() if execution.outbox.starts or execution.outbox.given_up else []
             if execution.outbox.records or execution.outbox.effects or then != "continue" or peek:
                 status, delivered = await self._commit(then, value)
                 fully_committed = status == "ok"
                 if status == "fenced" or (status == "ok" and then != "continue"):
                     return
                 peek = False
-                if begun:
-                    await self._steps.resume(begun, committed=fully_committed)
+                if deferred:
+                    await self._steps.start_deferred(deferred, committed=fully_committed)
                 if delivered:
                     continue
-            if self._nudges and await self._take_nudges():
+            if self._announcements and await self._deliver_announced():
                 continue
             if execution.commands.holds and not self._steps.tasks:
                 path, reason = next(iter(execution.commands.holds.items()))
@@ -325,17 +328,17 @@ class RunActivation:
                         "which an earlier execution cancelled, so the wait would never end; guard the change with "
                         "run.patched(…)"
                     )
-                status, _ = await self._commit("park", waits_of(execution))
+                status, _ = await self._commit("park", encode_waits(execution))
                 if status not in ("more", "part"):
                     self._log_unhandled()
                     return
-            if self._nudges:
-                await self._take_nudges()
-            peek = self._missed()
-            if peek and self._announced_bytes > UNBUDGETED_BYTES and not self._held.length:
+            if self._announcements:
+                await self._deliver_announced()
+            peek = self._has_missed_record()
+            if peek and self._announced_bytes > UNBUDGETED_BYTES and not self._claim.length:
                 # Many runs may get large results at once. Release the reservation first, or they could deadlock.
                 self._release_memory()
-                await self._services.room.enter(self._announced_bytes)
+                await self._services.journal_memory.reserve(self._announced_bytes)
                 self._reserved_bytes, self._announced_bytes = self._announced_bytes, 0
 
     async def _find_dead_wait(self) -> str:
@@ -367,7 +370,7 @@ class RunActivation:
         """Start to release the run. Return whether running work has to finish first."""
         self._wakeup.set()
         # A queued at-most-once step is already recorded as started.
-        busy = bool(self._steps.tasks) or self._held.settling
+        busy = bool(self._steps.tasks) or self._claim.settling
         self._steps.take_back_queued()
         return busy
 
@@ -375,10 +378,10 @@ class RunActivation:
         """Let the running steps finish, commit their outcomes, and release the run."""
         execution, reread = self._execution, list[Effect]()
         while self._steps.tasks or execution.outbox.records:
-            await self._take_nudges()
-            self._steps.drop()
+            await self._deliver_announced()
+            self._steps.cancel_abandoned()
             if any(record["what"] == "patched" and record["name"] == "unfit" for record in execution.outbox.records):
-                reread = [Effect("reread", "", (self._held.read,))]
+                reread = [Effect("reread", "", (self._claim.read,))]
             # A replay issues the other commands again. They are newer than any running step.
             execution.outbox.keep_only_step_outcomes()
             execution.outbox.effects.extend(reread)
@@ -387,48 +390,48 @@ class RunActivation:
                     return
             elif self._steps.tasks:
                 await self._wait()
-        self._services.slots.stop(self._held, StopReason.RELEASE)
+        self._services.slots.stop(self._claim, StopReason.RELEASE)
         await asyncio.sleep(0)
 
     async def _reserve_memory(self) -> None:
         """Reserve memory for a long journal until the activation ends."""
-        async with self._services.reading:
-            weight = await self._mesh.journal.weigh(self._id, self._held.length, self._services.room.size)
-        await self._services.room.enter(weight)
+        async with self._services.long_replays:
+            weight = await self._mesh.journal.weigh(self._id, self._claim.length, self._services.journal_memory.size)
+        await self._services.journal_memory.reserve(weight)
         self._reserved_bytes = weight
 
     def _release_memory(self) -> None:
         if self._reserved_bytes:
-            self._services.room.leave(self._reserved_bytes)
+            self._services.journal_memory.release(self._reserved_bytes)
             self._reserved_bytes = 0
 
     async def _replay(self) -> Mismatch | None:
         """Replay the journal as of the claim, or return the mismatch if one is already known."""
-        held, execution = self._held, self._execution
-        texts, held.journal = held.journal, []
+        claim, execution = self._claim, self._execution
+        texts, claim.journal = claim.journal, []
         last = texts[-1] if texts else ""
         replay = execution.loading(texts)
         records: list[dict[str, Any]] = []
         if MARK in "".join(texts):
             records += map(read_record, texts)
             replay = execution.replaying(records, is_text(texts[0]))
-        if held.length:
+        if claim.length:
             # Parse the records as they arrive. Keeping their JSON as well would double the memory.
             input_is_utf8, since = True, time.monotonic()
-            async for last in self._mesh.journal.read(self._id, held.length):
+            async for last in self._mesh.journal.read(self._id, claim.length):
                 input_is_utf8 = input_is_utf8 and (bool(records) or is_text(last))
                 records.append(read_record(last))
                 since = await give_way(since)
             replay = execution.replaying(records, input_is_utf8)
         if not last:
             raise MeshError(f"run {self._id} has no journal: it was deleted, or Redis lost data")
-        self._last = self._held_last = known_by(last)
-        found = None if held.final else self._services.mismatches.find(self._id, self._last)
+        self._last_suffix = self._suffix_at_claim = record_suffix(last)
+        found = None if claim.final else self._services.mismatches.find(self._id, self._last_suffix)
         if found is not None:
             return found
         if records:
-            await self._mesh.journal.values.for_agent.fill(records, self._large)
-        await self._services.pieces.work(replay)
+            await self._mesh.journal.values.for_agent.fill(records, self._large_values)
+        await self._services.loop_budget.work(replay)
         return None
 
     async def _commit(self, then: str, value: Any) -> tuple[str, bool]:
@@ -445,14 +448,14 @@ class RunActivation:
             written, value = self._next_generation(value), ""
             encoded = [*map(codec.encode_record, written)]
         suspected = self._steps.suspected(records)
-        notes = notes_for_head(execution, then, alone=bool(effects) and not records, suspected=suspected)
-        self._number += 1
+        notes = head_effects(execution, then, alone=bool(effects) and not records, suspected=suspected)
+        self._commit_number += 1
         commit = Commit(
             self._id,
-            self._held.attempt,
-            self._number,
+            self._claim.attempt,
+            self._commit_number,
             execution.cursor.seen,
-            self._last,
+            self._last_suffix,
             then,
             value,
             encoded,
@@ -461,11 +464,11 @@ class RunActivation:
         )
         if commit.weight > codec.MAX_BYTES:
             await self._store_large_values(commit, written)
-        check_weight(commit)
+        check_size(commit)
         if then == "succeeded" and not self._services.around and not any(execution.signals.unread()):
             self.last_commit = commit
             return "ok", False
-        status, tail = await self._services.committer.send(self._held, commit)
+        status, tail = await self._services.committer.send(self._claim, commit)
         if status == "fenced":
             return status, False
         if status == "more":
@@ -483,10 +486,10 @@ class RunActivation:
                 execution.cursor.seen += len(records)
                 raise
             if records:
-                self._last = known_by(commit.records[-1])
-                await self._services.pieces.work(execution.committing(records))
+                self._last_suffix = record_suffix(commit.records[-1])
+                await self._services.loop_budget.work(execution.committing(records))
                 if not suspected:
-                    self._services.turns.end(self._held)
+                    self._services.suspects.end(self._claim)
         elif then == "failed":
             failure = exc_info(execution.lifecycle.failure)
             _log.error("agent=%s run=%s failed: %s", self._services.me, self._id, value, exc_info=failure)
@@ -499,14 +502,14 @@ class RunActivation:
 
     async def _store_large_values(self, commit: Commit, records: list[dict[str, Any]]) -> None:
         # As during the commit itself, a drain must wait instead of dropping the outcomes of finished steps.
-        self._held.settling = True
+        self._claim.settling = True
         try:
             values, pairs = self._mesh.journal.values.for_agent, zip(records, commit.records, strict=True)
             commit.value, commit.records, commit.effects = await store_large_values(
-                values, self._held.shard, self._large, commit.value, pairs, commit.effects
+                values, self._claim.shard, self._large_values, commit.value, pairs, commit.effects
             )
         finally:
-            self._held.settling = False
+            self._claim.settling = False
 
     def _watch_timers(self, effects: list[Effect]) -> None:
         """Wake this agent for new timers, which its periodic sweep would find up to a second late."""
@@ -520,9 +523,9 @@ class RunActivation:
         if texts:
             records = [*map(read_record, texts)] if MARK in "".join(texts) else []
             if records:
-                await self._mesh.journal.values.for_agent.fill(records, self._large)
-            self._last = known_by(texts[-1])
-            await self._services.pieces.work(self._execution.telling(records or texts))
+                await self._mesh.journal.values.for_agent.fill(records, self._large_values)
+            self._last_suffix = record_suffix(texts[-1])
+            await self._services.loop_budget.work(self._execution.telling(records or texts))
 
     def _next_state(self) -> tuple[str, Any]:
         """Return how the workflow has ended, or 'continue'. Raises HistoryFull."""
@@ -539,8 +542,8 @@ class RunActivation:
                 "were not started. Split the work among children (run.child) of about 1,000 steps each, or call "
                 "run.continue_as_new(…) earlier"
             )
-        if count > WARN_COMMANDS and not self._warned:
-            self._warned = True
+        if count > WARN_COMMANDS and not self._warned_of_length:
+            self._warned_of_length = True
             _log.warning(
                 "agent=%s run=%s has a journal of %d steps and other commands; use run.continue_as_new(…)",
                 self._services.me,
@@ -548,7 +551,7 @@ class RunActivation:
                 count,
             )
 
-    async def _mismatched(self, reason: str, unread: bool) -> bool:
+    async def _handle_mismatch(self, reason: str, unread: bool) -> bool:
         """Hand a mismatched run to agents that may have other code, or make it stuck.
 
         Return True if the problem is an ``unread`` invalid value that is now the workflow's own error.
@@ -558,7 +561,7 @@ class RunActivation:
         )
         if others:
             # Warn once per journal. The run keeps returning until another agent takes it or the others have died.
-            fresh = self._services.mismatches.add(self._id, self._held_last, reason, unread)
+            fresh = self._services.mismatches.add(self._id, self._suffix_at_claim, reason, unread)
             _log.log(
                 logging.WARNING if fresh else logging.DEBUG,
                 "agent=%s run=%s does not match this agent's code, and is left to %s: %s",
@@ -568,12 +571,12 @@ class RunActivation:
                 reason,
             )
             status = await self._mesh.journal.give_up(
-                self._services.me, self._id, self._held.attempt, reason, "misfit", MAX_HANDOVERS
+                self._services.me, self._id, self._claim.attempt, reason, "misfit", MAX_HANDOVERS
             )
             if status == "stuck":
                 _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, reason)
         elif unread:
-            self._held.final, self._held.length = True, self._execution.cursor.seen
+            self._claim.final, self._claim.length = True, self._execution.cursor.seen
             return True
         else:
             await self._mark_stuck(reason)
@@ -583,13 +586,21 @@ class RunActivation:
         _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, reason)
         execution = self._execution
         commit = Commit(
-            self._id, self._held.attempt, self._number + 1, execution.cursor.seen, self._last, "stuck", reason, [], []
+            self._id,
+            self._claim.attempt,
+            self._commit_number + 1,
+            execution.cursor.seen,
+            self._last_suffix,
+            "stuck",
+            reason,
+            [],
+            [],
         )
-        await self._services.committer.send_last(self._held, commit)
+        await self._services.committer.send_last(self._claim, commit)
 
     # -- waiting
 
-    def _nudged(self, answer: Answer) -> None:
+    def _on_notification(self, answer: Answer) -> None:
         _, _, details = answer.state.partition(" ")
         count, _, size = details.partition(" ")
         self._announced_bytes += int(size or 0)
@@ -598,26 +609,26 @@ class RunActivation:
             self._steps.take_back_queued()
             self._wakeup.set()
         if count.isdigit():
-            self._nudges.append((int(count), answer.value))
+            self._announcements.append((int(count), answer.value))
             self._wakeup.set()
 
-    async def _take_nudges(self) -> bool:
+    async def _deliver_announced(self) -> bool:
         """Feed the records that arrived with notifications, up to the first gap. Return whether there were any."""
         execution = self._execution
         texts: list[str] = []
-        while self._nudges and self._nudges[0][0] <= execution.cursor.seen + len(texts) + 1:
-            count, text = self._nudges[0]
+        while self._announcements and self._announcements[0][0] <= execution.cursor.seen + len(texts) + 1:
+            count, text = self._announcements[0]
             if count == execution.cursor.seen + len(texts) + 1:
                 if text is None:
                     break
                 texts.append(text)
-            self._nudges.popleft()
+            self._announcements.popleft()
         await self._deliver(texts)
         return bool(texts)
 
-    def _missed(self) -> bool:
+    def _has_missed_record(self) -> bool:
         """Return whether a notification announced a record that has to be read from the journal."""
-        return bool(self._nudges) and self._nudges[0][0] > self._execution.cursor.seen
+        return bool(self._announcements) and self._announcements[0][0] > self._execution.cursor.seen
 
     async def _wait(self) -> bool:
         """Wait for an event. Return False if the linger time passes while no step is running."""
@@ -626,8 +637,8 @@ class RunActivation:
 
     def close(self) -> None:
         """Free the activation's memory."""
-        self._mesh.replies.unwatch(f"run {self._id}", self._nudged)
+        self._mesh.replies.unwatch(f"run {self._id}", self._on_notification)
         self._release_memory()
-        self._services.turns.end(self._held)
+        self._services.suspects.end(self._claim)
         self._steps.close()
         self._execution.close()

@@ -14,7 +14,7 @@ from streammesh.runs.engine.code_location import raised_at
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import read_record, rejection_of
 from streammesh.runs.engine.outbox import Effect
-from streammesh.runs.engine.replay_cursor import RestingPlace
+from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.engine.signals import unread_effect
 from streammesh.runs.run_store import Commit, Journal
 from streammesh.serialization import codec
@@ -29,12 +29,12 @@ MAX_COMMIT_BYTES = 64 * 1024 * 1024
 _log = logging.getLogger("streammesh.agent")
 
 
-def known_by(record: str | bytes) -> bytes:
+def record_suffix(record: str | bytes) -> bytes:
     """Return the bytes by which a commit identifies the last record that it has seen."""
     return (record.encode(errors="surrogateescape") if isinstance(record, str) else record)[-RECORD_SUFFIX_BYTES:]
 
 
-def waits_of(execution: Execution) -> str:
+def encode_waits(execution: Execution) -> str:
     """Return JSON for the run's record: the awaited signal names, the line of a wait that cannot end, or ''."""
     names = execution.signals.wanted()
     if names or execution.commands.waiting:
@@ -42,7 +42,7 @@ def waits_of(execution: Execution) -> str:
     return codec.encode(truncated(execution.lifecycle.where()[2:-1])).decode()
 
 
-def check_weight(commit: Commit) -> None:
+def check_size(commit: Commit) -> None:
     """Raise HistoryFull for a commit that would block Redis for seconds."""
     if commit.weight > MAX_COMMIT_BYTES:
         what, fix = (
@@ -53,7 +53,7 @@ def check_weight(commit: Commit) -> None:
         raise HistoryFull(f"the workflow {what}, but the limit is {MAX_COMMIT_BYTES}; {fix}")
 
 
-def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: bool) -> list[Effect]:
+def head_effects(execution: Execution, then: str, *, alone: bool, suspected: bool) -> list[Effect]:
     """Return the effects that store what the journal does not show in the run's record.
 
     That is where and why the run failed, how far it got when it parks or commits effects ``alone``, and whether a step
@@ -76,7 +76,7 @@ def notes_for_head(execution: Execution, then: str, *, alone: bool, suspected: b
     # A release may read a signal that this code left unread, for example by fixing a misspelled name.
     signals = execution.signals.count() if then == "park" and not any(execution.signals.unread()) else 0
     if signals or (execution.cursor.consumed and (then == "park" or (then == "continue" and alone))):
-        notes.append(Effect("rested", "", (str(RestingPlace(execution.cursor.consumed, signals)),)))
+        notes.append(Effect("rested", "", (str(IdlePoint(execution.cursor.consumed, signals)),)))
     return notes
 
 
@@ -89,9 +89,9 @@ class RunCommitter:
         #: Counts the commits that were rejected because another agent holds the run.
         self.fenced = 0
 
-    async def send(self, held: RunClaim, commit: Commit) -> tuple[str, list[str]]:
+    async def send(self, claim: RunClaim, commit: Commit) -> tuple[str, list[str]]:
         """Send a commit, retrying while Redis is full. Return its status and the records that others have added."""
-        held.settling, reply = True, None
+        claim.settling, reply = True, None
         try:
             while reply is None:
                 try:
@@ -101,24 +101,24 @@ class RunCommitter:
                     _log.warning("agent=%s run=%s cannot commit and will retry: %s", self._me, commit.id, error)
                     await asyncio.sleep(1.0)
         finally:
-            held.settling = False
+            claim.settling = False
         status, _, unstarted = reply[0].partition(" ")
         # The run has been released, and a heartbeat may notice that before the activation ends.
-        held.settling = status == "ok" and commit.then != "continue"
+        claim.settling = status == "ok" and commit.then != "continue"
         if unstarted:
             _log.error("agent=%s run=%s could not start a detached child: %s", self._me, commit.id, unstarted)
         self.fenced += status == "fenced"
         return status, reply[1:]
 
-    async def send_last(self, held: RunClaim, commit: Commit) -> None:
+    async def send_last(self, claim: RunClaim, commit: Commit) -> None:
         """Send the final commit of a stuck or succeeded run. Records that arrive meanwhile stay unread."""
-        status, tail = await self.send(held, commit)
+        status, tail = await self.send(claim, commit)
         effects, unread = commit.effects, Counter[str]()
         while status == "more":
             notes: list[Effect] = []
             if commit.then == "succeeded":
                 unread.update(record["name"] for record in map(read_record, tail) if record["what"] == "signal")
                 notes += [unread_effect(unread)] if unread else ()
-            seen, last = commit.seen + len(tail), known_by(tail[-1])
+            seen, last = commit.seen + len(tail), record_suffix(tail[-1])
             commit = replace(commit, number=commit.number + 1, seen=seen, last=last, effects=[*effects, *notes])
-            status, tail = await self.send(held, commit)
+            status, tail = await self.send(claim, commit)

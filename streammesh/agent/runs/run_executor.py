@@ -55,13 +55,13 @@ class RunExecutor:
         clock: ServerClock,
         wakeup: MaintenanceWakeup,
         around: Around,
-        filled: Callable[[Callable[..., Any]], Callable[..., Any]],
+        inject: Callable[[Callable[..., Any]], Callable[..., Any]],
     ) -> None:
         self._me = me
         self._mesh = mesh
         self._settler = settler
         self.slots = settler.slots
-        self.shared = ActivationServices(
+        self.services = ActivationServices(
             mesh,
             me,
             workflows,
@@ -70,7 +70,7 @@ class RunExecutor:
             wakeup,
             Threads(me, threads),
             around,
-            filled,
+            inject,
             # In a mesh with a movable clock, the test that moves it waits for runs to park.
             0.005 if mesh.store.movable else LINGER_S,
             asyncio.Semaphore(MAX_CONCURRENT_READS),
@@ -79,68 +79,68 @@ class RunExecutor:
             RunCommitter(mesh.journal, me),
             ChunkWriter(mesh, me),
         )
-        self._held: dict[str, RunClaim] = {}
-        self._active: dict[RunClaim, RunActivation] = {}
+        self._claims: dict[str, RunClaim] = {}
+        self._activations: dict[RunClaim, RunActivation] = {}
 
-    def start(self, held: RunClaim) -> None:
+    def start(self, claim: RunClaim) -> None:
         """Start an activation."""
-        former = self._held.get(held.id)
+        former = self._claims.get(claim.id)
         if former and former.work and not former.work.done() and not former.stopping:
             # Redis lost data or declared this agent dead, so the previous activation is void.
             former.stopping = StopReason.LOST
             cancel_once_started(former.work)
-        self._held[held.id] = held
-        self.slots.begin(held, self._activate(held), partial(self._settler.forget, held))
+        self._claims[claim.id] = claim
+        self.slots.begin(claim, self._activate(claim), partial(self._settler.forget, claim))
 
     def drain(self) -> None:
         """Release each run as soon as its running steps have finished."""
-        for held in list(self._held.values()):
-            activation = self._active.get(held)
-            if not (held.settling if activation is None else activation.drain()):
-                self.slots.stop(held, StopReason.RELEASE)
+        for claim in list(self._claims.values()):
+            activation = self._activations.get(claim)
+            if not (claim.settling if activation is None else activation.drain()):
+                self.slots.stop(claim, StopReason.RELEASE)
         # Queued at-most-once steps are recorded as started, so start them now to use the whole grace period.
-        self.shared.threads.open_all()
+        self.services.threads.remove_limits()
 
-    async def _activate(self, held: RunClaim) -> None:
+    async def _activate(self, claim: RunClaim) -> None:
         activation: RunActivation | None = None
         try:
-            activation = self._active[held] = RunActivation(self.shared, held)
-            while await activation.go():
+            activation = self._activations[claim] = RunActivation(self.services, claim)
+            while await activation.execute():
                 activation.close()
-                activation = self._active[held] = RunActivation(self.shared, held)
+                activation = self._activations[claim] = RunActivation(self.services, claim)
             if (commit := activation.last_commit) is not None:
-                del self._active[held]
+                del self._activations[claim]
                 # If closing fails, the run still ends, and the error is raised again below.
                 with contextlib.suppress(Exception):
                     activation.close()
                     activation = None
-                await self.shared.committer.send_last(held, commit)
-            self._settler.forget(held)
+                await self.services.committer.send_last(claim, commit)
+            self._settler.forget(claim)
         except BaseException as error:
-            await self._interrupted(held, error)
+            await self._interrupted(claim, error)
         finally:
-            self._active.pop(held, None)
-            if self._held.get(held.id) is held:
-                del self._held[held.id]
-            self.slots.ended(held)
+            self._activations.pop(claim, None)
+            if self._claims.get(claim.id) is claim:
+                del self._claims[claim.id]
+            self.slots.ended(claim)
             # Close last, so that an error here cannot leak the slot.
             if activation is not None:
                 activation.close()
 
-    async def _interrupted(self, held: RunClaim, error: BaseException) -> None:
+    async def _interrupted(self, claim: RunClaim, error: BaseException) -> None:
         """Release the run of an interrupted activation. Repeated interruptions make the run stuck."""
         me = asyncio.current_task()
         if isinstance(error, asyncio.CancelledError) and me is not None and me.cancelling():
-            if held.stopping is None:
+            if claim.stopping is None:
                 raise error
-            if held.stopping == StopReason.RELEASE:
-                self._settler.settle(held, Release())
+            if claim.stopping == StopReason.RELEASE:
+                self._settler.settle(claim, Release())
             else:
-                self._settler.forget(held)
+                self._settler.forget(claim)
             return
         in_middleware = isinstance(error, Raised)
         error = error.error if isinstance(error, Raised) else error
-        run = held.id.removeprefix("run ")
+        run = claim.id.removeprefix("run ")
         if isinstance(error, MeshError):
             _log.warning("agent=%s run=%s was interrupted and will be replayed: %s", self._me, run, error)
         else:
@@ -152,7 +152,7 @@ class RunExecutor:
         try:
             # A key of the wrong type needs an operator, and does not count against the run.
             waits = isinstance(error, StoreUnavailable) or (isinstance(error, MeshError) and "WRONGTYPE" in str(error))
-            if (in_middleware or not waits) and not held.stopping:
+            if (in_middleware or not waits) and not claim.stopping:
                 # Middleware may need a database that is down. Wait in Redis, so that other runs can use the slot.
                 tries, wait = (
                     (MAX_MIDDLEWARE_FAILURES, MAX_RETRY_DELAY_S) if in_middleware else (MAX_INTERRUPTIONS, 0.0)
@@ -160,17 +160,17 @@ class RunExecutor:
                 failed = "middleware (@agent.around) failed" if in_middleware else "the run could not be executed"
                 reason = f"{failed} {tries} times: {error_text(error)}"
                 if (
-                    await self._mesh.journal.give_up(self._me, run, held.attempt, reason, "failed", tries, wait)
+                    await self._mesh.journal.give_up(self._me, run, claim.attempt, reason, "failed", tries, wait)
                     == "stuck"
                 ):
                     _log.error("agent=%s run=%s is stuck: %s", self._me, run, reason)
-                self._settler.forget(held)
+                self._settler.forget(claim)
                 return
         except MeshError as other:
             _log.warning("agent=%s run=%s could not be released: %s", self._me, run, other)
-        self._settler.settle(held, Release())
+        self._settler.settle(claim, Release())
 
     async def close(self) -> None:
         """Shut down the step threads and the chunk writer."""
-        self.shared.threads.close()
-        await self.shared.chunks.close()
+        self.services.threads.close()
+        await self.services.chunks.close()

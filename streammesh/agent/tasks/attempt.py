@@ -128,7 +128,7 @@ class Attempt:
         except asyncio.CancelledError as error:
             if claim.stopping:
                 return self._failures().stopped(error)
-            if self._slots.torn():
+            if self._slots.agent_cancelled():
                 # The agent is being torn down. The lease expires, and another agent takes over.
                 raise
             return self._failures().failed(Raised(error).error)

@@ -159,7 +159,7 @@ class Commands:
                 f"the code issues {what} {name!r} at path {path!r}, which is not in the journal: the recorded run "
                 "went past this point without it, so it was added or moved"
             )
-        if cursor.rested.signals and what != "patched" and cursor.passed:
+        if cursor.idle_point.signals and what != "patched" and cursor.passed:
             self._check_resting_place(f"issues {what} {name!r}")
         record = {"what": what, "path": path, "name": name, **fields, "after": cursor.consumed}
         self.outbox.records.append(record)
@@ -408,7 +408,7 @@ class Commands:
             self.mismatch(f"the journal has {named(record)} at path {record['path']!r}, but the code {outcome}")
         cursor, lifecycle = self.cursor, self.lifecycle
         # Before the resting place, only a workflow that has ended or is compensating can differ.
-        if cursor.passed and (cursor.consumed == cursor.rested.after or lifecycle.sagas or lifecycle.done):
+        if cursor.passed and (cursor.consumed == cursor.idle_point.after or lifecycle.sagas or lifecycle.done):
             self._check_resting_place()
 
     def _check_resting_place(self, new_command: str = "") -> None:
@@ -426,7 +426,7 @@ class Commands:
             self.mismatch(f"the code {behavior} where an earlier execution continued and waited for a signal{after}")
 
     def _stops_elsewhere(self) -> str:
-        after, signals = self.cursor.rested
+        after, signals = self.cursor.idle_point
         if not signals or self.cursor.consumed < after:
             return ""
         if self.lifecycle.done:

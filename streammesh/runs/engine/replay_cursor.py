@@ -27,7 +27,7 @@ class RunStart(NamedTuple):
     typed: bool = False
 
 
-class RestingPlace(NamedTuple):
+class IdlePoint(NamedTuple):
     """How far an earlier execution got, from the ``rested`` field of the run's record.
 
     Waiting for a signal leaves no journal record, so new code is checked against this position instead.
@@ -58,7 +58,7 @@ class ReplayCursor:
         self.retry: RetryHistory | None = None
         #: Set by the caller: how many records earlier executions may have read, and where they rested.
         self.read = 0
-        self.rested = RestingPlace()
+        self.idle_point = IdlePoint()
         #: Set by the caller, or else taken from the first record.
         self.headers: Mapping[str, str] = {}
         #: False if the run's ID is unknown. Arguments may contain the ID, so they cannot be compared then.
@@ -111,7 +111,7 @@ class ReplayCursor:
     @property
     def passed(self) -> bool:
         """Whether an earlier execution went past this point, even if it recorded no command."""
-        return self.consumed <= self.rested.after
+        return self.consumed <= self.idle_point.after
 
     @property
     def command_count(self) -> int:
